@@ -1,94 +1,146 @@
-"""What programs can use of this checkout, as plain data: `python -m tests.released.interface` prints it as JSON.
+"""Describe the public interface of this checkout as plain data.
 
-A release is stored by running it there; `test_interface.py` holds every later one to it.
+To snapshot a release, run `python -m tests.released.interface > tests/released/COMMIT/interface.json`.
+`test_interface.py` checks the current code against every snapshot.
 """
 
 from __future__ import annotations
 
+import ast
 import importlib
 import inspect
 import json
 import pkgutil
 from typing import Any
 
-import click
 import typer
 
 import ps
+from ps.cli.main import app
+from ps.config import RunConfig
+from ps.metrics import METRICS
+from tests.released import source
 
+# Modules that the docs and examples import from. Signatures, methods and attributes are recorded for these.
 DOCUMENTED = [
     "ps", "ps.data", "ps.testing", "ps.torch", "ps.jax", "ps.huggingface", "ps.config", "ps.consistency",
     "ps.compression", "ps.optim", "ps.metrics", "ps.sim.network", "ps.sim.scale", "ps.types", "ps.errors",
+    "ps.files", "ps.stragglers", "ps.compression.frame", "ps.optim.base", "ps.launch.sinks.base", "ps.transport.base",
+    "ps.transport.key", "ps.sim.links", "ps.cluster.colocated", "ps.control.commands", "ps.experiments.files",
+    "ps.experiments.measures", "ps.experiments.results", "ps.experiments.tables", "ps.predict.measure",
+    "ps.predict.profile", "ps.predict.recommend", "ps.predict.simulate",
 ]  # fmt: skip
-TABLES = {"ps.consistency": "CONSISTENCY", "ps.compression": "COMPRESSORS", "ps.optim": "OPTIMIZERS"}
+# Classes that programs receive from the client but never construct.
+RETURNED = ["ps.worker.verdicts:PushFuture", "ps.worker.pulling:PullFuture", "ps.client.minimising:Minimum"]
+# Modules with classes whose field names are keys in TOML or JSON files, in addition to those of the documented modules.
+FILE_SCHEMAS = ["ps.checkpoint.manifest", "ps.experiments.cells", "ps.transport.link_rates"]
+REGISTRIES = {
+    "ps.consistency": "ps.consistency:CONSISTENCY",
+    "ps.compression": "ps.compression:COMPRESSORS",
+    "ps.optim": "ps.optim:OPTIMIZERS",
+    "wrappers": "ps.optim:WRAPPERS",
+    "schedules": "ps.optim:SCHEDULES",
+    "stragglers": "ps.stragglers:STRAGGLERS",
+}
 
 
-def parameters(call: Any) -> dict[str, str]:
-    """Name -> kind, with a question mark where it may be left out; in order."""
+def parameters(function: Any) -> dict[str, str]:
+    """Map each parameter name to its kind, in order. Optional parameters end in a question mark."""
     try:
-        signature = inspect.signature(call)
+        signature = inspect.signature(function)
     except (TypeError, ValueError):
         return {}
     return {
-        name: one.kind.name.lower() + ("?" if one.default is not one.empty else "")
-        for name, one in signature.parameters.items()
+        name: parameter.kind.name.lower() + ("?" if parameter.default is not parameter.empty else "")
+        for name, parameter in signature.parameters.items()
         if name != "self"
     }
 
 
-def members(owner: Any) -> dict[str, Any]:
-    """Public methods with their parameters; other public attributes of a class as None."""
-    found = {}
-    for name in dir(owner):
-        if not name.startswith("_"):
-            value = inspect.getattr_static(owner, name)
-            bound = getattr(owner, name, None)
-            found[name] = parameters(bound) if callable(bound) and not isinstance(value, property) else None
-    return found
+def members(cls: type) -> dict[str, Any]:
+    """Map public methods to their parameters, and public class and instance attributes to None."""
+    names = sorted(name for name in {*dir(cls), *source.instance_attributes(cls)} if not name.startswith("_"))
+    return {name: parameters(value) if callable(value := getattr(cls, name, None)) else None for name in names}
 
 
-def module(name: str) -> dict[str, Any]:
-    """The public classes and functions that it defines, or lists in `__all__`."""
-    found, here = {}, importlib.import_module(name)
-    for one in getattr(here, "__all__", None) or [n for n in vars(here) if not n.startswith("_")]:
-        value = getattr(here, one)
-        own = hasattr(here, "__all__") or getattr(value, "__module__", "").startswith(name)
-        if inspect.isclass(value) and own:
-            found[one] = {"call": parameters(value), "members": members(value)}
-        elif callable(value) and own:
-            found[one] = {"call": parameters(value)}
-    return found
+def describe(value: Any) -> dict[str, Any]:
+    return {"call": parameters(value)} | ({"members": members(value)} if inspect.isclass(value) else {})
 
 
-def flags(command: click.Command) -> dict[str, Any]:
-    """Flags of a command, and of those below it."""
-    own = sorted(flag for one in command.params for flag in (*one.opts, *one.secondary_opts) if flag.startswith("-"))
-    if not isinstance(command, click.Group):
+def exports(module_name: str) -> dict[str, Any]:
+    """Return the public classes and functions that a module defines or lists in `__all__`."""
+    module = importlib.import_module(module_name)
+    names = getattr(module, "__all__", None) or [
+        name
+        for name, value in vars(module).items()
+        if not name.startswith("_") and getattr(value, "__module__", "").startswith(module.__name__)
+    ]
+    return {name: value for name in names if callable(value := getattr(module, name))}
+
+
+def flags(command: Any) -> dict[str, Any]:
+    """Return the flags of a command and its subcommands."""
+    own = sorted(flag for param in command.params for flag in (*param.opts, *param.secondary_opts) if flag[0] == "-")
+    if not hasattr(command, "list_commands"):  # Typer bundles its own Click, so a group is not a `click.Group`
         return {"flags": own}
-    context = click.Context(command)
-    below = {name: command.get_command(context, name) for name in sorted(command.list_commands(context))}
-    return {"flags": own, "commands": {name: flags(one) for name, one in below.items() if one is not None}}
+    context = typer.Context(command)
+    names = sorted(command.list_commands(context))
+    return {"flags": own, "commands": {name: flags(command.get_command(context, name)) for name in names}}
+
+
+def spark_classes() -> dict[str, list[str]]:
+    """Return the members and constructor arguments of the Spark estimator and model."""
+    described = {}
+    for name, tree in source.classes("ps.spark.estimator").items():
+        constructors = [node.args for node in tree.body if getattr(node, "name", "") == "__init__"]
+        arguments = [f"{node.arg}=" for args in constructors for node in ast.walk(args) if isinstance(node, ast.arg)]
+        described[name] = source.definitions(tree) + arguments
+    return described
+
+
+def status_keys() -> list[str]:
+    with ps.LocalCluster(workers=1, seed=1) as cluster:
+        cluster.run(lambda client: None)
+        status = cluster.status()
+    return sorted([*status, *(f"{role}.{key}" for role in ("workers", "servers") for key in status[role][0])])
+
+
+SECTIONS = {
+    "modules": lambda: sorted(source.syntax_trees()),
+    "definitions": lambda: {name: source.definitions(tree) for name, tree in source.syntax_trees().items()},
+    "names": lambda: {
+        module: {name: describe(value) for name, value in exports(module).items()} for module in DOCUMENTED
+    },
+    "returned": lambda: {path: members(pkgutil.resolve_name(path)) for path in RETURNED},
+    "spark": spark_classes,
+    "plugins": lambda: {
+        kind: {name: parameters(cls) for name, cls in pkgutil.resolve_name(path).items()}
+        for kind, path in REGISTRIES.items()
+    },
+    "options": lambda: sorted(RunConfig.model_fields),
+    "file_keys": lambda: {
+        module: sorted({key for cls in exports(module).values() if inspect.isclass(cls) for key in parameters(cls)})
+        for module in FILE_SCHEMAS
+    },
+    "psctl": lambda: flags(typer.main.get_command(app)),
+    "metrics": lambda: {name: [metric.kind, metric.unit, *metric.labels] for name, metric in METRICS.items()},
+    "prometheus": lambda: source.string_literals(r"ps_\w+", "ps.launch", "ps.web"),
+    "variables": lambda: source.string_literals(r"PS_[A-Z_]+", "ps"),
+    "routes": lambda: source.string_literals(r"/[a-z.]+", "ps.launch.page", "ps.web"),
+    "status": status_keys,
+}
 
 
 def interface() -> dict[str, Any]:
-    """All of it."""
-    from ps.cli.main import app
-    from ps.config import RunConfig
-
-    return {
-        "modules": sorted(one.name for one in pkgutil.walk_packages(ps.__path__, "ps.") if "_native" not in one.name),
-        "names": {name: module(name) for name in DOCUMENTED},
-        "plugins": {name: {s: parameters(c) for s, c in table(name).items()} for name in TABLES},
-        "options": sorted(RunConfig.model_fields),
-        "psctl": flags(typer.main.get_command(app)),
-    }
+    return {name: collect() for name, collect in SECTIONS.items()}
 
 
-def table(name: str) -> dict[str, Any]:
-    """Spellings of plug-ins and their classes."""
-    found: dict[str, Any] = getattr(importlib.import_module(name), TABLES[name])
-    return found
+def dumps(value: Any, depth: int = 3) -> str:
+    """Format JSON with one line per class, function or command."""
+    if not depth or not value or not isinstance(value, dict):
+        return json.dumps(value)
+    return "{\n" + ",\n".join(f"{json.dumps(key)}: {dumps(item, depth - 1)}" for key, item in value.items()) + "\n}"
 
 
 if __name__ == "__main__":
-    print(json.dumps(interface(), indent=1))
+    print(dumps(interface()))

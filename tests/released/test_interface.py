@@ -1,86 +1,133 @@
-"""A program written for an earlier release keeps working: all that it could name is there and takes what it took."""
+"""Every name that an earlier release offered still exists and accepts the same arguments."""
 
 from __future__ import annotations
 
 import importlib
 import json
+import sys
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.released.interface import interface
+import ps
+import ps.cli.stop
+from ps.metrics import METRICS
+from tests.released.interface import SECTIONS, describe
 
-STORED = sorted(Path(__file__).parent.glob("*/interface.json"))
-RELEASES = {path.parent.name: json.loads(path.read_text("utf-8")) for path in STORED}
-GONE = {  # modules that nobody's program could use by themselves
-    "ps.torch.pulls": "half of the optimizer's own step",
-    "ps.torch.pushes": "half of the optimizer's own step",
+SNAPSHOTS = sorted(Path(__file__).parent.glob("*/interface.json"))
+RELEASES = {path.parent.name: json.loads(path.read_text("utf-8")) for path in SNAPSHOTS}
+REMOVED = {  # internals that no program could use on their own
+    "ps.torch.pulls": "half of DistributedOptimizer.step",
+    "ps.torch.pushes": "half of DistributedOptimizer.step",
 }
 
 each_release = pytest.mark.parametrize("release", RELEASES)
 
 
 @cache
-def today() -> dict[str, Any]:
-    return interface()
+def current(section: str) -> Any:
+    return SECTIONS[section]()
 
 
-def lacks(then: Any, now: Any, where: str) -> list[str]:
-    """What of `then` is not to be found in `now`."""
-    if isinstance(then, dict):
-        if now is None:
-            return [where]
-        if all(isinstance(kind, str) for kind in [*then.values(), *now.values()]):
-            return calls_that_fail(then, now, where)
-        return [
-            line
-            for name in then
-            for line in ([f"{where}.{name}"] if name not in now else lacks(then[name], now[name], f"{where}.{name}"))
-        ]
-    if isinstance(then, list):
-        return [f"{where}: {one}" for one in then if one not in now]
-    return []
+def missing(old: Any, new: Any, path: str) -> list[str]:
+    """List the entries of `old` that `new` lacks or no longer accepts."""
+    if isinstance(old, list):
+        return [f"{path}: {item}" for item in old if item not in new]
+    if not isinstance(old, dict):
+        return []
+    if new is None:
+        return [path]
+    if all(isinstance(kind, str) for kind in [*old.values(), *new.values()]):
+        return broken_calls(old, new, path)
+    removed = [f"{path}.{name}" for name in old if name not in new]
+    return removed + [line for name in old if name in new for line in missing(old[name], new[name], f"{path}.{name}")]
 
 
-def calls_that_fail(then: dict[str, str], now: dict[str, str], where: str) -> list[str]:
-    """Calls that were right then and are wrong now: by position, by name, or without what may be left out."""
-    takes_all = any(kind.startswith("var_keyword") for kind in now.values())
-    wrong = [f"{where}({name}=)" for name in then if name not in now and not takes_all]
-    wrong += [f"{where}({name}): was not asked for" for name, kind in now.items() if name not in then and needed(kind)]
-    for name in then:
-        if not needed(then[name]) and needed(now.get(name)):
-            wrong.append(f"{where}({name}): could be left out")
-    order = [name for name, kind in then.items() if kind.startswith("positional")]
-    if order != [name for name, kind in now.items() if kind.startswith("positional")][: len(order)]:
-        wrong.append(f"{where}: {', '.join(order)} by position")
-    return wrong
+def broken_calls(old: dict[str, str], new: dict[str, str], path: str) -> list[str]:
+    """List the calls that the old signature accepted and the new one rejects."""
+    has_kwargs = any(kind.startswith("var_keyword") for kind in new.values())
+    broken = [f"{path}({name}=)" for name in old if name not in new and not has_kwargs]
+    broken += [f"{path}({name}): now required" for name in new if required(new[name]) and not required(old.get(name))]
+    order = [name for name, kind in old.items() if kind.startswith("positional")]
+    if order != [name for name, kind in new.items() if kind.startswith("positional")][: len(order)]:
+        broken.append(f"{path}: {', '.join(order)} by position")
+    return broken
 
 
-def needed(kind: str | None) -> bool:
+def required(kind: str | None) -> bool:
     return kind is not None and not kind.endswith("?") and not kind.startswith("var_")
 
 
-@each_release
-@pytest.mark.parametrize("part", ["names", "plugins", "options", "psctl"])
-def test_what_was_there_is_there(release: str, part: str) -> None:
-    assert not lacks(RELEASES[release][part], today()[part], part)
+def broken_imports(snapshot: dict[str, Any]) -> list[str]:
+    """List the modules and module-level names of a release that can no longer be imported."""
+    broken = []
+    for path in snapshot["modules"]:
+        try:
+            module = importlib.import_module(path)
+        except ModuleNotFoundError as error:
+            if error.name not in ("pandas", "pyspark"):  # optional
+                broken.append(path)
+        else:
+            names = snapshot.get("definitions", {}).get(path, ())
+            broken += [f"{path}.{name}" for name in names if not hasattr(module, name)]
+    return [name for name in broken if name not in REMOVED]
+
+
+def broken_signatures(snapshot: dict[str, Any]) -> list[str]:
+    """Compare the documented classes and functions, looked up by their released names as a program would."""
+    broken = []
+    for path, names in snapshot["names"].items():
+        module = importlib.import_module(path)
+        broken += missing(
+            names, {name: describe(getattr(module, name)) for name in names if hasattr(module, name)}, path
+        )
+    return broken
 
 
 @each_release
-def test_modules_are_found_under_their_old_names(release: str) -> None:
-    for name in RELEASES[release]["modules"]:
-        if name not in GONE and not name.endswith("__main__"):
-            try:
-                importlib.import_module(name)
-            except ModuleNotFoundError as error:  # of Spark, which need not be here
-                if error.name not in ("pandas", "pyspark"):
-                    raise
+def test_released_imports_work(release: str) -> None:
+    assert not broken_imports(RELEASES[release])
+
+
+@each_release
+def test_released_signatures_and_attributes_are_kept(release: str) -> None:
+    assert not broken_signatures(RELEASES[release])
+
+
+@pytest.mark.parametrize("section", sorted(SECTIONS.keys() - {"modules", "definitions", "names"}))
+def test_released_names_are_kept(section: str) -> None:
+    assert RELEASES["5cbee20"][section]
+    for release, snapshot in RELEASES.items():
+        assert not missing(snapshot.get(section), current(section), f"{release} {section}")
+
+
+def test_removed_flag_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ps.cli.stop, "add_to", lambda app: app.command("stop")(lambda: None))
+    assert "psctl.commands.stop.flags: --reason" in missing(
+        RELEASES["5cbee20"]["psctl"], SECTIONS["psctl"](), "psctl"
+    )
+
+
+def test_removed_argument_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ps.Client, "barrier", lambda self: None)
+    assert "ps.Client.members.barrier(timeout=)" in broken_signatures(RELEASES["5cbee20"])
+
+
+def test_removed_metric_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.released.interface.METRICS", {k: v for k, v in METRICS.items() if k != "staleness"})
+    assert missing(RELEASES["5cbee20"]["metrics"], SECTIONS["metrics"](), "metrics") == ["metrics.staleness"]
+
+
+def test_removed_module_and_function_are_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "ps.controller.knots", None)
+    monkeypatch.delattr(ps.files, "read_idx")
+    assert broken_imports(RELEASES["5cbee20"]) == ["ps.controller.knots", "ps.files.read_idx"]
 
 
 @pytest.mark.parametrize(
-    ("then", "now"),
+    ("old", "new"),
     [
         ({"x": "positional_or_keyword"}, {}),
         ({"x": "positional_or_keyword"}, {"y": "positional_or_keyword", "x": "positional_or_keyword"}),
@@ -88,6 +135,6 @@ def test_modules_are_found_under_their_old_names(release: str) -> None:
         ({"x": "positional_or_keyword", "y": "keyword_only"}, {"y": "keyword_only"}),
     ],
 )
-def test_a_call_that_fails_now_is_seen(then: dict[str, str], now: dict[str, str]) -> None:
-    assert lacks({"f": {"call": then}}, {"f": {"call": now}}, "ps")
-    assert not lacks({"f": {"call": then}}, {"f": {"call": then | {"new": "keyword_only?"}}}, "ps")
+def test_incompatible_signature_is_detected(old: dict[str, str], new: dict[str, str]) -> None:
+    assert missing({"f": {"call": old}}, {"f": {"call": new}}, "ps")
+    assert not missing({"f": {"call": old}}, {"f": {"call": old | {"new": "keyword_only?"}}}, "ps")
