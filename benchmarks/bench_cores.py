@@ -14,7 +14,7 @@ import numpy as np
 
 from benchmarks.harness import Bench, Function, checksum
 from ps.consistency import consistency
-from ps.controller.core import Controller
+from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 from ps.messages import (
     Barrier,
@@ -30,12 +30,12 @@ from ps.messages import (
     Values,
 )
 from ps.optim import optimizer, schedule
-from ps.server.actions import Action, Answer, Apply, Send
-from ps.server.core import Shard
+from ps.server.core.actions import Action, Answer, Apply, Send
+from ps.server.core.shard import Shard
 from ps.types import CONTROLLER, Clock, WorkerId, worker_peer
-from ps.worker.actions import Action as WorkerAction
-from ps.worker.actions import Send as WorkerSend
-from ps.worker.core import Session
+from ps.worker.core.actions import Action as WorkerAction
+from ps.worker.core.actions import Send as WorkerSend
+from ps.worker.core.session import Session
 
 SLICE_ELEMENTS = 4096  # 16 KiB of float32
 

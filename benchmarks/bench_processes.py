@@ -22,9 +22,9 @@ from ps import kernels
 from ps.client.client import Client
 from ps.cluster.processes import join_worker, keep_freed_memory
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.region import Region, mapped
+from ps.transport.shm_region import Region, mapped
 from ps.types import Array
 
 SLICE_BYTES = 4 << 20
@@ -43,7 +43,7 @@ ADDER = """
 import sys
 import numpy as np, zmq
 from ps import kernels
-from ps.transport.region import Region, mapped
+from ps.transport.shm_region import Region, mapped
 theirs = mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3]))
 size, slices, first = (int(argument) for argument in sys.argv[4:])
 grads = theirs[first : first + 4 * size * slices].view(np.float32).reshape(slices, size)

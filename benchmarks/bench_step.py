@@ -17,7 +17,7 @@ from ps.buffers import own_memory
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
-from ps.controller.runtime import ControllerRuntime
+from ps.controller.in_process import ControllerRuntime
 from ps.metrics import Metrics
 from ps.server.build import build_server
 from ps.transport.base import Message

@@ -33,7 +33,7 @@ import numpy as np
 from benchmarks.chaos_worker import PARTS, SIDE, TOLD, name_of, place_of
 from examples.digits import load
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.experiments import netlab
 from ps.launch.options import Place, RunOptions
 from ps.launch.run import run_cluster

@@ -31,7 +31,7 @@ from contextlib import suppress
 import numpy as np
 
 import ps
-from ps.control.commands import fetch_status
+from ps.control.admin_client import fetch_status
 from ps.errors import DeadlineError
 
 PSCTL = (sys.executable, "-m", "ps.cli.main")

@@ -17,7 +17,7 @@ from pathlib import Path
 from digits import accuracy, gradients, initial_values, load  # type: ignore[import-not-found]  # it stands beside this
 
 import ps
-from ps.control.commands import fetch_status
+from ps.control.admin_client import fetch_status
 
 
 def kill_server(shard: int) -> None:

@@ -14,9 +14,9 @@ from math import isfinite
 from on_hosts import arguments, profiles, run  # type: ignore[import-not-found]  # beside this script
 
 from ps.cluster.colocated import COLOCATED
-from ps.experiments.files import Link
-from ps.experiments.measures import steps_per_s
+from ps.experiments.config_file import Link
 from ps.experiments.results import Results
+from ps.experiments.run_metrics import steps_per_s
 from ps.experiments.tables import Row, Table, markdown
 from ps.predict.profile import Measured
 from ps.predict.recommend import COMPRESSIONS, Rated, advise

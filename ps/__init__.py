@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from ps import torch as torch
     from ps.client.aio import AsyncClient as AsyncClient
     from ps.client.client import Client as Client
-    from ps.client.columns import ids as ids
+    from ps.client.id_parsing import ids as ids
     from ps.client.reader import Reader as Reader
     from ps.client.snapshot import Snapshot as Snapshot
     from ps.cluster.local import LocalCluster as LocalCluster
@@ -37,22 +37,22 @@ if TYPE_CHECKING:
     from ps.keyspace import Options as Options
     from ps.tables.rows import Rows as Rows
     from ps.tables.rows import Table as Table
-    from ps.worker.verdicts import Accumulated as Accumulated
-    from ps.worker.verdicts import Applied as Applied
-    from ps.worker.verdicts import Gathered as Gathered
-    from ps.worker.verdicts import Refused as Refused
+    from ps.worker.ops.push_future import Accumulated as Accumulated
+    from ps.worker.ops.push_future import Applied as Applied
+    from ps.worker.ops.push_future import Gathered as Gathered
+    from ps.worker.ops.push_future import Refused as Refused
 
-sys.meta_path.append(Finder())
+sys.meta_path.insert(0, Finder())
 
 _HOME = {
     **dict.fromkeys(
         ("Error", "ConfigError", "PeerError", "FrameError", "OutboxFull", "DeadlineError", "StoppedError"), "ps.errors"
     ),
-    **dict.fromkeys(("Applied", "Gathered", "Refused", "Accumulated"), "ps.worker.verdicts"),
+    **dict.fromkeys(("Applied", "Gathered", "Refused", "Accumulated"), "ps.worker.ops.push_future"),
     "Factors": "ps.compression.factors",
     "Rows": "ps.tables.rows",
     "Table": "ps.tables.rows",
-    "ids": "ps.client.columns",
+    "ids": "ps.client.id_parsing",
     "Options": "ps.keyspace",
     "LocalCluster": "ps.cluster.local",
     "connect": "ps.cluster.local",

@@ -1,70 +1,287 @@
-"""Modules that an earlier release had under another name: programs that import them there go on working."""
+"""Backward compatibility for imports: an import hook that serves the module paths and names of earlier releases."""
 
 from __future__ import annotations
 
 import importlib
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
+from typing import Any
+
+from ps.renamed import RENAMED
 
 MOVED = {
     "ps.addresses": "ps.control.addresses",
-    "ps.bill": "ps.controller.memory",
+    "ps.bill": "ps.controller.memory_estimate",
+    "ps.checkpoint.bucket": "ps.checkpoint.object_store",
+    "ps.checkpoint.parts": "ps.checkpoint.process_files",
+    "ps.checkpoint.states": "ps.checkpoint.state_encoding",
+    "ps.client.calls": "ps.client.base",
+    "ps.client.checks": "ps.client.validation",
+    "ps.client.columns": "ps.client.id_parsing",
+    "ps.client.mail": "ps.client.p2p",
+    "ps.client.minimising": "ps.client.lbfgs",
+    "ps.client.run": "ps.client.run_worker",
+    "ps.client.states": "ps.client.checkpoint_state",
+    "ps.client.telling": "ps.client.overrides",
     "ps.colocated": "ps.cluster.colocated",
     "ps.compression.auto": "ps.config.auto",
     "ps.compression.choice": "ps.compression.codecs",
+    "ps.compression.notes": "ps.compression.overrides",
     "ps.compression.rules": "ps.config.codec_rules",
-    "ps.control.hub": "ps.controller.hub",
-    "ps.control.jobs": "ps.controller.jobs",
-    "ps.control.lines": "ps.controller.lines",
-    "ps.control.logs": "ps.controller.logs",
+    "ps.compression.told": "ps.compression.factor_step",
+    "ps.config.sharing": "ps.config.factor_broadcast",
+    "ps.config.split": "ps.config.pipeline",
+    "ps.control.commands": "ps.control.admin_client",
+    "ps.control.hello": "ps.control.handshake",
+    "ps.control.hub": "ps.controller.rpc.router",
+    "ps.control.jobs": "ps.controller.rpc.jobs",
+    "ps.control.kept": "ps.control.resend_buffer",
+    "ps.control.lines": "ps.controller.rpc.connection",
+    "ps.control.logs": "ps.controller.rpc.metric_queue",
+    "ps.control.machine": "ps.control.host_info",
     "ps.control.other_key": "ps.control.key_check",
-    "ps.control.rooms": "ps.controller.rooms",
-    "ps.control.service": "ps.controller.service",
+    "ps.control.rooms": "ps.controller.rpc.memory_check",
+    "ps.control.service": "ps.controller.rpc.service",
+    "ps.control.stdio": "ps.control.closed_stdio",
+    "ps.controller.actions": "ps.controller.core.actions",
+    "ps.controller.batches": "ps.controller.core.registration",
+    "ps.controller.checkpoints": "ps.controller.core.checkpoint",
+    "ps.controller.claims": "ps.controller.core.registration_conflicts",
+    "ps.controller.descent": "ps.controller.core.lbfgs.solver",
+    "ps.controller.event_log": "ps.controller.rpc.wal",
+    "ps.controller.history": "ps.controller.core.lbfgs.two_loop",
+    "ps.controller.hub": "ps.controller.rpc.router",
+    "ps.controller.jobs": "ps.controller.rpc.jobs",
+    "ps.controller.knots": "ps.controller.core.deadlock",
+    "ps.controller.lasting": "ps.controller.rpc.recovery",
+    "ps.controller.leases": "ps.controller.core.data_leases",
+    "ps.controller.lines": "ps.controller.rpc.connection",
+    "ps.controller.logs": "ps.controller.rpc.metric_queue",
+    "ps.controller.members": "ps.controller.core.members",
+    "ps.controller.memory": "ps.controller.memory_estimate",
+    "ps.controller.minimiser": "ps.controller.core.lbfgs.coordinator",
+    "ps.controller.parts": "ps.controller.core.pipeline",
+    "ps.controller.portions": "ps.controller.core.lbfgs.work_queue",
+    "ps.controller.replacing": "ps.controller.rpc.failover",
+    "ps.controller.resuming": "ps.controller.checkpoint_io",
+    "ps.controller.returning": "ps.controller.rpc.reconnect",
+    "ps.controller.rooms": "ps.controller.rpc.memory_check",
+    "ps.controller.runtime": "ps.controller.in_process",
+    "ps.controller.seats": "ps.controller.core.replica_roles",
+    "ps.controller.servers": "ps.controller.rpc.servers",
+    "ps.controller.service": "ps.controller.rpc.service",
     "ps.cost": "ps.compression.cost",
+    "ps.doctor.examine": "ps.doctor.run_checks",
+    "ps.doctor.reach": "ps.doctor.tcp_probe",
+    "ps.experiments.bucket": "ps.experiments.token_bucket",
+    "ps.experiments.drawing": "ps.experiments.plots",
+    "ps.experiments.files": "ps.experiments.config_file",
+    "ps.experiments.measures": "ps.experiments.run_metrics",
+    "ps.experiments.page": "ps.experiments.report",
     "ps.factors": "ps.compression.factors",
+    "ps.jax.twins": "ps.jax.optimizer_map",
+    "ps.kernels.quantise": "ps.kernels.quantize",
+    "ps.kernels.walk": "ps.kernels.blockwise",
     "ps.key": "ps.transport.key",
-    "ps.launch.asked": "ps.launch.shutdown",
-    "ps.launch.ends": "ps.launch.outcomes",
-    "ps.launch.followed": "ps.launch.console",
-    "ps.launch.guard": "ps.launch.orphans",
+    "ps.kinds": "ps.wire_fields",
+    "ps.launch.asked": "ps.launch.process.signals",
+    "ps.launch.console": "ps.launch.job.submit_output",
+    "ps.launch.daemon": "ps.launch.controller",
+    "ps.launch.ends": "ps.launch.job.exit_status",
+    "ps.launch.engines.attach": "ps.launch.engines.tunnel_stdio",
+    "ps.launch.engines.placing": "ps.launch.engines.placement",
+    "ps.launch.engines.slot": "ps.launch.engines.tunnel_agent",
+    "ps.launch.engines.slots": "ps.launch.engines.tunnel_server",
+    "ps.launch.engines.survey": "ps.launch.engines.host_probe",
+    "ps.launch.engines.there": "ps.launch.engines.remote_exec",
+    "ps.launch.exits": "ps.launch.process.exit_fd",
+    "ps.launch.figures": "ps.launch.job.system_metrics",
+    "ps.launch.files": "ps.launch.config_file",
+    "ps.launch.followed": "ps.launch.job.submit_output",
+    "ps.launch.following": "ps.launch.serve.follower",
+    "ps.launch.guard": "ps.launch.process.orphans",
+    "ps.launch.journal": "ps.launch.job.sink_fanout",
+    "ps.launch.machine": "ps.launch.serve.pool",
+    "ps.launch.orphans": "ps.launch.process.orphans",
+    "ps.launch.outcomes": "ps.launch.job.exit_status",
+    "ps.launch.output": "ps.launch.process.output",
+    "ps.launch.page": "ps.launch.dashboard",
+    "ps.launch.page.board": "ps.launch.dashboard.state",
+    "ps.launch.page.courses": "ps.launch.dashboard.series",
+    "ps.launch.page.families": "ps.launch.dashboard.prometheus",
+    "ps.launch.page.scrapes": "ps.launch.dashboard.final_scrape",
+    "ps.launch.page.serving": "ps.launch.dashboard.routes",
+    "ps.launch.room": "ps.launch.process.preflight",
+    "ps.launch.rules": "ps.launch.stop_rules",
+    "ps.launch.serving": "ps.launch.serve.primary",
+    "ps.launch.shutdown": "ps.launch.process.signals",
+    "ps.launch.supervisor": "ps.launch.process.supervisor",
+    "ps.launch.view": "ps.launch.job.terminal",
+    "ps.launch.watch": "ps.launch.job.monitor",
+    "ps.launch.workers": "ps.launch.job.workers",
     "ps.local": "ps.cluster.local",
-    "ps.machine": "ps.control.machine",
+    "ps.machine": "ps.control.host_info",
+    "ps.messages.mail": "ps.messages.p2p",
+    "ps.messages.minimising": "ps.messages.lbfgs",
+    "ps.predict.bare": "ps.predict.empty_workload",
     "ps.processes": "ps.cluster.processes",
-    "ps.record.entries": "ps.server.recording",
-    "ps.record.writer": "ps.server.recorder",
+    "ps.record.entries": "ps.server.replay_log.format",
+    "ps.record.writer": "ps.server.replay_log.writer",
     "ps.report": "ps.controller.status",
+    "ps.server.actions": "ps.server.core.actions",
+    "ps.server.answers": "ps.server.pull_replies",
+    "ps.server.arrivals": "ps.server.core.async_commit",
+    "ps.server.cuts": "ps.server.core.checkpoint_cut",
+    "ps.server.desk": "ps.server.core.context",
+    "ps.server.follower": "ps.server.replication.follower",
+    "ps.server.gate": "ps.server.core.gate",
+    "ps.server.ledger": "ps.server.core.ledger",
+    "ps.server.members": "ps.server.core.worker_state",
+    "ps.server.membership": "ps.server.core.membership",
+    "ps.server.parts": "ps.server.checkpoint.save",
+    "ps.server.payloads": "ps.server.validation",
+    "ps.server.pieces": "ps.server.storage.slice_state",
+    "ps.server.pulls": "ps.server.core.pulls",
+    "ps.server.recorder": "ps.server.replay_log.writer",
+    "ps.server.recording": "ps.server.replay_log.format",
+    "ps.server.records": "ps.server.core.log_records",
+    "ps.server.resuming": "ps.server.checkpoint.restore",
+    "ps.server.rounds": "ps.server.core.sync_commit",
+    "ps.server.slices": "ps.server.core.slices",
+    "ps.server.stepping": "ps.server.storage.param_groups",
+    "ps.server.stream": "ps.server.replication.stream",
+    "ps.server.telling": "ps.server.storage.factor_steps",
+    "ps.server.values": "ps.server.storage.values",
+    "ps.server.vectors": "ps.server.lbfgs",
+    "ps.server.views": "ps.server.storage.pull_deltas",
+    "ps.sim.copies": "ps.sim.replicas",
+    "ps.sim.scripts": "ps.sim.script_threads",
+    "ps.spans": "ps.intervals",
+    "ps.tables.first": "ps.tables.initializers",
+    "ps.tables.frozen": "ps.tables.snapshot",
+    "ps.tables.life": "ps.tables.eviction",
     "ps.testing.aftermath": "ps.testing.final_state",
     "ps.testing.lives": "ps.testing.worker_model",
+    "ps.testing.views": "ps.testing.pull_delta_model",
+    "ps.testing.witness": "ps.testing.invariants",
     "ps.threads": "ps.cluster.threads",
+    "ps.torch.awaited": "ps.torch.pending_params",
+    "ps.torch.groups": "ps.torch.process_group",
+    "ps.torch.rules": "ps.torch.param_groups",
+    "ps.torch.twins": "ps.torch.optimizer_map",
+    "ps.torch.written": "ps.torch.write_detection",
     "ps.transport.bell": "ps.transport.wakeup",
     "ps.transport.cards": "ps.transport.link_rates",
+    "ps.transport.lending": "ps.transport.shm_buffers",
+    "ps.transport.neighbours": "ps.transport.shm_peers",
+    "ps.transport.region": "ps.transport.shm_region",
     "ps.transport.ways": "ps.transport.connections",
+    "ps.web.guard": "ps.web.auth",
+    "ps.web.own": "ps.web.probes",
+    "ps.worker.actions": "ps.worker.core.actions",
+    "ps.worker.ahead": "ps.worker.ops.overlapped_sync",
     "ps.worker.aio": "ps.client.aio",
-    "ps.worker.calls": "ps.client.calls",
-    "ps.worker.checks": "ps.client.checks",
+    "ps.worker.arrays": "ps.worker.encoding.arrays",
+    "ps.worker.broadcast": "ps.worker.io.factor_broadcast",
+    "ps.worker.calls": "ps.client.base",
+    "ps.worker.checks": "ps.client.validation",
     "ps.worker.client": "ps.client.client",
-    "ps.worker.missing": "ps.worker.who_is_missing",
+    "ps.worker.dense_or_factors": "ps.worker.encoding.factor_choice",
+    "ps.worker.encoder": "ps.worker.encoding.encoder",
+    "ps.worker.engine": "ps.worker.io.event_loop",
+    "ps.worker.enrolling": "ps.worker.io.join",
+    "ps.worker.held": "ps.worker.encoding.bundling",
+    "ps.worker.keeping": "ps.worker.ops.checkpoint",
+    "ps.worker.leases": "ps.worker.ops.data_leases",
+    "ps.worker.mail": "ps.worker.io.p2p",
+    "ps.worker.minimising": "ps.worker.lbfgs.evaluate",
+    "ps.worker.missing": "ps.worker.io.stall_report",
+    "ps.worker.notes": "ps.worker.ops.overrides",
+    "ps.worker.pace": "ps.worker.ops.step_timer",
+    "ps.worker.parts": "ps.worker.core.session",
+    "ps.worker.patience": "ps.worker.io.deadlines",
+    "ps.worker.payloads": "ps.worker.io.payloads",
+    "ps.worker.points": "ps.worker.lbfgs.exchange",
+    "ps.worker.port": "ps.worker.io.driver",
+    "ps.worker.probe": "ps.worker.ops.bandwidth_probe",
+    "ps.worker.progress": "ps.worker.core.progress",
+    "ps.worker.pulling": "ps.worker.ops.pull",
+    "ps.worker.pushing": "ps.worker.ops.push",
     "ps.worker.reader": "ps.client.reader",
-    "ps.worker.schemes": "ps.worker.dense_or_factors",
-    "ps.worker.standing": "ps.worker.progress",
-    "ps.worker.states": "ps.client.states",
+    "ps.worker.registration": "ps.worker.ops.registration",
+    "ps.worker.reports": "ps.worker.io.reports",
+    "ps.worker.resends": "ps.worker.core.retransmit",
+    "ps.worker.schemes": "ps.worker.encoding.factor_choice",
+    "ps.worker.sending": "ps.worker.io.payloads",
+    "ps.worker.shared": "ps.worker.io.context",
+    "ps.worker.standing": "ps.worker.core.progress",
+    "ps.worker.states": "ps.client.checkpoint_state",
+    "ps.worker.sums": "ps.worker.encoding.accumulator",
+    "ps.worker.table_rows": "ps.worker.encoding.table_rows",
     "ps.worker.training": "ps.client.training",
+    "ps.worker.unfinished": "ps.worker.ops.loop_checks",
+    "ps.worker.verdicts": "ps.worker.ops.push_future",
+    "ps.worker.who_is_missing": "ps.worker.io.stall_report",
+}
+# Modules that became packages. The package forwards attribute lookups to the submodule with the original code.
+FORWARDED = {
+    "ps.controller.core": "ps.controller.core.controller",
+    "ps.server.core": "ps.server.core.shard",
+    "ps.worker.core": "ps.worker.core.session",
 }
 
 
 class Finder:
-    """Asked when nobody else knows a name; gives the module under its new one, the same object.
+    """Meta path finder for the modules in `MOVED`, `FORWARDED` and `RENAMED`. It ignores all others.
 
-    Of no base class: those of importlib.abc would bring a dozen modules into each `import ps`.
+    The classes here do not derive from `importlib.abc`, which would add a dozen modules to `import ps`.
     """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
+        if name in MOVED:
+            return ModuleSpec(name, _MovedModuleLoader())  # type: ignore[arg-type]
+        if (name in RENAMED or name in FORWARDED) and (spec := PathFinder.find_spec(name, path, target)):
+            spec.loader = _OldNameLoader(spec.loader)  # type: ignore[assignment]
+            return spec
+        return None
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType | None:
-        return None  # an ordinary one, until the right one takes its place
+
+class _MovedModuleLoader:
+    """Resolves an old module path to the same module object as the new path."""
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
 
     def exec_module(self, module: ModuleType) -> None:
         sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code for `python -m OLD_PATH`, which runs the module at its new path."""
+        source = f"import runpy; runpy.run_module({MOVED[name]!r}, run_name='__main__', alter_sys=True)"
+        return compile(source, f"<{name}>", "exec")
+
+
+class _OldNameLoader:
+    """Wraps a module's normal loader and gives the module a `__getattr__` that resolves old names."""
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        self._loader.exec_module(module)
+        vars(module)["__getattr__"] = partial(_resolve_old_name, module.__name__)
+
+
+def _resolve_old_name(module: str, name: str) -> Any:
+    if target := RENAMED.get(module, {}).get(name):
+        new_module, _, new_name = target.rpartition(":")
+        return getattr(importlib.import_module(new_module or module), new_name)
+    if module in FORWARDED and not name.startswith("__"):
+        return getattr(importlib.import_module(FORWARDED[module]), name)
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")

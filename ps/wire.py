@@ -2,7 +2,7 @@
 
 What goes to one peer at one time travels under one header: (version, job, (code, field, ...), (code, field, ...), ...).
 
-A message class lists its fields with their kinds, see `ps.kinds`. Nothing is ever unpickled, and who does not name the
+A message class lists its fields with their kinds, see `ps.wire_fields`. Nothing is ever unpickled, and who does not name the
 job first gets no memory for a long header.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 import msgpack
 
 from ps.errors import FrameError
-from ps.kinds import LAYOUTS, pack_fields, short, unpack_fields, unpacked
+from ps.wire_fields import LAYOUTS, pack_fields, short, unpack_fields, unpacked
 
 WIRE_VERSION = 9
 HEADER_BYTES_MAX = 64 << 20

@@ -12,7 +12,7 @@ import numpy as np
 
 from ps.checkpoint.folder import Folder
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
-from ps.checkpoint.parts import PartReader
+from ps.checkpoint.process_files import PartReader
 from ps.checkpoint.store import Store
 from ps.checkpoint.tensors import Content, Form, packed
 from ps.errors import ConfigError

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ps.checkpoint.parts import Part
+from ps.checkpoint.process_files import Part
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece
 from ps.plugins import describe

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from ps.checkpoint.manifest import Manifest, parsed
-from ps.checkpoint.parts import Part, checksum
+from ps.checkpoint.process_files import Part, checksum
 from ps.checkpoint.store import Store
 from ps.errors import ConfigError
 

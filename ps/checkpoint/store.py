@@ -13,7 +13,7 @@ from ps.checkpoint.folder import Folder
 from ps.errors import ConfigError
 
 if TYPE_CHECKING:
-    from ps.checkpoint.bucket import Bucket
+    from ps.checkpoint.object_store import Bucket
 
 BLOCK_BYTES = 8 << 20  # summed, then written while the processor still has it in its cache
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")  # one slash: `s3:/bucket` is a slip, never a folder
@@ -75,7 +75,7 @@ def _place(url: str, make: bool) -> Folder | Bucket:
         return Folder(Path(url), make)
     parts = urlsplit(url)
     if parts.scheme.lower() != "file":
-        from ps.checkpoint.bucket import Bucket  # late: few need it
+        from ps.checkpoint.object_store import Bucket  # late: few need it
 
         return Bucket(url)
     if parts.netloc not in ("", "localhost"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from ps.checkpoint.parts import Part
+from ps.checkpoint.process_files import Part
 from ps.checkpoint.store import Store
 from ps.messages import TEXT_MAX, Written
 

@@ -13,11 +13,11 @@ from ps.cli.common import PORT, one_line, parameter, with_parameters
 from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
 from ps.cli.run import config_options, rule_options
 from ps.control.addresses import check_reach
-from ps.controller.event_log import EventLog
-from ps.controller.resuming import goes_on
+from ps.controller.checkpoint_io import goes_on
+from ps.controller.rpc.wal import EventLog
 from ps.errors import ConfigError
-from ps.launch.daemon import ControllerOptions, run_controller
-from ps.launch.files import ControllerFile
+from ps.launch.config_file import ControllerFile
+from ps.launch.controller import ControllerOptions, run_controller
 from ps.launch.options import LOG_DIR, checked_config, naming_lines, rules_of
 from ps.launch.save import check_target
 from ps.launch.sinks import LOG_TO, sinks_of

@@ -12,7 +12,7 @@ import typer
 
 from ps.cli.common import PORT, key_flag, one_line
 from ps.control.addresses import split_address
-from ps.doctor.examine import examine
+from ps.doctor.run_checks import examine
 from ps.strict_json import json_text
 
 ERASE = "\r\x1b[K"  # the line with the cursor

@@ -10,9 +10,9 @@ from pydantic import BaseModel
 
 from ps.cli.common import key_flag, parameter
 from ps.control.addresses import check_reach, split_address
-from ps.control.commands import check_address
+from ps.control.admin_client import check_address
 from ps.errors import ConfigError
-from ps.launch.files import read_file
+from ps.launch.config_file import read_file
 from ps.launch.sinks import LOG_TO, SINKS
 from ps.transport.key import Key
 

@@ -6,7 +6,7 @@ import typer
 
 from ps.cli.common import one_line
 from ps.transport.key import make_key, read_key
-from ps.web.guard import token
+from ps.web.auth import token
 
 
 @one_line("key")

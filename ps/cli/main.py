@@ -10,7 +10,7 @@ import typer
 from typer.core import TyperGroup
 
 import ps
-from ps.control.stdio import open_standard_streams
+from ps.control.closed_stdio import open_standard_streams
 from ps.launch.startup import for_good
 
 # Command -> the module that has it as `command`. A new one is a file and a line here.

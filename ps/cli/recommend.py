@@ -6,7 +6,7 @@ import typer
 
 from ps.cli.common import WithScript, one_line
 from ps.errors import ConfigError
-from ps.experiments.files import Link
+from ps.experiments.config_file import Link
 from ps.launch.options import check_script
 from ps.predict.measure import measure, observe_bare
 from ps.predict.recommend import COMPRESSIONS, advise, check_servers, in_lines, loopback_mbit

@@ -7,7 +7,7 @@ from pathlib import Path
 import typer
 
 from ps.cli.common import one_line
-from ps.experiments.page import state, warnings, write_report
+from ps.experiments.report import state, warnings, write_report
 from ps.experiments.results import read_results
 
 

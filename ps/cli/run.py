@@ -13,7 +13,7 @@ from ps.cli.common import WithScript, one_line, parameter, with_parameters
 from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
 from ps.config import SPELLED, RunConfig
 from ps.errors import ConfigError
-from ps.launch.files import RunFile
+from ps.launch.config_file import RunFile
 from ps.launch.options import LOG_DIR, RunOptions, naming_lines
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in

@@ -21,12 +21,12 @@ from ps.cli.flags import (
 )
 from ps.control.addresses import check_reach, is_every_address, split_address
 from ps.errors import ConfigError
-from ps.launch.files import ServerFile
-from ps.launch.machine import serve_many
+from ps.launch.config_file import ServerFile
 from ps.launch.options import naming_lines
-from ps.launch.shutdown import Asked
+from ps.launch.process.signals import Asked
+from ps.launch.serve.pool import serve_many
 from ps.transport.key import VARIABLE, key_in
-from ps.web.own import VARIABLE as HTTP
+from ps.web.probes import VARIABLE as HTTP
 
 LISTEN = "127.0.0.1:0"
 SERVER_HELP = """Hold a share of a cluster's values until its job is over.

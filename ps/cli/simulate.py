@@ -8,10 +8,10 @@ import typer
 
 from ps.cli.common import one_line
 from ps.cli.sweep import JOBS_HELP, run_sweep
-from ps.experiments.files import in_virtual_time, parse_experiment, read_experiment
+from ps.experiments.config_file import in_virtual_time, parse_experiment, read_experiment
 from ps.experiments.sweep import FOLDER
 from ps.experiments.tables import markdown
-from ps.launch.files import read_text
+from ps.launch.config_file import read_text
 from ps.predict.profile import read_profile
 from ps.predict.simulate import CLOCKS, check_workers, predict_experiment, table, write_csv
 

@@ -12,12 +12,12 @@ import typer
 
 from ps.cli.common import CONTROLLER_HELP, key_flag, one_line
 from ps.control.addresses import is_every_address, joined, split_address
-from ps.control.commands import fetch_status
-from ps.control.machine import in_words
+from ps.control.admin_client import fetch_status
+from ps.control.host_info import in_words
 from ps.errors import ConfigError, DeadlineError
 from ps.strict_json import json_text
 from ps.transport.key import Key, key_in
-from ps.web.guard import link
+from ps.web.auth import link
 
 WATCH_S = 1.0
 OF_TABLES = ("table_rows", "table_memory", "table_evictions")  # metrics

@@ -5,7 +5,7 @@ from __future__ import annotations
 import typer
 
 from ps.cli.common import CONTROLLER_HELP, key_flag, one_line
-from ps.control.commands import ask_stop
+from ps.control.admin_client import ask_stop
 from ps.transport.key import key_in
 
 

@@ -14,7 +14,7 @@ import typer
 from ps.cli.common import one_line
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell, check_cells, count_cells, matching
-from ps.experiments.files import read_experiment, schema
+from ps.experiments.config_file import read_experiment, schema
 from ps.experiments.packages import need
 from ps.experiments.sweep import FOLDER, Sweep, jobs_for
 

@@ -22,10 +22,10 @@ from ps.cli.flags import (
     with_file,
 )
 from ps.errors import ConfigError
-from ps.launch.files import WorkerFile
+from ps.launch.config_file import WorkerFile
 from ps.launch.options import LOG_DIR, check_script, cluster_environment, naming_lines
 from ps.transport.key import Key, key_in
-from ps.web.own import VARIABLE as HTTP
+from ps.web.probes import VARIABLE as HTTP
 
 WORKER_HELP = """Run SCRIPT as one more worker of a cluster; it gets any free rank. Without SCRIPT: be an agent.
 

@@ -9,6 +9,6 @@ def __getattr__(name: str) -> Any:
     """`run_client`, which stood here before there was a folder."""
     if name != "run_client":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from ps.client.run import run_client
+    from ps.client.run_worker import run_client
 
     return run_client

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, ParamSpec, SupportsFloat, TypeVar
 
-from ps.client.checks import Gradients
 from ps.client.client import Client
+from ps.client.validation import Gradients
 from ps.keyspace import Options
 from ps.tables.rows import Table
 from ps.types import Array
-from ps.worker.verdicts import PushFuture, Verdict
+from ps.worker.ops.push_future import PushFuture, Verdict
 
 P = ParamSpec("P")
 R = TypeVar("R")

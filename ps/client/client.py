@@ -9,14 +9,14 @@ import traceback
 from collections.abc import Callable
 from typing import Any, SupportsFloat
 
-from ps.client.calls import one_at_a_time
-from ps.client.checks import checked_number
-from ps.client.mail import MailCalls
-from ps.client.minimising import MinimisingCalls
+from ps.client.base import one_at_a_time
+from ps.client.lbfgs import MinimisingCalls
+from ps.client.p2p import MailCalls
+from ps.client.validation import checked_number
 from ps.errors import ConfigError
 from ps.messages import Barrier, Done, EpochDone, SetLr, Skipped, Stop
 from ps.types import Clock, WorkerId
-from ps.worker.leases import Leases
+from ps.worker.ops.data_leases import Leases
 from ps.worker.runtime import Worker
 
 REASON_BYTES_MAX = 8000

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, TypeAlias, overload
 import numpy as np
 
 from ps import wire
-from ps.client.checks import checked_names, checked_rows
 from ps.client.snapshot import Kept, Renewal, Snapshot, checked_age, checked_timeout, checked_version
+from ps.client.validation import checked_names, checked_rows
 from ps.compression.codecs import RAW, SAME
 from ps.config import RunConfig
 from ps.consistency import Cadence
@@ -22,9 +22,9 @@ from ps.tables.frame import packed_keys, read_page
 from ps.tables.keys import ids_of
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, Array, Float32, Int64, PeerId, WorkerId, server_peer
-from ps.worker.arrays import Arrays
-from ps.worker.port import Port
-from ps.worker.table_rows import PulledRows
+from ps.worker.encoding.arrays import Arrays
+from ps.worker.encoding.table_rows import PulledRows
+from ps.worker.io.driver import Port
 
 LOOK_S = 1.0  # a wait looks up so often: somebody may have closed the reader, or the servers may have left
 

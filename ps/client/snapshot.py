@@ -6,11 +6,11 @@ import operator
 from dataclasses import dataclass
 from typing import Any
 
-from ps.client.checks import checked_number
+from ps.client.validation import checked_number
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace
 from ps.types import Array
-from ps.worker.arrays import Arrays
+from ps.worker.encoding.arrays import Arrays
 
 
 @dataclass(frozen=True, slots=True, repr=False, eq=False)

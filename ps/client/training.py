@@ -7,7 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from ps.client.checks import (
+from ps.client.checkpoint_state import StateCalls
+from ps.client.table_rules import check_names, check_tables
+from ps.client.validation import (
     Gradients,
     checked_grads,
     checked_mapping,
@@ -18,17 +20,15 @@ from ps.client.checks import (
     checked_weight,
     nonfinite,
 )
-from ps.client.states import StateCalls
-from ps.client.table_rules import check_names, check_tables
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.rows import Lookup, Merged, Table
 from ps.types import Array
-from ps.worker.probe import measure
-from ps.worker.pulling import PullFuture
+from ps.worker.ops.bandwidth_probe import measure
+from ps.worker.ops.pull import PullFuture
+from ps.worker.ops.push_future import Accumulated, PushFuture, Refused
 from ps.worker.runtime import Worker
-from ps.worker.verdicts import Accumulated, PushFuture, Refused
 
 
 class TrainingCalls(StateCalls):

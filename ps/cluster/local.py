@@ -20,11 +20,11 @@ from ps.client.reader import Reader
 from ps.client.snapshot import Kept, Snapshot
 from ps.cluster.colocated import counted
 from ps.config import SPELLED, RunConfig
-from ps.controller.resuming import goes_on
+from ps.controller.checkpoint_io import goes_on
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.metrics import Snapshot as Measures
-from ps.server.recording import new_folder
-from ps.server.values import checksum
+from ps.server.replay_log.format import new_folder
+from ps.server.storage.values import checksum
 from ps.types import Array, Float32, Int64
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
 from ps.control.addresses import is_loopback, joined, split_address, that_answers
-from ps.control.hello import HELLO_S, Hello, LinkEnd, Welcome
+from ps.control.handshake import HELLO_S, Hello, LinkEnd, Welcome
 from ps.control.link import ControlLink
 from ps.errors import ConfigError, OutboxFull
 from ps.messages import Stop
@@ -39,10 +39,10 @@ from ps.transport.link_rates import Cards
 from ps.transport.shaped import ShapedTransport
 from ps.transport.zmq import ZmqTransport
 from ps.types import CONTROLLER, Array, PeerId, server_peer, worker_peer
-from ps.web.own import own_of_process
+from ps.web.probes import own_of_process
 from ps.wire import JOB_BYTES
-from ps.worker.port import TransportPort
-from ps.worker.reports import MEASURED_S
+from ps.worker.io.driver import TransportPort
+from ps.worker.io.reports import MEASURED_S
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")

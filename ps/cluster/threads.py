@@ -12,10 +12,10 @@ from typing import Any
 
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.client.run import run_client
+from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
-from ps.controller.runtime import ControllerRuntime
+from ps.controller.in_process import ControllerRuntime
 from ps.controller.status import status
 from ps.messages import Stop
 from ps.metrics import Snapshot
@@ -25,7 +25,7 @@ from ps.transport.base import Message, Unreachable
 from ps.transport.memory import MemoryNetwork, MemoryTransport
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.wire import JOB_BYTES
-from ps.worker.port import TransportPort
+from ps.worker.io.driver import TransportPort
 from ps.worker.runtime import Worker
 
 IDLE_S = 0.5  # servers look at their timers at least so often

@@ -16,7 +16,7 @@ from pydantic import Field
 from ps import kernels
 from ps.buffers import Pool
 from ps.compression.bundles import SOME
-from ps.compression.notes import RULE, WRITTEN
+from ps.compression.overrides import RULE, WRITTEN
 from ps.messages import FACTORS, RAW, SAME
 from ps.types import Array, Float32, UInt8
 

@@ -8,7 +8,7 @@ from functools import cache
 from typing import NamedTuple
 
 from ps import kernels
-from ps.compression import bundles, compressor, factors, notes
+from ps.compression import bundles, compressor, factors, overrides
 from ps.compression.base import Codec
 from ps.compression.bundles import SOME
 from ps.compression.none import Identity
@@ -75,8 +75,8 @@ class Codecs:
             bundles.check(item, frame.data)
         elif frame.codec == ROWS and frame.shared is None:
             check_rows(item, frame.data)
-        elif frame.codec in notes.NOTES and frame.shared is None:
-            notes.check(item, frame.codec, frame.data)
+        elif frame.codec in overrides.NOTES and frame.shared is None:
+            overrides.check(item, frame.codec, frame.data)
         elif frame.codec != FACTORS or item.dtype != "float32":
             checked(self.of_push(item), frame, item)
         else:

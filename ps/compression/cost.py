@@ -20,7 +20,7 @@ SERVER_FLOPS = {True: 6e10, False: 6e9}  # with native kernels; without
 
 @dataclass(frozen=True)
 class Machine:
-    """What the choice of a scheme reckons with; defaults stand for whatever is not measured (see ps.worker.probe).
+    """What the choice of a scheme reckons with; defaults stand for whatever is not measured (see ps.worker.ops.bandwidth_probe).
 
     `link_bytes_per_s`: of one worker to a server, while all others use theirs. `server_flops`: of one server, a
     multiplication and an addition counted as two.

@@ -13,8 +13,8 @@ from pydantic import BaseModel, Field, ValidationError
 from ps.compression.codecs import Codecs
 from ps.config.codec_rules import AUTO, chosen, wrong_pull, wrong_push
 from ps.config.every import every
-from ps.config.sharing import wrong_sharing
-from ps.config.split import wrong_split
+from ps.config.factor_broadcast import wrong_sharing
+from ps.config.pipeline import wrong_split
 from ps.consistency import Consistency, consistency
 from ps.errors import ConfigError
 from ps.keyspace import SLICE_ELEMENTS_MAX, SLICE_ELEMENTS_MIN, Options

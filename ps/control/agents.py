@@ -10,8 +10,8 @@ import time
 from collections.abc import Iterator
 
 from ps.control import control_pb2 as pb
-from ps.control.commands import check_address, fetch_status
-from ps.control.hello import Refusal
+from ps.control.admin_client import check_address, fetch_status
+from ps.control.handshake import Refusal
 from ps.control.key_check import KEY_S, check_key
 from ps.control.rpc import SERVICE, channel, grpc
 from ps.errors import ConfigError, DeadlineError, PeerError, StoppedError

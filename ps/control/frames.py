@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
-from ps.control.hello import Goodbye, Hello, Refusal, Role, Welcome
+from ps.control.handshake import Goodbye, Hello, Refusal, Role, Welcome
 from ps.errors import FrameError
 from ps.wire import JOB_BYTES
 

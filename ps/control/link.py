@@ -27,10 +27,10 @@ from ps.control.frames import (
     read_from_controller,
     to_controller,
 )
-from ps.control.hello import Goodbye, Hello, LinkEnd, Refusal, Welcome
-from ps.control.kept import GOT_EVERY, Kept
+from ps.control.handshake import Goodbye, Hello, LinkEnd, Refusal, Welcome
 from ps.control.key_check import KEY_S, check_key
 from ps.control.outbox import Outbox
+from ps.control.resend_buffer import GOT_EVERY, Kept
 from ps.control.rpc import SERVICE, aio, aio_channel, grpc
 from ps.errors import ConfigError, DeadlineError, FrameError, OutboxFull, PeerError, StoppedError
 from ps.transport.base import Unreachable

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import uvloop
 
-from ps.control.stdio import open_standard_files
+from ps.control.closed_stdio import open_standard_files
 from ps.errors import ConfigError, DeadlineError
 
 END_S = 3.0  # tasks that are left when the last connection closes have so long to end; then the thread is left behind

@@ -8,8 +8,8 @@ from functools import partial
 from ps.config import RunConfig
 from ps.config.auto import AUTO, Decision, decide, decided
 from ps.consistency import Gather
-from ps.controller.core import Controller
-from ps.controller.resuming import add_checkpoints
+from ps.controller.checkpoint_io import add_checkpoints
+from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from ps.controller.core import Controller
+from ps.controller.core.controller import Controller
 
 if TYPE_CHECKING:  # a controller of its own process has no server to load
     from ps.server.runtime import Server

@@ -14,10 +14,10 @@ import numpy as np
 from ps.client.client import Client
 from ps.data.rows import Rows, rows_of
 from ps.errors import ConfigError
+from ps.intervals import Span
 from ps.keyspace import NAME_BYTES_MAX
-from ps.kinds import COUNT_MAX
-from ps.spans import Span
 from ps.types import Array
+from ps.wire_fields import COUNT_MAX
 
 log = logging.getLogger("ps")
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from ps.control.addresses import is_loopback, split_address
 from ps.doctor.finding import WAIT_S, Finding, ok, problem, warning
-from ps.doctor.reach import Reach, Trouble, dial
+from ps.doctor.tcp_probe import Reach, Trouble, dial
 from ps.errors import ConfigError, Error
 from ps.transport.key import Key, OtherKey
 from ps.version import __version__
@@ -39,7 +39,7 @@ def cluster(address: str, say: Callable[[str], None], key: Key | None = None) ->
         return
     yield ok("controller", str(reach))
     say(f"the status of {address}")
-    from ps.control.commands import fetch_status
+    from ps.control.admin_client import fetch_status
 
     asked = time.time()
     try:

@@ -24,7 +24,7 @@ SLOW_US = 1000.0  # an idle machine needs a tenth of it
 HOST = "127.0.0.1"
 READER = """
 import sys
-from ps.transport.region import mapped
+from ps.transport.shm_region import mapped
 sys.exit(mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3])) is None)
 """
 
@@ -78,7 +78,7 @@ def _echo(server: ZmqTransport, worker: ZmqTransport) -> None:
 
 def neighbours() -> Iterator[Finding]:
     """A second process that reads this one's memory, as those of a run on one host do."""
-    from ps.transport.region import Region
+    from ps.transport.shm_region import Region
 
     what, remedy = "shared memory", "nothing fails; a container that hides /proc? a Python for Linux before 5.3?"
     try:
@@ -98,8 +98,8 @@ def neighbours() -> Iterator[Finding]:
 def control_plane() -> Iterator[Finding]:
     """A controller of our own, asked for its status over gRPC."""
     from ps.config import RunConfig
-    from ps.control.commands import fetch_status
-    from ps.controller.service import ControlServer
+    from ps.control.admin_client import fetch_status
+    from ps.controller.rpc.service import ControlServer
 
     with closing(ControlServer(RunConfig())) as server:
         address = server.start()

@@ -10,9 +10,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ps.control.machine import core_limit, in_words, least, meminfo, memory_limit
+from ps.control.host_info import core_limit, in_words, least, meminfo, memory_limit
 from ps.doctor.finding import Finding, ok, warning
-from ps.launch.exits import has_pidfd
+from ps.launch.process.exit_fd import has_pidfd
 
 FILES_MIN = 4096  # open files: each peer takes a few
 SHM_BYTES_MIN = 1 << 30

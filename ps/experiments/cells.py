@@ -16,10 +16,10 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from ps.cluster.colocated import counted, is_colocated
 from ps.config import SPELLED, RunConfig
 from ps.errors import ConfigError
-from ps.experiments.files import Arm, Experiment, Fault, Launch, Links, Setting, World
-from ps.launch.files import unknown_key
+from ps.experiments.config_file import Arm, Experiment, Fault, Launch, Links, Setting, World
+from ps.launch.config_file import unknown_key
 from ps.launch.options import look_beside, rules_of
-from ps.launch.rules import StopAfter
+from ps.launch.stop_rules import StopAfter
 from ps.plugins import describe
 
 Phase = Literal["tune", "final"]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ps.experiments.files import Report
+from ps.experiments.config_file import Report
 from ps.experiments.statistics import BOOTSTRAP_LEAST, SIGNS_LEAST, Interval, Verdict, judge
 from ps.experiments.summary import Summary
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
-from ps.launch.rules import RUN
+from ps.launch.stop_rules import RUN
 from ps.strict_json import json_text
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from ps.errors import ConfigError
 from ps.experiments.cells import Cell
 from ps.experiments.points import logged_row
 from ps.launch.options import Place, rules_of, threads_of
-from ps.launch.rules import RUN, Progress, Report, Rule
+from ps.launch.process.supervisor import Exit, Supervisor
 from ps.launch.run import used
-from ps.launch.supervisor import Exit, Supervisor
+from ps.launch.stop_rules import RUN, Progress, Report, Rule
 
 TICK_S = 0.1
 

@@ -15,7 +15,7 @@ from pydantic import BaseModel, ValidationError
 
 from ps.errors import ConfigError, FrameError
 from ps.experiments.cells import Cell, Settings, arms, count_cells, is_of, product
-from ps.experiments.files import Experiment, Tune, read_experiment
+from ps.experiments.config_file import Experiment, Tune, read_experiment
 from ps.experiments.packages import need
 from ps.experiments.points import Axis, axis_of, wholly_read
 from ps.experiments.statistics import Floats

@@ -13,17 +13,17 @@ from pathlib import Path
 from typing import Any
 
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, Error
-from ps.experiments import bucket, netlab, ranks
+from ps.experiments import netlab, ranks, token_bucket
 from ps.experiments.cells import Cell, digest_of
-from ps.experiments.files import Fault, Links
+from ps.experiments.config_file import Fault, Links
 from ps.experiments.points import FIGURES_S, axis_of, points, read_log, write_points
 from ps.experiments.sweep import read_object, write_whole
 from ps.experiments.virtual import run_virtual
 from ps.launch.options import Deed, Place, RunOptions
+from ps.launch.process.supervisor import Supervisor
 from ps.launch.run import run_cluster
-from ps.launch.supervisor import Supervisor
 from ps.strict_json import json_text
 
 
@@ -76,7 +76,7 @@ def _run(cell: Cell, folder: Path) -> dict[str, Any]:
         return {**_run_processes(cell, folder, netlab.place_of(cell)), "links": "netlab"}
     if cell.links == Links():
         return {**_run_processes(cell, folder, lambda name: Place()), "links": "none"}
-    return {**_run_processes(cell, folder, bucket.place_of(cell, folder)), "links": "token bucket"}
+    return {**_run_processes(cell, folder, token_bucket.place_of(cell, folder)), "links": "token bucket"}
 
 
 def end_of(path: Path) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from ps.experiments.cells import Settings, arms, spelled
-from ps.experiments.files import Experiment
-from ps.experiments.measures import Measured, measure
+from ps.experiments.config_file import Experiment
 from ps.experiments.results import AXES, Results, Run
+from ps.experiments.run_metrics import Measured, measure
 
 AXIS_WORDS = {
     "virtual": "virtual time: computed, not measured; the same in every repetition",

@@ -29,11 +29,11 @@ from ps.experiments.cells import (
     tuning_cells,
     worlds,
 )
+from ps.experiments.config_file import Best, Experiment, Tune, in_virtual_time, parse_experiment, read_experiment
 from ps.experiments.environment import environment
-from ps.experiments.files import Best, Experiment, Tune, in_virtual_time, parse_experiment, read_experiment
 from ps.experiments.points import wholly_read
-from ps.launch.files import read_text
-from ps.launch.supervisor import Exit, Supervisor
+from ps.launch.config_file import read_text
+from ps.launch.process.supervisor import Exit, Supervisor
 from ps.strict_json import json_text
 
 FOLDER = "ps-sweeps"

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from ps.experiments.cells import Settings, product
-from ps.experiments.files import Tune
+from ps.experiments.config_file import Tune
 from ps.experiments.findings import Finding, target_words
-from ps.experiments.measures import COSTS, network_mb, waited_for
 from ps.experiments.results import Results
+from ps.experiments.run_metrics import COSTS, network_mb, waited_for
 from ps.experiments.summary import Spread, Summary, by_condition, choices, settings_text
 from ps.experiments.sweep import score
 

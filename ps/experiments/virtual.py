@@ -16,21 +16,21 @@ from typing import Any
 
 from ps.client.client import Client
 from ps.cluster.local import HERE
-from ps.controller.logs import Logged, Logs
+from ps.controller.rpc.metric_queue import Logged, Logs
 from ps.controller.status import status
 from ps.experiments.cells import Cell
-from ps.experiments.files import Fault, Links
+from ps.experiments.config_file import Fault, Links
 from ps.experiments.points import FIGURES_S
-from ps.launch.figures import Figures
-from ps.launch.journal import Journal
+from ps.launch.job.exit_status import missed
+from ps.launch.job.monitor import TICK_S, Watch
+from ps.launch.job.sink_fanout import Journal
+from ps.launch.job.system_metrics import Figures
+from ps.launch.job.terminal import Plain
 from ps.launch.options import rules_of
-from ps.launch.outcomes import missed
-from ps.launch.rules import Rule, progress
 from ps.launch.sinks import Started, sinks_of
-from ps.launch.view import Plain
-from ps.launch.watch import TICK_S, Watch
+from ps.launch.stop_rules import Rule, progress
 from ps.messages import Log
-from ps.server.values import checksum
+from ps.server.storage.values import checksum
 from ps.sim.loop import Simulator
 from ps.sim.network import Host, Network
 from ps.types import PeerId, server_peer, worker_peer

@@ -14,7 +14,7 @@ from ps.errors import ConfigError
 from ps.jax.trees import Tree, arrays, named, trainable
 from ps.tables.rows import Rows
 from ps.types import Array
-from ps.worker.pulling import PullFuture
+from ps.worker.ops.pull import PullFuture
 
 if TYPE_CHECKING:
     import optax
@@ -158,7 +158,7 @@ def _update(inner: optax.GradientTransformation) -> Any:
 def _transformation(optimizer: Any) -> optax.GradientTransformation:
     """What steps on this worker."""
     if isinstance(optimizer, str):
-        from ps.jax.twins import optax_of
+        from ps.jax.optimizer_map import optax_of
 
         return optax_of(optimizer)
     if not _is_transformation(optimizer):

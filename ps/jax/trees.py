@@ -9,8 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ps.client.checks import checked_mapping
-from ps.client.columns import one_shape
+from ps.client.id_parsing import one_shape
+from ps.client.validation import checked_mapping
 from ps.errors import ConfigError
 from ps.tables.rows import Table
 from ps.types import Array

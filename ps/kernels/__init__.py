@@ -9,15 +9,15 @@ codecs take float32 and flat bytes, which may start anywhere; their sums are `gr
 
 from __future__ import annotations
 
-from ps.kernels import basic, compensation, factors, floats, lowrank, onebit, quantise, rows, sparse, threshold, updates
+from ps.kernels import basic, compensation, factors, floats, lowrank, onebit, quantize, rows, sparse, threshold, updates
 from ps.kernels.basic import dots, power, sum_of_squares
+from ps.kernels.blockwise import blocks
 from ps.kernels.dispatch import IN_USE, available, kernel
 from ps.kernels.floats import HALF_BITS_MAX, HALF_BLOCK, SCALE_BITS_MAX, SCALE_BITS_MIN, split_halves
 from ps.kernels.groups import FLOAT32_MAX
 from ps.kernels.lowrank import factor, product_add, product_bound
 from ps.kernels.onebit import words
-from ps.kernels.quantise import INT8_LEVELS, bits_of_levels, random_key, unit_max
-from ps.kernels.walk import blocks
+from ps.kernels.quantize import INT8_LEVELS, bits_of_levels, random_key, unit_max
 
 all_finite = kernel(basic.all_finite)
 weighted_sum = kernel(basic.weighted_sum)
@@ -43,11 +43,11 @@ onebit_move = kernel(onebit.onebit_move)
 onebit_finite = kernel(onebit.onebit_finite)
 sign_encode = kernel(onebit.sign_encode)
 sign_decode_add = kernel(onebit.sign_decode_add)
-int8_encode = kernel(quantise.int8_encode)
-int8_decode_add = kernel(quantise.int8_decode_add)
-qsgd_encode = kernel(quantise.qsgd_encode)
-qsgd_decode_add = kernel(quantise.qsgd_decode_add)
-qsgd_code_max = kernel(quantise.qsgd_code_max)
+int8_encode = kernel(quantize.int8_encode)
+int8_decode_add = kernel(quantize.int8_decode_add)
+qsgd_encode = kernel(quantize.qsgd_encode)
+qsgd_decode_add = kernel(quantize.qsgd_decode_add)
+qsgd_code_max = kernel(quantize.qsgd_code_max)
 half_encode = kernel(floats.half_encode)
 half_decode_add = kernel(floats.half_decode_add)
 bfloat_encode = kernel(floats.bfloat_encode)

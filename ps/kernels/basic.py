@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ps.kernels.walk import BLOCK, blocks, cast
+from ps.kernels.blockwise import BLOCK, blocks, cast
 from ps.types import Float
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from ps.kernels.blockwise import blocks, cast
 from ps.kernels.updates import blend_square
-from ps.kernels.walk import blocks, cast
 from ps.types import Float
 
 

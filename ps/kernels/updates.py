@@ -11,7 +11,7 @@ import math
 
 import numpy as np
 
-from ps.kernels.walk import blocks, cast
+from ps.kernels.blockwise import blocks, cast
 from ps.types import Float
 
 

@@ -13,11 +13,11 @@ from ps.cluster.processes import JOIN_S, job_id
 from ps.control import control_pb2 as pb
 from ps.control.agents import AgentLink
 from ps.errors import ConfigError
-from ps.launch.journal import make_log_dir
+from ps.launch.job.monitor import TICK_S
+from ps.launch.job.sink_fanout import make_log_dir
+from ps.launch.job.terminal import Plain
 from ps.launch.options import check_script, cluster_environment, worker_environment
-from ps.launch.supervisor import Exit, Supervisor
-from ps.launch.view import Plain
-from ps.launch.watch import TICK_S
+from ps.launch.process.supervisor import Exit, Supervisor
 from ps.transport.key import Key
 
 IDLE_S = 1.0  # an agent without a job looks so often whether its controller is still there

@@ -15,13 +15,13 @@ from typing import Any, NamedTuple
 from ps.cluster.colocated import counted, is_colocated
 from ps.config import SPELLED, RunConfig
 from ps.errors import ConfigError
-from ps.launch.figures import FIGURES_S
-from ps.launch.room import check_room
-from ps.launch.rules import Rule, patience, stop_after, stop_when
+from ps.launch.job.system_metrics import FIGURES_S
+from ps.launch.process.preflight import check_room
+from ps.launch.process.supervisor import GRACE_S, Supervisor
 from ps.launch.save import check_target
 from ps.launch.sinks import LOG_TO, Sink, sinks_of
-from ps.launch.supervisor import GRACE_S, Supervisor
-from ps.server.recording import new_folder
+from ps.launch.stop_rules import Rule, patience, stop_after, stop_when
+from ps.server.replay_log.format import new_folder
 from ps.transport.key import VARIABLE, Key, key_in
 
 LOG_DIR = "ps-logs"

@@ -15,11 +15,17 @@ from typing import Protocol
 
 from ps.cluster.colocated import endpoint
 from ps.config import RunConfig
-from ps.controller.checkpoints import LAST_S
-from ps.controller.resuming import goes_on
+from ps.controller.checkpoint_io import goes_on
+from ps.controller.core.checkpoint import LAST_S
 from ps.errors import ConfigError, Error
-from ps.launch.figures import Figures
-from ps.launch.journal import Journal, make_log_dir, run_name
+from ps.launch.dashboard.routes import Page, on_show
+from ps.launch.dashboard.state import Shown
+from ps.launch.job.exit_status import Failure, ended, failed, missed
+from ps.launch.job.monitor import TICK_S, Last, Watch, Watched
+from ps.launch.job.sink_fanout import Journal, make_log_dir, run_name
+from ps.launch.job.system_metrics import Figures
+from ps.launch.job.terminal import View, open_view, write
+from ps.launch.job.workers import SETTLE_S, Workers
 from ps.launch.options import (
     Deed,
     RunOptions,
@@ -28,16 +34,10 @@ from ps.launch.options import (
     server_environment,
     worker_environment,
 )
-from ps.launch.outcomes import Failure, ended, failed, missed
-from ps.launch.page.board import Shown
-from ps.launch.page.serving import Page, on_show
-from ps.launch.rules import Rule, progress
+from ps.launch.process.supervisor import Exit, Supervisor
 from ps.launch.save import FINISH_S, partial_file, save_command, without_values
 from ps.launch.sinks import Sink, Started
-from ps.launch.supervisor import Exit, Supervisor
-from ps.launch.view import View, open_view, write
-from ps.launch.watch import TICK_S, Last, Watch, Watched
-from ps.launch.workers import SETTLE_S, Workers
+from ps.launch.stop_rules import Rule, progress
 from ps.strict_json import json_text
 from ps.transport.key import Key
 
@@ -48,7 +48,7 @@ SERVER = (sys.executable, "-P", "-m", "ps.launch.server")  # -P: nothing of the 
 
 
 class Control(Watched, Protocol):
-    """What the launcher needs of `ps.controller.service.ControlServer`."""
+    """What the launcher needs of `ps.controller.rpc.service.ControlServer`."""
 
     @property
     def job(self) -> bytes: ...
@@ -433,7 +433,7 @@ def run_cluster(
             if options.http is not None or options.page:
                 page = stack.enter_context(on_show(options.http or "127.0.0.1:0", options.read_key()))
             if options.on is not None:
-                from ps.launch.engines.placing import placed  # late: few need it
+                from ps.launch.engines.placement import placed  # late: few need it
 
                 options = stack.enter_context(placed(options))
             return _run_all(options, make_control, server, page)
@@ -498,7 +498,7 @@ def _run_once(
 
 
 def _control_server(config: RunConfig, key: Key | None, address: str, http: str) -> Control:
-    from ps.controller.service import ControlServer  # late: it brings grpc
+    from ps.controller.rpc.service import ControlServer  # late: it brings grpc
 
     return ControlServer(config, host=address, hold=True, key=key, http=http)
 

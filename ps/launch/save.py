@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import ps
 from ps.errors import ConfigError, Error
-from ps.launch.shutdown import SIGNALS
+from ps.launch.process.signals import SIGNALS
 
 if TYPE_CHECKING:
     from ps.types import Array

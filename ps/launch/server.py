@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ps.errors import Error
-from ps.launch.shutdown import Asked
+from ps.launch.process.signals import Asked
 from ps.launch.startup import for_good
 
 if TYPE_CHECKING:
-    from ps.control.hello import LinkEnd
+    from ps.control.handshake import LinkEnd
 
 
 def main() -> int:
@@ -48,7 +48,7 @@ def serve(listen: str, advertise: str = "", asked: Asked | None = None, record: 
     DeadlineError when there is none.
     """
     with for_good():  # late: arrays and sockets bring threads, which Asked must come before
-        from ps.launch.serving import serve_shard
+        from ps.launch.serve.primary import serve_shard
 
     return serve_shard(listen, advertise, asked, record)
 

@@ -54,8 +54,7 @@ from ps.messages.fields import (
     Text,
     Worker,
 )
-from ps.messages.mail import Factored, Mail, MailHad, Missed, Partner, PartnerOver
-from ps.messages.minimising import (
+from ps.messages.lbfgs import (
     MEMORY_MAX,
     POINT,
     SUM,
@@ -72,6 +71,7 @@ from ps.messages.minimising import (
     Term,
     WantPoint,
 )
+from ps.messages.p2p import Factored, Mail, MailHad, Missed, Partner, PartnerOver
 from ps.messages.shards import (
     Committed,
     CommittedByAll,

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import field
 from typing import Annotated
 
-from ps.kinds import CODES_E, INT64, RANK
 from ps.messages.fields import (
     AtClock,
     Codecs,
@@ -19,6 +18,7 @@ from ps.messages.fields import (
 )
 from ps.types import frozen
 from ps.wire import message
+from ps.wire_fields import CODES_E, INT64, RANK
 
 # ---- worker -> shard ------------------------------------------------------------------------------------------------
 

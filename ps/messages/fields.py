@@ -10,8 +10,22 @@ from typing import Annotated, Any, Self, TypeAlias
 import numpy as np
 
 from ps.keyspace import NAME_BYTES_MAX, Options, Parameter
-from ps.kinds import ARRAY, CODECS_K, COUNT, COUNTS_E, FLAG, IDS_E, RANK, REAL, listing, optional, table, text, tuple_of
 from ps.types import Clock, Int64, WorkerId
+from ps.wire_fields import (
+    ARRAY,
+    CODECS_K,
+    COUNT,
+    COUNTS_E,
+    FLAG,
+    IDS_E,
+    RANK,
+    REAL,
+    listing,
+    optional,
+    table,
+    text,
+    tuple_of,
+)
 
 TEXT_MAX = 16 << 10
 Worker: TypeAlias = Annotated[WorkerId, RANK]
@@ -27,7 +41,9 @@ Codecs: TypeAlias = Annotated[list[int], CODECS_K]
 
 RATE_MAX = 1e15  # positions of a data set per second
 RAW = 0  # codec ids in codec_K: the slice itself
-FACTORS = 11  # rows of a product, see ps.compression.factors; of values, which products made them: ps.compression.told
+FACTORS = (
+    11  # rows of a product, see ps.compression.factors; of values, which products made them: ps.compression.factor_step
+)
 SAME = 255  # nothing new
 IN_ORDER: Int64 = np.empty(0, np.int64)
 

@@ -89,7 +89,7 @@ class Led:
     """Controller -> workers and readers: another server leads this shard from now on."""
 
     shard: Number
-    seat: Number  # see `ps.controller.seats`
+    seat: Number  # see `ps.controller.core.replica_roles`
     place: Text = ""  # where it listens, between processes
 
 
@@ -137,7 +137,7 @@ class Follow:
 @message(80)
 @frozen
 class Fed:
-    """Leading server -> follower: the next of its stream; what it is stands in the buffers (`ps.server.stream`).
+    """Leading server -> follower: the next of its stream; what it is stands in the buffers (`ps.server.replication.stream`).
 
     stream: counts those that this server has begun.
     """

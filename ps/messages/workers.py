@@ -6,10 +6,10 @@ from dataclasses import field
 from typing import Annotated
 
 from ps.keyspace import NAME_BYTES_MAX
-from ps.kinds import INT64, REAL, text, tuple_of
 from ps.messages.fields import IN_ORDER, Array64, AtClock, Flag, Number, Real, Specs, Text, Worker
 from ps.types import frozen
 from ps.wire import message
+from ps.wire_fields import INT64, REAL, text, tuple_of
 
 LOG_VALUES_MAX = 256  # that one `Log` takes
 

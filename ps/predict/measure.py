@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter
 from ps.launch.options import RunOptions, check_script, look_beside

@@ -14,9 +14,9 @@ from typing import Any
 from ps.cluster.colocated import COLOCATED
 from ps.config import RunConfig
 from ps.consistency import Consistency
-from ps.controller.memory import bill_of
+from ps.controller.memory_estimate import bill_of
 from ps.errors import ConfigError
-from ps.experiments.files import Link
+from ps.experiments.config_file import Link
 from ps.keyspace import empty_map, place
 from ps.optim import optimizer as make_optimizer
 from ps.optim.sgd import Sgd

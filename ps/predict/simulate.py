@@ -13,7 +13,7 @@ import numpy as np
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell, untuned_cells
-from ps.experiments.files import Experiment
+from ps.experiments.config_file import Experiment
 from ps.experiments.tables import Table
 from ps.experiments.virtual import network_of
 from ps.predict.profile import Codec, Measured

@@ -10,7 +10,7 @@ import numpy as np
 
 from ps.compression.codecs import Frame
 from ps.errors import ConfigError, FrameError
-from ps.server.recording import CRC, HEADER_LINE_MAX, PREFIX, PREFIX_BYTES, Entry, Header, file_of, unpacked
+from ps.server.replay_log.format import CRC, HEADER_LINE_MAX, PREFIX, PREFIX_BYTES, Entry, Header, file_of, unpacked
 
 
 class Recording:

@@ -14,10 +14,10 @@ import numpy as np
 
 from ps.buffers import Buffer
 from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.notes import RULE, Rule, rules_frame, rules_of
+from ps.compression.overrides import RULE, Rule, rules_frame, rules_of
 from ps.config import RunConfig
 from ps.config.codec_rules import AUTO
-from ps.config.split import replicas
+from ps.config.pipeline import replicas
 from ps.consistency import Cadence, Gather
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace, Slice
@@ -26,12 +26,12 @@ from ps.optim.base import Optimizer
 from ps.optim.wrapper import Wrapper
 from ps.record.reader import Recording
 from ps.server.build import build_follower
-from ps.server.recording import End, Registered
-from ps.server.records import Added, Adopted, Commit, Initialised, Joined, LrChanged, Record
-from ps.server.values import checksum
+from ps.server.core.log_records import Added, Adopted, Commit, Initialised, Joined, LrChanged, Record
+from ps.server.replay_log.format import End, Registered
+from ps.server.storage.values import checksum
 from ps.types import Array
-from ps.worker.arrays import Arrays
-from ps.worker.encoder import Encoder, Packed, encoder_seed
+from ps.worker.encoding.arrays import Arrays
+from ps.worker.encoding.encoder import Encoder, Packed, encoder_seed
 
 
 @dataclass(frozen=True)

@@ -13,15 +13,15 @@ from ps.checkpoint.writer import Writer
 from ps.config import RunConfig
 from ps.consistency import Gather
 from ps.metrics import Metrics
-from ps.server.core import Shard
-from ps.server.follower import Follower
-from ps.server.ledger import Ledger
-from ps.server.recorder import Recorder
-from ps.server.recording import Header
-from ps.server.records import Commit, Record
-from ps.server.resuming import Source
+from ps.server.checkpoint.restore import Source
+from ps.server.core.ledger import Ledger
+from ps.server.core.log_records import Commit, Record
+from ps.server.core.shard import Shard
+from ps.server.replay_log.format import Header
+from ps.server.replay_log.writer import Recorder
+from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
-from ps.server.values import Values
+from ps.server.storage.values import Values
 from ps.transport.base import Message
 from ps.types import PeerId
 

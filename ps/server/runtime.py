@@ -10,11 +10,13 @@ from ps import wire
 from ps.buffers import Empty, own_memory
 from ps.checkpoint.writer import Writer
 from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.notes import NOTES, WRITTEN, clash
+from ps.compression.overrides import NOTES, WRITTEN, clash
 from ps.errors import ConfigError, Error, FrameError, PeerError
 from ps.messages import Copied, Follow, Followed, Had, Init, Probe, Pull, Push, Read, RecordedSpec, Rejected
 from ps.metrics import Metrics
-from ps.server.actions import (
+from ps.server.checkpoint.restore import Source
+from ps.server.checkpoint.save import Parts
+from ps.server.core.actions import (
     Action,
     Answer,
     Apply,
@@ -28,21 +30,19 @@ from ps.server.actions import (
     Take,
     Waited,
 )
-from ps.server.answers import Answers
-from ps.server.core import Shard
-from ps.server.follower import Follower
-from ps.server.parts import Parts
-from ps.server.payloads import Payloads
-from ps.server.pieces import put
-from ps.server.recorder import Recorder
-from ps.server.recording import Registered
-from ps.server.records import NUMBERS_ONLY, Added, Adopted, Commit, Initialised, Left, Record, Resumed, Sent
-from ps.server.resuming import Source
-from ps.server.rounds import Rounds
-from ps.server.stream import Stream
-from ps.server.values import Values, checksum
-from ps.server.vectors import FOR_VECTORS, Vectors
-from ps.server.views import OwnViews
+from ps.server.core.log_records import NUMBERS_ONLY, Added, Adopted, Commit, Initialised, Left, Record, Resumed, Sent
+from ps.server.core.shard import Shard
+from ps.server.core.sync_commit import Rounds
+from ps.server.lbfgs import FOR_VECTORS, Vectors
+from ps.server.pull_replies import Answers
+from ps.server.replay_log.format import Registered
+from ps.server.replay_log.writer import Recorder
+from ps.server.replication.follower import Follower
+from ps.server.replication.stream import Stream
+from ps.server.storage.pull_deltas import OwnViews
+from ps.server.storage.slice_state import put
+from ps.server.storage.values import Values, checksum
+from ps.server.validation import Payloads
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId, worker_peer

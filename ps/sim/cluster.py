@@ -12,16 +12,16 @@ from typing import Any, TypeVar
 
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.client.run import run_client
+from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.status import status
 from ps.errors import ConfigError, DeadlineError
 from ps.metrics import Snapshot
 from ps.sim.loop import JOB, Simulator
 from ps.sim.network import Network
-from ps.sim.scripts import Killed, Script
+from ps.sim.script_threads import Killed, Script
 from ps.types import PeerId, server_peer, worker_peer
-from ps.worker.port import Port
+from ps.worker.io.driver import Port
 
 R = TypeVar("R")
 CLOSE_S = 5.0  # `close` waits so long for threads, then leaves them behind

@@ -8,19 +8,19 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from ps.client.run import run_client
+from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
-from ps.controller.runtime import ControllerRuntime
+from ps.controller.in_process import ControllerRuntime
 from ps.messages import Stop
 from ps.server.build import build_follower, build_server
-from ps.server.follower import Follower
-from ps.server.records import Commit, Record
+from ps.server.core.log_records import Commit, Record
+from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
-from ps.sim.copies import LATER_S, Copies
 from ps.sim.links import LinkFaults, Links
 from ps.sim.network import Network, Processor, Wires
-from ps.sim.scripts import Script, closed_lock
+from ps.sim.replicas import LATER_S, Copies
+from ps.sim.script_threads import Script, closed_lock
 from ps.sim.staleness import Imposed
 from ps.sim.timeline import Timeline
 from ps.transport.base import Message

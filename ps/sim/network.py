@@ -19,8 +19,8 @@ from dataclasses import dataclass, field, fields
 from functools import partial
 
 from ps.errors import ConfigError
-from ps.server.core import Shard
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
+from ps.server.core.shard import Shard
 from ps.sim.timeline import Timeline
 from ps.types import CONTROLLER, PeerId
 

@@ -9,18 +9,18 @@ from random import Random
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ps.messages import Code, Join, Place, Spec, Values
-from ps.server.actions import Action, Answer, Apply, Waited
-from ps.server.actions import Send as ServerSend
 from ps.server.build import build_shard
-from ps.server.records import Commit, Record
+from ps.server.core.actions import Action, Answer, Apply, Waited
+from ps.server.core.actions import Send as ServerSend
+from ps.server.core.log_records import Commit, Record
 from ps.sim.network import Processor
 from ps.transport.priorities import priority_of
 from ps.types import CONTROLLER, PeerId, WorkerId, server_peer, worker_peer
 from ps.wire import LEAST_BYTES, PART_BYTES
-from ps.worker.actions import Action as WorkerAction
-from ps.worker.actions import Send, Settled
-from ps.worker.core import Session
-from ps.worker.resends import Key, Resends
+from ps.worker.core.actions import Action as WorkerAction
+from ps.worker.core.actions import Send, Settled
+from ps.worker.core.retransmit import Key, Resends
+from ps.worker.core.session import Session
 
 if TYPE_CHECKING:
     from ps.sim.scale import Cluster

@@ -24,13 +24,13 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
 from ps.messages import Ask, Leave, LeaveDone, Pull, Push, Tick, Ticked, Values, Verdicts
-from ps.server.records import Record
+from ps.server.core.log_records import Record
 from ps.sim.loop import JOB
 from ps.sim.network import Network, Wires
 from ps.sim.peers import ShardPeer, WorkerPeer
 from ps.sim.timeline import Timeline
 from ps.types import PeerId
-from ps.worker.progress import knows_updates
+from ps.worker.core.progress import knows_updates
 
 Watch = Callable[[int, Record], None]
 Shape: TypeAlias = tuple[Any, ...]

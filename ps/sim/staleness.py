@@ -18,7 +18,7 @@ from ps.consistency import Cadence, Gather
 from ps.errors import ConfigError
 from ps.files import read_text
 from ps.messages import Values
-from ps.server.records import Commit, Initialised, Record
+from ps.server.core.log_records import Commit, Initialised, Record
 from ps.server.runtime import Server
 from ps.transport.base import Message
 from ps.types import Array

@@ -12,12 +12,12 @@ from ps import kernels
 from ps.kernels.rows import WAITING, UInt32, UInt64
 from ps.keyspace import Parameter, Slice
 from ps.optim.base import Optimizer, Step
-from ps.tables.first import first
+from ps.tables.eviction import Life, entries, most_rows
 from ps.tables.frame import KEY_BYTES, MARK_REST, MARK_SHIFT, decode, encode, page, page_rows
-from ps.tables.frozen import Frozen, name_of
+from ps.tables.initializers import first
 from ps.tables.keys import salt_of
-from ps.tables.life import Life, entries, most_rows
 from ps.tables.rows import grouped
+from ps.tables.snapshot import Frozen, name_of
 from ps.tables.undo import Undo
 from ps.types import Array, Float32, UInt8
 

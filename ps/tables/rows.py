@@ -11,8 +11,8 @@ from ps import kernels
 from ps.errors import ConfigError, FrameError
 from ps.kernels.rows import UInt32, UInt64, mix
 from ps.keyspace import Options, Parameter
-from ps.tables.first import first
 from ps.tables.frame import FRAME_BYTES_MAX, KEY_BYTES, encode
+from ps.tables.initializers import first
 from ps.tables.keys import words_of
 from ps.types import Array, Float32, Int64, UInt8
 

@@ -10,11 +10,11 @@ import numpy as np
 
 from ps.errors import StoppedError
 from ps.messages import Code
-from ps.server.follower import Follower
+from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
 from ps.sim.loop import Simulator
-from ps.sim.scripts import Script
-from ps.testing.witness import Witness
+from ps.sim.script_threads import Script
+from ps.testing.invariants import Witness
 from ps.testing.worker_model import Life
 
 

@@ -15,14 +15,14 @@ from typing import Any
 
 import numpy as np
 
-from ps.client.checks import Gradients
 from ps.client.client import Client
+from ps.client.validation import Gradients
 from ps.compression.factors import Factors
 from ps.config import RunConfig
 from ps.keyspace import Options
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.testing.faults import (
     Crash,
     Cut,
@@ -39,7 +39,7 @@ from ps.testing.faults import (
     draw_schedule,
 )
 from ps.testing.final_state import check_aftermath
-from ps.testing.witness import Batch, Broken, Witness
+from ps.testing.invariants import Batch, Broken, Witness
 from ps.testing.worker_model import Life
 from ps.transport.base import Message
 from ps.types import Array, PeerId, worker_peer

@@ -8,18 +8,18 @@ from typing import Any
 
 import numpy as np
 
-from ps.client.checks import Gradients
 from ps.client.client import Client
+from ps.client.validation import Gradients
 from ps.compression.base import Memory
 from ps.compression.codecs import FACTORS, RAW, Frame
 from ps.compression.factors import Factors
 from ps.messages import Code, Ticked, Values, Verdicts
 from ps.optim.base import Step
 from ps.tables.rows import Rows
-from ps.testing.witness import PushSeen, Witness
+from ps.testing.invariants import PushSeen, Witness
 from ps.types import Array, PeerId
-from ps.worker.actions import Action, Left, PushEntry, Settled
-from ps.worker.verdicts import PushFuture
+from ps.worker.core.actions import Action, Left, PushEntry, Settled
+from ps.worker.ops.push_future import PushFuture
 
 
 class Life:

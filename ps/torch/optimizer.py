@@ -16,14 +16,15 @@ from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.rows import Rows
-from ps.torch.awaited import arrived
 from ps.torch.embedding import embeddings_of
 from ps.torch.factors import LinearFactors
 from ps.torch.gradients import Gradients
-from ps.torch.groups import About, member
 from ps.torch.names import Enrolled, names_of
+from ps.torch.optimizer_map import has_moments, rate_of
 from ps.torch.overlap import Overlap, unhook
-from ps.torch.rules import Rules
+from ps.torch.param_groups import Rules
+from ps.torch.pending_params import arrived
+from ps.torch.process_group import About, member
 from ps.torch.state import (
     Stateful,
     load_object_state,
@@ -36,8 +37,7 @@ from ps.torch.state import (
     restored,
 )
 from ps.torch.tensors import Mirror, plain_model
-from ps.torch.twins import has_moments, rate_of
-from ps.torch.written import Written, remember
+from ps.torch.write_detection import Written, remember
 from ps.types import Array
 
 log = logging.getLogger("ps")

@@ -14,12 +14,12 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from ps.client.client import Client
 from ps.compression.factors import Factors
 from ps.errors import ConfigError, Error
-from ps.torch.awaited import expect, is_awaited, put_back
+from ps.torch.pending_params import expect, is_awaited, put_back
 from ps.torch.tensors import Mirror, gradient, outside_graphs
-from ps.torch.written import digest, remember
+from ps.torch.write_detection import digest, remember
 from ps.types import Array
 from ps.wire import PART_BYTES
-from ps.worker.pulling import PullFuture
+from ps.worker.ops.pull import PullFuture
 
 log = logging.getLogger("ps")
 

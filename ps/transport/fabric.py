@@ -25,9 +25,9 @@ import numpy as np
 from ps.buffers import Buffer, Pool
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
-from ps.transport.lending import NOTE, large_in, with_places
 from ps.transport.packing import FAR
-from ps.transport.region import PIECE_BYTES, PLACED_BYTES, Region
+from ps.transport.shm_buffers import NOTE, large_in, with_places
+from ps.transport.shm_region import PIECE_BYTES, PLACED_BYTES, Region
 from ps.types import Array, PeerId
 
 log = logging.getLogger("ps")

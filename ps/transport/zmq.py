@@ -37,10 +37,10 @@ from ps.transport.connections import Flight, Way
 from ps.transport.curve import Door, lock, unlock
 from ps.transport.fabric import Card, Far
 from ps.transport.key import Key
-from ps.transport.lending import Neighbour, ends_of
-from ps.transport.neighbours import HAS_READ, NO_OFFER, Neighbours
 from ps.transport.packing import FAR, LARGE_BYTES, OFFER, PLACED, PLAIN, READ, kind_of, packed, unpacked
-from ps.transport.region import PLACED_BYTES
+from ps.transport.shm_buffers import Neighbour, ends_of
+from ps.transport.shm_peers import HAS_READ, NO_OFFER, Neighbours
+from ps.transport.shm_region import PLACED_BYTES
 from ps.transport.sockets import FLUSH_S, UNREAD_MAX, end_monitor, is_readable, monitor_of, new_socket, option_of
 from ps.transport.sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # programs know it from here
 from ps.transport.wakeup import Bell

@@ -11,19 +11,19 @@ from ps.metrics import Metrics
 from ps.tables.rows import Lookup
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
-from ps.worker.ahead import Ahead
-from ps.worker.dense_or_factors import DenseOrFactors
-from ps.worker.engine import Engine
-from ps.worker.enrolling import enroll
-from ps.worker.keeping import Keeping
-from ps.worker.notes import Notes
-from ps.worker.pace import Pace
-from ps.worker.port import Port
-from ps.worker.pulling import PullFuture
-from ps.worker.pushing import Pushed, Pushing
-from ps.worker.registration import Registration
-from ps.worker.table_rows import NOTHING, PulledRows
-from ps.worker.unfinished import Unfinished
+from ps.worker.encoding.factor_choice import DenseOrFactors
+from ps.worker.encoding.table_rows import NOTHING, PulledRows
+from ps.worker.io.driver import Port
+from ps.worker.io.event_loop import Engine
+from ps.worker.io.join import enroll
+from ps.worker.ops.checkpoint import Keeping
+from ps.worker.ops.loop_checks import Unfinished
+from ps.worker.ops.overlapped_sync import Ahead
+from ps.worker.ops.overrides import Notes
+from ps.worker.ops.pull import PullFuture
+from ps.worker.ops.push import Pushed, Pushing
+from ps.worker.ops.registration import Registration
+from ps.worker.ops.step_timer import Pace
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # rows of tables, by name
 NO_LOOKUPS: Lookups = {}

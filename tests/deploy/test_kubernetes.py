@@ -14,9 +14,9 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
+from ps.launch.config_file import ControllerFile, read_file
 from ps.launch.engines.base import Asked
 from ps.launch.engines.kubernetes import planned
-from ps.launch.files import ControllerFile, read_file
 from tests.docs.commands import check_psctl
 
 FOLDER = Path(__file__).resolve().parents[2] / "deploy/kubernetes"

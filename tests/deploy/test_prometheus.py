@@ -15,9 +15,9 @@ import pytest
 import yaml
 
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
-from ps.launch.page.board import Board
-from ps.launch.page.families import families
+from ps.controller.rpc.service import ControlServer
+from ps.launch.dashboard.prometheus import families
+from ps.launch.dashboard.state import Board
 from ps.web.exposition import text
 from tests.docs.pages import PAGES, ROOT
 from tests.unit.web.test_exposition import every_measure

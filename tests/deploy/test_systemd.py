@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.launch.supervisor import CLOSE_S, GRACE_S
+from ps.launch.process.supervisor import CLOSE_S, GRACE_S
 from tests.docs.commands import check_psctl, check_toml
 from tests.docs.pages import ROOT
 

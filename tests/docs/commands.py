@@ -122,8 +122,8 @@ CHECKS: dict[str, Callable[[list[str]], Any]] = {
 
 def check_toml(text: str, name: str) -> None:
     """By the reader of experiment files where it has a script, else as options of `psctl run`. Raises: ConfigError."""
-    from ps.experiments.files import parse_experiment
-    from ps.launch.files import RunFile, read_file
+    from ps.experiments.config_file import parse_experiment
+    from ps.launch.config_file import RunFile, read_file
 
     if "script" in tomllib.loads(text):
         parse_experiment(Path(name), text)

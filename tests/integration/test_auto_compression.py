@@ -10,7 +10,7 @@ from ps.config import RunConfig
 from ps.config.auto import decide, decided
 from ps.keyspace import Options, Parameter
 from ps.sim.network import Host, Network
-from ps.worker import probe
+from ps.worker.ops import bandwidth_probe
 
 GIGABIT = 1.25e8  # bytes per second
 WIDE = Parameter("w", (1024, 1024), "float32")
@@ -36,7 +36,7 @@ def train(client: ps.Client) -> dict[str, int]:
 def test_everybody_is_told_what_pays_on_the_measured_link(
     consistency: str, seed: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(probe, "measured", lambda worker, timeout_s: GIGABIT / 100)
+    monkeypatch.setattr(bandwidth_probe, "measured", lambda worker, timeout_s: GIGABIT / 100)
     raw, encoded = 4 * 4096, 16 + 8 * (8 + 64)  # of a slice of 4096 elements
     with ps.LocalCluster(workers=2, consistency=consistency, compression="auto", seed=seed) as cluster:
         for sizes in cluster.run(train):

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import ps
-from ps.worker import registration
+from ps.worker.ops import registration
 from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, our_threads, steps, until_stopped
 
 CHECKOUT = Path(__file__).resolve().parents[2]

@@ -16,7 +16,7 @@ from ps.config import RunConfig
 from ps.errors import ConfigError, Error
 from ps.record.reader import Recording, recordings
 from ps.record.replay import Replay
-from ps.server.recording import End, file_of, packed, prefix_of
+from ps.server.replay_log.format import End, file_of, packed, prefix_of
 from ps.sim.loop import Simulator
 from tests.recorded import MOMENTUM, one_slice, record, train
 from tests.sim.helpers import end_scripts
@@ -103,7 +103,7 @@ def test_files_that_are_missing_or_others_are_named(tape: Path, spoil: Callable[
 
 
 def test_another_version_is_refused(tape: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ps.server.recording.VERSION", 2)
+    monkeypatch.setattr("ps.server.replay_log.format.VERSION", 2)
     record(tape)
     monkeypatch.undo()
     with pytest.raises(ConfigError, match=r"server-0\.record: expected a recording of version 1, got version 2; "):

@@ -15,7 +15,7 @@ from ps.errors import ConfigError
 from ps.metrics import series
 from ps.record.reader import recordings
 from ps.record.replay import Changes, Replay, final_values
-from ps.server.records import Commit, Finished, Joined, LrChanged, Record
+from ps.server.core.log_records import Commit, Finished, Joined, LrChanged, Record
 from ps.sim.loop import Simulator
 from ps.types import Array
 from tests.recorded import CLOCKS, MOMENTUM, SHAPES, Train, gradients, one_slice, record, replayed, start, train

@@ -13,7 +13,7 @@ from torch import nn
 import ps
 import ps.torch
 from ps.sim.loop import Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.types import PeerId, worker_peer
 from tests.pytorch.models import run
 from tests.sim.helpers import restart, simulate

@@ -124,7 +124,11 @@ def test_a_job_in_two_halves_is_the_job_in_one(job: str) -> None:
     train, options, needed = JOBS[job]
     whole, _ = half(train, options, 7, None, N + M)
     values, state = half(train, options, 7, None, N)
-    assert set(state) - needed <= {"ps.compression", "ps.torch.groups", "ps.torch.optimizer"}  # rates stand in both
+    assert set(state) - needed <= {
+        "ps.compression",
+        "ps.torch.groups",
+        "ps.torch.optimizer",
+    }  # rates stand in both
     rest, _ = half(train, options, 99, (values, state), M)
     assert same(rest, whole)
     for name in sorted(needed):

@@ -21,7 +21,7 @@ from ps.config import RunConfig
 from ps.metrics import METRICS
 from tests.released import source
 
-# Modules that the docs and examples import from. Signatures, methods and attributes are recorded for these.
+# Modules that the docs and examples import from, by released path. Their signatures and attributes are recorded.
 DOCUMENTED = [
     "ps", "ps.data", "ps.testing", "ps.torch", "ps.jax", "ps.huggingface", "ps.config", "ps.consistency",
     "ps.compression", "ps.optim", "ps.metrics", "ps.sim.network", "ps.sim.scale", "ps.types", "ps.errors",
@@ -126,7 +126,7 @@ SECTIONS = {
     "metrics": lambda: {name: [metric.kind, metric.unit, *metric.labels] for name, metric in METRICS.items()},
     "prometheus": lambda: source.string_literals(r"ps_\w+", "ps.launch", "ps.web"),
     "variables": lambda: source.string_literals(r"PS_[A-Z_]+", "ps"),
-    "routes": lambda: source.string_literals(r"/[a-z.]+", "ps.launch.page", "ps.web"),
+    "routes": lambda: source.string_literals(r"/[a-z.]+", "ps.launch.dashboard", "ps.web"),
     "status": status_keys,
 }
 

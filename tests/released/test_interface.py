@@ -105,9 +105,7 @@ def test_released_names_are_kept(section: str) -> None:
 
 def test_removed_flag_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ps.cli.stop, "add_to", lambda app: app.command("stop")(lambda: None))
-    assert "psctl.commands.stop.flags: --reason" in missing(
-        RELEASES["5cbee20"]["psctl"], SECTIONS["psctl"](), "psctl"
-    )
+    assert "psctl.commands.stop.flags: --reason" in missing(RELEASES["5cbee20"]["psctl"], SECTIONS["psctl"](), "psctl")
 
 
 def test_removed_argument_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:

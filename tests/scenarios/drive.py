@@ -40,7 +40,7 @@ from ps.messages import (
     Welcome,
 )
 from ps.optim import optimizer, schedule
-from ps.server.actions import (
+from ps.server.core.actions import (
     Action,
     Answer,
     Apply,
@@ -53,8 +53,7 @@ from ps.server.actions import (
     Store,
     Waited,
 )
-from ps.server.core import Shard
-from ps.server.records import (
+from ps.server.core.log_records import (
     Added,
     Adopted,
     Commit,
@@ -67,6 +66,7 @@ from ps.server.records import (
     Refused,
     Sent,
 )
+from ps.server.core.shard import Shard
 from ps.types import Clock, WorkerId
 
 Ids = int | Sequence[int] | None

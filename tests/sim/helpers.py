@@ -15,12 +15,12 @@ import numpy as np
 
 from ps.client.client import Client
 from ps.config import RunConfig
-from ps.server.ledger import Ledger
-from ps.server.records import Commit, Record, Refused
+from ps.server.core.ledger import Ledger
+from ps.server.core.log_records import Commit, Record, Refused
 from ps.server.runtime import Server
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.types import Array, PeerId, worker_peer
 
 FAULTS = LinkFaults(drop=0.1, repeat=0.1, reorder=0.2)  # what data links do in most tests here

@@ -14,8 +14,8 @@ import ps
 ROOT = Path(ps.__file__).parent
 # From the bottom. Within a layer folders know nothing of each other, unless the next line says so.
 LAYERS = [
-    "types errors version spans strict_json moved",
-    "kinds",
+    "types errors version intervals strict_json renamed",
+    "wire_fields moved",
     "wire keyspace plugins buffers metrics files kernels",
     "messages optim consistency stragglers",
     "tables",
@@ -35,10 +35,16 @@ LAYERS = [
 HEIGHT = {name: height for height, layer in enumerate(LAYERS) for name in layer.split()}
 # Parts that talk back to the one that owns them know its type, never more.
 OWNED = {
-    ("ps.controller.batches", "ps.controller.core"): "placing a batch posts to workers and marks them as registered",
-    ("ps.controller.minimiser", "ps.controller.core"): "it posts to workers and shards, and names who is waited for",
-    ("ps.sim.scripts", "ps.sim.loop"): "a script in virtual time hands over to the loop that runs it",
-    ("ps.sim.copies", "ps.sim.loop"): "followers lead on the simulator whose servers die",
+    (
+        "ps.controller.core.registration",
+        "ps.controller.core.controller",
+    ): "placing a batch posts to workers and marks them as registered",
+    (
+        "ps.controller.core.lbfgs.coordinator",
+        "ps.controller.core.controller",
+    ): "it posts to workers and shards, and names who is waited for",
+    ("ps.sim.script_threads", "ps.sim.loop"): "a script in virtual time hands over to the loop that runs it",
+    ("ps.sim.replicas", "ps.sim.loop"): "followers lead on the simulator whose servers die",
     ("ps.sim.peers", "ps.sim.scale"): "peers without payload schedule their events on the cluster that holds them",
     ("ps.kernels.dispatch", "ps.kernels"): "the twins are looked up by name in the table that it completes",
 }

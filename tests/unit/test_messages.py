@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ps import kinds, messages, wire
+from ps import messages, wire, wire_fields
 from ps.errors import ConfigError
 from ps.keyspace import Options, Parameter
 from ps.messages import Spec
@@ -46,7 +46,7 @@ def values_of(expected: str, length: int) -> st.SearchStrategy[Any]:
 def instances(draw: st.DrawFn, cls: type[Any]) -> Any:
     """Any instance of a message class."""
     length = draw(st.integers(0, 4))  # all arrays of one message run over the same slices
-    return cls(*(draw(values_of(kind.expected, length)) for kind in kinds._layout(cls).kinds))
+    return cls(*(draw(values_of(kind.expected, length)) for kind in wire_fields._layout(cls).kinds))
 
 
 def same(mine: Any, theirs: Any) -> bool:

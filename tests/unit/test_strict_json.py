@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ps.config import RunConfig
-from ps.launch.journal import Journal
+from ps.launch.job.sink_fanout import Journal
 from ps.launch.sinks import sinks_of
 from ps.launch.sinks.base import Started
 from ps.strict_json import json_text

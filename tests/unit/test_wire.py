@@ -17,13 +17,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps import kinds, wire
+from ps import wire, wire_fields
 from ps.errors import FrameError
 from ps.messages import BarrierOpen, Gap, Join, Log, Pull, Push, Rate, Register, Spec, Stop, Values, Verdicts
 from ps.types import Clock, WorkerId
 
 JOB = bytes(range(16))
-FILES = {wire.__file__, kinds.__file__}
+FILES = {wire.__file__, wire_fields.__file__}
 OTHER_JOB = bytes(16)
 
 
@@ -60,7 +60,7 @@ def read(message: Any) -> Any:
 def altered(message: Any, field: str, value: Any) -> bytes:
     """The header of `message` with one field's packed value replaced."""
     values = msgpack.unpackb(wire.encode(JOB, message))
-    values[2][1 + kinds._layout(type(message)).names.index(field)] = value
+    values[2][1 + wire_fields._layout(type(message)).names.index(field)] = value
     header: bytes = msgpack.packb(values)
     return header
 
@@ -273,7 +273,7 @@ def test_a_longer_header_than_allowed_is_refused_before_it_is_read(monkeypatch: 
 
 
 def test_a_table_is_as_long_as_its_names_and_read_once_however_many_send_it() -> None:
-    kind = kinds.table(Spec, 1000)
+    kind = wire_fields.table(Spec, 1000)
     many = tuple(
         Spec(f"{i:03d}", (3, 1 + i % 2), "float32", 1.0, None, None, None, False, 1 << 20) for i in range(1000)
     )
@@ -303,7 +303,7 @@ VALID = [
 
 def decodes_or_refuses(header: bytes) -> None:
     """Nothing but a message or a FrameError comes out, in memory that grows with what came in."""
-    assert all(kinds.LAYOUTS[cls] for cls in wire.CODES.values())  # what is made once is not counted
+    assert all(wire_fields.LAYOUTS[cls] for cls in wire.CODES.values())  # what is made once is not counted
     with bytes_at_most(64 * len(header) + (64 << 10)), suppress(FrameError):
         wire.decode(header, JOB)
 
@@ -386,7 +386,7 @@ def test_a_second_thread_can_read_a_class_at_any_line_of_its_first_reading() -> 
                 assert type(wire.decode(header, JOB)[0]) is Push
             return trace
 
-        kinds.LAYOUTS.clear()
+        wire_fields.LAYOUTS.clear()
         sys.settrace(trace)
         try:
             wire.decode(header, JOB)
@@ -402,7 +402,7 @@ def test_two_messages_cannot_have_one_code() -> None:
         @wire.message(1)
         @dataclass(frozen=True)
         class Twin:
-            worker: Annotated[int, kinds.RANK]
+            worker: Annotated[int, wire_fields.RANK]
 
 
 def test_a_field_without_a_kind_is_found_at_once() -> None:
@@ -411,4 +411,4 @@ def test_a_field_without_a_kind_is_found_at_once() -> None:
         worker: Annotated[int, "a rank"]
 
     with pytest.raises((AssertionError, NameError)):
-        kinds._layout(Careless)
+        wire_fields._layout(Careless)

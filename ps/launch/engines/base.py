@@ -13,7 +13,12 @@ from typing import Any, NamedTuple, Protocol
 from ps.control.addresses import DIAL_S, split_address
 from ps.errors import ConfigError
 
-THERE = (sys.executable, "-P", "-m", "ps.launch.engines.there")  # every host has the same Python, at the same place
+THERE = (
+    sys.executable,
+    "-P",
+    "-m",
+    "ps.launch.engines.remote_exec",
+)  # every host has the same Python, at the same place
 
 
 class Asked(NamedTuple):

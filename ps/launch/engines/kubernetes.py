@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import Asked, flags_of
-from ps.launch.engines.slots import Slots
+from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on kubernetes"
 START_S = 300.0  # for an image to be fetched, or a node to be added
@@ -57,7 +57,7 @@ def _job(name: str, workers: int, given: dict[str, Any]) -> dict[str, Any]:
     container = {
         "name": "ps",
         "image": given["image"],
-        "command": ["python", "-P", "-m", "ps.launch.engines.slot"],
+        "command": ["python", "-P", "-m", "ps.launch.engines.tunnel_agent"],
         "env": [{"name": "PS_SLOT", "valueFrom": {"secretKeyRef": {"name": name, "key": "slot"}}}],
         "resources": {"requests": needs, "limits": {key: needs[key] for key in needs if key != "cpu"}},
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},

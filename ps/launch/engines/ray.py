@@ -6,8 +6,8 @@ from typing import Any
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import Asked, check_reached, flags_of
-from ps.launch.engines.slot import stay
-from ps.launch.engines.slots import Slots
+from ps.launch.engines.tunnel_agent import stay
+from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on ray"
 ROOM_S = 60.0  # for other jobs to end, or machines to come

@@ -13,8 +13,8 @@ from typing import Any
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import Asked, check_reached, flags_of
-from ps.launch.engines.slot import stay
-from ps.launch.engines.slots import Slots
+from ps.launch.engines.tunnel_agent import stay
+from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on spark"
 SPARK = "spark://"

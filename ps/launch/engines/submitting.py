@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ps.launch.engines import kubernetes, ray, slurm, spark
 from ps.launch.engines.base import Asked, host_of
-from ps.launch.engines.placing import engine_of
+from ps.launch.engines.placement import engine_of
 from ps.launch.options import RunOptions
 
 DRY_RUN = "--dry-run"

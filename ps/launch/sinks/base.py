@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from ps.launch.rules import RUN, Report
+from ps.launch.stop_rules import RUN, Report
 
 
 @dataclass(frozen=True)

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from io import FileIO
 from typing import Any
 
-from ps.launch.rules import RUN, Report
 from ps.launch.sinks.base import Sink, Started
+from ps.launch.stop_rules import RUN, Report
 from ps.strict_json import json_text
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from hashlib import sha256
 from typing import Any
 
-from ps.launch.rules import Report
 from ps.launch.sinks.base import Sink, Started, by_worker
+from ps.launch.stop_rules import Report
 
 EXPERIMENT = "ps"  # unless MLFLOW_EXPERIMENT_NAME says otherwise
 METRICS_MAX = 1000  # of one request

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ps.launch.rules import RUN, Report
 from ps.launch.sinks.base import Sink, Started
+from ps.launch.stop_rules import RUN, Report
 from ps.strict_json import json_text
 
 

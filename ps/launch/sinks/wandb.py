@@ -6,8 +6,8 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from ps.launch.rules import Report
 from ps.launch.sinks.base import Sink, Started, by_worker
+from ps.launch.stop_rules import Report
 
 
 class WandB(Sink):

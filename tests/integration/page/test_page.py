@@ -15,9 +15,9 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
-from ps.launch.page.board import EVENTS_MAX
-from ps.launch.page.serving import on_show
-from ps.launch.rules import Report
+from ps.launch.dashboard.routes import on_show
+from ps.launch.dashboard.state import EVENTS_MAX
+from ps.launch.stop_rules import Report
 from tests.integration.processes.helpers import Running, Stage, wait_until
 
 DEADLINE_S = 60.0

@@ -15,7 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from ps.transport.key import make_key, read_key
-from ps.web.guard import token
+from ps.web.auth import token
 from tests.integration.processes.helpers import SCRIPTS, Running, Stage, environment, wait_until
 
 PSCTL = [sys.executable, "-m", "ps.cli.main"]

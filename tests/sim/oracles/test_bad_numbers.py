@@ -14,10 +14,10 @@ from ps.errors import PeerError
 from ps.messages import Push
 from ps.sim.links import LinkFaults
 from ps.sim.loop import JOB, Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.transport.base import Message
 from ps.types import Clock, PeerId, WorkerId, server_peer, worker_peer
-from ps.worker.verdicts import Refused
+from ps.worker.ops.push_future import Refused
 from tests.sim.helpers import MODELS, simulate
 
 

@@ -12,17 +12,17 @@ import pytest
 from ps.client.client import Client
 from ps.cluster.local import LocalCluster
 from ps.compression.cost import SCHEMES, Machine, factor_bytes, step_s
+from ps.compression.factor_step import told_bytes
 from ps.compression.factors import Factors
-from ps.compression.told import told_bytes
 from ps.errors import ConfigError
 from ps.messages import Factored
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.sim.network import Host, Network
 from ps.types import Array, Clock, WorkerId, worker_peer
-from ps.worker.actions import PushEntry
-from ps.worker.broadcast import Broadcast
-from ps.worker.dense_or_factors import DenseOrFactors
+from ps.worker.core.actions import PushEntry
+from ps.worker.encoding.factor_choice import DenseOrFactors
+from ps.worker.io.factor_broadcast import Broadcast
 from tests.cases import spread
 from tests.sim.helpers import ROUGH, Run, restart, same_bytes, simulate
 

@@ -12,7 +12,7 @@ from ps.errors import PeerError, StoppedError
 from ps.keyspace import Options
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.types import Array, PeerId
 from tests.cases import spread
 from tests.sim.helpers import Run, restart, simulate

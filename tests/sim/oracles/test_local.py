@@ -12,7 +12,7 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from ps.worker.verdicts import Accumulated
+from ps.worker.ops.push_future import Accumulated
 from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, same_bytes, simulate
 from tests.sim.oracles.problem import BUNDLE, CUT, DOUBLE, SLICE_ELEMENTS, Values, combine, make_step
 

@@ -12,7 +12,7 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.consistency import Gather
 from ps.errors import StoppedError
-from ps.server.records import Joined, Left
+from ps.server.core.log_records import Joined, Left
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array, worker_peer

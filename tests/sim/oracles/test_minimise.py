@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ps
-from ps.server.vectors import Vectors
+from ps.server.lbfgs import Vectors
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.transport.base import Message

@@ -133,7 +133,7 @@ def test_a_part_that_computes_for_long_is_waited_for(loss: str) -> None:
 
 
 def test_what_nobody_receives_takes_no_room(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr("ps.client.mail.MAIL_BYTES_MAX", 100)
+    monkeypatch.setattr("ps.client.p2p.MAIL_BYTES_MAX", 100)
 
     def careless(client: Client) -> int:
         own = client.register({f"p{client.part}": np.zeros(2)})

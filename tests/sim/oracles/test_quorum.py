@@ -9,10 +9,10 @@ import pytest
 
 from ps.client.client import Client
 from ps.keyspace import Options
-from ps.server.records import Commit, Joined, Left, Record
+from ps.server.core.log_records import Commit, Joined, Left, Record
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from ps.worker.verdicts import Applied, PushFuture, Refused, Verdict
+from ps.worker.ops.push_future import Applied, PushFuture, Refused, Verdict
 from tests.sim.helpers import Run, simulate
 
 NAMES = ("one", "two", "three")  # each a slice of its own: options differ

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from ps.client.client import Client
-from ps.server.records import LrChanged
+from ps.server.core.log_records import LrChanged
 from ps.sim.links import LinkFaults
 from ps.types import Array
 from tests.sim.helpers import APPLY_S, FAULTS, Run, same_bytes, simulate

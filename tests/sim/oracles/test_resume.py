@@ -291,7 +291,7 @@ def test_states_of_all_workers_are_from_between_the_same_barriers(
             if client.clock % 10 == 0 and last:
                 client.barrier()
 
-    monkeypatch.setattr("ps.controller.resuming.KEPT", 100)
+    monkeypatch.setattr("ps.controller.checkpoint_io.KEPT", 100)
     options: dict[str, Any] = {"consistency": "ssp:staleness=3", "optimizer": "add", "checkpoint_dir": str(tmp_path)}
     run(train, **options, checkpoint_every="1clocks")
     made = Series(Store(str(tmp_path))).numbers()

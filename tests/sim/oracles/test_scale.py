@@ -16,7 +16,7 @@ from ps import wire
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.messages import Ask, Leave, LeaveDone, Pull, Push, Tick, Ticked, Values, Verdicts
-from ps.server.records import Record
+from ps.server.core.log_records import Record
 from ps.sim.loop import JOB
 from ps.sim.network import Host, Network
 from ps.sim.scale import Cluster, Outcome, Profile, random_of, simulate

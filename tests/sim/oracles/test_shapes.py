@@ -14,7 +14,7 @@ from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from ps.worker.verdicts import Applied
+from ps.worker.ops.push_future import Applied
 from tests.sim.helpers import MODELS, same_bytes, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Values
 

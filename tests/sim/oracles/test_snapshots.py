@@ -14,11 +14,11 @@ from ps.client.snapshot import Snapshot
 from ps.config import RunConfig
 from ps.errors import ConfigError, DeadlineError
 from ps.keyspace import Options, Piece
-from ps.server.records import Commit
-from ps.server.values import Values
+from ps.server.core.log_records import Commit
+from ps.server.storage.values import Values
 from ps.sim.links import LinkFaults
 from ps.sim.loop import JOB, Simulator
-from ps.sim.scripts import Script
+from ps.sim.script_threads import Script
 from ps.types import Array, PeerId
 from tests.sim.helpers import APPLY_S, FAULTS, end_scripts
 

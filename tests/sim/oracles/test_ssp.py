@@ -15,7 +15,7 @@ import pytest
 
 from ps.client.client import Client
 from ps.keyspace import Options
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array, Int64

@@ -18,9 +18,9 @@ from unittest import mock
 
 import numpy as np
 
-from ps.server.core import Shard
+from ps.server.core.shard import Shard
 from ps.testing.schedules import draw_schedule, run_schedule
-from ps.worker.core import Session
+from ps.worker.core.session import Session
 from tests.sim.schedules.test_schedules import MODELS
 
 SEEDS, KILLS = range(4), 2

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from ps.testing.pull_delta_model import Views
 from ps.testing.schedules import Run, check_schedules, draw_schedule
-from ps.testing.views import Views
 
 MODELS = {
     "bsp": "bsp",

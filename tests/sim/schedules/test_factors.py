@@ -15,8 +15,8 @@ from ps.compression.codecs import FACTORS, RAW
 from ps.messages import Code
 from ps.testing.schedules import Run, check_schedules, draw_schedule
 from ps.types import Array, Float
-from ps.worker.broadcast import Broadcast
-from ps.worker.encoder import Encoder
+from ps.worker.encoding.encoder import Encoder
+from ps.worker.io.factor_broadcast import Broadcast
 
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "bsp, wait": ("bsp", {"on_worker_loss": "wait"}),

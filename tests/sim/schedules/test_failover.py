@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 import ps
-from ps.server.core import Shard
-from ps.server.membership import Membership
-from ps.server.records import Stays
+from ps.server.core.log_records import Stays
+from ps.server.core.membership import Membership
+from ps.server.core.shard import Shard
 from ps.testing import schedules
 from ps.testing.schedules import check_schedule, check_schedules, draw_schedule, run_schedule
 from ps.transport.outbox import Outbox
-from ps.worker.core import Session
+from ps.worker.core.session import Session
 from tests.cases import spread
 from tests.sim.schedules.test_schedules import MODELS
 
@@ -27,7 +27,7 @@ SEEDS, CHUNK = 640, 10  # 10,240 schedules in `make soak`, a twentieth of them i
 @pytest.fixture(autouse=True)
 def _slice_by_slice(monkeypatch: pytest.MonkeyPatch) -> None:
     """These models are tiny: a new follower would get all slices at one moment."""
-    monkeypatch.setattr("ps.server.stream.FILL_BYTES", 1)
+    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
 
 
 @pytest.mark.parametrize(("first", "name"), spread(20, range(0, SEEDS, CHUNK), MODELS))

@@ -13,17 +13,17 @@ from ps.client.client import Client
 from ps.consistency.bsp import BulkSynchronous
 from ps.consistency.ssp import StaleSynchronous
 from ps.messages import Ask, Push
-from ps.server.actions import Answer
-from ps.server.answers import Answers
-from ps.server.arrivals import Arrivals
-from ps.server.core import Shard
-from ps.server.rounds import Rounds
-from ps.server.views import Reply
+from ps.server.core.actions import Answer
+from ps.server.core.async_commit import Arrivals
+from ps.server.core.shard import Shard
+from ps.server.core.sync_commit import Rounds
+from ps.server.pull_replies import Answers
+from ps.server.storage.pull_deltas import Reply
 from ps.testing import schedules
 from ps.testing.schedules import Report, Run, check_schedule, draw_schedule, run_schedule, shorten
 from ps.testing.worker_model import Life
 from ps.types import Bool, Int64
-from ps.worker.encoder import Encoder, Packed
+from ps.worker.encoding.encoder import Encoder, Packed
 
 SEEDS = range(25)
 

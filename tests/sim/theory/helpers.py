@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from ps.client.client import Client
 from ps.config import RunConfig
-from ps.server.records import Commit, Record
+from ps.server.core.log_records import Commit, Record
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from ps.client.client import Client
 from ps.keyspace import BUNDLE_MEMBER_BYTES_MAX
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
 from tests.sim.theory.helpers import F64, simulate
 
 WORKERS = 5

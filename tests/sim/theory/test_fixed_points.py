@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from ps.client.client import Client
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
 from tests.sim.theory.helpers import F64, simulate
 
 WORKERS = 3

@@ -13,7 +13,7 @@ from ps.checkpoint.store import Store
 def bucket_in_memory() -> Store:
     """What s3:// gives."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ps.checkpoint.bucket.from_url", lambda url, **options: MemoryStore())
+        patch.setattr("ps.checkpoint.object_store.from_url", lambda url, **options: MemoryStore())
         return Store("s3://bucket/runs/a")
 
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from ps.checkpoint.manifest import Manifest, SlicePlace, values_name
-from ps.checkpoint.parts import write_part
+from ps.checkpoint.process_files import write_part
 from ps.checkpoint.series import Series, shard_file, worker_file
-from ps.checkpoint.states import write_state
+from ps.checkpoint.state_encoding import write_state
 from ps.keyspace import Keyspace, Parameter, numpy_dtype
 from ps.types import Array
 

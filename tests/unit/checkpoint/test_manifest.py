@@ -8,7 +8,7 @@ import re
 import pytest
 
 from ps.checkpoint.manifest import Manifest, SlicePlace, parsed
-from ps.checkpoint.parts import Part
+from ps.checkpoint.process_files import Part
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Options, Parameter, Piece

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from obstore.exceptions import GenericError
 
-from ps.checkpoint import bucket as buckets
+from ps.checkpoint import object_store
 from ps.checkpoint import store as stores
 from ps.checkpoint.store import Store
 from ps.errors import ConfigError
@@ -23,7 +23,7 @@ from ps.errors import ConfigError
 
 def test_a_file_comes_back_whole_and_in_ranges(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "BLOCK_BYTES", 7)  # so that chunks are cut, and uploads have several parts
-    monkeypatch.setattr(buckets, "PART_BYTES", 10)
+    monkeypatch.setattr(object_store, "PART_BYTES", 10)
     data = bytes(range(100))
     chunks: list[bytes | memoryview] = [data[:3], b"", memoryview(data)[3:60], np.frombuffer(data, np.uint8)[60:].data]
     assert store.put("00000001/a b.x", chunks) == (100, zlib.crc32(data))

@@ -12,12 +12,12 @@ from ps.cli import controller as controller_command
 from ps.cli import main as cli
 from ps.cli import run as command
 from ps.config import RunConfig
-from ps.control.hello import LinkEnd
+from ps.control.handshake import LinkEnd
 from ps.keyspace import Options
-from ps.launch.daemon import ControllerOptions
-from ps.launch.files import RunFile, read_file
+from ps.launch.config_file import RunFile, read_file
+from ps.launch.controller import ControllerOptions
 from ps.launch.options import RunOptions
-from ps.launch.rules import StopAfter
+from ps.launch.stop_rules import StopAfter
 
 FILE = """
 servers = 3

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ps.cli import main as cli
-from ps.doctor import examine
+from ps.doctor import run_checks
 from ps.doctor.finding import Finding, ok, problem, warning
 from ps.transport.key import make_key, read_key
 from tests.unit.control.peers import Cluster
@@ -35,8 +35,8 @@ def found(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
     findings: list[Finding] = []
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
     monkeypatch.delenv("PS_KEY", raising=False)
-    monkeypatch.setattr(examine, "MACHINE", {"everything": lambda: findings})
-    monkeypatch.setattr(examine, "port_free", lambda port: ok(f"port {port}", "free"))
+    monkeypatch.setattr(run_checks, "MACHINE", {"everything": lambda: findings})
+    monkeypatch.setattr(run_checks, "port_free", lambda port: ok(f"port {port}", "free"))
     return findings
 
 

@@ -9,7 +9,7 @@ import pytest
 import ps
 from ps.cluster.colocated import counted, shards_for
 from ps.errors import ConfigError
-from ps.launch.files import RunFile, read_file
+from ps.launch.config_file import RunFile, read_file
 from ps.launch.options import RunOptions
 
 

@@ -13,7 +13,7 @@ import pytest
 from ps.client.client import Client
 from ps.cluster import processes
 from ps.cluster.processes import JOIN_S, ClusterPort
-from ps.control.hello import HELLO_S, Hello, LinkEnd
+from ps.control.handshake import HELLO_S, Hello, LinkEnd
 from ps.errors import ConfigError
 from ps.transport.link_rates import Host, Layout
 from ps.types import PeerId

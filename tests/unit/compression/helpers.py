@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ps.compression import Codec, Memory, compressor
-from ps.kernels import floats, groups, lowrank, quantise, sparse, threshold
+from ps.kernels import floats, groups, lowrank, quantize, sparse, threshold
 from ps.types import Float32, UInt8
 
 SPECS = (
@@ -29,7 +29,7 @@ SPECS = (
     "powersgd",
     "powersgd:rank=4",
 )
-WITH_PIECES = (floats, groups, lowrank, quantise, sparse, threshold)  # modules that know PIECE
+WITH_PIECES = (floats, groups, lowrank, quantize, sparse, threshold)  # modules that know PIECE
 
 
 def codec_of(spec: str) -> Codec:

@@ -6,7 +6,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from ps.kernels import quantise
+from ps.kernels import quantize
 from ps.types import Float32
 from tests.unit.compression.helpers import codec_of, decoded, encode, fresh, normal, residual
 
@@ -68,16 +68,16 @@ def test_qsgd_never_passes_its_highest_level(norm: str) -> None:
 
 
 def test_uniforms_are_uniform_and_counted_from_the_index() -> None:
-    key = quantise.random_key(3, 9)
-    u = quantise.uniforms(key, 0, 100_000)
+    key = quantize.random_key(3, 9)
+    u = quantize.uniforms(key, 0, 100_000)
     assert u.min() >= 0 and u.max() < 1 and abs(u.mean() - 0.5) < 0.005 and abs(u.var() - 1 / 12) < 0.002
     assert abs(np.corrcoef(u[:-1], u[1:])[0, 1]) < 0.02
-    assert np.array_equal(quantise.uniforms(key, 777, 888), u[777:888])
+    assert np.array_equal(quantize.uniforms(key, 777, 888), u[777:888])
     x = 12345 ^ key  # lowbias32, written out
     for shift, factor in ((16, 0x7FEB352D), (15, 0x846CA68B), (16, 1)):
         x = (x ^ x >> shift) * factor & 0xFFFFFFFF
     assert u[12345] == (x >> 8) / 2**24
-    assert len({quantise.random_key(seed, encoded) for seed in range(50) for encoded in range(50)}) == 2500
+    assert len({quantize.random_key(seed, encoded) for seed in range(50) for encoded in range(50)}) == 2500
 
 
 @pytest.mark.parametrize("bits", range(1, 9))
@@ -85,9 +85,9 @@ def test_codes_pack_and_unpack(bits: int) -> None:
     for count in (0, 1, 7, 8, 9, 100):
         code = (np.arange(count) * 37 % (1 << bits)).astype(np.uint8)
         packed = np.empty(-(-count * bits // 8), np.uint8)
-        quantise.pack(code, bits, packed)
+        quantize.pack(code, bits, packed)
         assert int.from_bytes(packed.tobytes(), "little") == sum(int(c) << (i * bits) for i, c in enumerate(code))
-        assert np.array_equal(quantise.unpack(packed, bits, count), code)
+        assert np.array_equal(quantize.unpack(packed, bits, count), code)
 
 
 def test_int8_error_is_at_most_half_a_step() -> None:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ps.consistency import Gather, consistency
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
 from tests.scenarios.drive import Drive
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ps.consistency import OnArrival, consistency
 from ps.errors import ConfigError
-from ps.server.records import Commit
+from ps.server.core.log_records import Commit
 from tests.scenarios.drive import Drive
 
 

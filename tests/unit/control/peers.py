@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 from ps import wire
 from ps.config import RunConfig
-from ps.control.hello import Hello, LinkEnd, Role
+from ps.control.handshake import Hello, LinkEnd, Role
 from ps.control.link import ControlLink
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.messages import Done, Enroll, Enrolled, Place, Placed, Spec
 from ps.transport.key import Key
 from ps.types import WorkerId

@@ -12,7 +12,7 @@ import pytest
 from ps.cluster import processes
 from ps.cluster.processes import ClusterPort
 from ps.control.addresses import that_answers
-from ps.control.hello import Hello
+from ps.control.handshake import Hello
 from ps.transport.base import Message
 from ps.types import PeerId, server_peer, worker_peer
 from tests.unit.control.peers import WAIT_S, Cluster

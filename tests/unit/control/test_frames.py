@@ -20,7 +20,7 @@ from ps.control.frames import (
     read_to_controller,
     to_controller,
 )
-from ps.control.hello import Goodbye, Hello, Refusal, Welcome
+from ps.control.handshake import Goodbye, Hello, Refusal, Welcome
 from ps.errors import FrameError
 
 WELCOME = Welcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 1, {0: "tcp://a:1", 1: "tcp://b:2"})

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from ps.control import key_check as other_key
+from ps.control.admin_client import ask_stop, fetch_status
 from ps.control.agents import AgentLink, submit
-from ps.control.commands import ask_stop, fetch_status
-from ps.control.hello import Hello
+from ps.control.handshake import Hello
 from ps.control.key_check import check_key
 from ps.control.link import ControlLink
 from ps.errors import DeadlineError

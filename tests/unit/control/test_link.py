@@ -22,10 +22,10 @@ from ps.config import RunConfig
 from ps.control import link as links
 from ps.control.addresses import split_address
 from ps.control.frames import from_controller
-from ps.control.hello import Goodbye, Hello, LinkEnd, Welcome
+from ps.control.handshake import Goodbye, Hello, LinkEnd, Welcome
 from ps.control.link import ControlLink
 from ps.control.rpc import SERVICE, grpc
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.messages import Done, Progress
 from ps.transport.base import Unreachable
@@ -136,7 +136,7 @@ def test_a_controller_that_dies_is_gone() -> None:
     script = """
 import sys
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 server = ControlServer(RunConfig(), job=bytes(16))
 print(server.start(), flush=True)
 sys.stdin.read()
@@ -195,10 +195,10 @@ def test_forked_children_end_and_the_link_lives_on() -> None:
     script = """
 import multiprocessing, queue
 from ps.config import RunConfig
-from ps.control.hello import Hello, LinkEnd
+from ps.control.handshake import Hello, LinkEnd
 from ps.control.link import ControlLink
 from ps.control.rpc import SERVICE, grpc
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError
 
 def use(link):

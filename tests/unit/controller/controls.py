@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ps.controller.actions import Send
-from ps.controller.core import Controller
+from ps.controller.core.actions import Send
+from ps.controller.core.controller import Controller
 from ps.keyspace import Options, Parameter
 from ps.messages import Enroll, Spec
 from ps.types import PeerId, WorkerId, worker_peer

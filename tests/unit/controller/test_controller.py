@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ps.controller.actions import Send
+from ps.controller.core.actions import Send
 from ps.messages import (
     Barrier,
     Committed,

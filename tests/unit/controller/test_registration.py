@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from ps import keyspace
-from ps.controller.actions import Send
-from ps.controller.core import Controller
+from ps.controller.core.actions import Send
+from ps.controller.core.controller import Controller
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.messages import (

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 import ps
 from ps.config import RunConfig
 from ps.data import indices, leased, shard, steps_per_epoch
-from ps.spans import Span
+from ps.intervals import Span
 
 
 class Worker(SimpleNamespace):

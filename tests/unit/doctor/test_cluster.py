@@ -12,9 +12,9 @@ import pytest
 
 import ps
 from ps.doctor import cluster as doctor
-from ps.doctor import reach
+from ps.doctor import tcp_probe
 from ps.doctor.finding import Finding
-from ps.doctor.reach import Reach, Trouble, dial
+from ps.doctor.tcp_probe import Reach, Trouble, dial
 from ps.wire import WIRE_VERSION
 from tests.unit.control.peers import Cluster
 
@@ -143,7 +143,7 @@ def test_a_name_server_that_does_not_answer_is_not_waited_for(monkeypatch: pytes
     ],
 )
 def test_troubles_have_remedies(error: OSError, trouble: Trouble, words: str) -> None:
-    assert (reach.trouble_of(error), reach.words_of(error)) == (trouble, words)
+    assert (tcp_probe.trouble_of(error), tcp_probe.words_of(error)) == (trouble, words)
     finding = doctor.server_finding("server 0", Reach(("h:1",), 0.25, trouble, words))
     assert str(finding).startswith(f"problem  server 0: tried h:1: {words} after 250.0 ms; ")
     assert doctor.CONTROLLER_REMEDIES[trouble]

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.control.machine import limit_of
+from ps.control.host_info import limit_of
 from ps.doctor import loopback, machine, packages
 from ps.doctor.finding import Finding, Level, look, problem
 from ps.errors import DeadlineError
@@ -102,10 +102,12 @@ def test_both_planes_work_over_loopback() -> None:
 def test_it_tells_whether_processes_can_share_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     (shared,) = loopback.neighbours()
     assert (shared.level, shared.found) == ("ok", "processes read large arrays of each other in place")
-    monkeypatch.setattr("ps.transport.region.NAME", "something-else")  # which the other process does not take for one
+    monkeypatch.setattr(
+        "ps.transport.shm_region.NAME", "something-else"
+    )  # which the other process does not take for one
     (hidden,) = loopback.neighbours()
     assert hidden.level == "warning" and "all goes through sockets" in hidden.found
-    monkeypatch.setattr("ps.transport.region.CAN_SHARE", False)
+    monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
     (old,) = loopback.neighbours()
     assert old.level == "warning" and "expected a Python that was built on Linux 5.3 or newer" in old.found
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 from pyarrow import parquet
 
 from ps.experiments.cells import Cell, Settings, arms, final_cells, tuning_cells
-from ps.experiments.files import read_experiment
+from ps.experiments.config_file import read_experiment
 from ps.experiments.sweep import CHOSEN
 from ps.metrics import Metrics
 

@@ -16,7 +16,7 @@ import pytest
 from ps.errors import ConfigError
 from ps.experiments import netlab, runner
 from ps.experiments.cells import Cell, untuned_cells
-from ps.experiments.files import parse_experiment
+from ps.experiments.config_file import parse_experiment
 
 STAND_IN = """#!/bin/sh
 echo "$@" >> {log}

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from ps.experiments.cells import Cell, final_cells
-from ps.experiments.files import read_experiment
+from ps.experiments.config_file import read_experiment
 from ps.experiments.points import points
 
 TOML = """

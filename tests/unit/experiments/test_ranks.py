@@ -9,7 +9,7 @@ import pytest
 
 from ps.errors import ConfigError
 from ps.experiments.ranks import Log
-from ps.launch.rules import stop_after, stop_when
+from ps.launch.stop_rules import stop_after, stop_when
 
 
 def write(log: Log, *rows: tuple[float, int, int, float], end: str = "\n") -> None:

@@ -15,7 +15,8 @@ import pytest
 from pyarrow import parquet
 
 from ps.cli.main import main
-from ps.experiments import drawing, page
+from ps.experiments import plots
+from ps.experiments import report as page
 from ps.experiments.cells import Cell, Settings, final_cells
 from ps.experiments.results import read_results
 from ps.experiments.style import Picture
@@ -67,7 +68,7 @@ def undrawn(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def sketched(monkeypatch: pytest.MonkeyPatch) -> None:
     """Figures are put together, and not drawn: enough for which there are."""
-    monkeypatch.setattr(drawing, "picture", lambda figure, *words: Picture(*words, svg="<svg/>", pdf=b""))
+    monkeypatch.setattr(plots, "picture", lambda figure, *words: Picture(*words, svg="<svg/>", pdf=b""))
 
 
 def rows_of(path: Path) -> list[dict[str, str]]:

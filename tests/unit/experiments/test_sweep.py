@@ -16,7 +16,7 @@ import pytest
 from ps.errors import ConfigError
 from ps.experiments import netlab, runner, sweep
 from ps.experiments.cells import Cell, final_cells, tuning_cells
-from ps.experiments.files import parse_experiment
+from ps.experiments.config_file import parse_experiment
 from ps.experiments.results import read_results
 from ps.experiments.sweep import CHOSEN, Sweep, has_ended_well, jobs_for
 from tests.unit.experiments.sweeps import Ended, logged, write_cell, write_sweep

@@ -9,9 +9,9 @@ import pytest
 
 from ps.errors import ConfigError
 from ps.experiments.cells import arms, final_cells
-from ps.experiments.files import read_experiment
+from ps.experiments.config_file import read_experiment
 from ps.experiments.virtual import VirtualRun
-from ps.launch.journal import Journal
+from ps.launch.job.sink_fanout import Journal
 from ps.launch.options import rules_of
 
 SCRIPT = """

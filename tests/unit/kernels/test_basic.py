@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ps import kernels
-from ps.kernels import walk
+from ps.kernels import blockwise
 from ps.types import Float
 
 SIZES = (0, 1, 7, 32768, 32769)
@@ -96,12 +96,12 @@ def test_power_agrees_with_exact_arithmetic(base: float, exponent: int) -> None:
 
 
 def test_blocks_give_views_and_scratch_of_the_same_length() -> None:
-    x = np.arange(2 * walk.BLOCK + 3, dtype=np.float32)
+    x = np.arange(2 * blockwise.BLOCK + 3, dtype=np.float32)
     lengths = []
     for x_B, t_B in kernels.blocks(x, scratch=1):
         assert np.shares_memory(x_B, x) and not np.shares_memory(t_B, x) and t_B.shape == x_B.shape
         lengths.append(x_B.size)
-    assert lengths == [walk.BLOCK, walk.BLOCK, 3]
+    assert lengths == [blockwise.BLOCK, blockwise.BLOCK, 3]
 
 
 def test_nested_walks_hold_scratch_of_their_own() -> None:

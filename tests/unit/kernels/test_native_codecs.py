@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ps.kernels import dispatch, factors, floats, lowrank, onebit, quantise, sparse, threshold
+from ps.kernels import dispatch, factors, floats, lowrank, onebit, quantize, sparse, threshold
 from ps.types import Array, Float32, UInt8
 
 native = dispatch._native
@@ -147,8 +147,8 @@ def check_blocks(n: int, block: int, seed: int, mode: str, weight: float, offset
     g, out = numbers(n, seed, mode), numbers(n, seed + 2, mode)
     e = numbers(n, seed + 1, mode) if feedback else None
     blocks = -(-n // block)
-    *_, frame = same(quantise.int8_encode, g, e, block, room(4 * blocks + n, offset))
-    same(quantise.int8_decode_add, frame, block, out, weight)
+    *_, frame = same(quantize.int8_encode, g, e, block, room(4 * blocks + n, offset))
+    same(quantize.int8_decode_add, frame, block, out, weight)
     *_, frame = same(floats.half_encode, g, e, block, room(4 * blocks + 2 * n, offset))
     same(floats.half_decode_add, frame, block, out, weight)
     same(floats.bits_max, frame[4 * blocks :].view(np.float16))
@@ -166,10 +166,10 @@ def check_levels(
 ) -> None:
     g, out = numbers(n, seed, mode), numbers(n, seed + 2, mode)
     e = numbers(n, seed + 1, mode) if feedback else None
-    size = 4 * -(-n // bucket) + -(-n * quantise.bits_of_levels(levels) // 8)
-    *_, frame = same(quantise.qsgd_encode, g, e, bucket, levels, l2, seed, room(size, offset))
-    same(quantise.qsgd_decode_add, frame, bucket, levels, out, weight)
-    same(quantise.qsgd_code_max, frame, n, bucket, levels)
+    size = 4 * -(-n // bucket) + -(-n * quantize.bits_of_levels(levels) // 8)
+    *_, frame = same(quantize.qsgd_encode, g, e, bucket, levels, l2, seed, room(size, offset))
+    same(quantize.qsgd_decode_add, frame, bucket, levels, out, weight)
+    same(quantize.qsgd_code_max, frame, n, bucket, levels)
 
 
 @given(

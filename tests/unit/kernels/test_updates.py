@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from ps import kernels
-from ps.kernels import walk
+from ps.kernels import blockwise
 from ps.optim import optimizer
 from ps.optim.base import Step
 from ps.types import Float
@@ -46,7 +46,7 @@ def run(spec: str, dtype: Any, n: int = 100, steps: int = 3) -> bytes:
 def test_block_length_never_changes_a_bit(spec: str, dtype: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = run(spec, dtype)
     for block in (1, 3, 64, 99, 100):
-        monkeypatch.setattr(walk, "BLOCK", block)
+        monkeypatch.setattr(blockwise, "BLOCK", block)
         assert run(spec, dtype) == expected
 
 
@@ -60,7 +60,7 @@ def test_block_length_never_changes_a_weighted_sum(n: int, monkeypatch: pytest.M
         return out.tobytes()
 
     expected = total()
-    monkeypatch.setattr(walk, "BLOCK", 8)
+    monkeypatch.setattr(blockwise, "BLOCK", 8)
     assert total() == expected
 
 

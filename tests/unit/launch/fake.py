@@ -1,4 +1,4 @@
-"""A stand-in for `ps.controller.service.ControlServer`, and the scripts of its workers and servers.
+"""A stand-in for `ps.controller.rpc.service.ControlServer`, and the scripts of its workers and servers.
 
 Servers ask as rank -1. Workers say `RANK clock 5`, `RANK log loss 0.5`, `RANK done`, `RANK failed TEXT`, each a line on
 a connection of its own that is answered once it counts: no test waits by time.
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ps.config import RunConfig
-from ps.controller.logs import Logged
+from ps.controller.rpc.metric_queue import Logged
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 

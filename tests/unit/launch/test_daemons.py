@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 from safetensors.numpy import load_file
 
-from ps.control.commands import ask_stop, fetch_status
-from ps.launch.console import MISSING_EVERY_S, Missing
-from ps.launch.view import Plain
+from ps.control.admin_client import ask_stop, fetch_status
+from ps.launch.job.submit_output import MISSING_EVERY_S, Missing
+from ps.launch.job.terminal import Plain
 from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]

@@ -13,17 +13,17 @@ from unittest.mock import Mock
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from ps.launch.page.board import NAMES_MAX, Board, Shown
-from ps.launch.page.courses import POINTS_MAX, Course
-from ps.launch.page.families import families
-from ps.launch.page.scrapes import EVERY_S, GRACE_S, HEADER, Scrapes
-from ps.launch.page.serving import answer, on_show
-from ps.launch.rules import RUN, Report
+from ps.launch.dashboard.final_scrape import EVERY_S, GRACE_S, HEADER, Scrapes
+from ps.launch.dashboard.prometheus import families
+from ps.launch.dashboard.routes import answer, on_show
+from ps.launch.dashboard.series import POINTS_MAX, Course
+from ps.launch.dashboard.state import NAMES_MAX, Board, Shown
+from ps.launch.job.terminal import Plain
 from ps.launch.sinks import Started
-from ps.launch.view import Plain
+from ps.launch.stop_rules import RUN, Report
 from ps.metrics import Metrics, Snapshot
+from ps.web.auth import Guard
 from ps.web.exposition import text
-from ps.web.guard import Guard
 from ps.web.http import Request
 
 STARTED = Started("name", None, "train.py", ("--x",), {"consistency": "bsp"}, 0.0)

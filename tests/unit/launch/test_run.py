@@ -19,8 +19,8 @@ from ps.checkpoint.series import Series
 from ps.checkpoint.store import Store
 from ps.config import RunConfig
 from ps.errors import ConfigError
+from ps.launch.dashboard.state import Board
 from ps.launch.options import Deed, Place, RunOptions
-from ps.launch.page.board import Board
 from ps.launch.run import run_cluster
 from tests.unit.checkpoint.helpers import checkpoint
 from tests.unit.launch.fake import CHECKOUT, SAY, SERVER, FakeControl

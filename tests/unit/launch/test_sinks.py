@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from ps.errors import ConfigError
-from ps.launch import journal as journals
-from ps.launch.journal import Journal
+from ps.launch.job import sink_fanout
+from ps.launch.job.sink_fanout import Journal
 from ps.launch.options import RunOptions
-from ps.launch.rules import RUN, Report
 from ps.launch.run import run_cluster
 from ps.launch.sinks import SINKS, Sink, Started, sinks_of
 from ps.launch.sinks.mlflow import METRICS_MAX
 from ps.launch.sinks.queued import Call, Queued
+from ps.launch.stop_rules import RUN, Report
 from tests.unit.launch.fake import CHECKOUT
 
 BEGAN = 1_700_000_000.0
@@ -37,7 +37,7 @@ OUTCOME = {"reason": "all workers are done", "exit_code": 0, "seconds": 2.0, "cl
 @pytest.fixture(autouse=True)
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """The libraries start processes, which takes long beside other tests."""
-    monkeypatch.setattr(journals, "CLOSE_S", 60.0)
+    monkeypatch.setattr(sink_fanout, "CLOSE_S", 60.0)
 
 
 def told(
@@ -238,7 +238,7 @@ def test_a_sink_that_raises_is_named_once_and_the_others_go_on(call: str, error:
 
 
 def test_a_sink_that_blocks_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journals, "CLOSE_S", 0.0)  # a warning that the good one has not ended either does not count
+    monkeypatch.setattr(sink_fanout, "CLOSE_S", 0.0)  # a warning that the good one has not ended either does not count
     go, ended, good_ended = threading.Event(), threading.Event(), threading.Event()
 
     def at(call: str) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.experiments.files import TCP_SHARE, Link
+from ps.experiments.config_file import TCP_SHARE, Link
 from ps.predict.profile import Check, Measured
 from ps.predict.recommend import advise, check_servers, ddp_s, in_lines, loopback_mbit, slowest_s
 from tests.unit.predict.profiles import profile

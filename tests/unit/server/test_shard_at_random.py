@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ps import kinds, wire
+from ps import wire, wire_fields
 from ps.errors import PeerError
 from ps.messages import Read, Spec
-from ps.server.ledger import Ledger
-from ps.server.records import Commit, Refused
+from ps.server.core.ledger import Ledger
+from ps.server.core.log_records import Commit, Refused
 from tests.scenarios.drive import Drive
 
 # ---- any schedule ---------------------------------------------------------------------------------------------------
@@ -97,7 +97,7 @@ def test_after_any_schedule_the_log_tells_all_and_every_push_counts_once(model: 
 # ---- any message at all ---------------------------------------------------------------------------------------------
 
 
-def any_value(kind: kinds.Kind, length: int, random: Random) -> Any:
+def any_value(kind: wire_fields.Kind, length: int, random: Random) -> Any:
     """Values that come near what the shard knows, and some that are far off."""
     numbers = [0, 0, 1, 1, 2, 3, 2**62]
     if "i8" in kind.expected:
@@ -112,7 +112,7 @@ def any_value(kind: kinds.Kind, length: int, random: Random) -> Any:
     if kind.expected.startswith("a list"):
         return ()
     if "integer" in kind.expected:
-        return random.choice([-1, 0, 1, 2, 3] if kind is kinds.RANK else numbers)
+        return random.choice([-1, 0, 1, 2, 3] if kind is wire_fields.RANK else numbers)
     return {"a boolean": random.random() < 0.5, "a finite float": random.choice([-1.0, 0.0, 1e300])}.get(
         kind.expected, ""
     )
@@ -127,6 +127,6 @@ def test_no_message_however_odd_stops_a_shard(model: str, keep: bool, seed: int)
     for _ in range(60):
         cls = random.choice(classes[:7] if random.random() < 0.8 else classes)
         length = random.randrange(3)
-        message = cls(*(any_value(kind, length, random) for kind in kinds._layout(cls).kinds))
+        message = cls(*(any_value(kind, length, random) for kind in wire_fields._layout(cls).kinds))
         with suppress(PeerError):
             shard.shard.handle(message, 0.0)

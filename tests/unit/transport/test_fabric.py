@@ -19,7 +19,7 @@ from ps.transport import fabric
 from ps.transport.zmq import ZmqTransport
 from ps.types import PeerId
 from tests.cases import use_fabric
-from tests.unit.transport.test_neighbours import in_region
+from tests.unit.transport.test_shm_peers import in_region
 
 JOB = bytes(16)
 OTHER = PeerId("worker:1")

@@ -11,8 +11,8 @@ from typing import Any
 from ps.consistency import consistency
 from ps.messages import Ask, Code, Gap, Init, Join, Leave, Pull, Push, Tick, Ticked, Values, Verdicts, Welcome
 from ps.types import Clock
-from ps.worker.actions import Action, Deliver, Send, Settled
-from ps.worker.core import Session
+from ps.worker.core.actions import Action, Deliver, Send, Settled
+from ps.worker.core.session import Session
 
 INCARNATION = 3
 FIRST_ID = INCARNATION << 32  # push and pull ids count from here

@@ -9,8 +9,8 @@ from ps.consistency import consistency
 from ps.messages import Push, Verdicts, Welcome
 from ps.types import Clock
 from ps.wire import PART_BYTES
-from ps.worker.actions import Send, Thin
-from ps.worker.core import Session, cut
+from ps.worker.core.actions import Send, Thin
+from ps.worker.core.session import Session, cut
 
 
 def session(nbytes_S: list[int], shard_S: list[int]) -> Session:

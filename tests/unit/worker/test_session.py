@@ -6,8 +6,8 @@ import numpy as np
 
 from ps.messages import Code
 from ps.types import Clock
-from ps.worker.core import PUSHES_IN_FLIGHT_MAX
-from ps.worker.resends import BACKOFF_MAX
+from ps.worker.core.retransmit import BACKOFF_MAX
+from ps.worker.core.session import PUSHES_IN_FLIGHT_MAX
 from tests.unit.worker.sessions import (
     INCARNATION,
     gap,

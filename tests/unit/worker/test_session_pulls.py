@@ -6,8 +6,8 @@ import pytest
 
 from ps.messages import Values, Waiting
 from ps.types import WorkerId
-from ps.worker.actions import Send
-from ps.worker.core import Session
+from ps.worker.core.actions import Send
+from ps.worker.core.session import Session
 from tests.unit.worker.sessions import FIRST_ID, ids, lines, pull, push, session, tick, ticked, values
 
 # ---- pulls ----------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ import signal
 import sys
 
 from ps.config import RunConfig
-from ps.controller.service import ControlServer
+from ps.controller.rpc.service import ControlServer
 from tests.integration.processes.stage import say
 
 control = ControlServer(RunConfig(servers=int(sys.argv[2]), workers=int(sys.argv[3]), optimizer="add", timeout_s=20.0))

@@ -1,0 +1,1 @@
+"""The controller: manages membership, parameter placement, barriers and checkpoints for a job."""

@@ -1,0 +1,1 @@
+"""The controller side of distributed L-BFGS, which works on losses and dot products only."""

@@ -1,0 +1,483 @@
+"""The controller core among its peers' streams: who joins, what goes where, when it is over. In the loop's thread."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any
+
+from ps import wire
+from ps.config import RunConfig
+from ps.control.frames import (
+    METRICS_BYTES_MAX,
+    Alive,
+    Body,
+    FromController,
+    Got,
+    Leaving,
+    MetricsJson,
+    from_controller,
+    read_to_controller,
+    to_controller,
+)
+from ps.control.handshake import Goodbye, Hello, Refusal, Welcome, check
+from ps.control.resend_buffer import GOT_EVERY
+from ps.controller.build import build_controller
+from ps.controller.core.actions import Send
+from ps.controller.core.controller import Controller
+from ps.controller.rpc.connection import Line, misplaced
+from ps.controller.rpc.memory_check import Rooms
+from ps.controller.rpc.metric_queue import Logged, Logs
+from ps.controller.rpc.recovery import Lasting
+from ps.controller.rpc.servers import Servers
+from ps.controller.rpc.wal import EventLog
+from ps.controller.status import of_job
+from ps.errors import FrameError
+from ps.messages import Committed, Cut, Enroll, Enrolled, KeepState, Log, Progress, Register, Rejected, Stop
+from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
+from ps.version import __version__
+
+PASSING = (Progress, Log, Committed)  # messages that come again and again: the next one says all that the last one did
+LEAVE_S = 2.0  # after a failure the others have so long for their last words
+FLUSH_S = 2.0  # a peer has so long to take its last frame
+TIMER_S_MAX = 3600.0
+
+
+class Hub:
+    """Brings frames to the core and its answers to the streams.
+
+    on_over: called when the job is over and every stream has ended; again after streams of who comes later still.
+    hold: at an end that is no failure servers and readers stay until `release`, so that the values can be saved; when
+    all workers are lost they do for LEAVE_S, in which the owner may say `interrupt`.
+    log: of a run that goes on when its controller has died: see `ps.controller.rpc.reconnect`.
+    """
+
+    def __init__(
+        self,
+        config: RunConfig,
+        job: bytes,
+        hello_s: float,
+        on_over: Callable[[], None],
+        hold: bool = False,
+        log: EventLog | None = None,
+    ) -> None:
+        self.config, self.job, self.hello_s, self._on_over = config, job, hello_s, on_over
+        self.core: Controller = build_controller(config)
+        self.outcome: tuple[str, bool] | None = None  # reason, failed; once the job is over
+        self.rejected = 0  # frames that were none, or not the sender's to say
+        self.refused = 0  # peers that could not join
+        self.logs = Logs()
+        self._rooms = Rooms(config)
+        self._hold = hold
+        self._made = 0
+        self._readers = 0
+        self._lines: dict[int, Line] = {}  # by number
+        self._lasting = Lasting(log)
+        # What servers are to hear that have not come yet: a worker may be lost before they are up.
+        self._early: dict[PeerId, list[Body]] = {server_peer(shard): [] for shard in range(config.servers)}
+        self._routes: dict[PeerId, Line] = {}  # of lines, workers, servers and readers that are there
+        self._servers = Servers(config, self.core.seats, self._routes, config.server_lease_s)
+        self._events: list[str] = []  # that training has outlived
+        self._metrics: dict[str, Any] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._grace: asyncio.TimerHandle | None = None
+        self._watches = False  # for servers that fall silent
+
+    # ---- streams ----------------------------------------------------------------------------------------------------
+
+    def open(self) -> Line:
+        """A stream has begun; it has `hello_s` to say who it is."""
+        self._made += 1
+        line = self._add(self._made)
+        line.set_late(self._later(self.hello_s, self._late, line))
+        return line
+
+    def _add(self, number: int) -> Line:
+        line = self._lines[number] = Line(number)
+        self._routes[line.name] = line
+        return line
+
+    def receive(self, line: Line, raw: bytes) -> None:
+        """One frame of a peer; what does not hold is counted and passed over."""
+        line.heard_at = time.monotonic()
+        try:
+            frame = read_to_controller(raw)
+        except FrameError as error:
+            if line.state == "new":
+                self._refuse(
+                    line, Refusal("hello", "a Hello of this release", str(error), "run one release everywhere")
+                )
+            else:
+                self.rejected += 1
+            return
+        match frame:
+            case Hello() if line.state == "new":
+                self._greet(line, frame)
+            case Alive():
+                pass
+            case Got(number):
+                line.kept.got(number)
+            case Body(encoded, number) if line.state == "joined":
+                self._hear(line, encoded, number)
+            case MetricsJson(text) if line.state == "joined":
+                self._note(line, text)
+            case Leaving(why) if line.state == "joined":
+                self._is_left(line, why)
+            case _ if line.state == "new":
+                got = type(frame).__name__
+                self._refuse(line, Refusal("hello", "a Hello as the first frame", got, "say first who you are"))
+            case _ if line.state != "over":  # what was under way when it ended is nobody's mistake
+                self.rejected += 1
+        if line.state == "over":
+            self._servers.heard_late(line)
+
+    def closed(self, line: Line) -> None:
+        """A stream has ended, whoever ended it."""
+        line.set_late(None)
+        if self._lines.get(line.number) is line:
+            del self._lines[line.number]
+        gone = [peer for peer, routed in self._routes.items() if routed is line]
+        for peer in gone:
+            del self._routes[peer]
+        was_there, line.state = line.state == "joined", "over"
+        if self.outcome is None and was_there:
+            with self._lasting.event("closed", line.number, line.why):
+                self._lose(line, gone)
+        if self.outcome is not None and not self._lines:
+            self._on_over()
+
+    def _lose(self, line: Line, gone: list[PeerId]) -> None:
+        if line.shard >= 0:
+            if line.follows or server_peer(line.shard) in gone:  # else another one is in its place
+                self._lose_server(line)
+        elif line.rank >= 0 and worker_peer(line.rank) in gone:  # else a later stream has taken its place
+            self.worker_lost(line.rank, line.why)
+        elif line.name in self.core.readers:
+            self.core.readers.remove(line.name)
+
+    # ---- what the owner of the run says -----------------------------------------------------------------------------
+
+    def stop(self, reason: str, failed: bool) -> None:
+        """Ends the job; the second does nothing."""
+        with self._lasting.event("stop", reason, failed):
+            self._decide(lambda now: self.core.handle(CONTROLLER, Stop(reason, failed), now))
+
+    def worker_lost(self, rank: int, why: str) -> None:
+        """This worker is gone. Nothing happens when it has finished."""
+        with self._lasting.event("worker_lost", rank, why):
+            self._decide(lambda now: self.core.worker_lost(rank, why, now))
+
+    def server_lost(self, shard: int, why: str) -> None:
+        """This server is gone, and the job with it."""
+        if self._is_held:  # the core has ended already, but not in order after all
+            self.core.stopped = Stop(f"server {shard} was lost ({why}) before its values were let go", True)
+        elif self.outcome is None and self.core.stopped is not None:
+            self._hurry()  # workers that finish their clock would wait for it
+        with self._lasting.event("server_lost", shard, why):
+            self._decide(lambda now: self.core.server_lost(shard, why, now))
+
+    def interrupt(self, reason: str) -> None:
+        """The owner was asked to end: the job ends in order, though all workers may be lost, by the same signal."""
+        with self._lasting.event("interrupt", reason):
+            if self.outcome is None and self.core.stopped is not None and self._may_be_interrupted:
+                self.core.stopped = Stop(reason, False)
+                if self._grace is not None:
+                    self._grace.cancel()
+                    self._grace = None
+            self.stop(reason, False)
+
+    def hurry(self) -> None:
+        """A last checkpoint is to be made: see `status`."""
+        with self._lasting.event("hurry"):
+            self._decide(self.core.hurry)
+
+    def release(self) -> None:
+        """Nobody needs the values any more: servers and readers leave at the end, or now if it has been."""
+        self._hold = False
+        self._decide(lambda now: [])
+
+    def finish(self) -> None:
+        """Says goodbye to all; what they say from now on is not heard."""
+        if self.outcome is not None:
+            return
+        assert self.core.stopped is not None
+        if self._lasting.log is not None:
+            self._lasting.log.remove()
+            self._lasting.log = None
+        self.outcome = (self.core.stopped.reason, self.core.stopped.failed)
+        for timer in (self._timer, self._grace):
+            if timer is not None:
+                timer.cancel()
+        for line in list(self._lines.values()):
+            if line.state != "over":
+                self._end(line, Goodbye(*self.outcome))
+        if not self._lines:
+            self._on_over()
+
+    def status(self) -> dict[str, Any]:
+        """See ControlServer.status."""
+        now, core = self._lasting.now(), self.core
+        job = of_job(core)
+        for worker in job["workers"]:
+            member = core.members[worker["rank"]]
+            worker["silent_s"] = now - member.heard if member.incarnation else -1.0
+            worker["waits_for"] = core.knots.whom(worker["rank"])
+            line = self._routes.get(worker_peer(worker["rank"]))
+            worker["host"] = "" if line is None or line.hello is None else line.hello.host
+        return job | {
+            "servers": self._servers.status(self.outcome is not None),
+            "given_up": [(line.hello.host, line.hello.pid) for line in self._servers.given_up if line.hello],
+            "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
+            "events": [*self._events, *filter(None, [self._lasting.failed])],
+            "failed": core.stopped is not None and core.stopped.failed,
+            "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,
+            "minimises": core.minimiser.is_at_work,
+            "metrics": dict(self._metrics),
+            "memory": self._rooms.status(),
+            "refused": self.refused,
+            "rejected": self.rejected,
+            "dropped_logs": self.logs.dropped,
+            "release": __version__,
+            "wire_version": wire.WIRE_VERSION,
+            "unix_time": time.time(),
+        }
+
+    # ---- joining ----------------------------------------------------------------------------------------------------
+
+    def _greet(self, line: Line, hello: Hello) -> None:
+        with self._lasting.event("hello", line.number, to_controller(hello)):
+            self._judge(line, hello)
+
+    def _judge(self, line: Line, hello: Hello) -> None:
+        line.hello = hello
+        if (refusal := check(hello, self.job)) is not None:
+            self._refuse(line, refusal)
+        elif self.core.stopped is not None and (
+            self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
+        ):
+            self._end(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+        elif hello.role == "server":
+            self._greet_server(line, hello)
+        else:
+            line.state = "waiting"
+            line.set_late(self._later(self.hello_s, self._late, line))
+            self._welcome_waiting()
+
+    def _welcome_waiting(self) -> None:
+        if not self.missing():
+            waiting = [line for line in self._lines.values() if line.state == "waiting"]
+            for line in waiting:
+                self._welcome(line)
+
+    def _welcome(self, line: Line) -> None:
+        line.set_late(None)
+        line.state = "joined"
+        if line.role == "reader":
+            self._routes[PeerId(f"reader:{self._readers}")] = line
+            del self._routes[line.name]
+            line.name = PeerId(f"reader:{self._readers}")
+            self._readers += 1
+        self._put(line, self._welcome_of(line))
+
+    def _welcome_of(self, line: Line) -> Welcome:
+        place = (line.shard, self._servers.there(), line.seat)
+        return Welcome(self.job, self.config, *place, line.number, self._lasting.log is not None, line.got)
+
+    def _late(self, line: Line) -> None:
+        """Its deadline has come before its Hello, or before all servers."""
+        if line.state == "waiting":
+            wanted, missing, followers = self.config.servers, len(self._servers.absent()), ""
+            if self.config.replicas > 1 and not self._had_workers():
+                wanted, missing, followers = 2 * wanted, missing + len(self._servers.alone()), ", half as followers"
+            got = f"{wanted - missing} after {self.hello_s:g} s, {missing} missing"
+            remedy = "start the missing servers, then this again"
+            self._refuse(line, Refusal("servers", f"{wanted} servers{followers}", got, remedy))
+        elif line.state == "new":
+            expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
+            self._refuse(line, Refusal("hello", expected, got, "say first who you are"))
+
+    def missing(self) -> list[int]:
+        """Shards whose servers are not there; before the first worker, those without a follower, too."""
+        missing = self._servers.absent()
+        if not self._had_workers():
+            missing += [shard for shard in self._servers.alone() if shard not in missing]
+        return missing
+
+    def _had_workers(self) -> bool:
+        return any(member.incarnation for member in self.core.members.values())
+
+    def _refuse(self, line: Line, refusal: Refusal) -> None:
+        self.refused += 1
+        self._end(line, refusal)
+
+    # ---- servers: see `ps.controller.rpc.failover` ---------------------------------------------------------------------
+
+    def _greet_server(self, line: Line, hello: Hello) -> None:
+        raise NotImplementedError
+
+    def _is_left(self, line: Line, why: str) -> None:
+        raise NotImplementedError
+
+    def _lose_server(self, line: Line) -> None:
+        raise NotImplementedError
+
+    def _look_at_followers(self) -> None:
+        raise NotImplementedError
+
+    # ---- messages ---------------------------------------------------------------------------------------------------
+
+    def _hear(self, line: Line, encoded: bytes, number: int) -> None:
+        line.got = number
+        if number and number % GOT_EVERY == 0:
+            self._put(line, Got(number))
+        try:
+            bodies = wire.decode(encoded, self.job)
+        except FrameError:
+            self.rejected += 1
+            return
+        member = self.core.members.get(line.rank)
+        is_kept = member is not None and member.is_kept  # then any word of it brings it back
+        if all(isinstance(body, PASSING) for body in bodies) and not is_kept:
+            for body in bodies:
+                self._take(line, body)
+        else:
+            with self._lasting.event("heard", line.number, encoded, number):
+                for body in bodies:
+                    self._take(line, body)
+
+    def _take(self, line: Line, body: Any) -> None:
+        if (why := misplaced(line, body)) is not None:
+            self.rejected += 1
+            self._perform([Send(line.name, Rejected(0, why, fenced=False))])
+        elif isinstance(body, Enroll):
+            self._decide(lambda now: self._bind(line, body, self.core.handle(line.name, body, now)))
+        else:
+            if isinstance(body, Log) and body.incarnation == self.core.members[line.rank].incarnation:
+                values = dict(zip(body.names, body.values, strict=False))
+                self.logs.put(Logged(time.monotonic() - max(body.ago, 0.0), line.rank, int(body.clock), values))
+            self._decide(lambda now: self.core.handle(line.name, body, now))
+            if isinstance(body, Register):
+                self._decide(self._look_at_memory)
+
+    def _look_at_memory(self, now: float) -> list[Send]:
+        why = self._rooms.look(self.core, self._lines.values())
+        return self.core.handle(CONTROLLER, Stop(why, True), now) if why else []
+
+    def _bind(self, line: Line, enroll: Enroll, sends: list[Send]) -> list[Send]:
+        """The stream that asked becomes that of the rank it got; an older one of that rank keeps its own name only."""
+        for send in sends:
+            match send.body:
+                case Enrolled(worker, _, nonce) if worker >= 0 and nonce == enroll.nonce:
+                    line.rank = int(worker)
+                    self._routes[worker_peer(line.rank)] = line
+        return sends
+
+    def _note(self, line: Line, text: str) -> None:
+        try:
+            if len(text.encode()) > METRICS_BYTES_MAX:
+                raise ValueError
+            self._metrics[line.title] = json.loads(text)
+        except (ValueError, RecursionError):
+            self.rejected += 1
+
+    def _decide(self, ask: Callable[[float], list[Send]]) -> None:
+        """Asks the core and performs its answer; then looks at the timers and whether the job is over."""
+        if self.outcome is not None:
+            return
+        try:
+            self._perform(ask(self._lasting.now()))
+        except Exception:  # a bug of ours must not become a hang of the user's
+            self.core.stopped = self.core.stopped or Stop(f"the controller failed:\n{traceback.format_exc()}", True)
+            self._hurry()
+        if self._timer is not None:
+            self._timer.cancel()
+        wait = float("inf") if self._is_held else self.core.next_timer() - self._lasting.now()
+        self._timer = None if wait == float("inf") else self._later(max(wait, 0.001), self._on_timer)
+        self._look_at_followers()
+        if self.core.stopped is not None:
+            if self._is_held:
+                self._dismiss_workers()
+            elif not self._anybody_runs and not self._may_be_interrupted:
+                self.finish()
+            elif self.core.stopped.failed:
+                self._hurry()
+
+    @property
+    def _anybody_runs(self) -> bool:
+        return any(member.state == "running" for member in self.core.members.values())
+
+    @property
+    def _is_held(self) -> bool:
+        """Training has ended well, and servers and readers are still to stay."""
+        stopped = self.core.stopped
+        ended = self.outcome is None and stopped is not None and not stopped.failed
+        return ended and self._hold and not self._anybody_runs
+
+    @property
+    def _may_be_interrupted(self) -> bool:
+        """What has ended the workers may have been a signal to all processes, and the owner's word still to come."""
+        lost = any(member.state == "lost" for member in self.core.members.values())
+        return lost and self._hold and not self.missing()
+
+    def _dismiss_workers(self) -> None:
+        assert self.core.stopped is not None
+        for line in list(self._lines.values()):
+            if line.role == "worker" and line.state != "over":
+                self._end(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+
+    def _on_timer(self, heard: Sequence[tuple[int, float]] | None = None) -> None:
+        """heard: when each worker was, as not all that they say is written down."""
+        members = self.core.members
+        heard = [(rank, member.heard) for rank, member in members.items()] if heard is None else heard
+        with self._lasting.event("timer", heard):
+            for rank, at in heard:
+                members[rank].heard = at
+            self._decide(self.core.on_timer)
+
+    def _hurry(self) -> None:
+        if self._grace is None:
+            self._grace = self._later(LEAVE_S, self.finish)
+
+    def _perform(self, sends: Iterable[Send]) -> None:
+        for send in sends:
+            line, frame = self._routes.get(send.to), Body(wire.encode(self.job, send.body))
+            if line is not None:  # checkpoints are made anew by the next controller
+                self._put(line, frame, not isinstance(send.body, KeepState | Cut))
+            elif send.to in self._early:  # else it is gone, and the core will hear of it or has
+                self._early[send.to].append(frame)
+
+    def _put(self, line: Line, frame: FromController, is_kept: bool = True) -> None:
+        if line.state == "over":
+            return
+        if isinstance(frame, Body) and is_kept and self._lasting.log is not None:
+            frame = replace(frame, number=self._lasting.number())
+            raw = from_controller(frame)
+            line.kept.add(frame.number, raw)
+        else:
+            raw = from_controller(frame)
+        if line.is_away:
+            return
+        if line.outbox.takes(len(raw)):
+            line.outbox.put(raw)
+        else:
+            line.why = "it does not take what it is sent"
+            line.cut.set()  # the control plane drops no message, so it drops the peer that takes none
+
+    def _end(self, line: Line, frame: Refusal | Goodbye) -> None:
+        self._put(line, frame)
+        line.state = "over"
+        line.outbox.end()
+        line.set_late(self._later(FLUSH_S, line.cut.set))
+
+    def _later(self, seconds: float, what: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
+        """Not while the past is gone through: what was to come of it is in there, too."""
+        seconds, what = (TIMER_S_MAX, _nothing) if self._lasting.repeats else (min(seconds, TIMER_S_MAX), what)
+        return asyncio.get_running_loop().call_later(seconds, what, *args)
+
+
+def _nothing(*_: object) -> None:
+    return None

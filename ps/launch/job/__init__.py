@@ -1,0 +1,1 @@
+"""Monitoring of a running job: worker processes, metrics, terminal output and exit status."""

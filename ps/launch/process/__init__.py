@@ -1,0 +1,1 @@
+"""Child process management: supervision, output capture, signals and resource checks."""

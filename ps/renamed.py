@@ -1,0 +1,6 @@
+"""Module-level names of earlier releases and their current names. The import hook in `ps.moved` serves them."""
+
+# current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
+RENAMED: dict[str, dict[str, str]] = {
+    "ps.worker.io.payloads": {"Payloads": "Sending"},
+}

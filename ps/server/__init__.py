@@ -1,0 +1,1 @@
+"""A parameter server: owns one shard of the model, applies pushes and answers pulls."""

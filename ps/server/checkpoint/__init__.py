@@ -1,0 +1,1 @@
+"""Saving a shard to a checkpoint and restoring it."""

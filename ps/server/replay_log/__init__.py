@@ -1,0 +1,1 @@
+"""The recording of a server's commits that `psctl replay` reads."""

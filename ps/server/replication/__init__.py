@@ -1,0 +1,1 @@
+"""Primary-follower replication of a shard."""

@@ -1,0 +1,1 @@
+"""Conversion between a script's named arrays and the encoded slices that are sent to servers."""

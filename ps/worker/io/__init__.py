@@ -1,0 +1,1 @@
+"""The worker's event loop: message dispatch, timers, deadlines and payload transfer."""

@@ -1,0 +1,1 @@
+"""The operations behind client calls, such as register, push, pull and checkpoint."""

@@ -1,0 +1,49 @@
+"""What a server tells of a commit comes back as it was; what cannot be one is refused by field."""
+
+from __future__ import annotations
+
+import struct
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ps.compression.factor_step import Summand, Told, decode, encode, told_bytes
+from ps.errors import FrameError
+from ps.optim.base import Step
+
+REAL = st.floats(allow_nan=False)
+NUMBER = st.integers(0, 2**32 - 1)
+SUMMANDS = st.lists(st.builds(Summand, NUMBER, NUMBER, st.integers(0, 2**64 - 1), REAL), max_size=5)
+
+
+@given(summands=SUMMANDS, total=REAL, lr=REAL, decay=REAL, number=NUMBER, spec=st.text(max_size=20))
+def test_it_comes_back_as_it_was(
+    summands: list[Summand], total: float, lr: float, decay: float, number: int, spec: str
+) -> None:
+    told = Told(summands, total, Step(lr, decay, number), spec)
+    frame = encode(told)
+    assert decode(frame) == told
+    assert frame.nbytes == told_bytes(len(summands), len(spec.encode())) == 40 + 24 * len(summands) + len(spec.encode())
+
+
+@pytest.mark.parametrize(
+    ("at", "bytes_", "text"),
+    [
+        (0, b"\x01", "codec: expected 11, got 1"),
+        (1, b"\x02", "version: expected 1, got 2"),
+        (2, b"\x01", "length: expected 89, got 88"),
+        (4, struct.pack("<I", 2**32 - 1), "length: expected 103079215120, got 88"),
+    ],
+)
+def test_what_cannot_be_one_is_named(at: int, bytes_: bytes, text: str) -> None:
+    frame = encode(Told([Summand(0, 1, 1, 1.0), Summand(1, 1, 1, 1.0)], 2.0, Step(0.1))).copy()
+    frame[at : at + len(bytes_)] = np.frombuffer(bytes_, np.uint8)
+    with pytest.raises(FrameError, match=text):
+        decode(frame)
+
+
+def test_a_short_one_is_named() -> None:
+    with pytest.raises(FrameError, match="length: expected at least 40, got 3"):
+        decode(np.zeros(3, np.uint8))

@@ -1,0 +1,101 @@
+"""What is free in a container, from files such as the kernel writes."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from ps.control import host_info
+
+GIB = 1 << 30
+
+
+def test_file_pages_that_can_be_given_up_are_free(tmp_path: Path) -> None:
+    (tmp_path / "memory.max").write_text(f"{16 * GIB}\n")
+    (tmp_path / "memory.current").write_text(f"{15 * GIB}\n")
+    assert host_info.group_free(tmp_path) == GIB
+    (tmp_path / "memory.stat").write_text(f"anon {GIB}\nactive_file {5 * GIB}\ninactive_file {9 * GIB}\nslab 7\n")
+    assert host_info.group_free(tmp_path) == 15 * GIB
+
+
+def test_without_a_limit_a_group_holds_everything(tmp_path: Path) -> None:
+    assert host_info.group_free(tmp_path) == sys.maxsize
+    (tmp_path / "memory.max").write_text("max\n")
+    (tmp_path / "memory.current").write_text("5\n")
+    assert host_info.group_free(tmp_path) == sys.maxsize
+
+
+def tree(root: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
+
+
+SLURM = "/system.slice/slurmstepd.scope/job_7"  # what it gives a job; the tasks of a step are groups below
+
+
+@pytest.mark.parametrize(
+    ("own", "files"),
+    [
+        (
+            f"0::{SLURM}/step_0/user/task_0",
+            {
+                f"{SLURM}/memory.max": f"{4 * GIB}",
+                f"{SLURM}/memory.current": f"{GIB}",
+                f"{SLURM}/step_0/user/task_0/memory.max": "max",
+                f"{SLURM}/cpu.max": "150000 100000",
+                f"{SLURM}/step_0/user/task_0/cpu.max": "max 100000",
+            },
+        ),
+        (
+            "9:name=systemd:/x\n4:memory:/slurm/uid_1/job_7/step_0\n3:cpu,cpuacct:/slurm/uid_1/job_7\n0::/",
+            {
+                "memory/memory.limit_in_bytes": "9223372036854771712",
+                "memory/memory.usage_in_bytes": f"{9 * GIB}",
+                "memory/slurm/uid_1/job_7/memory.limit_in_bytes": f"{4 * GIB}",
+                "memory/slurm/uid_1/job_7/memory.usage_in_bytes": f"{2 * GIB}",
+                "memory/slurm/uid_1/job_7/memory.stat": f"active_file 5\ntotal_active_file {GIB}",
+                "memory/slurm/uid_1/job_7/step_0/memory.limit_in_bytes": "9223372036854771712",
+                "cpu/slurm/uid_1/job_7/cpu.cfs_quota_us": "150000",
+                "cpu/slurm/uid_1/job_7/cpu.cfs_period_us": "100000",
+                "cpu/cpu.cfs_quota_us": "-1",
+                "cpu/cpu.cfs_period_us": "100000",
+            },
+        ),
+        (  # in a container whose path is the host's
+            "0::/docker/abc",
+            {"memory.max": f"{4 * GIB}", "memory.current": f"{GIB}", "cpu.max": "150000 100000"},
+        ),
+        (
+            "0::/../other",
+            {"memory.max": f"{4 * GIB}", "memory.current": f"{GIB}", "cpu.max": "150000 100000"},
+        ),
+    ],
+    ids=["version 2", "version 1", "container", "namespace"],
+)
+def test_limits_are_those_of_all_groups_above_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, str]
+) -> None:
+    tree(tmp_path, {"own": own} | {f"cgroup/{name.strip('/')}": text for name, text in files.items()})
+    monkeypatch.setattr(host_info, "CGROUP", tmp_path / "cgroup")
+    monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(host_info, "meminfo", lambda: {"MemAvailable": 64 * GIB})
+    assert host_info.available_bytes() == 3 * GIB
+    assert host_info.least(host_info.memory_limit, "memory") == 4 * GIB
+    assert host_info.least(host_info.core_limit, "cpu") == 1.5
+    name = host_info.machine_name()
+    (limited,) = [path.parent for path in tmp_path.rglob("memory.*") if path.read_text() == f"{4 * GIB}\n"]
+    assert name.endswith(f"/{limited.stat().st_ino}")
+
+
+def test_without_control_groups_nothing_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_info, "CGROUP", tmp_path / "none")
+    monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
+    assert host_info.groups("memory") == [] and host_info.least(host_info.memory_limit, "memory") is None
+
+
+def test_of_this_machine_something_is_known() -> None:
+    assert host_info.machine_name() == host_info.machine_name() != ""
+    assert 0 < host_info.available_bytes() <= host_info.meminfo()["MemTotal"]

@@ -1,0 +1,17 @@
+"""The queue of what is logged."""
+
+from __future__ import annotations
+
+import pytest
+
+from ps.controller.rpc import metric_queue
+from ps.controller.rpc.metric_queue import Logged, Logs
+
+
+def test_the_oldest_goes_first_when_nobody_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metric_queue, "LOGS_MAX", 3)
+    logs = Logs()
+    for clock in range(5):
+        logs.put(Logged(0.0, 0, clock, {}))
+    assert [log.clock for log in logs.take()] == [2, 3, 4]
+    assert logs.dropped == 2 and logs.take() == []

@@ -1,0 +1,132 @@
+"""A follower in another process: it gets all that there is, then each record, and ends with the same bytes."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ps import wire
+from ps.config import RunConfig
+from ps.errors import FrameError
+from ps.messages import Fed, Follow, Followed, Had
+from ps.server.build import build_follower
+from ps.server.replication.stream import Receiving, packed, unpacked
+from ps.sim.loop import JOB, Simulator
+from ps.transport.base import Message
+from ps.types import PeerId
+
+FOLLOWER = PeerId("follower:0")
+
+
+def test_arrays_come_back_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ps.server.replication.stream.PART_BYTES_MAX", 40)
+    arrays = [np.arange(30.0).reshape(5, 6), np.zeros((2, 0, 3), np.int64), np.array([True, False]), np.float32(3)]
+    what, head, found = unpacked(packed("slice", [1, "ä", [None, 2.5]], [np.asarray(one) for one in arrays]))
+    assert (what, head) == ("slice", [1, "ä", [None, 2.5]])
+    for one, other in zip(arrays, found, strict=True):
+        assert np.asarray(one).dtype == other.dtype and np.array_equal(one, other) and other.flags.writeable
+
+
+@pytest.mark.parametrize("raw", [[], [np.zeros(3, np.uint8)], packed("slice", [], [np.ones(3)])[:1]])
+def test_other_bytes_are_refused(raw: list[Any]) -> None:
+    with pytest.raises(FrameError, match="expected a part of a server's stream"):
+        unpacked(raw)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"optimizer": "adam:lr=0.1", "on_worker_loss": "wait"},
+        {"consistency": "async", "optimizer": "dcasgd:lam=0.04+sgd:lr=0.1"},
+        {"optimizer": "momentum:lr=0.1,decay=0.9", "compression": "onebit:min_elements=0"},
+        {"consistency": "quorum:n=2", "optimizer": "add"},
+    ],
+    ids=["adam", "compensated", "onebit", "quorum"],
+)
+@pytest.mark.parametrize(("at", "fill_bytes"), [(0.0, 1 << 20), (0.2, 1 << 20), (0.1, 1)])
+def test_who_follows_from_any_moment_on_ends_with_the_same_bytes(
+    options: dict[str, Any], at: float, fill_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """fill_bytes: with 1 each slice is asked for when the last one is there, and commits come in between."""
+    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", fill_bytes)
+    config = RunConfig.check({"workers": 3, "seed": 2, **options})
+    sim = Simulator(config, seed=2)
+    server, receiving, asked = sim.servers[0], Receiving(0, 5, partial(build_follower, config)), []
+
+    def hear(message: Message) -> None:
+        for body in wire.decode(message.header, JOB):
+            if isinstance(body, Fed):
+                asked.append(answer := receiving.take(body, message.buffers))
+                assert answer == Had(body.stream, body.position)
+        message.release()
+
+    send = server._stream_box._send
+    server._stream_box._send = lambda to, message: hear(message) if to == FOLLOWER else send(to, message)
+
+    def say(body: Any) -> None:
+        server.receive(FOLLOWER, Message(wire.encode(JOB, body)), sim.now)
+
+    def train(client: Any) -> None:
+        client.register({"w": np.ones((40, 60), np.float32), "b": np.zeros(5)})
+        for _ in range(12):
+            client.spend(0.02 + 0.01 * client.rank)
+            client.push({name: (array + 1) / 4 for name, array in client.pull().items()})
+            client.tick()
+            while asked:
+                sim.at(sim.now, partial(say, asked.pop(0)))
+
+    sim.at(at, lambda: say(Followed(0, 5)))
+    sim.at(at, lambda: say(Follow(0, 5, 0)))
+    scripts = [sim.run_worker(rank, train) for rank in range(3)]
+    for _ in range(100_000):
+        if sim.is_quiet and not asked:
+            break
+        while asked:
+            say(asked.pop(0))
+        if not sim.is_empty:
+            sim.step()
+    assert [script.error for script in scripts] == [None] * 3 and all(script.is_over for script in scripts)
+    assert receiving.follower is not None
+    assert receiving.follower.values.contents() == server.values.contents()
+    assert receiving.follower.ledger.state() == server.shard.ledger.state()
+
+
+def test_nobody_waits_for_a_follower_that_has_not_got_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It confirms nothing, and training ends all the same; its last word is what it had to say to lead."""
+    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
+    sim = Simulator(RunConfig.check({"workers": 1, "consistency": "async", "optimizer": "add"}), seed=1)
+    server, sent = sim.servers[0], list[Fed]()
+    send = server._stream_box._send
+
+    def keep(to: PeerId, message: Message) -> None:
+        sent.extend(wire.decode(message.header, JOB)) if to == FOLLOWER else send(to, message)
+
+    server._stream_box._send = keep
+
+    def say(body: Any) -> None:
+        server.receive(FOLLOWER, Message(wire.encode(JOB, body)), sim.now)
+
+    def train(client: Any) -> float:
+        client.register({"w": np.zeros(4, np.float32), "b": np.zeros(2)})
+        say(Followed(0, 7))
+        say(Follow(0, 7, 0))
+        for _ in range(5):
+            client.push_pull({"w": np.ones(4, np.float32), "b": np.ones(2)})
+        return float(client.pull()["w"][0])
+
+    script = sim.run_worker(0, train)
+    sim.run()
+    assert (script.error, script.result) == (None, 5.0)
+    assert sent[-1].position > 5 and not sim.controller.core.seats.whole
+
+
+def test_a_question_that_comes_twice_begins_one_stream() -> None:
+    sim = Simulator(RunConfig.check({"workers": 1}), seed=1)
+    for body in (Follow(0, 7, 0), Followed(0, 7), Follow(0, 6, 0), Follow(0, 7, 0), Follow(0, 7, 0)):
+        sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, body)), 0.0)
+    assert sim.servers[0]._streams == 1
+    sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, Follow(0, 7, 1))), 0.0)  # it has lost some of it
+    assert sim.servers[0]._streams == 2

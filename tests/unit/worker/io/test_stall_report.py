@@ -1,0 +1,48 @@
+"""Whom a wait is for, in words and as a number: by it a worker decides whether to go on waiting."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from ps.messages import Waiting
+from ps.types import NOBODY, Clock, WorkerId
+from ps.worker.core.actions import PullEntry
+from ps.worker.io.context import Shared
+from ps.worker.io.stall_report import Missing
+
+
+def missing(rank: int) -> Missing:
+    worker: Any = SimpleNamespace(
+        rank=rank,
+        config=SimpleNamespace(consistency="ssp:staleness=1"),
+        keyspace=SimpleNamespace(describe=lambda slice_id: f"slice {slice_id}"),
+        port=SimpleNamespace(now=lambda: 9.0),
+        session=SimpleNamespace(heard={0: 8.0}),
+    )
+    return Missing(cast(Shared, worker))
+
+
+@pytest.mark.parametrize(
+    ("waits_for", "whom", "words"),
+    [
+        (1, 1, "server 0 waits for worker 1, at clock 4, last heard 0.5 s ago"),
+        (
+            2,
+            2,
+            "this one; its push is not in yet, or the gate of ssp:staleness=1 is closed for all",
+        ),
+        (-1, NOBODY, "has no initial values yet"),
+        (None, NOBODY, "has not answered (last heard 1.0 s ago"),
+    ],
+)
+def test_a_pull_names_whom_its_server_waits_for(waits_for: int | None, whom: int, words: str) -> None:
+    """A worker that waits for its own push, still under way, waits for somebody who is at work."""
+    entry = PullEntry(7, Clock(4), {0: ([3], [1])})
+    if waits_for is not None:
+        entry.note = Waiting(7, 3, WorkerId(waits_for), Clock(4), 0.5)
+    who = missing(rank=2)
+    text, told = who.told(lambda: who.of_pull(entry))
+    assert told == whom and words in text
