@@ -1,12 +1,12 @@
-"""Who earns more than 50,000: sparse logistic regression by FTRL on the servers, in NumPy, on the a9a data.
+"""Income classification (Adult, a9a) with sparse logistic regression in NumPy and a server-side FTRL optimizer.
 
-psctl run --workers 4 examples/adult.py --data FOLDER               # 85.2 % of the test part; 85.1 % alone
+psctl run --workers 4 examples/adult.py --data FOLDER               # test accuracy 85.2% (one worker: 85.1%)
 psctl run --workers 4 --consistency async examples/adult.py --data FOLDER
 psctl run --workers 4 --consistency ssp:staleness=3 --compression onebit:min_elements=0 \\
-    examples/adult.py --data FOLDER                                 # 85.2 %
+    examples/adult.py --data FOLDER                                 # 85.2%
 
-The script asks the servers for FTRL, which holds weights of no use at exactly zero: 52 of 123 with uncompressed pushes.
-A run can ask for another optimizer by --optimizer.
+FTRL drives uninformative weights to exactly zero: 52 of 123 with uncompressed pushes. Pass --optimizer to `psctl run`
+to use a different optimizer.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Array = np.ndarray[Any, Any]
 
 
 def load(path: Path) -> tuple[Array, Array]:
-    """Rows of features, and labels 0 or 1, from LIBSVM's text. Exits, saying why, when it cannot be read."""
+    """Read features and 0/1 labels from a LIBSVM file. Exit with an error message if it is invalid."""
     try:
         text = BytesIO(read_text(path).encode())
         x, y = load_svmlight_file(text, n_features=FEATURES, dtype=np.float32, zero_based=False)
@@ -38,13 +38,13 @@ def load(path: Path) -> tuple[Array, Array]:
             raise ValueError(f"{path}: expected labels -1 and +1, or 0 and 1, got {sorted(labels)}")
         return x.toarray(), (y > 0).astype(np.float32)
     except ValueError as error:
-        sys.exit(f"adult: --data: expected a folder with a9a/a9a and a9a/a9a.t; in {path.name}: {error}")
+        sys.exit(f"adult: --data: Cannot load {path.name} (the folder must contain a9a/a9a and a9a/a9a.t): {error}")
 
 
-def probability(p: dict[str, Array], x: Array) -> Array:
-    score: Array = x @ p["weights"] + p["bias"]
-    chance: Array = 1 / (1 + np.exp(-score))
-    return chance
+def probability(params: dict[str, Array], x: Array) -> Array:
+    logits: Array = x @ params["weights"] + params["bias"]
+    probs: Array = 1 / (1 + np.exp(-logits))
+    return probs
 
 
 def main() -> None:
@@ -52,26 +52,26 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA"), help="folder with a9a [PS_DATA]")
     parser.add_argument("--epochs", type=int, default=10)
     parser.add_argument("--batch", type=int, default=64, help="examples per worker and step")
-    given = parser.parse_args()
-    if given.data is None:
-        parser.error("--data: expected a folder with a9a, or PS_DATA")
-    (x, y), test = (load(Path(given.data) / "a9a" / name) for name in ("a9a", "a9a.t"))
+    args = parser.parse_args()
+    if args.data is None:
+        parser.error("Set --data or PS_DATA to the folder that contains a9a.")
+    (x, y), test = (load(Path(args.data) / "a9a" / name) for name in ("a9a", "a9a.t"))
     with ps.connect() as client:
-        chosen = "" if client.config.optimizer else "ftrl:lr=0.5,l1=0.3"
+        optimizer = "" if client.config.optimizer else "ftrl:lr=0.5,l1=0.3"
         initial = {"weights": np.zeros(FEATURES, np.float32), "bias": np.zeros(1, np.float32)}
-        client.register(initial, optimizer=chosen)
-        p = client.pull()
-        for rows, labels in ps.data.shard((x, y), client, batch=given.batch, epochs=given.epochs):
-            error = probability(p, rows) - labels
+        client.register(initial, optimizer=optimizer)
+        params = client.pull()
+        for rows, labels in ps.data.shard((x, y), client, batch=args.batch, epochs=args.epochs):
+            error = probability(params, rows) - labels
             grads = {"weights": rows.T @ error / len(rows), "bias": error.mean(keepdims=True)}
-            p = client.push_pull(grads, weight=len(rows), out=p)
+            params = client.push_pull(grads, weight=len(rows), out=params)
             if client.clock % LOG_EVERY == 0:
-                client.log(mistakes=float((abs(error) > 0.5).mean()))
+                client.log(error_rate=float((abs(error) > 0.5).mean()))
         client.barrier()
-        p = client.pull()
+        params = client.pull()
         if client.rank == 0:
-            accuracy = float(((probability(p, test[0]) > 0.5) == test[1]).mean())
-            zeros = int((p["weights"] == 0).sum())
+            accuracy = float(((probability(params, test[0]) > 0.5) == test[1]).mean())
+            zeros = int((params["weights"] == 0).sum())
             client.log(test_acc=accuracy)
             print(f"a9a: test accuracy {100 * accuracy:.1f} %, {zeros} of {FEATURES} weights are zero")
 

@@ -1,9 +1,9 @@
-"""A small network that learns handwritten digits; the same script alone, under `psctl run`, and in the demo.
+"""Train a small NumPy network on handwritten digits, standalone or under `psctl run`.
 
-    python examples/digits.py                                                # one worker, a cluster of its own
+    python examples/digits.py                                                # one worker, in-process cluster
     psctl run --servers 2 --workers 4 --optimizer sgd:lr=1 examples/digits.py --slow 4 --step-ms 10
 
-NumPy only, so that all of it can be read; with PyTorch or JAX `gradients` would be a backward pass.
+The script uses only NumPy, so every step is visible. With PyTorch or JAX, a backward pass would replace `gradients`.
 """
 
 from __future__ import annotations
@@ -20,15 +20,18 @@ import ps
 from ps.files import read_idx
 
 HIDDEN = 128  # units of the hidden layer
-TELL_S = 0.2  # between a worker's reports
+LOG_INTERVAL_S = 0.2
 
 Array = np.ndarray[Any, Any]
-Values = dict[str, Array]
+Params = dict[str, Array]
 
 
-# ---- real data: scikit-learn's digits, or MNIST from a folder -------------------------------------------------------
+# ---- Data ----
 class Data(NamedTuple):
-    """Images are rows of float32 in [0, 1], labels 0 to 9; `batch` is of one worker and step, `epochs` a default."""
+    """A dataset with its per-worker batch size and default epoch count.
+
+    Images are float32 rows in [0, 1]; labels are 0 to 9.
+    """
 
     name: str
     train: tuple[Array, Array]
@@ -38,12 +41,12 @@ class Data(NamedTuple):
 
 
 def load(folder: Path | None) -> Data:
-    """MNIST from this folder, or without one the small digits. Exits, saying why, when it cannot be read."""
+    """Load MNIST from `folder`, or scikit-learn's digits if `folder` is None."""
     return small_digits() if folder is None else mnist(folder)
 
 
 def small_digits() -> Data:
-    """1,797 images of 8 x 8 pixels that come with scikit-learn; a fixed fifth of them is the test part."""
+    """Load scikit-learn's 1,797 images of 8 x 8 pixels, holding out a fixed fifth as the test set."""
     from sklearn.datasets import load_digits
 
     images, labels = load_digits(return_X_y=True)
@@ -54,95 +57,95 @@ def small_digits() -> Data:
 
 
 def mnist(folder: Path) -> Data:
-    """The four IDX files in this folder or in its mnist/. Exits, saying why, when they cannot be read."""
+    """Load the four MNIST IDX files from `folder` or `folder/mnist`. Exit with an error message on failure."""
     folder = folder / "mnist" if (folder / "mnist").is_dir() else folder
     try:
-        parts = []
-        for part in ("train", "t10k"):
-            images = read_idx(folder / f"{part}-images-idx3-ubyte")
-            labels = read_idx(folder / f"{part}-labels-idx1-ubyte")
-            parts.append((images.reshape(len(labels), 784) / np.float32(255), labels.astype(np.int64)))
+        splits = []
+        for split in ("train", "t10k"):
+            images = read_idx(folder / f"{split}-images-idx3-ubyte")
+            labels = read_idx(folder / f"{split}-labels-idx1-ubyte")
+            splits.append((images.reshape(len(labels), 784) / np.float32(255), labels.astype(np.int64)))
     except ValueError as error:
         script = Path(sys.argv[0]).stem
-        sys.exit(f"{script}: --data: expected a folder with MNIST (train-images-idx3-ubyte.gz, ...), got this: {error}")
-    return Data("MNIST", parts[0], parts[1], batch=64, epochs=3)
+        sys.exit(f"{script}: --data: Cannot load MNIST (train-images-idx3-ubyte.gz, ...): {error}")
+    return Data("MNIST", splits[0], splits[1], batch=64, epochs=3)
 
 
-# ---- the network: two layers, in NumPy ------------------------------------------------------------------------------
-def initial_values(features: int, seed: int) -> Values:
-    random = np.random.default_rng(seed)
-    hidden = random.standard_normal((features, HIDDEN)) * np.sqrt(2 / features)
-    output = random.standard_normal((HIDDEN, 10)) * np.sqrt(1 / HIDDEN)
-    values = {"hidden/w": hidden, "hidden/b": np.zeros(HIDDEN), "output/w": output, "output/b": np.zeros(10)}
-    return {name: array.astype(np.float32) for name, array in values.items()}
+# ---- Two-layer network ----
+def initial_values(features: int, seed: int) -> Params:
+    rng = np.random.default_rng(seed)
+    hidden = rng.standard_normal((features, HIDDEN)) * np.sqrt(2 / features)
+    output = rng.standard_normal((HIDDEN, 10)) * np.sqrt(1 / HIDDEN)
+    params = {"hidden/w": hidden, "hidden/b": np.zeros(HIDDEN), "output/w": output, "output/b": np.zeros(10)}
+    return {name: array.astype(np.float32) for name, array in params.items()}
 
 
-def forward(values: Values, images: Array) -> tuple[Array, Array]:
-    """Activations of the hidden layer, and scores of the ten classes."""
-    hidden = np.maximum(images @ values["hidden/w"] + values["hidden/b"], 0)
-    return hidden, hidden @ values["output/w"] + values["output/b"]
+def forward(params: Params, images: Array) -> tuple[Array, Array]:
+    """Return the hidden activations and the logits of the ten classes."""
+    hidden = np.maximum(images @ params["hidden/w"] + params["hidden/b"], 0)
+    return hidden, hidden @ params["output/w"] + params["output/b"]
 
 
-def gradients(values: Values, images: Array, labels: Array) -> tuple[Values, float]:
-    """Of the mean cross-entropy of a batch; and that loss."""
-    hidden, scores = forward(values, images)
-    chances = np.exp(scores - scores.max(axis=1, keepdims=True))
-    chances /= chances.sum(axis=1, keepdims=True)
+def gradients(params: Params, images: Array, labels: Array) -> tuple[Params, float]:
+    """Return the gradients of the batch's mean cross-entropy loss, and the loss itself."""
+    hidden, logits = forward(params, images)
+    probs = np.exp(logits - logits.max(axis=1, keepdims=True))
+    probs /= probs.sum(axis=1, keepdims=True)
     row = np.arange(len(labels))
-    loss = -np.log(chances[row, labels] + 1e-9).mean()
-    chances[row, labels] -= 1
-    at_scores = chances / np.float32(len(labels))
-    at_hidden = (at_scores @ values["output/w"].T) * (hidden > 0)
-    grads = {"hidden/w": images.T @ at_hidden, "hidden/b": at_hidden.sum(axis=0)}
-    return {**grads, "output/w": hidden.T @ at_scores, "output/b": at_scores.sum(axis=0)}, float(loss)
+    loss = -np.log(probs[row, labels] + 1e-9).mean()
+    probs[row, labels] -= 1
+    grad_logits = probs / np.float32(len(labels))
+    grad_hidden = (grad_logits @ params["output/w"].T) * (hidden > 0)
+    grads = {"hidden/w": images.T @ grad_hidden, "hidden/b": grad_hidden.sum(axis=0)}
+    return {**grads, "output/w": hidden.T @ grad_logits, "output/b": grad_logits.sum(axis=0)}, float(loss)
 
 
-def accuracy(values: Values, test: tuple[Array, Array]) -> float:
-    return float((forward(values, test[0])[1].argmax(axis=1) == test[1]).mean())
+def accuracy(params: Params, test: tuple[Array, Array]) -> float:
+    return float((forward(params, test[0])[1].argmax(axis=1) == test[1]).mean())
 
 
-# ---- training -------------------------------------------------------------------------------------------------------
+# ---- Training ----
 def train(client: ps.Client, data: Data, args: argparse.Namespace) -> None:
-    """What every worker does, under every model and in every number of processes."""
+    """Run one worker's training loop, which works for any consistency model and number of workers."""
     client.register(initial_values(data.train[0].shape[1], client.seed))
     step_s = args.step_ms / 1000 * (args.slow if client.rank == client.size - 1 else 1)
-    epoch = ps.data.steps_per_epoch(len(data.train[1]), client.size, data.batch)  # clocks
+    steps_per_epoch = ps.data.steps_per_epoch(len(data.train[1]), client.size, data.batch)
     batches = ps.data.shard(data.train, client, batch=data.batch, epochs=args.epochs or data.epochs)
     if client.clock == 0:
-        client.barrier()  # all begin together, so that runs can be compared; not needed to learn
-    began, told = client.now, -TELL_S
-    for images, labels in batches:  # ends early when client.should_stop: a stop rule, Ctrl-C, a failure elsewhere
-        values = client.pull()  # waits as the model says
-        grads, loss = gradients(values, images, labels)
-        if (now := client.now - began) >= told + TELL_S:  # rarely: a report costs more than a step of this size
-            told = now
-            client.log(loss=loss, epoch=client.clock // epoch)
+        client.barrier()  # optional: starting together makes timings comparable
+    start, last_log = client.now, -LOG_INTERVAL_S
+    for images, labels in batches:  # ends early on client.should_stop (stop rule, Ctrl-C, or a failed peer)
+        params = client.pull()  # may block, depending on the consistency model
+        grads, loss = gradients(params, images, labels)
+        if (now := client.now - start) >= last_log + LOG_INTERVAL_S:  # logging costs more than a step
+            last_log = now
+            client.log(loss=loss, epoch=client.clock // steps_per_epoch)
             if client.rank == 0:
-                client.log(seconds=now, accuracy=accuracy(values, data.test))  # in this order in run.jsonl
+                client.log(seconds=now, accuracy=accuracy(params, data.test))  # demo.py relies on this order
         client.spend(step_s)
         client.push(grads, weight=len(labels))
         client.tick()
     if client.should_stop:
         return
-    client.barrier()  # what follows is everybody's work
+    client.barrier()  # wait until all workers' pushes are applied
     if client.rank == 0:
-        print(f"{accuracy(client.pull(), data.test):.1%} of {len(data.test[1]):,} test images right")
+        print(f"test accuracy: {accuracy(client.pull(), data.test):.1%} ({len(data.test[1]):,} images)")
 
 
-def arguments() -> argparse.Namespace:
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--data", type=Path, metavar="DIR", help="MNIST: its folder, or the one above (default: scikit-learn's digits)")
+    add("--data", type=Path, metavar="DIR", help="MNIST folder or its parent (default: scikit-learn's digits)")
     add("--epochs", type=int, help="passes over the data (default 32 for digits, 3 for MNIST)")
-    add("--step-ms", type=float, default=0.0, metavar="MS", help="each step sleeps so long (default %(default)g)")
-    add("--slow", type=float, default=1.0, metavar="X", help="the last worker X times as long (default %(default)g)")
+    add("--step-ms", type=float, default=0.0, metavar="MS", help="sleep time per step (default %(default)g)")
+    add("--slow", type=float, default=1.0, metavar="X", help="multiply the last worker's sleep by X (default 1)")
     return parser.parse_args()
 
 
 def main() -> None:
-    args = arguments()
-    data = load(args.data)  # before joining: nobody waits for a worker that reads its files
-    with ps.connect() as client, suppress(ps.StoppedError):  # of a call that was waiting when the job was stopped
+    args = parse_args()
+    data = load(args.data)  # load before connecting, so that other workers do not wait for file I/O
+    with ps.connect() as client, suppress(ps.StoppedError):  # raised by a blocked call when the job stops
         train(client, data, args)
 
 

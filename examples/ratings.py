@@ -1,4 +1,4 @@
-"""The ratings of MovieLens-100k, which 943 people have given to 1682 films."""
+"""Loader for MovieLens-100k: ratings of 1,682 films by 943 users."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ USERS, FILMS = 943, 1682
 
 
 def load(path: Path) -> Any:
-    """(user, film, rating) rows, counted from 0. Exits, saying why, when they cannot be read."""
+    """Read (user, film, rating) rows with zero-based ids. Exit with an error message if the file is invalid."""
     try:
         lines = [line for line in read_text(path).split("\n") if line.strip()] or ["an empty file"]
         rows = np.loadtxt(lines, delimiter="\t", usecols=(0, 1, 2), ndmin=2, comments=None, quotechar='"')
-        wrong = rows[((rows % 1 != 0) | (rows < 1) | (rows > (USERS, FILMS, 5))).any(1)]
-        if len(wrong):
-            raise ValueError(f"{path}: expected users to {USERS}, films to {FILMS}, ratings 1 to 5, got {wrong[0]}")
+        invalid = rows[((rows % 1 != 0) | (rows < 1) | (rows > (USERS, FILMS, 5))).any(1)]
+        if len(invalid):
+            raise ValueError(f"{path}: expected user 1-{USERS}, film 1-{FILMS} and rating 1-5, got {invalid[0]}")
         return rows.astype(np.int64) - (1, 1, 0)
     except ValueError as error:
-        sys.exit(f"--data: expected a folder with movielens-100k/u1.base and u1.test; in {path.name}: {error}")
+        sys.exit(f"--data: Cannot load {path.name} (movielens-100k must contain u1.base and u1.test): {error}")

@@ -1,9 +1,9 @@
-"""Serves a model while it trains: an HTTP server on this machine that answers from the newest values.
+"""Serve a model while it trains: a local HTTP server answers requests with the latest parameters.
 
-    python examples/serving.py            # 10 % of the test images right at first, 98 % after 5 s
+    python examples/serving.py            # test accuracy rises from 10% to 98% in 5 s
 
-It trains with two workers on scikit-learn's digits, and sends test images to its own server until they are through. The
-same script serves a run of processes, as its evaluator:
+The script trains on scikit-learn's digits with two workers and sends test images to its own HTTP server until training
+ends. It can also serve a multi-process run, as that run's evaluator:
 
     psctl run --workers 2 --optimizer sgd:lr=0.5 --evaluator examples/serving.py examples/digits.py --step-ms 5
 """
@@ -22,7 +22,7 @@ from threading import Thread
 from typing import Any
 
 import numpy as np
-from digits import (  # type: ignore[import-not-found, unused-ignore]  # it stands beside this file
+from digits import (  # type: ignore[import-not-found,  # sibling module
     Data,
     accuracy,
     forward,
@@ -32,28 +32,28 @@ from digits import (  # type: ignore[import-not-found, unused-ignore]  # it stan
 
 import ps
 
-MAX_AGE_S = 0.05  # of the values behind an answer: the servers are asked no more often, however many requests come
+MAX_AGE_S = 0.05  # snapshot cache lifetime; bounds the load on the parameter servers at any request rate
 TRAINING = Namespace(epochs=20, step_ms=2.0, slow=1.0)
 
 
-def handler(look: Callable[..., ps.Snapshot], data: Data) -> type[BaseHTTPRequestHandler]:
-    """GET says how good the model is now. POST takes an image, a JSON list of 64 numbers, and names its digit."""
+def make_handler(get_snapshot: Callable[..., ps.Snapshot], data: Data) -> type[BaseHTTPRequestHandler]:
+    """Create a handler: GET returns the test accuracy, POST classifies an image (a JSON list of 64 numbers)."""
 
     class Handler(BaseHTTPRequestHandler):
-        protocol_version = "HTTP/1.1"  # one connection for many requests
-        disable_nagle_algorithm = True  # else an answer may wait 40 ms for its second half
+        protocol_version = "HTTP/1.1"  # keep-alive
+        disable_nagle_algorithm = True  # avoids a 40 ms delay between headers and body
 
         def do_GET(self) -> None:
-            now = look(max_age=MAX_AGE_S)
-            self.answer(now, accuracy=accuracy(now.values, data.test))
+            snapshot = get_snapshot(max_age=MAX_AGE_S)
+            self.send_json(snapshot, accuracy=accuracy(snapshot.values, data.test))
 
         def do_POST(self) -> None:
-            now = look(max_age=MAX_AGE_S)  # its arrays stay as they are, whatever other threads fetch meanwhile
+            snapshot = get_snapshot(max_age=MAX_AGE_S)  # not modified when other threads fetch a newer one
             image = np.array(json.loads(self.rfile.read(int(self.headers["Content-Length"]))), np.float32)
-            self.answer(now, digit=int(forward(now.values, image)[1].argmax()))
+            self.send_json(snapshot, digit=int(forward(snapshot.values, image)[1].argmax()))
 
-        def answer(self, now: ps.Snapshot, **found: float) -> None:
-            body = json.dumps({**found, "version": now.version, "clock": now.clock}).encode()
+        def send_json(self, snapshot: ps.Snapshot, **fields: float) -> None:
+            body = json.dumps({**fields, "version": snapshot.version, "clock": snapshot.clock}).encode()
             self.send_response(200)
             self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
@@ -61,28 +61,28 @@ def handler(look: Callable[..., ps.Snapshot], data: Data) -> type[BaseHTTPReques
             self.wfile.write(body)
 
         def log_message(self, format: str, *args: Any) -> None:
-            """Nothing: there are thousands."""
+            """Suppress the access log, which would have thousands of lines."""
 
     return Handler
 
 
-def visit(port: int, is_over: Callable[[], bool], data: Data) -> None:
-    """Sends one test image after the other until training is over, and says what came back."""
+def send_requests(port: int, is_finished: Callable[[], bool], data: Data) -> None:
+    """Send test images to the HTTP server until training ends, then print a summary."""
     server = HTTPConnection("127.0.0.1", port)
 
-    def ask(method: str, body: str | None = None) -> dict[str, Any]:
+    def request(method: str, body: str | None = None) -> dict[str, Any]:
         server.request(method, "/", body)
         reply: dict[str, Any] = json.loads(server.getresponse().read())
         return reply
 
-    first, requests, versions = ask("GET"), 2, set()
+    first, requests, versions = request("GET"), 2, set()
     for image in cycle(data.test[0].tolist()):
-        if is_over():
+        if is_finished():
             break
-        versions.add(ask("POST", json.dumps(image))["version"])
+        versions.add(request("POST", json.dumps(image))["version"])
         requests += 1
-    time.sleep(MAX_AGE_S)  # from here on the answers are those of the final values
-    last = ask("GET")
+    time.sleep(MAX_AGE_S)  # let the cached snapshot expire, so that the next reply uses the final parameters
+    last = request("GET")
     server.close()
     print(
         f"accuracy {first['accuracy']:.1%} at clock {first['clock']}, {last['accuracy']:.1%} at clock {last['clock']}"
@@ -90,17 +90,17 @@ def visit(port: int, is_over: Callable[[], bool], data: Data) -> None:
     print(f"{requests:,} requests served from {len(versions | {first['version'], last['version']})} snapshots")
 
 
-def serve(look: Callable[..., ps.Snapshot], is_over: Callable[[], bool], data: Data) -> None:
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler(look, data)) as server:
+def serve(get_snapshot: Callable[..., ps.Snapshot], is_finished: Callable[[], bool], data: Data) -> None:
+    with ThreadingHTTPServer(("127.0.0.1", 0), make_handler(get_snapshot, data)) as server:
         Thread(target=server.serve_forever, daemon=True).start()
         print(f"serving at http://127.0.0.1:{server.server_port}", flush=True)
-        visit(server.server_port, is_over, data)
+        send_requests(server.server_port, is_finished, data)
         server.shutdown()
 
 
 def main() -> None:
     data = small_digits()
-    if os.environ.get("PS_ROLE") == "reader":  # `psctl run --evaluator` has started this process
+    if os.environ.get("PS_ROLE") == "reader":  # started by `psctl run --evaluator`
         with ps.connect("reader") as reader:
             serve(reader.snapshot, lambda: reader.should_stop, data)
         return

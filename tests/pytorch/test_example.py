@@ -51,7 +51,7 @@ def psctl_run(flags: list[str], script: str, own: list[str], tmp_path: Path) -> 
         pytest.param(
             "shakespeare.py",
             ["--steps", "20"],
-            r"([\d.]+) nats per letter of the test part after 20",
+            r"([\d.]+) nats per character after 20",
             3.0,
             marks=pytest.mark.soak,
         ),

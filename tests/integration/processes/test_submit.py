@@ -95,7 +95,7 @@ def test_a_submitted_example_runs_to_its_end_on_two_agents(stage: Stage) -> None
     assert re.fullmatch(r"\d+ s, clocks? .*", done.out.splitlines()[-1]), done.out
     assert cluster.codes() == [0, 0, 0, 0]
     said = cluster.agents[0].said() + cluster.agents[1].said()
-    assert "[worker 0] " in said and "test images right" in said
+    assert "[worker 0] " in said and "test accuracy: " in said
 
 
 def test_the_traceback_of_a_script_that_raises_is_the_last_that_who_submits_sees(stage: Stage) -> None:
