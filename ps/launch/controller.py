@@ -290,6 +290,7 @@ class Daemon:
         if not failed and self.saved is not None and self.saved.code:
             self.workers.failure = self.workers.failure or Failure("the values could not be saved", self.saved)
         failure = self.workers.verdict()
+        self.watch.interrupted = self.interrupted and not failed and failure is None
         why = reason if failure is None else failure.why
         code = int(failed) if failure is None else self.refused_code or failure.code
         seconds = self.watch.seconds

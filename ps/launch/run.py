@@ -40,6 +40,7 @@ from ps.launch.sinks import Sink, Started
 from ps.launch.stop_rules import Rule, progress
 from ps.strict_json import json_text
 from ps.transport.key import Key
+from ps.types import server_peer
 
 RELATIVE = "attempted relative import with no known parent package"  # Python's words
 PEERS = "peers.json"  # in the folder of a traced run: what each worker and server has measured
@@ -360,8 +361,10 @@ class Run:
         if failure is None and bad is not None:
             failure = Failure(f"{bad.name} did not end in order", bad)
         elif failure is not None and failure.exit is None:  # the controller has heard of a lost server before us
-            lost = next((e for n, e in self.others.items() if failure.why.startswith(f"{n} was lost")), None)
+            exits = {server_peer(shard): self.others.get(f"server {shard}") for shard in range(self.config.servers)}
+            lost = next((exit for peer, exit in exits.items() if peer == failure.culprit), None)
             failure = failure if lost is None or ended(lost) else Failure(failure.why, lost)
+        self.watch.interrupted = bool(self.supervisor.signals)
         outcome = self.watch.look()
         reason = outcome[0] if outcome is not None else "the workers have ended"
         if self.faults:
@@ -369,7 +372,7 @@ class Run:
             why = missed(len(self.options.faults), left, self.watch.clocks, why)
             failure = Failure(why, None if failure is None else failure.exit)
         code = 0 if failure is None else failure.code
-        if self.supervisor.signals:
+        if self.watch.interrupted:
             failure, code, reason = None, 128 + self.supervisor.signals[0], f"interrupted{self.what_is_saved()}"
         seconds = self.watch.seconds
         restarts = {str(rank): count for rank, count in self.restarts.items()}

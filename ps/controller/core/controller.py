@@ -117,6 +117,7 @@ class Controller:
         self.epoch_ended = -1
         self.skipped: dict[int, int] = {}  # data epoch -> examples left out
         self.stopped: Stop | None = None
+        self.culprit: PeerId | None = None  # the worker or server whose failure stopped the job
         self.began_at: float | None = None  # when the first clock of all was finished
         self.checkpoints: Checkpoints | None = None
         self._orders = 0  # given to shards
@@ -159,7 +160,8 @@ class Controller:
             if member.state == "running" and now - member.heard > lease_s:
                 self._lose(rank, f"no progress for {now - member.heard:.1f} s, last at clock {member.clock}")
             elif member.is_kept and now - member.heard > restart_s:
-                self.stop(f"worker {rank} was lost at clock {member.clock} and not back in {restart_s:g} s", True)
+                reason = f"worker {rank} was lost at clock {member.clock} and not back in {restart_s:g} s"
+                self.stop(reason, True, worker_peer(rank))
         return self._take()
 
     def next_timer(self) -> float:
@@ -217,7 +219,7 @@ class Controller:
         held = ", ".join(self.batches.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
         what = f"with the only copy of {held}{more}" if held else "before it held any values"
-        self.stop(f"server {shard} was lost ({why}) {what}; start the run again", True)
+        self.stop(f"server {shard} was lost ({why}) {what}; start the run again", True, server_peer(shard))
         return self._take()
 
     def hurry(self, now: float) -> list[Send]:
@@ -503,7 +505,7 @@ class Controller:
         self._send += self.parts.end(rank, f"its training has ended at clock {member.clock}", is_lost=False)
         if error:
             self._post_lost(rank, member, wait=False)
-            self.stop(f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True)
+            self.stop(f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank))
         self._after_loss(rank)
         self._end()
 
@@ -528,7 +530,7 @@ class Controller:
         if not member.is_kept:
             self._send += self.parts.end(rank, why, is_lost=True)
         if not self.live:
-            self.stop(f"worker {rank} was lost ({why}), and no other is left", failed=True)
+            self.stop(f"worker {rank} was lost ({why}), and no other is left", failed=True, culprit=worker_peer(rank))
         self._after_loss(rank)
 
     def _post_lost(self, rank: int, member: Member, wait: bool) -> None:
@@ -543,9 +545,10 @@ class Controller:
         self._end_epochs()
         self._take_back(rank)
 
-    def stop(self, reason: str, failed: bool) -> None:
+    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
         """Ends the job; what is said first holds."""
         if self.stopped is None:
+            self.culprit = culprit
             self.stopped = Stop(reason.encode(errors="replace")[:TEXT_MAX].decode(errors="ignore"), failed)
             for rank, member in sorted(self.members.items()):
                 if member.state == "running":

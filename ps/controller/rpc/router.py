@@ -175,6 +175,7 @@ class Hub:
         """This server is gone, and the job with it."""
         if self._is_held:  # the core has ended already, but not in order after all
             self.core.stopped = Stop(f"server {shard} was lost ({why}) before its values were let go", True)
+            self.core.culprit = server_peer(shard)
         elif self.outcome is None and self.core.stopped is not None:
             self._hurry()  # workers that finish their clock would wait for it
         with self._lasting.event("server_lost", shard, why):
@@ -184,7 +185,7 @@ class Hub:
         """The owner was asked to end: the job ends in order, though all workers may be lost, by the same signal."""
         with self._lasting.event("interrupt", reason):
             if self.outcome is None and self.core.stopped is not None and self._may_be_interrupted:
-                self.core.stopped = Stop(reason, False)
+                self.core.stopped, self.core.culprit = Stop(reason, False), None
                 if self._grace is not None:
                     self._grace.cancel()
                     self._grace = None
@@ -234,6 +235,7 @@ class Hub:
             "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
             "events": [*self._events, *filter(None, [self._lasting.failed])],
             "failed": core.stopped is not None and core.stopped.failed,
+            "culprit": core.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
             "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,
             "minimises": core.minimiser.is_at_work,
             "metrics": dict(self._metrics),
@@ -314,7 +316,7 @@ class Hub:
         self.refused += 1
         self._end(line, refusal)
 
-    # ---- servers: see `ps.controller.rpc.failover` ---------------------------------------------------------------------
+    # ---- servers: see `ps.controller.rpc.failover` -------------------------------------------------------------------
 
     def _greet_server(self, line: Line, hello: Hello) -> None:
         raise NotImplementedError

@@ -19,7 +19,6 @@ from ps.types import server_peer, worker_peer
 
 LOOKS_S = 2.0  # a page looks every second
 SEEN_S = 0.7
-INTERRUPTED = "interrupted"  # how the reason of such a run begins: its exit code may also be that of a killed worker
 EVENTS_MAX = 500
 NAMES_MAX = 100  # of logged values; later ones have no curve
 SHOWN = ("consistency", "optimizer", "compression", "push_compression", "pull_compression", "replicas", "stragglers")
@@ -80,6 +79,7 @@ class Board(Sink):
 
     def end(self, outcome: Mapping[str, Any]) -> None:
         with self._lock:
+            self._run["interrupted"] = outcome.get("interrupted", False)
             self._run |= {"outcome": outcome["reason"], "exit_code": outcome["exit_code"]}
             self._seen_until = float("-inf")  # who asks now gets the last of all
 
@@ -127,7 +127,7 @@ class Board(Sink):
     @property
     def was_interrupted(self) -> bool:
         """By a person or a scheduler."""
-        return (self._run.get("outcome", self._status.get("stopped")) or "").startswith(INTERRUPTED)
+        return bool(self._run.get("interrupted", self._status.get("interrupted")))
 
     @property
     def seconds(self) -> float:

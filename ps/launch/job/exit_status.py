@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from ps.errors import StoppedError
 from ps.launch.process.output import is_traceback, last_words
 from ps.launch.process.supervisor import Exit
 
 Outcome = tuple[str, bool]  # why the job ended; whether that is a failure
-
-_RANK = re.compile(r"worker (\d+) ")  # how the controller's reasons begin when a worker is to blame
 
 
 class End(Enum):
@@ -31,6 +29,7 @@ class Failure:
 
     why: str
     exit: Exit | None = None
+    culprit: str | None = None  # peer id of the failed worker or server, if the controller identified one
 
     @property
     def code(self) -> int:
@@ -88,12 +87,6 @@ def missed(faults: int, left: Sequence[str], clocks: Sequence[int], reason: str)
     )
 
 
-def blamed(reason: str) -> int | None:
-    """The rank that a reason of the controller names first, None when it is nobody's."""
-    found = _RANK.match(reason)
-    return int(found[1]) if found else None
-
-
 def ended(exit: Exit) -> bool:
     """A server has ended in order: by itself, or told to."""
     return exit.code == 0 or (exit.asked and exit.code in (-signal.SIGTERM, 128 + signal.SIGTERM))
@@ -107,4 +100,4 @@ def failed(evaluator: Exit) -> bool:
 def heard_of_the_end(exit: Exit) -> bool:
     """By an exception: its script does not look at `should_stop`, which is no failure."""
     last = next((line for line in reversed(exit.tail) if line.strip()), "")
-    return "StoppedError" in last
+    return StoppedError.__name__ in last

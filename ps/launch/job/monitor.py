@@ -51,6 +51,7 @@ class Watch:
     status: dict[str, Any] = field(default_factory=dict)  # as of the last look
     latest: dict[int, dict[str, float]] = field(default_factory=dict)  # rank -> its latest value of each name
     hinted: bool = False
+    interrupted: bool = False  # set by the launcher when a signal, not a failure, ended the run
     billed: str = ""  # the memory bill that was told last
     kept: bool = False  # there is a checkpoint
     unkept: str = ""  # why there is no newer one, as was told last
@@ -90,6 +91,7 @@ class Watch:
         """Takes what is new, and stops the job when a rule says so. Returns: `outcome`."""
         # First the status: what a worker has logged before it was done is then among the logs.
         self.status, logs = self.control.status(), self.control.take_logs()
+        self.status["interrupted"] = self.interrupted
         found = reports(logs, self.began)
         for report in found:
             self.latest.setdefault(report.rank, {})[report.name] = report.value
@@ -119,6 +121,8 @@ class Watch:
                 self.view.note(f"{lost} {words}")
         if diverged := self._tell_nonfinite():
             outcome["nonfinite"] = diverged
+        if self.interrupted:
+            outcome["interrupted"] = True
         began_at = self.status["began_at"]
         began = None if began_at is None else round(began_at - self.began, 3)
         self.journal.end(seconds=round(self.seconds, 3), began=began, clocks=self.clocks, **outcome)

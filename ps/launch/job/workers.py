@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from ps.config import RunConfig
-from ps.launch.job.exit_status import End, Failure, blamed, judge
+from ps.launch.job.exit_status import End, Failure, judge
 from ps.launch.job.monitor import Watch
 from ps.launch.job.terminal import View
 from ps.launch.process.supervisor import GRACE_S, Exit
+from ps.types import worker_peer
 
 START_S = 30.0  # a worker that was started again says nothing for so long at most
 SETTLE_S = 2.0  # from a worker's exit until its last message must have arrived
@@ -116,10 +117,11 @@ class Workers:
 
     def _on_failed(self, reason: str, now: float) -> None:
         """The one to blame may still be printing its traceback."""
-        rank = blamed(reason)
+        culprit = self.watch.status["culprit"]
+        rank = next((worker["rank"] for worker in self.watch.workers if worker_peer(worker["rank"]) == culprit), None)
         self.blamed_at = self.blamed_at or now + self.grace_s
         if rank is None or not self.runs(rank) or now >= self.blamed_at:
             exit = None if rank is None else self.exits.get(rank)
             lost = [worker["rank"] for worker in self.watch.workers if worker["state"] == "lost"]
             first = self.loss.exit if self.loss is not None and rank in lost else exit
-            self.failure = self.failure or Failure(reason, first)
+            self.failure = self.failure or Failure(reason, first, culprit)

@@ -53,6 +53,7 @@ class FakeControl:
     def __init__(self, config: RunConfig) -> None:
         self.config, self.job = config, bytes(range(16))
         self.outcome: tuple[str, bool] | None = None
+        self.culprit: str | None = None
         self.calls: list[str] = []
         self.logs: list[Logged] = []
         self.released = False
@@ -91,9 +92,10 @@ class FakeControl:
                 name, value = rest.split()
                 self.logs.append(Logged(time.monotonic(), rank, worker["clock"], {name: float(value)}))
             elif what == "server":
-                self._stop(f"server {rest} was lost (its connection ended) with the only copy of its slices", True)
+                reason = f"server {rest} was lost (its connection ended) with the only copy of its slices"
+                self._stop(reason, True, f"server:{rest}")
             elif what == "failed":
-                self._stop(f"worker {rank} failed at clock {worker['clock']}:\n{rest}", True)
+                self._stop(f"worker {rank} failed at clock {worker['clock']}:\n{rest}", True, f"worker:{rank}")
             over = ("done",) if self.config.on_worker_loss == "wait" else ("done", "lost")
             if all(one["state"] in over for one in self.workers):
                 self._stop("all workers are done", False)
@@ -109,6 +111,7 @@ class FakeControl:
             "servers": servers,
             "stopped": stopped,
             "failed": failed,
+            "culprit": self.culprit,
             "metrics": {},
             "began_at": None,
             "minimises": False,
@@ -135,11 +138,11 @@ class FakeControl:
             self.calls.append(f"lost {rank}: {why}")
             self.workers[rank]["state"] = "lost"
             if self.config.on_worker_loss == "drop" and all(one["state"] == "lost" for one in self.workers):
-                self._stop(f"worker {rank} was lost ({why}), and no other is left", True)
+                self._stop(f"worker {rank} was lost ({why}), and no other is left", True, f"worker:{rank}")
 
     def server_lost(self, shard: int, why: str) -> None:
         with self._lock:
-            self._stop(f"server {shard} was lost ({why}) with the only copy of its slices", True)
+            self._stop(f"server {shard} was lost ({why}) with the only copy of its slices", True, f"server:{shard}")
 
     def close(self) -> None:
         if self._thread.is_alive():
@@ -147,5 +150,6 @@ class FakeControl:
             self._thread.join()
         self._server.server_close()
 
-    def _stop(self, reason: str, failed: bool) -> None:
-        self.outcome = self.outcome or (reason, failed)
+    def _stop(self, reason: str, failed: bool, culprit: str | None = None) -> None:
+        if self.outcome is None:
+            self.outcome, self.culprit = (reason, failed), culprit

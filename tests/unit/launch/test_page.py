@@ -147,25 +147,26 @@ def test_a_checkpoint_that_never_comes_is_as_old_as_the_run() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "code", "has_failed"),
+    ("reason", "code", "interrupted", "has_failed"),
     [
-        ("all workers are done", 0, 0),
-        ("the values could not be saved", 1, 1),
-        ("worker 0: killed by SIGTERM", 143, 1),
-        ("interrupted", 130, 0),
-        ("interrupted; the values are saved in w", 143, 0),
+        ("all workers are done", 0, False, 0),
+        ("Could not save the parameters", 1, False, 1),
+        ("worker 0: killed by SIGTERM", 143, False, 1),
+        ("interrupted system call", 2, False, 1),
+        ("Ctrl-C", 130, True, 0),
+        ("interrupted; parameters saved to w", 143, True, 0),
     ],
 )
 def test_a_run_whose_values_are_not_saved_has_failed_and_an_interrupted_one_has_not(
-    reason: str, code: int, has_failed: int
+    reason: str, code: int, interrupted: bool, has_failed: int
 ) -> None:
     board = Board()
     board.look(status(stopped="all workers are done"), 9.0, None)
     assert sample(board, "ps_failed") == 0
     if code > 1:  # the launcher ends the job so, a little before it ends itself
-        board.look(status(stopped=reason, failed=True), 9.0, None)
+        board.look(status(stopped=reason, failed=True, interrupted=interrupted), 9.0, None)
         assert sample(board, "ps_failed") == has_failed
-    board.end({"reason": reason, "exit_code": code})
+    board.end({"reason": reason, "exit_code": code, "interrupted": interrupted})
     assert sample(board, "ps_failed") == has_failed
     assert board.now()["failed"] == bool(has_failed)
 

@@ -120,6 +120,15 @@ except ZeroDivisionError as error:
     assert launch.journal[-1]["exit_code"] == 1
 
 
+def test_failed_worker_is_identified_regardless_of_message_text(
+    launch: Launch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stop = FakeControl._stop
+    monkeypatch.setattr(FakeControl, "_stop", lambda self, _, *args: stop(self, "worker 0 is healthy", *args))
+    script = 'if rank == 1:\n    say("failed"); sys.exit(7)\nsay("clock", 1); until_stopped()'
+    assert launch(script, workers=2) == 7
+
+
 @pytest.mark.parametrize(
     ("script", "code", "text"),
     [
@@ -363,6 +372,7 @@ def test_an_interrupt_while_workers_start_is_obeyed_at_once(launch: Launch) -> N
         return Place()
 
     assert launch("signal.pause()", workers=9, place=place) == 130
+    assert launch.journal[-1]["interrupted"]
     assert started == ["controller", "server 0", "worker 0", "worker 1"]
 
 

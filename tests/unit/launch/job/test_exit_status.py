@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ps.launch.job.exit_status import End, Failure, Outcome, blamed, ended, failed, judge
+from ps.launch.job.exit_status import End, Failure, Outcome, ended, failed, judge
 from ps.launch.process.supervisor import Exit
 
 FAILED, STOPPED = ("worker 1 failed", True), ("--stop-after 600s is reached", False)
@@ -45,11 +45,6 @@ def test_a_script_that_hears_of_the_stop_by_its_error_is_fine() -> None:
     assert judge(told, "running", STOPPED, False)[0] is End.FINE
     assert judge(told, "done", STOPPED, False)[0] is End.FINE
     assert judge(exit_with(1, "ValueError"), "done", STOPPED, False)[0] is End.BROKEN
-
-
-def test_blamed() -> None:
-    assert blamed("worker 12 failed at clock 3:\n...") == 12
-    assert blamed("server 1 was lost (worker 2 says so)") is None
 
 
 def test_last_words_of_a_failure() -> None:
