@@ -12,6 +12,7 @@ import hmac
 import os
 import re
 import stat
+import tempfile
 from dataclasses import dataclass, field
 
 from ps.errors import ConfigError
@@ -81,7 +82,12 @@ def make_key(path: str) -> None:
 
 def hidden(content: bytes) -> str:
     """The path of a file without a name, which is gone with this process; its other processes may read it."""
-    fd = os.memfd_create("ps key")
+    try:
+        fd = os.memfd_create("ps key")
+    except (AttributeError, OSError):  # some Python builds and sandboxes lack memfd_create
+        directory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # keep the key off the disk if possible
+        with tempfile.TemporaryFile(dir=directory) as file:
+            fd = os.dup(file.fileno())
     os.fchmod(fd, MODE)
     os.write(fd, content)
     return f"/proc/{os.getpid()}/fd/{fd}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import codecs
 import os
 import shlex
 import socket
@@ -57,17 +58,20 @@ def listed(given: str | None, default: str | None = None) -> list[str]:
     text = given or ""
     if given is None or "/" in given or os.path.isfile(given):
         try:
-            with open(path := given or default or "", errors="replace") as file:
-                text = file.read()
+            with open(path := given or default or "", "rb") as file:
+                raw = file.read()
         except OSError as error:
             raise ConfigError(f"--hosts: expected names or a file, got {path!r} ({error.strerror})") from None
-    for line in text.replace(",", "\n").splitlines():
-        name, *rest = line.partition("#")[0].split() or [""]
+        encoding = "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+        text = raw.decode(encoding, errors="replace")  # comments may use a legacy encoding
+    for entry in (entry for line in text.splitlines() for entry in line.partition("#")[0].split(",")):
+        name, *rest = entry.split() or [""]
         slots = [word.removeprefix("slots=") for word in rest if not word.startswith(("max_slots=", "max-slots="))]
         if not name:
             continue
-        if name.startswith("-") or len(slots) > 1 or not all(one.isdecimal() and int(one) > 0 for one in slots):
-            raise ConfigError(f"--hosts: expected lines like `h1` or `h1 slots=4`, got {line.strip()!r}")
+        valid_slots = len(slots) <= 1 and all(count.isdecimal() and int(count) > 0 for count in slots)
+        if name.startswith("-") or not name.isprintable() or not valid_slots:
+            raise ConfigError(f"--hosts: expected lines like `h1` or `h1 slots=4`, got {entry.strip()!r}")
         names += [name] * int(slots[0] if slots else 1)
     if not names:
         raise ConfigError("--hosts: expected at least one name, got none")
