@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -12,22 +11,8 @@ from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.process_files import PartReader
 from ps.checkpoint.store import Store
 from ps.server.core.log_records import LrChanged
+from ps.server.core.resume_state import Stand
 from ps.types import Array, Int64
-
-
-@dataclass
-class Stand:
-    """Numbers of the cut, by slice id. W: workers of this run, which may be others than then."""
-
-    clock_W: list[int]  # where each goes on
-    epoch: int  # of the placement map that has all slices
-    row_of: dict[int, tuple[int, int]] = field(default_factory=dict)  # version, steps
-    clocks_of: dict[int, list[int]] = field(default_factory=dict)  # finished on the slice, by worker
-    ahead: list[tuple[int, int, int]] = field(default_factory=list)  # slice, worker, clock: pushes beyond that are in
-    rates: list[LrChanged] = field(default_factory=list)
-
-    def ahead_of(self, slice_ids: set[int]) -> list[tuple[int, int, int]]:
-        return [one for one in self.ahead if one[0] in slice_ids]
 
 
 class Source:

@@ -37,7 +37,6 @@ from ps.messages import (
 )
 from ps.optim.base import Optimizer
 from ps.optim.schedules import Schedule
-from ps.server.checkpoint.restore import Stand
 from ps.server.core.actions import Action, Drop, Forget, Keep, Send, Store
 from ps.server.core.checkpoint_cut import Cuts
 from ps.server.core.context import Desk, Settled
@@ -46,6 +45,7 @@ from ps.server.core.ledger import VERDICTS_KEPT, Ledger
 from ps.server.core.log_records import Commit, Initialised, LrChanged, Refused, Stays
 from ps.server.core.membership import Membership
 from ps.server.core.pulls import Pulls
+from ps.server.core.resume_state import Stand
 from ps.server.core.slices import Slices
 from ps.server.core.sync_commit import Rounds
 from ps.server.core.worker_state import OpenTick

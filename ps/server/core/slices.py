@@ -8,10 +8,10 @@ from ps.errors import ConfigError, PeerError
 from ps.keyspace import Keyspace
 from ps.messages import Place, Placed
 from ps.optim import optimizer
-from ps.server.checkpoint.restore import Stand
 from ps.server.core.actions import Send
 from ps.server.core.context import Desk
 from ps.server.core.log_records import Added, Adopted, Resumed
+from ps.server.core.resume_state import Stand
 from ps.server.core.sync_commit import Rounds
 from ps.types import CONTROLLER
 
