@@ -11,6 +11,7 @@ import typer
 
 from ps.cli.common import PORT, one_line, parameter, with_parameters
 from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
+from ps.cli.help_sections import SectionedCommand
 from ps.cli.run import config_options, rule_options
 from ps.control.addresses import check_reach
 from ps.controller.checkpoint_io import goes_on
@@ -96,4 +97,4 @@ def controller(**given: Any) -> int:
 
 def add_to(app: typer.Typer) -> None:
     """Adds the command."""
-    app.command("controller", help=CONTROLLER_HELP)(with_parameters(controller, options()))
+    app.command("controller", cls=SectionedCommand, help=CONTROLLER_HELP)(with_parameters(controller, options()))

@@ -48,6 +48,7 @@ class Lazy(TyperGroup):
         importlib.import_module(COMMANDS[cmd_name]).add_to(made)
         command = typer.main.get_command(made)
         command.name = cmd_name
+        command.short_help = (command.help or "").partition("\n")[0]  # Click truncates the summaries that it derives
         return command
 
 

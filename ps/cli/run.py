@@ -11,9 +11,10 @@ import typer
 
 from ps.cli.common import WithScript, one_line, parameter, with_parameters
 from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
+from ps.cli.help_sections import SectionedCommand
 from ps.config import SPELLED, RunConfig
 from ps.errors import ConfigError
-from ps.launch.config_file import RunFile
+from ps.launch.config_file import RunFile, flag_names
 from ps.launch.options import LOG_DIR, RunOptions, naming_lines
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in
@@ -82,6 +83,10 @@ Examples:
 """
 
 
+class RunCommand(WithScript, SectionedCommand):
+    """The `run` command: takes a script with arguments and groups its flags in `--help`."""
+
+
 def config_options() -> list[inspect.Parameter]:
     """A flag for each field. Values are passed on as they are spelled: RunConfig checks them, in one wording."""
     made = []
@@ -89,9 +94,9 @@ def config_options() -> list[inspect.Parameter]:
         info = RunConfig.model_fields[name]
         default = info.default
         shown = "" if default is None or default == math.inf else f" [default: {str(default).lower()}]"
-        flag = f"--{name.replace('_', '-')}"
+        flags = flag_names(name)
         metavar = METAVARS.get(name) or KINDS.get(info.annotation, "SPEC")
-        option = typer.Option(None, flag, help=f"{CONFIG_HELP[name]}{shown}", metavar=metavar, show_default=False)
+        option = typer.Option(None, *flags, help=f"{CONFIG_HELP[name]}{shown}", metavar=metavar, show_default=False)
         made.append(parameter(name, str | None, option))
     return made
 
@@ -133,7 +138,9 @@ def run_options() -> list[inspect.Parameter]:
         parameter(
             "page",
             bool | None,
-            typer.Option(None, "--page", help="Open a page in the browser that shows the run.", show_default=False),
+            typer.Option(
+                None, *flag_names("page"), help="Open a page in the browser that shows the run.", show_default=False
+            ),
         ),
         http_option("The same page, and metrics for Prometheus, at this address"),
         text_option("log_dir", "DIR", f"For a folder of logs for each run. [default: {LOG_DIR}]"),
@@ -171,4 +178,4 @@ def add_to(app: typer.Typer) -> None:
     """Adds the command. typer reads flags from a signature, which is made here from RunConfig's fields."""
     command = with_parameters(run, [key_option(), file_option(), *config_options(), *run_options()])
     # SCRIPT ends our flags: what follows is its own.
-    app.command("run", cls=WithScript, help=RUN_HELP, context_settings={"allow_interspersed_args": False})(command)
+    app.command("run", cls=RunCommand, help=RUN_HELP, context_settings={"allow_interspersed_args": False})(command)

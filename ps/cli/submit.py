@@ -10,6 +10,7 @@ import typer
 
 from ps.cli.common import key_flag, one_line
 from ps.cli.flags import ADDRESS, DIAL_HELP, needed_controller
+from ps.cli.help_sections import SectionedCommand
 from ps.control import control_pb2 as pb
 from ps.control.agents import submit as submit_job
 from ps.transport.key import key_in
@@ -78,4 +79,5 @@ def _say_end(end: pb.JobEnd) -> int:
 def add_to(app: typer.Typer) -> None:
     """Adds the command."""
     # SCRIPT ends our flags: what follows is its own.
-    app.command("submit", help=SUBMIT_HELP, context_settings={"allow_interspersed_args": False})(submit)
+    settings = {"allow_interspersed_args": False}
+    app.command("submit", cls=SectionedCommand, help=SUBMIT_HELP, context_settings=settings)(submit)

@@ -16,6 +16,16 @@ from ps.config import ParameterRule, RunConfig
 from ps.errors import ConfigError
 from ps.plugins import describe
 
+# Stored option name -> its primary spelling in flags and config files. Both spellings are accepted.
+PRIMARY_NAMES = {"page": "dashboard", "parts": "pipeline_stages"}
+STORED_NAMES = {primary: stored for stored, primary in PRIMARY_NAMES.items()}
+
+
+def flag_names(name: str) -> list[str]:
+    """Return the command-line flags that set the stored option `name`, primary spelling first."""
+    spellings = [PRIMARY_NAMES[name], name] if name in PRIMARY_NAMES else [name]
+    return [f"--{spelling.replace('_', '-')}" for spelling in spellings]
+
 
 class _JobFile(RunConfig, frozen=True, extra="forbid"):
     stop_after: str | None = None
@@ -76,21 +86,27 @@ def read_file(path: str, kind: type[BaseModel]) -> tuple[dict[str, Any], dict[st
     """
     source = read_text(path)
     try:
-        options = tomllib.loads(source)
+        document = tomllib.loads(source)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(no_toml(path, source, str(error))) from None
     lines = key_lines(source)
-    places = {name: f"{path}:{lines[name]}" for name in options}
-    for name, value in options.items():
-        if (wrong := mistake(name, value, kind)) is not None:
-            raise ConfigError(f"{places[name]}: {wrong}")
+    options, places = dict[str, Any](), dict[str, str]()
+    for key, value in document.items():
+        name, place = STORED_NAMES.get(key, key), f"{path}:{lines[key]}"
+        if (wrong := mistake(key, value, kind)) is not None:
+            raise ConfigError(f"{place}: {wrong}")
+        if name in options:
+            raise ConfigError(f"{place}: {key}: This option is already set at {places[name]}. Remove one of the keys.")
+        options[name], places[name] = value, place
     return options, places
 
 
 def mistake(name: str, value: Any, kind: type[BaseModel]) -> str | None:
     """`field: expected ..., got ...`, or None when it holds. No field looks at another, so each is checked alone."""
-    if name not in kind.model_fields:
-        return unknown_key((name,), kind.model_fields, (), "table" if _has_table(value) else "key")
+    field = STORED_NAMES.get(name, name)
+    keys = [*kind.model_fields, *(key for key, stored in STORED_NAMES.items() if stored in kind.model_fields)]
+    if name not in keys:
+        return unknown_key((name,), keys, (), "table" if _has_table(value) else "key")
     if name == "parameters" and isinstance(value, list):
         value = tuple(value)
     elif _has_table(value):
@@ -98,10 +114,12 @@ def mistake(name: str, value: Any, kind: type[BaseModel]) -> str | None:
     if name == "servers" and value == COLOCATED:
         return None
     try:
-        kind.model_validate({name: value}, strict=True)  # a file has types: "2" is no number
+        kind.model_validate({field: value}, strict=True)  # a file has types: "2" is no number
     except ValidationError as error:
         extra = [item["loc"] for item in error.errors() if item["type"] == "extra_forbidden"]
-        return unknown_key(extra[0], ParameterRule.model_fields, kind.model_fields) if extra else describe(error)
+        if extra:
+            return unknown_key(extra[0], ParameterRule.model_fields, keys)
+        return describe(error).replace(field, name, 1)
     return None
 
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from ps.cluster.colocated import counted, is_colocated
 from ps.config import SPELLED, RunConfig
 from ps.errors import ConfigError
+from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import FIGURES_S
 from ps.launch.process.preflight import check_room
 from ps.launch.process.supervisor import GRACE_S, Supervisor
@@ -167,8 +168,8 @@ def naming_lines(places: Mapping[str, str]) -> Iterator[None]:
     except ConfigError as error:
         flag, _, rest = str(error).partition(":")
         name = flag.removeprefix("--").replace("-", "_")
-        if flag.startswith("--") and name in places:
-            raise ConfigError(f"{places[name]}: {name}:{rest}") from None
+        if flag.startswith("--") and (place := places.get(STORED_NAMES.get(name, name))):
+            raise ConfigError(f"{place}: {name}:{rest}") from None
         raise
 
 
@@ -182,7 +183,11 @@ def checked_config(options: dict[str, Any], ranges: bool = False) -> RunConfig:
         return RunConfig.check(counted(options, ranges))
     except ConfigError:
         for name, value in options.items():  # but for BESIDE, no option looks at another: one is wrong by itself
-            beside = {"workers": value} if name == "parts" and value not in (0, "0") else BESIDE.get(name, {})
+            beside = (
+                {"workers": value}
+                if name == "parts" and str(value).isdecimal() and int(value)
+                else BESIDE.get(name, {})
+            )
             _check_alone(name, value, beside, ranges)
         raise
 
@@ -192,7 +197,7 @@ def _check_alone(name: str, value: Any, beside: dict[str, Any], ranges: bool) ->
         RunConfig.check(counted({**beside, name: value}, ranges))
     except ConfigError as error:
         words = str(error).removeprefix(f"{name}: ")
-        raise ConfigError(f"--{name.replace('_', '-')}: {words}") from None
+        raise ConfigError(f"{flag_names(name)[0]}: {words}") from None
 
 
 def check_script(what: str, path: str) -> None:

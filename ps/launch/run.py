@@ -127,7 +127,7 @@ class Run:
         """Servers first: a worker's first message finds them."""
         address = self.control.start()
         if self.page is not None and self.page.key is not None:  # that of --on is hidden, and only for the processes
-            again = shlex.join(["psctl", "status", address, "--page", "--key", self.page.key.path])
+            again = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.page.key.path])
             self.view.news(f"another link of the page: {again}")
         self.env = cluster_environment(os.environ, address, self.control.job, self.config.workers, self.key)
         self.env["PS_FIGURES_S"] = str(self.options.figures_s)
