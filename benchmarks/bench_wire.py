@@ -88,6 +88,7 @@ SAMPLES: tuple[Any, ...] = (
     m.Had(1, 1_000),
     m.Mail(RANK, INCARNATION, "activations", CLOCK, 0, "float32", (64, 512)),
     m.MailHad(RANK, INCARNATION, "activations", CLOCK, 0, True, CLOCK),
+    m.BlockedOnReceive(RANK, INCARNATION, RANK, "mailbox 'hidden': waiting for worker 1"),
     m.Partner(RANK, INCARNATION, "tcp://192.0.2.7:7071"),
     m.PartnerOver(RANK, CLOCK, "its training has ended at clock 1000", False),
     m.Missed(RANK, INCARNATION, RANK),

@@ -71,7 +71,7 @@ from ps.messages.lbfgs import (
     Term,
     WantPoint,
 )
-from ps.messages.p2p import Factored, Mail, MailHad, Missed, Partner, PartnerOver
+from ps.messages.p2p import BlockedOnReceive, Factored, Mail, MailHad, Missed, Partner, PartnerOver
 from ps.messages.shards import (
     Committed,
     CommittedByAll,
@@ -131,7 +131,7 @@ __all__ = [
     "KeepState", "StateKept", "Written",
     "Place", "Placed", "Committed", "CommittedByAll", "Lost", "Rate", "Rest", "Confirmed", "Cut", "Passed", "Led",
     "Lead", "Copied", "Followed", "Follow", "Fed", "Had",
-    "Mail", "MailHad", "Partner", "PartnerOver", "Missed", "Factored",
+    "Mail", "MailHad", "Partner", "PartnerOver", "Missed", "BlockedOnReceive", "Factored",
     "MEMORY_MAX", "VALUES", "POINT", "SUM", "Seek", "Portion", "Summed", "Found", "Term", "Combine", "Combined",
     "WantPoint", "Point", "Gradients", "Counted",
 ]  # fmt: skip

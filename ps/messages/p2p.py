@@ -74,6 +74,20 @@ class Missed:
     by: Worker
 
 
+@message(87)
+@frozen
+class BlockedOnReceive:
+    """Worker -> controller: sent instead of `Blocked`, with the same fields, by a worker stuck in `client.receive`.
+
+    It is a separate type because controller state files store `Blocked`, whose layout therefore cannot change.
+    """
+
+    worker: Worker
+    incarnation: Number
+    by: Worker
+    why: Text
+
+
 @message(110)
 @frozen
 class Factored:

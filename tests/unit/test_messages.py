@@ -100,7 +100,7 @@ def test_codes_stay_what_they_are() -> None:
         "57:SetLr 58:Log 59:BatchReady 60:LrSet 61:Rate 62:Rest 63:Confirmed 64:Probe "
         "65:Lease 66:Leased 67:Withheld 68:BatchAsked 69:Blocked "
         "70:KeepState 71:StateKept 72:Written 73:Cut 74:Passed 75:Led 76:Lead 77:Copied 78:Followed "
-        "79:Follow 80:Fed 81:Had 82:Mail 83:MailHad 84:Partner 85:PartnerOver 86:Missed "
+        "79:Follow 80:Fed 81:Had 82:Mail 83:MailHad 84:Partner 85:PartnerOver 86:Missed 87:BlockedOnReceive "
         "100:Seek 101:Portion 102:Summed 103:Found 104:Combine 105:Combined 106:WantPoint 107:Point 108:Gradients "
         "109:Counted 110:Factored"
     )

@@ -30,6 +30,7 @@ from ps.messages import (
     BatchAsked,
     BatchReady,
     Blocked,
+    BlockedOnReceive,
     Combined,
     Committed,
     CommittedByAll,
@@ -320,11 +321,11 @@ class Controller:
                 self.minimiser.seek(message)
             case Summed():
                 self.minimiser.summed(message)
-            case Blocked(rank, _, by, why):
+            case Blocked(rank, _, by, why) | BlockedOnReceive(rank, _, by, why):
                 if by < 0:
                     self.knots.go_on(int(rank), self._now)
                 else:
-                    self.knots.wait(int(rank), int(by), why, self._now)
+                    self.knots.wait(int(rank), int(by), why, self._now, isinstance(message, BlockedOnReceive))
                     self._cut_knot()
             case Missed(rank, _, by):
                 awaited = self.parts.awaited(int(rank), int(by))

@@ -21,18 +21,18 @@ class Knots:
     """Who waits for another worker. A worker that says something costs the same, however many there are."""
 
     def __init__(self) -> None:
-        self._why: dict[int, tuple[int, str]] = {}  # rank -> for whom; the same, and where, in words
+        self._why: dict[int, tuple[int, str, bool]] = {}  # rank -> (blocking rank, description, in `receive`)
         self._since = 0.0  # when somebody last began or ended
         self._again: set[int] = set()  # who has said it again, SETTLE_S later or more
 
-    def wait(self, rank: int, by: int, why: str, now: float) -> None:
+    def wait(self, rank: int, by: int, why: str, now: float, in_receive: bool = False) -> None:
         """This worker waits for that one."""
         if rank not in self._why:
             self._since = now
             self._again.clear()
         elif now - self._since >= SETTLE_S:
             self._again.add(rank)
-        self._why[rank] = by, why
+        self._why[rank] = by, why, in_receive
 
     def go_on(self, rank: int, now: float) -> None:
         """This one does not, or no longer."""
@@ -52,7 +52,7 @@ class Knots:
             return ""  # a server has not heard yet that one of them is gone
         where = [f"worker {rank}: {self._why[rank][1]}" for rank in live[:NAMED]]
         more = f"; and {len(live) - NAMED} more" if len(live) > NAMED else ""
-        remedy = MAIL_REMEDY if any(self._why[rank][1].startswith("mailbox ") for rank in live) else REMEDY
+        remedy = MAIL_REMEDY if any(self._why[rank][2] for rank in live) else REMEDY
         self._why.clear()
         self._again.clear()
         return f"all workers wait for each other, and none is at work: {'; '.join(where)}{more}; {remedy}"

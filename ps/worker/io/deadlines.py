@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 
 from ps.errors import DeadlineError
-from ps.messages import Blocked
+from ps.messages import Blocked, BlockedOnReceive
 from ps.types import CONTROLLER, NOBODY, WorkerId
 from ps.worker.io.context import Shared
 from ps.worker.io.stall_report import Missing
@@ -78,4 +78,5 @@ class Patience:
 
     def _tell(self, whom: int, why: str) -> None:
         worker = self._worker
-        worker.post(CONTROLLER, Blocked(WorkerId(worker.rank), worker.incarnation, WorkerId(whom), why[:WHY_MAX]))
+        report = BlockedOnReceive if self._who.in_receive else Blocked
+        worker.post(CONTROLLER, report(WorkerId(worker.rank), worker.incarnation, WorkerId(whom), why[:WHY_MAX]))

@@ -16,10 +16,11 @@ class Missing:
     def __init__(self, worker: Shared) -> None:
         self.worker = worker
         self._whom: int = NOBODY
+        self.in_receive = False  # the last diagnosed wait is a `client.receive`
 
     def told(self, missing: Callable[[], str]) -> tuple[str, int]:
         """Why a wait goes on, in words, and the worker that it is for; -1: who is missing is silent, or not known."""
-        self._whom = NOBODY
+        self._whom, self.in_receive = NOBODY, False
         return missing(), self._whom
 
     def described(self, note: Waiting | Withheld) -> str:
@@ -69,6 +70,7 @@ class Missing:
     def at_mail(self, box: str = "", unread: Sequence[str] = ()) -> str:
         """For whose array this worker waits, or who has not taken one in, as the controller last said."""
         clock, behind = self.worker.session.clock, self.worker.behind
+        self.in_receive = bool(box)
         what = f"mailbox {box!r}: nothing has come at clock {clock} from" if box else "mail has not been taken in by"
         others = ", ".join(map(repr, unread))
         who = "another part of the model" if behind is None else self.described(behind)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from ps.controller.core.deadlock import SETTLE_S, Knots
-from ps.messages import Blocked, Done, Rejected
+import pytest
+
+from ps.controller.core.deadlock import MAIL_REMEDY, REMEDY, SETTLE_S, Knots
+from ps.messages import Blocked, BlockedOnReceive, Done, Rejected
 from tests.unit.controller.controls import bodies, controller, say
 
 
@@ -40,6 +42,17 @@ def test_every_worker_of_a_knot_is_told_and_those_who_are_done_are_not_counted()
     told += bodies(say(control, 0, Blocked, 1, "for 1", now=9.0), Rejected)
     assert [peer for peer, _ in told] == ["worker:0", "worker:1"]
     assert all(not body.fenced and "none is at work" in body.reason for _, body in told)
+
+
+@pytest.mark.parametrize(
+    ("report", "text", "remedy"), [(BlockedOnReceive, "any text", MAIL_REMEDY), (Blocked, "mailbox 'x'", REMEDY)]
+)
+def test_remedy_depends_on_report_type_not_text(report: type, text: str, remedy: str) -> None:
+    control = controller(workers=2)
+    for now in (0.0, SETTLE_S):
+        say(control, 0, report, 1, text, now=now)
+        actions = say(control, 1, Blocked, 0, "barrier 1", now=now)
+    assert [body.reason.endswith(remedy) for _, body in bodies(actions, Rejected)] == [True, True]
 
 
 def test_who_waits_for_a_worker_that_is_gone_will_hear_of_it() -> None:
