@@ -73,7 +73,7 @@ class Codecs:
         """Raises: FrameError unless this frame, which is not raw, can be one of a push of the slice."""
         if frame.codec == SOME and frame.shared is None:
             bundles.check(item, frame.data)
-        elif frame.codec == ROWS and frame.shared is None:
+        elif frame.codec == ROWS and item.table is not None and frame.shared is None:
             check_rows(item, frame.data)
         elif frame.codec in overrides.NOTES and frame.shared is None:
             overrides.check(item, frame.codec, frame.data)
