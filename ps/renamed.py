@@ -2,5 +2,7 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
+    "ps.compression.summary": {"in_mb": "ps.units:format_bytes"},
+    "ps.control.host_info": {"in_words": "ps.units:format_memory"},
     "ps.worker.io.payloads": {"Payloads": "Sending"},
 }

@@ -5,16 +5,15 @@ Not through `obstore`, which shows a file under its name before the disk has it.
 
 from __future__ import annotations
 
-import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from secrets import token_hex
 from tempfile import TemporaryFile
 
 import numpy as np
 
+from ps.atomic_file import atomic_write, sync_directory
 from ps.errors import ConfigError
 
 
@@ -39,29 +38,16 @@ class Folder:
             ) from None
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
-        self._write(name, chunks, os.replace)
+        self._write(name, chunks, overwrite=True)
 
     def create(self, name: str, data: bytes) -> None:
-        self._write(name, [data], _publish_new)
+        self._write(name, [data], overwrite=False)
 
-    def _write(self, name: str, chunks: Iterable[bytes | memoryview], publish: Callable[[Path, Path], None]) -> None:
+    def _write(self, name: str, chunks: Iterable[bytes | memoryview], overwrite: bool) -> None:
         path = self._root / name
         _make(path.parent)
-        partial = path.with_name(f".{path.name}.{token_hex(4)}.part")
-        try:
-            with partial.open("xb") as file:
-                for chunk in chunks:
-                    file.write(chunk)
-                file.flush()
-                os.fsync(file.fileno())
-            publish(partial, path)
-        except OSError as error:
-            if error.errno and not error.filename:  # a full disk names none
-                error.filename = str(path)
-            raise
-        finally:
-            partial.unlink(missing_ok=True)
-        _sync(path.parent)
+        with atomic_write(path, overwrite=overwrite) as file:
+            file.writelines(chunks)
 
     def get(self, name: str, start: int, stop: int | None) -> memoryview:
         with (self._root / name).open("rb", buffering=0) as file:
@@ -102,33 +88,9 @@ def _inside(folder: os.DirEntry[str]) -> list[os.DirEntry[str]]:
         return []  # lost+found, or somebody's own
 
 
-def _publish_new(partial: Path, path: Path) -> None:
-    """Gives a file its name unless there is one of that name. Raises: FileExistsError."""
-    try:
-        os.link(partial, path)
-    except FileExistsError:
-        raise FileExistsError(f"{path}: is there already") from None
-    except OSError:  # no second name for a file: FAT, and many folders that are mounted from afar
-        path.open("xb").close()
-        os.replace(partial, path)
-
-
 def _make(folder: Path) -> None:
     """With its parents, each durable."""
     if not folder.is_dir():
         _make(folder.parent)
         folder.mkdir(exist_ok=True)
-        _sync(folder.parent)
-
-
-def _sync(folder: Path) -> None:
-    """The names in it reach the disk, too, where a file system knows how: some that are mounted from afar do not."""
-    try:
-        handle = os.open(folder, os.O_RDONLY)
-        try:
-            os.fsync(handle)
-        finally:
-            os.close(handle)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.EBADF, errno.EACCES, errno.ENOTSUP):
-            raise
+        sync_directory(folder.parent)

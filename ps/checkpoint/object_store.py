@@ -76,7 +76,7 @@ class Bucket:
         except FileNotFoundError:
             raise FileNotFoundError(f"{where}: no such file") from None
         except AlreadyExistsError:
-            raise FileExistsError(f"{where}: is there already") from None
+            raise FileExistsError(f"{where} already exists.") from None
         except BaseError as error:
             raise OSError(f"{where}: {_first_line(error)}") from None
 

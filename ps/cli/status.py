@@ -13,10 +13,10 @@ import typer
 from ps.cli.common import CONTROLLER_HELP, key_flag, one_line
 from ps.control.addresses import is_every_address, joined, split_address
 from ps.control.admin_client import fetch_status
-from ps.control.host_info import in_words
 from ps.errors import ConfigError, DeadlineError
 from ps.strict_json import json_text
 from ps.transport.key import Key, key_in
+from ps.units import format_memory
 from ps.web.auth import link
 
 WATCH_S = 1.0
@@ -93,7 +93,7 @@ def report(seen: Mapping[str, Any]) -> str:
         job = f"{'' if submitted['begun'] else 'not begun: '}{what}, submitted by {submitted['by']}\n{job}"
     for name, rows, nbytes, gone in reversed(tables(seen)):
         evicted = f", {gone:,.0f} have gone" if gone else ""
-        job = f"table {name!r}: {rows:,.0f} rows, {in_words(nbytes)}{evicted}\n{job}"
+        job = f"table {name!r}: {rows:,.0f} rows, {format_memory(nbytes)}{evicted}\n{job}"
     if (bill := seen.get("memory")) is not None:
         job = f"memory: {bill['words']}\n{job}"
     more = [*aligned(agents), ""] if len(agents) > 1 else []

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from ps.compression.codecs import Codecs
 from ps.keyspace import Slice
+from ps.units import format_bytes
 
 WHY = "only float32 ones that learn, with min_elements (by default 1,024) and more"
 
@@ -32,15 +33,8 @@ def summary(slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool,
     by_push, by_pull = ("+".join(sorted(found, key=lambda name: name == "raw")) for found in names)
     held = views if shared else views * workers
     return (
-        f"{in_mb(whole)} of parameters: "
-        f"pushes {by_push}, at most {in_mb(pushed)}; pulls {by_pull}, at most {in_mb(pulled)}; "
-        f"memory beside that of an uncompressed run: {in_mb(residuals + views)} in each worker, {in_mb(held)} in the "
-        f"servers together"
+        f"{format_bytes(whole)} of parameters: "
+        f"pushes {by_push}, at most {format_bytes(pushed)}; pulls {by_pull}, at most {format_bytes(pulled)}; "
+        f"memory beside that of an uncompressed run: {format_bytes(residuals + views)} in each worker, "
+        f"{format_bytes(held)} in the servers together"
     )
-
-
-def in_mb(nbytes: int) -> str:
-    """Bytes, for a person."""
-    if not nbytes:
-        return "nothing"
-    return f"{nbytes / 1e6:,.1f} MB" if nbytes >= 1e5 else f"{nbytes / 1e3:,.1f} kB"

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from ps.compression.base import Codec
 from ps.compression.codecs import Codecs
 from ps.compression.cost import encoded_s, link_s
-from ps.compression.summary import in_mb
 from ps.config import RunConfig
 from ps.config.codec_rules import AUTO
 from ps.kernels.dispatch import IN_USE, TWIN
 from ps.keyspace import Keyspace, Options, Parameter
+from ps.units import format_bytes
 
 __all__ = ["AUTO", "Decision", "decide", "decided"]
 
@@ -47,7 +47,7 @@ def decide(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision
     kind = "native kernels" if native else "NumPy: without native kernels codecs are slow"
     if not dense:
         return Decision("none", f"no parameter has {Codec.min_elements} elements")
-    return Decision(CANDIDATE if pays else "none", f"{in_mb(dense)} each way {link} take {times} ({kind})")
+    return Decision(CANDIDATE if pays else "none", f"{format_bytes(dense)} each way {link} take {times} ({kind})")
 
 
 def decided(config: RunConfig, given: Options, spec: str) -> Options:

@@ -97,8 +97,3 @@ def limit_of(what: str, root: Path = CGROUP) -> float | None:
     if quota == "max":
         return None
     return int(quota) / int(period[0]) if period else float(quota)
-
-
-def in_words(nbytes: float) -> str:
-    """`1.5 GiB`, `20 MiB`."""
-    return f"{nbytes / (1 << 30):.1f} GiB" if nbytes >= 1 << 30 else f"{nbytes / (1 << 20):.0f} MiB"

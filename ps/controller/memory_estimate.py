@@ -10,10 +10,10 @@ from ps.compression.base import Codec
 from ps.compression.codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency import Cadence, Gather
-from ps.control.host_info import in_words
 from ps.keyspace import Slice
 from ps.optim.base import Optimizer
 from ps.tables.bucket import bytes_at_most
+from ps.units import format_memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,16 +52,16 @@ class Bill:
         )
 
     def __str__(self) -> str:
-        low, high = (in_words(end(self.servers)) for end in (min, max))
+        low, high = (format_memory(end(self.servers)) for end in (min, max))
         each = " each" if len(self.servers) > 1 and low == high else ""
         servers = f"servers {low} to {high}" if low != high else f"server{'s' * bool(each)} {high}{each}"
         servers += ", and as much for each follower" if self.followed else ""
         replies = max(self.replies)
-        servers += f", and up to {in_words(replies)} for replies under way" if replies >= 1 << 20 else ""
-        servers += f", and up to {in_words(max(self.tables))} for tables" if any(self.tables) else ""
+        servers += f", and up to {format_memory(replies)} for replies under way" if replies >= 1 << 20 else ""
+        servers += f", and up to {format_memory(max(self.tables))} for tables" if any(self.tables) else ""
         return (
-            f"{self.elements / 1e6:.1f} M parameters, {in_words(self.values)}; {servers}; each worker "
-            f"{in_words(self.worker)} beside its script's own values and gradients"
+            f"{self.elements / 1e6:.1f} M parameters, {format_memory(self.values)}; {servers}; each worker "
+            f"{format_memory(self.worker)} beside its script's own values and gradients"
         )
 
 

@@ -10,9 +10,10 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ps.control.host_info import core_limit, in_words, least, meminfo, memory_limit
+from ps.control.host_info import core_limit, least, meminfo, memory_limit
 from ps.doctor.finding import Finding, ok, warning
 from ps.launch.process.exit_fd import has_pidfd
+from ps.units import format_memory
 
 FILES_MIN = 4096  # open files: each peer takes a few
 SHM_BYTES_MIN = 1 << 30
@@ -37,16 +38,16 @@ def shared_memory(nbytes: int | None) -> Finding:
     remedy = "data loaders pass batches through it: docker run --shm-size=1g, or mount -o remount,size=1G /dev/shm"
     if nbytes is None:
         return warning("/dev/shm", "none", remedy)
-    found = in_words(nbytes)
+    found = format_memory(nbytes)
     if nbytes >= SHM_BYTES_MIN:
         return ok("/dev/shm", found)
-    return warning("/dev/shm", f"{found}, expected {in_words(SHM_BYTES_MIN)} or more", remedy)
+    return warning("/dev/shm", f"{found}, expected {format_memory(SHM_BYTES_MIN)} or more", remedy)
 
 
 def memory(total: int, available: int, limit: float | None) -> Finding:
     """Bytes; limit: of the container, if it has one."""
-    found = f"{in_words(available)} of {in_words(total)} available"
-    found += "" if limit is None else f", this container may use {in_words(limit)}"
+    found = f"{format_memory(available)} of {format_memory(total)} available"
+    found += "" if limit is None else f", this container may use {format_memory(limit)}"
     if min(available, total if limit is None else limit) >= MEMORY_BYTES_MIN:
         return ok("memory", found)
     return warning("memory", found, "a server holds its values and optimizer state: end other programs, or use less")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
+from ps.atomic_file import atomic_write
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
 from ps.launch.stop_rules import RUN
@@ -90,7 +91,8 @@ def write_points(table: pyarrow.Table, environment: Mapping[str, Any], path: Pat
     """As Parquet, the environment in its metadata under `environment`."""
     import pyarrow.parquet as pq
 
-    pq.write_table(table.replace_schema_metadata({"environment": json_text(environment)}), path)
+    with atomic_write(path) as file:
+        pq.write_table(table.replace_schema_metadata({"environment": json_text(environment)}), file)
 
 
 @contextmanager

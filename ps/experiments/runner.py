@@ -58,12 +58,10 @@ def main() -> int:
 def finish(cell: Cell, folder: Path, outcome: dict[str, Any], environment: dict[str, Any]) -> None:
     """Writes the points, with what the sweep has found where it runs, and last the outcome: whole or not at all."""
     rows = read_log(folder / "run.jsonl")
-    written = folder / "points.parquet.part"
     began = outcome["began"] or 0.0
     if cell.launch == "ranks":  # their times are of a clock of their own
         began = min((row["seconds"] for row in rows), default=0.0)
-    write_points(points(cell, rows, axis_of(cell, outcome["links"]), began), environment, written)
-    written.rename(folder / "points.parquet")
+    write_points(points(cell, rows, axis_of(cell, outcome["links"]), began), environment, folder / "points.parquet")
     write_whole(folder / "outcome.json", json_text(outcome))
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from ps.atomic_file import atomic_write
 from ps.errors import ConfigError
 from ps.experiments import netlab
 from ps.experiments.cells import (
@@ -316,9 +317,8 @@ def has_ended_well(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
 
 def write_whole(path: Path, text: str) -> None:
     """The file is there whole, or not at all."""
-    part = part_of(path)
-    part.write_text(text)
-    part.rename(path)
+    with atomic_write(path, part_of(path)) as file:
+        file.write(text.encode())
 
 
 def part_of(path: Path) -> Path:

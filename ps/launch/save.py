@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ps
+from ps.atomic_file import atomic_write
 from ps.errors import ConfigError, Error
 from ps.launch.process.signals import SIGNALS
 
@@ -66,18 +67,12 @@ def write_safetensors(values: Mapping[str, Array], path: Path) -> None:
 
     from ps.checkpoint.tensors import contents_of, packed
 
-    partial = partial_file(path, os.getpid())
     contents = contents_of({name: np.asarray(value) for name, value in values.items()})
     try:
-        with partial.open("wb") as file:
+        with atomic_write(path, partial_file(path, os.getpid())) as file:
             file.writelines(packed(contents, {"format": "pt", "writer": f"ps {ps.__version__}"}))
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(partial, path)
     except OSError as error:  # a full disk, among others
         raise OSError(f"{path}: {error.strerror or error}") from None
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import ps
 ROOT = Path(ps.__file__).parent
 # From the bottom. Within a layer folders know nothing of each other, unless the next line says so.
 LAYERS = [
-    "types errors version intervals strict_json renamed",
+    "types errors version intervals atomic_file units strict_json renamed",
     "wire_fields moved",
     "wire keyspace plugins buffers metrics files kernels",
     "messages optim consistency stragglers",

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import Any
 
 from ps.config import RunConfig
-from ps.control.host_info import in_words
 from ps.controller.core.controller import Controller
 from ps.controller.memory_estimate import Bill, bill_of
 from ps.controller.rpc.connection import Line
+from ps.units import format_memory
 
 
 class Rooms:
@@ -80,7 +80,7 @@ def _told(lines: list[Line], needed: int, free: int) -> str:
     who = ", ".join(str(name).replace(":", " ") for name in names[:4]) + more
     host = lines[0].machine.partition("/")[0]
     return (
-        f"memory of {host}: expected {in_words(needed)} for {who}, beside what the scripts take for themselves, got "
-        f"{in_words(free)} free; use larger or more machines, or an optimizer and a compression that keep less "
-        f"(docs/memory.md)"
+        f"memory of {host}: expected {format_memory(needed)} for {who}, beside what the scripts take for themselves, "
+        f"got {format_memory(free)} free; use larger or more machines, or an optimizer and a compression that keep "
+        "less (docs/memory.md)"
     )

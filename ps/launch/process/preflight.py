@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 
 from ps.config import RunConfig
-from ps.control.host_info import available_bytes, in_words
+from ps.control.host_info import available_bytes
 from ps.errors import ConfigError
+from ps.units import format_memory
 
 START_S = 0.3  # of a core, for one process until it has joined; on most machines it is more
 WAIT_S = 60.0  # by default the first worker waits so long for the last
@@ -22,7 +23,8 @@ def check_room(config: RunConfig) -> None:
         why = f"on {cores} cores the first would wait longer for the last than --timeout-s {seconds:g}"
     elif free and count * PROCESS_BYTES > free:
         most = free // PROCESS_BYTES
-        why = f"each takes {in_words(PROCESS_BYTES)} before it has any parameters, and {in_words(free)} are free"
+        why = f"each takes {format_memory(PROCESS_BYTES)} before it has any parameters, "
+        why += f"and {format_memory(free)} are free"
     else:
         return
     flag = "--workers" if config.workers >= config.servers else "--servers"

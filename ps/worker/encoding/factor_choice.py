@@ -12,6 +12,7 @@ from ps.config import RunConfig
 from ps.kernels.dispatch import IN_USE, TWIN
 from ps.keyspace import Keyspace, Parameter
 from ps.types import Array
+from ps.units import format_bytes
 from ps.worker.core.actions import Thin
 from ps.worker.core.session import Session
 from ps.worker.encoding.encoder import Encoder
@@ -110,7 +111,7 @@ class DenseOrFactors:
         if isinstance(self.encoder.codec(self.keyspace.slices_of[parameter.name].start), Dgc):
             return "dgc gives every gradient a momentum"
         if cost.FLOAT_BYTES * k * parameter.shape[1] > SHARED_BYTES_MAX:
-            return f"a factor has more than {_bytes(SHARED_BYTES_MAX)}"
+            return f"a factor has more than {format_bytes(SHARED_BYTES_MAX)}"
         return ""
 
     def _dense_bytes(self, slice_id: int) -> int:
@@ -129,7 +130,7 @@ class DenseOrFactors:
 
 
 def _costs(k: int, choice: cost.Choice) -> str:
-    thin, dense = _bytes(choice.factor_bytes), _bytes(choice.dense_bytes)
+    thin, dense = format_bytes(choice.factor_bytes), format_bytes(choice.dense_bytes)
     seconds = f"{choice.factor_s:.2g} s to send and multiply, {choice.dense_s:.2g} s to send dense"
     if choice.scheme == "factors":
         return f"{thin} instead of {dense} per push: K = {k}, {seconds}"
@@ -140,7 +141,3 @@ def _step_costs(k: int, step: cost.Step) -> str:
     """Beside a dense one: a link that all workers have measured at once is faster than it seemed."""
     shares = [f"{WORDS[scheme]} {one / step.dense:.2g}" for scheme, one in zip(cost.SCHEMES, step, strict=True)]
     return f"by the time of a step with K = {k}: {', '.join(shares)}"
-
-
-def _bytes(n: int) -> str:
-    return f"{n / 1e6:.1f} MB" if n >= 1e6 else f"{n / 1e3:.1f} kB"

@@ -48,7 +48,7 @@ def test_an_empty_file_is_one(store: Store) -> None:
 
 def test_create_never_replaces(store: Store) -> None:
     store.create("1/manifest.json", b"first")
-    with pytest.raises(FileExistsError, match=r"1/manifest.json: is there already"):
+    with pytest.raises(FileExistsError, match=r"1/manifest.json already exists."):
         store.create("1/manifest.json", b"second")
     assert store.names() == {"1/manifest.json": 5} and bytes(store.get("1/manifest.json")) == b"first"
 

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from ps.config import RunConfig
-from ps.control.host_info import in_words
 from ps.controller.memory_estimate import bill_of
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
 from ps.optim.base import Step
 from ps.tables.bucket import Bucket
 from ps.tables.rows import Table
+from ps.units import format_memory
 
 N = 4 * 4096 * 256  # bytes of the matrix
 ONEBIT = 16 + 4096 * 256 // 512 * (8 + 64)  # algorithms: 16 + C (8 + 4 ceil(R / 32)), groups of 512
@@ -86,7 +86,7 @@ def test_tables_are_billed_at_their_limits() -> None:
     keyspace, config = Keyspace(), RunConfig.check({"servers": 2, "optimizer": "adagrad:lr=1"})
     keyspace.extend([Table(16, rows_max=320_000, rowwise=True).parameter("t", Options())])
     bill = bill_of(config, keyspace.slices, [0, 1] * 16)
-    assert bill.tables[0] == bill.tables[1] and f"up to {in_words(bill.tables[0])} for tables" in str(bill)
+    assert bill.tables[0] == bill.tables[1] and f"up to {format_memory(bill.tables[0])} for tables" in str(bill)
     one = Bucket(keyspace.slices[0], 1, 0)  # of 32
     for clock in range(30):
         key_U = np.sort(np.random.default_rng(clock).integers(0, 2**59, 1000, np.uint64))
