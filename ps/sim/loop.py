@@ -8,6 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from ps import wire
 from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
@@ -19,8 +20,8 @@ from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
 from ps.sim.links import LinkFaults, Links
 from ps.sim.network import Network, Processor, Wires
-from ps.sim.replicas import LATER_S, Copies
-from ps.sim.script_threads import Script, closed_lock
+from ps.sim.replicas import DETECT_S, LATER_S, Copies
+from ps.sim.script_threads import Script
 from ps.sim.staleness import Imposed
 from ps.sim.timeline import Timeline
 from ps.transport.base import Message
@@ -63,22 +64,20 @@ class Simulator(Timeline):
             faults = LinkFaults() if network is None else LinkFaults(delay_s=0.0, jitter_s=0.0)
         self.links = Links(faults, self.random)
         self.wires = None if network is None else Wires(network, self)
-        self.turn = closed_lock()
         self._imposed = None if staleness is None else Imposed(staleness, config, seed)
         self._watch = watch
         self.under_way = 0  # messages and applies that have not arrived yet
         self._controller_timer = float("inf")
         self.controller = ControllerRuntime(build_controller(config, files_at_once=True), JOB, self._sender(CONTROLLER))
         self.processors = [Processor(self) for _ in range(config.servers)]
-        self.job = JOB
         self.servers: dict[int, Server] = {}
-        self.copies = Copies(self, partial(build_follower, config)) if copies else None
+        self.copies = Copies(self, self.links, self.servers, JOB, partial(build_follower, config)) if copies else None
         self._followers, self._record = followers, record
         self.scripts: dict[PeerId, Script] = {}
         for shard in range(config.servers):
             self.open_server(shard)
             if self.copies is not None:
-                self.copies.begin(shard)
+                self._add_follower(self.copies, shard)
 
     # ---- building ---------------------------------------------------------------------------------------------------
 
@@ -106,7 +105,8 @@ class Simulator(Timeline):
 
     def spawn(self, address: PeerId, body: Callable[[Script], Any]) -> Script:
         """A script that talks on the network under this address."""
-        script = Script(self, address, body)
+        network = None if self.wires is None else self.wires.network
+        script = Script(self, address, body, self._sender(address), network, self.controller.core.seats.leading)
         self.scripts[address] = script
         self.at(self.now, script.start)
         return script
@@ -131,10 +131,30 @@ class Simulator(Timeline):
         elif (server := self.servers.pop(shard, None)) is not None:
             server.close(killed=True)
             if self.copies is not None:
-                self.copies.lose(shard)
+                self.under_way += 1
+                self.at(self.now + DETECT_S, partial(self._fail_over, self.copies, shard))
                 return
             sends = self.controller.core.server_lost(shard, KILLED, self.now)
             self.at(self.now, lambda: self.tell(sends))
+
+    def _add_follower(self, replication: Copies, shard: int) -> None:
+        replica_id, sends = self.controller.core.follow(shard, self.now)
+        self.tell(sends)
+        replication.begin(shard, replica_id)
+
+    def _fail_over(self, replication: Copies, shard: int) -> None:
+        """Promote the shard's follower to primary and start a new follower, unless the job has failed."""
+        self.under_way -= 1
+        controller = self.controller.core
+        if controller.stopped is not None and controller.stopped.failed:
+            return
+        follower = replication.promote(shard)
+        setup_messages, sends = controller.lead(shard, self.now)
+        server = self.open_server(shard, follower)
+        for body in setup_messages:
+            server.receive(CONTROLLER, Message(wire.encode(JOB, body)), self.now)
+        self.tell(sends)
+        self._add_follower(replication, shard)
 
     def stop(self, reason: str, failed: bool) -> None:
         """Ends the job, now."""
@@ -156,7 +176,8 @@ class Simulator(Timeline):
         """All scripts are over and nothing is under way: the last words of a worker count."""
         if self.is_empty:
             return True
-        return self.under_way == 0 and all(script.is_over for script in self.scripts.values())
+        pending = self.under_way + (0 if self.copies is None else self.copies.pending_events)
+        return pending == 0 and all(script.is_over for script in self.scripts.values())
 
     def run(self, until: Callable[[], bool] | None = None, events_max: int = 50_000_000) -> None:
         """Runs until everything is quiet, or `until()` holds."""

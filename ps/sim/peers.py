@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 from ps.messages import Code, Join, Place, Spec, Values
 from ps.server.build import build_shard
@@ -14,6 +14,7 @@ from ps.server.core.actions import Action, Answer, Apply, Waited
 from ps.server.core.actions import Send as ServerSend
 from ps.server.core.log_records import Commit, Record
 from ps.sim.network import Processor
+from ps.sim.scale_context import ScaleContext
 from ps.transport.priorities import priority_of
 from ps.types import CONTROLLER, PeerId, WorkerId, server_peer, worker_peer
 from ps.wire import LEAST_BYTES, PART_BYTES
@@ -22,9 +23,6 @@ from ps.worker.core.actions import Send, Settled
 from ps.worker.core.retransmit import Key, Resends
 from ps.worker.core.session import Session
 
-if TYPE_CHECKING:
-    from ps.sim.scale import Cluster
-
 Steps: TypeAlias = Generator[float | None, None, None]  # seconds to spend; None: until a message is there
 INCARNATION = 1
 
@@ -32,15 +30,15 @@ INCARNATION = 1
 class ShardPeer:
     """A shard and its processor; see `ps.server.runtime`."""
 
-    def __init__(self, cluster: Cluster, number: int) -> None:
-        self.cluster, self.number, self.peer = cluster, number, server_peer(number)
-        self.shard = build_shard(cluster.config, number)
-        self.processor = Processor(cluster)
+    def __init__(self, context: ScaleContext, number: int) -> None:
+        self.context, self.number, self.peer = context, number, server_peer(number)
+        self.shard = build_shard(context.config, number)
+        self.processor = Processor(context)
         self._posted: dict[PeerId, list[Any]] = {}
-        self._heard: list[Any] = []  # while sessions join: there is no network yet
-        specs = tuple(Spec.of(parameter) for parameter in cluster.keyspace.parameters)
-        self.perform(self.shard.handle(Place(0, specs, 1, cluster.placed.shard_S), 0.0))
-        self.perform(self.shard.on_init(0, cluster.placed.of_shard(number).tolist(), 0.0))
+        context.server_receivers[self.peer] = self.arrive
+        specs = tuple(Spec.of(parameter) for parameter in context.keyspace.parameters)
+        self.perform(self.shard.handle(Place(0, specs, 1, context.placed.shard_S), 0.0))
+        self.perform(self.shard.on_init(0, context.placed.of_shard(number).tolist(), 0.0))
 
     def welcome(self, rank: WorkerId) -> Any:
         """What a worker hears that joins before the first event."""
@@ -51,10 +49,10 @@ class ShardPeer:
 
     def arrive(self, bodies: list[Any]) -> None:
         """What came under one header waits for the processor."""
-        self.processor.do(self.cluster.network.server_message_s, partial(self._receive, bodies))
+        self.processor.do(self.context.network.server_message_s, partial(self._receive, bodies))
 
     def _receive(self, bodies: list[Any]) -> None:
-        now, more = self.cluster.now, len(bodies) > 1
+        now, more = self.context.now, len(bodies) > 1
         for body in bodies:
             self.perform(self.shard.handle(body, now, more))
         if more:
@@ -72,12 +70,12 @@ class ShardPeer:
             elif isinstance(action, Apply):
                 self._apply(action.commits)
             elif isinstance(action, Waited):
-                self.cluster.outcome.waited_s[action.worker, action.waited_for] += action.seconds
-            elif self.cluster.watch is not None and isinstance(action, Record):
-                self.cluster.watch(self.number, action)
+                self.context.outcome.waited_s[action.worker, action.waited_for] += action.seconds
+            elif self.context.watch is not None and isinstance(action, Record):
+                self.context.watch(self.number, action)
 
     def _apply(self, commits: list[Commit]) -> None:
-        if (seconds := self.cluster.network.apply_s(self.shard, commits)) > 0:
+        if (seconds := self.context.network.apply_s(self.shard, commits)) > 0:
             self.processor.do_first(seconds, partial(self._finish, commits))
         else:
             self._applied(commits)
@@ -87,14 +85,14 @@ class ShardPeer:
         self._flush()
 
     def _applied(self, commits: list[Commit]) -> None:
-        outcome = self.cluster.outcome
+        outcome = self.context.outcome
         for commit in commits:
             if commit.contributions:
                 outcome.staleness[commit.staleness] += 1
-        self.perform(self.shard.on_applied(commits, self.cluster.now))
+        self.perform(self.shard.on_applied(commits, self.context.now))
 
     def _answer(self, answer: Answer) -> None:
-        ids, bytes_S = [self.shard.ledger.ids_S[index] for index in answer.slices], self.cluster.pull_bytes
+        ids, bytes_S = [self.shard.ledger.ids_S[index] for index in answer.slices], self.context.pull_bytes
         first = nbytes = sent = 0
         for place_, size in enumerate([bytes_S[slice_id] for slice_id in ids], 1):
             nbytes += max(size, LEAST_BYTES)
@@ -114,8 +112,8 @@ class ShardPeer:
                 self._hand_over(to, bodies, 0)
 
     def _hand_over(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> None:
-        worker = self.cluster.workers[int(to[7:])]
-        self.cluster.send(self.peer, to, bodies, nbytes, partial(worker.arrive, self.number, bodies, nbytes), priority)
+        receive = self.context.worker_receivers[to]
+        self.context.send(self.peer, to, bodies, nbytes, partial(receive, self.number, bodies, nbytes), priority)
 
 
 class _Calm(Resends):
@@ -131,23 +129,24 @@ class _Calm(Resends):
 class WorkerPeer:
     """A session and its training loop; see `ps.worker.runtime`."""
 
-    def __init__(self, cluster: Cluster, rank: int, random: Random) -> None:
-        self.cluster, self.random, self.peer = cluster, random, worker_peer(rank)
-        config = cluster.config
+    def __init__(self, context: ScaleContext, rank: int, random: Random, servers: list[ShardPeer]) -> None:
+        self.context, self.random, self.peer = context, random, worker_peer(rank)
+        config = context.config
         model = config.model()
         self.cadence = model.cadence
         self.session = Session(
-            rank, INCARNATION, model, config.servers, cluster.overlays, inflight_clocks=config.inflight_clocks
+            rank, INCARNATION, model, config.servers, context.overlays, inflight_clocks=config.inflight_clocks
         )
         self.session.resends = _Calm(config.resend_s)
-        self.session.place(cluster.placed.shard_S.tolist(), cluster.nbytes_S)
-        for shard, server in enumerate(cluster.servers):
+        self.session.place(context.placed.shard_S.tolist(), context.nbytes_S)
+        for shard, server in enumerate(servers):
             self.session.handle(shard, server.welcome(self.session.rank), 0.0)
-        self.all_S = list(range(len(cluster.nbytes_S)))
+        self.all_S = list(range(len(context.nbytes_S)))
         self.is_over = self._waits = False
         self._inbox: deque[tuple[int, list[Any], int]] = deque()
         self._posted: dict[PeerId, list[Any]] = {}
         self._steps = self._train()
+        context.worker_receivers[self.peer] = self.arrive
 
     def arrive(self, shard: int, bodies: list[Any], nbytes: int) -> None:
         """A message is there, with so many bytes in buffers."""
@@ -162,27 +161,27 @@ class WorkerPeer:
             if seconds is None:
                 self._waits = True
             else:
-                self.cluster.at(self.cluster.now + seconds, self.go_on)
+                self.context.at(self.context.now + seconds, self.go_on)
             return
         self.is_over = True
 
     # ---- the training loop ------------------------------------------------------------------------------------------
 
     def _train(self) -> Steps:
-        cluster, session, end_CW = self.cluster, self.session, self.cluster.outcome.end_CW
+        context, session, end_CW = self.context, self.session, self.context.outcome.end_CW
         yield from self._pull(self.all_S)
-        end_CW[0, session.rank] = cluster.now
-        for clock in range(1, cluster.clocks + 1):
-            if seconds := cluster.profile.compute_s(session.rank, self.random):
+        end_CW[0, session.rank] = context.now
+        for clock in range(1, context.clocks + 1):
+            if seconds := context.profile.compute_s(session.rank, self.random):
                 yield seconds
             yield from self._push_pull()
-            end_CW[clock, session.rank] = cluster.now
+            end_CW[clock, session.rank] = context.now
         yield from self._until(lambda: session.is_settled)
-        self._perform(session.leave(cluster.now))
+        self._perform(session.leave(context.now))
         yield from self._until(lambda: session.has_left)
 
     def _push_pull(self) -> Steps:
-        session, cluster, cadence = self.session, self.cluster, self.cadence
+        session, context, cadence = self.session, self.context, self.cadence
         yield from self._poll()
         if cadence.accumulates or cadence.lazy:
             if not cadence.accumulates:
@@ -193,14 +192,14 @@ class WorkerPeer:
                     yield from self._fetch(self.all_S)
                 yield from self._push()
             yield from self._poll()
-            self._perform(session.tick(cluster.now))
+            self._perform(session.tick(context.now))
             yield from self._flush()
             yield from self._pull(session.travelling(self.all_S))
             return
         yield from self._until(lambda: not session.must_wait(self.all_S))
-        _, parts = session.push(self.all_S, 1.0, cluster.now)
-        self._perform(session.tick(cluster.now))
-        _, asked = session.pull(self.all_S, cluster.now)
+        _, parts = session.push(self.all_S, 1.0, context.now)
+        self._perform(session.tick(context.now))
+        _, asked = session.pull(self.all_S, context.now)
         self._perform(asked)
         yield from self._send(parts)
         yield from self._until(lambda: not session.pulls)
@@ -208,7 +207,7 @@ class WorkerPeer:
     def _push(self) -> Steps:
         session = self.session
         yield from self._until(lambda: not session.must_wait(self.all_S))
-        yield from self._send(session.push(self.all_S, 1.0, self.cluster.now)[1])
+        yield from self._send(session.push(self.all_S, 1.0, self.context.now)[1])
 
     def _pull(self, ids: list[int]) -> Steps:
         yield from self._poll()
@@ -217,7 +216,7 @@ class WorkerPeer:
 
     def _fetch(self, ids: list[int]) -> Steps:
         session = self.session
-        self._perform(session.pull(ids, self.cluster.now)[1])
+        self._perform(session.pull(ids, self.context.now)[1])
         yield from self._until(lambda: not session.pulls)
 
     # ---- messages ---------------------------------------------------------------------------------------------------
@@ -238,9 +237,9 @@ class WorkerPeer:
 
     def _take(self) -> Steps:
         shard, bodies, nbytes = self._inbox.popleft()
-        if seconds := self.cluster.network.decode_s(nbytes):
+        if seconds := self.context.network.decode_s(nbytes):
             yield seconds
-        now = self.cluster.now
+        now = self.context.now
         for body in bodies:
             if actions := self.session.handle(shard, body, now):
                 self._perform(actions)
@@ -250,7 +249,7 @@ class WorkerPeer:
             if isinstance(action, Send):
                 self._posted.setdefault(action.to, []).append(action.body)
             elif isinstance(action, Settled):
-                self.cluster.outcome.refused += sum([code is Code.LATE for code, _ in action.final.values()])
+                self.context.outcome.refused += sum([code is Code.LATE for code, _ in action.final.values()])
 
     def _flush(self) -> Steps:
         if self._posted:
@@ -261,13 +260,13 @@ class WorkerPeer:
     def _send(self, parts: list[WorkerAction]) -> Steps:
         for part in parts:
             assert isinstance(part, Send)
-            nbytes = sum([self.cluster.push_bytes[slice_id] for slice_id in part.body.slice_E])
+            nbytes = sum([self.context.push_bytes[slice_id] for slice_id in part.body.slice_E])
             bodies = [*self._posted.pop(part.to, ()), part.body]
             yield from self._hand_over(part.to, bodies, nbytes, self.session.priority(part))
         yield from self._flush()
 
     def _hand_over(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> Steps:
-        if seconds := self.cluster.network.encode_s(nbytes):
+        if seconds := self.context.network.encode_s(nbytes):
             yield seconds
-        server = self.cluster.servers[int(to[7:])]
-        self.cluster.send(self.peer, to, bodies, nbytes, partial(server.arrive, bodies), priority)
+        receive = self.context.server_receivers[to]
+        self.context.send(self.peer, to, bodies, nbytes, partial(receive, bodies), priority)

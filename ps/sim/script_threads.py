@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from ps.buffers import own_memory
 from ps.metrics import Metrics
+from ps.sim.network import Network
+from ps.sim.timeline import Timeline
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, PeerId
-
-if TYPE_CHECKING:
-    from ps.sim.loop import Simulator
 
 
 class Killed(BaseException):
@@ -34,8 +33,16 @@ class Script:
     place = ""
     empty = staticmethod(own_memory)
 
-    def __init__(self, simulator: Simulator, address: PeerId, body: Callable[[Script], Any]) -> None:
-        self.simulator, self.address = simulator, address
+    def __init__(
+        self,
+        timeline: Timeline,
+        address: PeerId,
+        body: Callable[[Script], Any],
+        send: Callable[[PeerId, Message], None],
+        network: Network | None,
+        seats: Mapping[int, int],
+    ) -> None:
+        self._timeline, self.address, self._send = timeline, address, send
         self.inbox: deque[tuple[PeerId, Message]] = deque()
         self.result: Any = None
         self.error: BaseException | None = None
@@ -44,27 +51,26 @@ class Script:
         self.is_closed = False
         self.waits_for_mail = False
         self.waking = 0  # only the wake-up of this number counts
-        wires = simulator.wires
-        self._costs = wires.network if wires is not None and address.startswith("worker:") else None
-        self.seats = dict(simulator.controller.core.seats.leading)  # who leads each shard, as it knows
+        self._costs = network if address.startswith("worker:") else None
+        self.seats = dict(seats)  # who leads each shard, as it knows
         self._body = body
-        self._go = closed_lock()
+        self._go, self._yielded = closed_lock(), closed_lock()
         self._thread = threading.Thread(target=self._run, name=f"sim {address}", daemon=True)
 
     # ---- the port, called in the script's thread --------------------------------------------------------------------
 
     def now(self) -> float:
-        return self.simulator.now
+        return self._timeline.now
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         if self.is_killed or self.is_closed:
             raise Unreachable(f"{self.address}: this peer is closed")
         if self._costs is not None and to != CONTROLLER:
             self._busy(self._costs.encode_s(sum(buffer.nbytes for buffer in message.buffers)))
-        self.simulator.send(self.address, to, message)
+        self._send(to, message)
 
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
-        if not self.inbox and until > self.simulator.now:
+        if not self.inbox and until > self._timeline.now:
             self._hand_over(until, mail=True)
         if self.is_killed:
             raise Killed
@@ -91,7 +97,7 @@ class Script:
         """Whoever wants it has the object."""
 
     def spend(self, seconds: float) -> None:
-        self._hand_over(self.simulator.now + seconds, mail=False)
+        self._hand_over(self._timeline.now + seconds, mail=False)
         if self.is_killed:
             raise Killed
 
@@ -107,13 +113,13 @@ class Script:
 
     def start(self) -> None:
         self._thread.start()
-        self.simulator.turn.acquire()
+        self._yielded.acquire()
 
     def resume(self) -> None:
         """Lets the script run until it hands over again or ends."""
         self.waking += 1
         self._go.release()
-        self.simulator.turn.acquire()
+        self._yielded.acquire()
 
     def kill(self) -> None:
         """Ends the script at once, wherever it waits."""
@@ -139,8 +145,8 @@ class Script:
         self.waits_for_mail = mail
         if until != float("inf"):
             number = self.waking
-            self.simulator.at(until, lambda: self._wake(number))
-        self.simulator.turn.release()
+            self._timeline.at(until, lambda: self._wake(number))
+        self._yielded.release()
         self._go.acquire()
         self.waits_for_mail = False
 
@@ -157,4 +163,4 @@ class Script:
             self.error = error
         self.is_over = self.is_closed = True
         self.drain()
-        self.simulator.turn.release()
+        self._yielded.release()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import pytest
@@ -162,11 +163,11 @@ def test_a_joiner_learns_which_epochs_are_over() -> None:
         client.spend(1.0)
         ended[client.rank] = client.epoch_ended(0)
 
-    def join(script: Script) -> None:
+    def join(sim: Simulator, script: Script) -> None:
         script.spend(0.5)
-        script.simulator.run_worker(3, train)
+        sim.run_worker(3, train)
 
-    run = simulate(train, seed=1, faults=LinkFaults(), plan=lambda sim: sim.spawn(PeerId("plan:0"), join))
+    run = simulate(train, seed=1, faults=LinkFaults(), plan=lambda sim: sim.spawn(PeerId("plan:0"), partial(join, sim)))
     assert ended == dict.fromkeys(range(4), True), run.say(f"epoch 0 has ended for {ended}")
 
 

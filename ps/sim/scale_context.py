@@ -1,0 +1,134 @@
+"""The workload, network and results that the peers of a payload-free simulation share."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ps import wire
+from ps.config import RunConfig
+from ps.errors import ConfigError
+from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
+from ps.messages import Ask, Leave, LeaveDone, Pull, Push, Tick, Ticked, Values, Verdicts
+from ps.server.core.log_records import Record
+from ps.sim.loop import JOB
+from ps.sim.network import Network, Wires
+from ps.sim.timeline import Timeline
+from ps.types import PeerId
+from ps.worker.core.progress import knows_updates
+
+Watch = Callable[[int, Record], None]
+Shape: TypeAlias = tuple[Any, ...]
+SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # what the encoded bytes of each message depend on
+    Push: lambda m: (Push, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E)),
+    Tick: lambda m: (Tick, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E)),
+    Pull: lambda m: (Pull, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E), len(m.mark_K)),
+    Leave: lambda m: (Leave, m.worker.bit_length()),
+    Ask: lambda m: (Ask, m.worker.bit_length(), len(m.slice_E)),
+    Verdicts: lambda m: (Verdicts, len(m.slice_E)),
+    Ticked: lambda m: (Ticked, m.clock.bit_length()),
+    Values: lambda m: (Values, len(m.slice_E)),
+    LeaveDone: lambda m: (LeaveDone,),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """What one step of a worker is made of.
+
+    parameters: name -> shape; they are cut into slices and placed as in any run. dtypes: of those not float32.
+    compute: seconds of the next step of this rank, drawn from the rank's own random numbers.
+    push_share, pull_share: of the bytes of a slice those that travel; below 1 where a codec is at work.
+    """
+
+    parameters: Mapping[str, tuple[int, ...]]
+    compute: Callable[[int, Random], float] = lambda rank, random: 0.0
+    push_share: float = 1.0
+    pull_share: float = 1.0
+    dtypes: Mapping[str, str] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        for name in ("push_share", "pull_share"):
+            if not 0 < getattr(self, name) < math.inf:
+                raise ConfigError(f"profile: {name}: expected a finite number > 0, got {getattr(self, name)!r}")
+
+    def compute_s(self, rank: int, random: Random) -> float:
+        """Seconds of the next step. Raises: ConfigError naming the rank."""
+        seconds = self.compute(rank, random)
+        if not 0 <= seconds < math.inf:
+            raise ConfigError(f"profile: compute: expected finite seconds >= 0 for worker {rank}, got {seconds!r}")
+        return seconds
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a simulated run was like. W: workers; C: clocks.
+
+    end_CW: virtual seconds at which each worker had its first values (row 0), and those after each of its clocks.
+    waited_s: seconds that the pulls of a worker were parked, by the worker whose message opened the gate.
+    """
+
+    end_CW: NDArray[np.float64]
+    staleness: Counter[int] = field(default_factory=Counter)  # in commits -> how many commits of a slice had it
+    waited_s: dict[tuple[int, int], float] = field(default_factory=lambda: defaultdict(float))  # (worker, for whom)
+    refused: int = 0  # pushes of a slice that came too late for their round
+    bytes: float = 0.0  # on the wire, both ways
+    messages: int = 0
+
+    @property
+    def clock_s(self) -> float:
+        """Seconds per clock: from the first values of the last worker to the last values of all."""
+        return float(self.end_CW[-1].max() - self.end_CW[0].max()) / (len(self.end_CW) - 1)
+
+
+def keyspace_of(config: RunConfig, profile: Profile) -> Keyspace:
+    """The parameters, cut into slices as the run cuts them. Raises: ConfigError."""
+    made = Keyspace()
+    made.extend(
+        [
+            Parameter(name, shape, profile.dtypes.get(name, "float32"), config.options_of(name, Options()))
+            for name, shape in profile.parameters.items()
+        ]
+    )
+    return made
+
+
+class ScaleContext(Timeline):
+    """The event queue, slice placement, network and statistics of a payload-free simulation."""
+
+    def __init__(self, config: RunConfig, profile: Profile, network: Network, clocks: int, watch: Watch | None) -> None:
+        super().__init__()
+        self.config, self.profile, self.network, self.clocks, self.watch = config, profile, network, clocks, watch
+        self.wires = Wires(network, self)
+        self.outcome = Outcome(np.zeros((clocks + 1, config.workers)))
+        self.keyspace = keyspace_of(config, profile)
+        self.overlays = knows_updates(config, self.keyspace.parameters)
+        self.placed = place(self.keyspace.slices, empty_map(config.servers))
+        self.nbytes_S = [one.nbytes for one in self.keyspace.slices]
+        self.push_bytes = [math.ceil(nbytes * profile.push_share) for nbytes in self.nbytes_S]
+        self.pull_bytes = [math.ceil(nbytes * profile.pull_share) for nbytes in self.nbytes_S]
+        self._headers: dict[tuple[Shape, ...], int] = {}
+        # Each peer registers the callback that receives its messages.
+        self.server_receivers: dict[PeerId, Callable[[list[Any]], None]] = {}
+        self.worker_receivers: dict[PeerId, Callable[[int, list[Any], int], None]] = {}
+
+    def send(
+        self, sender: PeerId, to: PeerId, bodies: list[Any], nbytes: int, take: Callable[[], None], priority: int = 0
+    ) -> None:
+        """Puts messages on their way under one header, with so many bytes of payload."""
+        self.outcome.messages += 1
+        self.wires.carry(sender, to, self._header_bytes(bodies) + nbytes, take, priority)
+
+    def _header_bytes(self, bodies: list[Any]) -> int:
+        """Bytes of the header: it is encoded once for each shape."""
+        shape = tuple([SHAPES[type(body)](body) for body in bodies])
+        if (size := self._headers.get(shape)) is None:
+            size = self._headers[shape] = len(wire.encode(JOB, *bodies))
+        return size
