@@ -2,6 +2,7 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
+    "ps.sim.scale": {"SHAPES": "ps.sim.scale_context:SHAPES", "Shape": "ps.sim.scale_context:Shape"},
     "ps.compression.summary": {"in_mb": "ps.units:format_bytes"},
     "ps.control.host_info": {"in_words": "ps.units:format_memory"},
     "ps.worker.io.payloads": {"Payloads": "Sending"},

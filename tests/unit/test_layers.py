@@ -43,9 +43,6 @@ OWNED = {
         "ps.controller.core.lbfgs.coordinator",
         "ps.controller.core.controller",
     ): "it posts to workers and shards, and names who is waited for",
-    ("ps.sim.script_threads", "ps.sim.loop"): "a script in virtual time hands over to the loop that runs it",
-    ("ps.sim.replicas", "ps.sim.loop"): "followers lead on the simulator whose servers die",
-    ("ps.sim.peers", "ps.sim.scale"): "peers without payload schedule their events on the cluster that holds them",
     ("ps.kernels.dispatch", "ps.kernels"): "the twins are looked up by name in the table that it completes",
 }
 
