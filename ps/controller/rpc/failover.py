@@ -1,131 +1,151 @@
-"""Which server leads each shard, follows it, or waits: how one takes the place of another, and no push is lost."""
+"""Server failover: assign primaries and followers, detect failures, and promote a follower without losing a push."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from typing import Protocol
 
 from ps import wire
 from ps.control.frames import Body
 from ps.control.handshake import Goodbye, Hello, Refusal
 from ps.controller.core.actions import Send
+from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import Line
-from ps.controller.rpc.router import Hub
-from ps.controller.rpc.servers import LOOK_S
+from ps.controller.rpc.connection_table import ConnectionTable
+from ps.controller.rpc.recovery import Lasting
+from ps.controller.rpc.servers import LOOK_S, Servers
 from ps.messages import Lead
 from ps.types import server_peer
 
-TOGETHER_S = 0.5  # schedulers end all processes of a job at once: signals to a server and to the owner are so far apart
+TOGETHER_S = 0.5  # when a scheduler signals a whole job, a server may get its signal this long before the launcher
 
 
-class Replacing(Hub):
-    """The part of a hub that is about servers."""
+class JobControl(Protocol):
+    """The job state and operations that failover needs from the router."""
 
-    def _greet_server(self, line: Line, hello: Hello) -> None:
-        found = self._servers.place(line, hello)
-        if found is None:
-            self._end(line, Goodbye("all servers are there: this one waits until it is needed", False, True))
-            return
-        if isinstance(found, Refusal):
-            self._refuse(line, found)
-            return
-        line.shard, line.follows = found
-        if line.follows:
-            self._servers.following[line.shard] = line
-            self._decide(lambda now: self._seat(line, *self.core.follow(line.shard, now)))
-            self._welcome(line)
+    core: Controller
+    outcome: tuple[str, bool] | None
+
+    def dispatch(self, event: Callable[[float], list[Send]]) -> None: ...
+    def server_lost(self, shard: int, why: str) -> None: ...
+
+
+class Failover:
+    """The router component that handles servers joining, leaving and failing."""
+
+    def __init__(self, job: JobControl, connections: ConnectionTable, servers: Servers, recovery: Lasting) -> None:
+        self._job, self._core, self._config = job, job.core, servers.config
+        self._connections, self._servers, self._recovery = connections, servers, recovery
+        self.events: list[str] = []  # one description per failover that this process has performed
+        self._monitoring = False
+
+    def admit(self, connection: Line, hello: Hello) -> bool:
+        """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
+        assignment = self._servers.place(connection, hello)
+        if assignment is None:
+            reason = "all servers are there: this one waits until it is needed"
+            self._connections.close(connection, Goodbye(reason, failed=False, again=True))
+            return False
+        if isinstance(assignment, Refusal):
+            self._connections.refuse(connection, assignment)
+            return False
+        connection.shard, connection.follows = assignment
+        if connection.follows:
+            self._add_follower(connection)
         else:
-            self._servers.addresses[line.shard] = hello.data_address
-            self._routes[server_peer(line.shard)] = line
-            self._welcome(line)
-            for frame in self._early.pop(server_peer(line.shard), ()):
-                self._put(line, frame)
-        if self.config.replicas > 1:
-            self._watch()
-        self._welcome_waiting()
+            self._set_primary(connection)
+        return True
 
-    def _seat(self, line: Line, seat: int, sends: list[Send]) -> list[Send]:
-        line.seat = seat
-        return sends
-
-    # ---- servers that go --------------------------------------------------------------------------------------------
-
-    def _is_left(self, line: Line, why: str) -> None:
-        with self._lasting.event("leaves", line.number, why):
-            line.why = why
-            if line.shard >= 0:
-                line.leaves_by = time.monotonic() + self.config.timeout_s
-                others = self._hold or self.config.replicas > 1 or self.config.server_machines
-                if others:
-                    self._later(TOGETHER_S, self._server_leaves, line)
-                else:
-                    self._server_leaves(line)
-
-    def _server_leaves(self, line: Line) -> None:
-        """It was asked to end, and stays until its goodbye: as soon as another one can take its place. Without any,
-        everybody is told, and leaves while it still answers."""
-        if line.state != "joined" or not (self.core.stopped is None or self.core.stopped.failed):
-            return
-        may_move = self.config.server_machines or line.shard in self._servers.following
-        if line.follows or line.shard in self.core.seats.whole:
-            self._give_up(line, line.why)
-        elif may_move and time.monotonic() < line.leaves_by:
-            self._later(TOGETHER_S, self._server_leaves, line)
-        else:
-            self.server_lost(line.shard, line.why)
-
-    def _lose_server(self, line: Line) -> None:
-        """One that led a shard or followed is gone."""
-        shard, failed = line.shard, self.core.stopped is not None and self.core.stopped.failed
-        if line.follows:
-            if self._servers.following.get(shard) is line:
-                del self._servers.following[shard]
-                self._decide(lambda now: self.core.follower_lost(shard, now))
-        elif shard in self.core.seats.whole and not failed:
-            self._let_lead(self._servers.following.pop(shard))
-            if not self.config.server_machines:
-                self._events.append(f"server {shard} was lost ({line.why}); its follower leads, and nothing is lost")
-        else:
-            self.server_lost(shard, line.why)
-
-    def _let_lead(self, line: Line) -> None:
-        """This follower takes the place of the server that has led its shard."""
-        assert line.hello is not None
-        shard, place = line.shard, line.hello.data_address
-        line.follows, self._servers.addresses[shard] = False, place
-        self._routes[server_peer(shard)] = line
-
-        def lead(now: float) -> list[Send]:
-            told, sends = self.core.lead(shard, now, place)
-            self._put(line, Body(wire.encode(self.job, Lead(shard), *told)))
+    def _add_follower(self, connection: Line) -> None:
+        def follow(now: float) -> list[Send]:
+            connection.seat, sends = self._core.follow(connection.shard, now)
             return sends
 
-        self._decide(lead)
+        self._servers.following[connection.shard] = connection
+        self._job.dispatch(follow)
 
-    def _give_up(self, line: Line, why: str) -> None:
-        """Nobody counts on this server any more. If it still lives it may come again, as a new one."""
-        line.why = why
-        with self._lasting.event("gave up", line.number, why):
-            self._lose_server(line)
-            self._end(line, Goodbye(f"server {line.shard}: another one has taken its place ({why})", False, True))
+    def _set_primary(self, connection: Line) -> None:
+        assert connection.hello is not None
+        connection.follows = False
+        self._servers.addresses[connection.shard] = connection.hello.data_address
+        self._connections.routes[server_peer(connection.shard)] = connection
 
-    def _look_at_followers(self) -> None:
-        """After each decision: who may follow no more, and who has got all of a shard that moves."""
-        for shard, line in [] if self.core.stopped is not None else list(self._servers.following.items()):
-            if line.seat and self.core.seats.following.get(shard) != line.seat:  # who leads has complained of it
-                self._give_up(line, "it has lost something, or confirms nothing")
-            elif self.config.server_machines and shard in self.core.seats.whole:
-                self._give_up(self._routes[server_peer(shard)], f"its shard moves to {line.machine.partition('/')[0]}")
+    def on_leaving(self, connection: Line, hold: bool) -> None:
+        """Start draining a server that was asked to stop. `hold` is true if the launcher wants to save the weights."""
+        connection.leaves_by = time.monotonic() + self._config.timeout_s
+        if hold or self._config.replicas > 1 or self._config.server_machines:
+            self._recovery.call_later(TOGETHER_S, self.drain, connection)
+        else:
+            self.drain(connection)
 
-    def _watch(self) -> None:
-        if not self._watches and not self._lasting.repeats:
-            self._watches = True
-            self._look_for_silence()
+    def drain(self, connection: Line) -> None:
+        """Dismiss a leaving server as soon as another server can replace it.
 
-    def _look_for_silence(self) -> None:
-        """Gives up servers that hang or are cut off, as long as there are others that could take their place."""
-        if self.outcome is not None:
+        If no replacement is ready by the deadline, stop the job while the server can still answer its workers.
+        """
+        if connection.state != "joined" or not (self._core.stopped is None or self._core.stopped.failed):
+            return
+        may_move = self._config.server_machines or connection.shard in self._servers.following
+        if connection.follows or connection.shard in self._core.seats.whole:
+            self.evict(connection, connection.why)
+        elif may_move and time.monotonic() < connection.leaves_by:
+            self._recovery.call_later(TOGETHER_S, self.drain, connection)
+        else:
+            self._job.server_lost(connection.shard, connection.why)
+
+    def on_server_lost(self, connection: Line) -> None:
+        """Remove a lost follower, or fail over from a lost primary. Without a synced follower, the job fails."""
+        shard, failed = connection.shard, self._core.stopped is not None and self._core.stopped.failed
+        if connection.follows:
+            if self._servers.following.get(shard) is connection:
+                del self._servers.following[shard]
+                self._job.dispatch(lambda now: self._core.follower_lost(shard, now))
+        elif shard in self._core.seats.whole and not failed:
+            self._promote(self._servers.following.pop(shard))
+            if not self._config.server_machines:
+                self.events.append(f"server {shard} was lost ({connection.why}); its follower leads, and nothing is lost")
+        else:
+            self._job.server_lost(shard, connection.why)
+
+    def _promote(self, follower: Line) -> None:
+        def promote(now: float) -> list[Send]:
+            catch_up, sends = self._core.lead(follower.shard, now, self._servers.addresses[follower.shard])
+            self._connections.send(follower, Body(wire.encode(self._connections.job, Lead(follower.shard), *catch_up)))
+            return sends
+
+        self._set_primary(follower)
+        self._job.dispatch(promote)
+
+    def evict(self, connection: Line, reason: str) -> None:
+        """Remove a server from the job. If its process is still alive, it may rejoin as a new server."""
+        connection.why = reason
+        with self._recovery.event("gave up", connection.number, reason):
+            self.on_server_lost(connection)
+            text = f"server {connection.shard}: another one has taken its place ({reason})"
+            self._connections.close(connection, Goodbye(text, failed=False, again=True))
+
+    def check_followers(self) -> None:
+        """Evict followers that their primary has reported as broken, and complete shard migrations that are synced."""
+        if self._core.stopped is not None:
+            return
+        for shard, follower in list(self._servers.following.items()):
+            if follower.seat and self._core.seats.following.get(shard) != follower.seat:
+                self.evict(follower, "it has lost something, or confirms nothing")
+            elif self._config.server_machines and shard in self._core.seats.whole:
+                primary = self._connections.routes[server_peer(shard)]
+                self.evict(primary, f"its shard moves to {follower.machine.partition('/')[0]}")
+
+    def monitor_heartbeats(self) -> None:
+        """Start evicting servers that miss their heartbeats, if the job is replicated. Repeated calls do nothing."""
+        if self._config.replicas > 1 and not self._monitoring and not self._recovery.repeats:
+            self._monitoring = True
+            self._check_heartbeats()
+
+    def _check_heartbeats(self) -> None:
+        if self._job.outcome is not None:
             return
         now = time.monotonic()
-        for line in self._servers.silent(now):
-            self._give_up(line, f"silent for {now - line.heard_at:.1f} s")
-        self._later(LOOK_S, self._look_for_silence)
+        for connection in self._servers.silent(now):
+            self.evict(connection, f"silent for {now - connection.heard_at:.1f} s")
+        self._recovery.call_later(LOOK_S, self._check_heartbeats)

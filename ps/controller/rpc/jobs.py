@@ -14,7 +14,8 @@ from google.protobuf.message import DecodeError
 from ps.control import control_pb2 as pb
 from ps.control.handshake import TEXT_BYTES_MAX, Refusal
 from ps.control.outbox import Outbox
-from ps.controller.rpc.router import FLUSH_S, Hub
+from ps.controller.rpc.connection_table import FLUSH_S
+from ps.controller.rpc.router import Hub
 from ps.version import __version__
 from ps.wire import WIRE_VERSION
 
@@ -204,7 +205,7 @@ class Jobs:
             first = b""
         refusal = self._greet(agent, first)
         if refusal is not None:
-            self._hub.refused += 1
+            self._hub.connections.refused += 1
             agent.put(pb.ToAgent(refusal=_packed(refusal)), last=True)
         async for raw in frames:  # of who is refused too: a stream that is dropped in mid-air outlives the loop
             self._hear(agent, raw)

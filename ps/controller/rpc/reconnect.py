@@ -1,149 +1,109 @@
-"""Peers that come back: to a controller that was started again, or after a cut of the network."""
+"""Reconnection of workers, servers and readers after a controller restart or a network outage."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
-from ps.control.frames import read_to_controller
 from ps.control.handshake import Goodbye, Hello, Refusal
 from ps.controller.rpc.connection import Line
-from ps.controller.rpc.failover import Replacing
+from ps.controller.rpc.connection_table import ConnectionTable
+from ps.controller.rpc.recovery import Lasting
+from ps.controller.rpc.servers import Servers
 
-BACK_S = 3.0  # a peer has so long to find a controller that was started again, where another can take its place
+BACK_S = 3.0  # time for a replaceable server to reconnect to a restarted controller
 
 
-class Returning(Replacing):
-    """A hub that knows its peers again."""
+class Reconnect:
+    """The router component that matches reconnecting peers to their previous connections and expires the rest.
 
-    def go_on(self) -> None:
-        """Goes through what an earlier process of this controller was told. Its peers have some time to come back."""
-        checkpoints, self.core.checkpoints = self.core.checkpoints, None  # one that was under way is made anew
-        self._lasting.repeat(self._happen)
-        self._events.clear()
-        for line in list(self._lines.values()):
-            if line.state == "joined":
-                line.is_away = True
-                self._later(BACK_S, self._miss, line, time.monotonic() + self.config.timeout_s)
-                if line.leaves_by:
-                    self._later(BACK_S, self._server_leaves, line)
-            else:  # it never was let in, and asks again
-                self.closed(line)
-        now, self._grace = self._lasting.now(), None
-        self.core.members.excuse(now)
-        if checkpoints is not None:
-            checkpoints.begin_again(now)
-            self.core.checkpoints = checkpoints
-        if self.config.replicas > 1 and self._servers.following:
-            self._watch()
-        self._decide(lambda now: [])
+    Args:
+        on_closed: Called with a previous connection whose peer is now considered lost.
+    """
 
-    def leave(self) -> None:
-        """The job goes on without this process; its peers look for the next one."""
-        assert self._lasting.log is not None
-        self._lasting.log.close()
-        self._lasting.log, self.outcome = None, ("its controller has left", False)
+    def __init__(
+        self, connections: ConnectionTable, servers: Servers, recovery: Lasting, on_closed: Callable[[Line], None]
+    ) -> None:
+        self._connections, self._servers, self._recovery = connections, servers, recovery
+        self._config, self._on_closed = servers.config, on_closed
 
-    def _happen(self, name: str, *what: Any) -> None:
-        """Again, as it was written down."""
-        if name == "hello":
-            number, raw = what
-            hello, self._made = read_to_controller(raw), max(self._made, number)
-            assert isinstance(hello, Hello)
-            line = self._add(number)
-            line.is_away = True
-            self._greet(line, hello)
-        elif name in ("heard", "closed", "gave up", "leaves"):
-            number, *rest = what
-            if number not in self._lines:
-                return
-            line = self._lines[number]
-            if name == "heard":
-                self._hear(line, *rest)
-            elif name == "gave up":
-                self._give_up(line, *rest)
-            elif name == "leaves":
-                self._is_left(line, *rest)
-            else:
-                [line.why] = rest
-                self.closed(line)
-        elif name == "timer":
-            self._on_timer(*what)
+    def await_peers(self) -> None:
+        """After log replay, give every admitted peer a deadline to reconnect."""
+        for connection in self._connections.all():
+            if connection.state == "joined":
+                connection.is_away = True
+                self._recovery.call_later(BACK_S, self._expire, connection, time.monotonic() + self._config.timeout_s)
+            else:  # it was never admitted, so it will repeat its handshake
+                self._on_closed(connection)
+
+    def shorten_deadlines(self) -> None:
+        """After the job has ended, wait only briefly for disconnected peers to reconnect and learn the outcome."""
+        for connection in self._connections.all():
+            if connection.is_away:
+                self._recovery.call_later(BACK_S, self._expire, connection)
+
+    def _expire(self, connection: Line, deadline: float = 0.0) -> None:
+        """Declare a peer lost if it has not reconnected. A peer that cannot be replaced has until `deadline`."""
+        if not connection.is_away or self._connections.by_number.get(connection.number) is not connection:
+            return
+        if time.monotonic() < deadline and not self._is_replaceable(connection):
+            self._recovery.call_later(BACK_S, self._expire, connection, deadline)
+            return
+        connection.why = "it has not come back to the controller, which was started again"
+        self._on_closed(connection)
+
+    def _is_replaceable(self, connection: Line) -> bool:
+        """Return whether the peer is a server whose shard has another complete, connected replica."""
+        shard = connection.shard
+        other = self._servers.leading(shard) if connection.follows else self._servers.following.get(shard)
+        is_synced = connection.follows or shard in self._servers.seats.whole
+        return shard >= 0 and is_synced and other is not None and not other.is_away
+
+    def match_repeated_hello(self, hello: Hello) -> Hello:
+        """Turn a server's repeated first Hello into a reconnection request; return any other Hello unchanged.
+
+        A server repeats its first Hello if the previous controller logged it but crashed before delivering the Welcome.
+        """
+        if hello.role == "server" and not hello.line:
+            for connection in self._connections.all():
+                if connection.is_away and connection.hello and connection.hello.data_address == hello.data_address:
+                    return replace(hello, job=self._connections.job, line=connection.number)
+        return hello
+
+    def resume(self, connection: Line, hello: Hello, outcome: tuple[str, bool] | None) -> bool:
+        """Let a reconnecting peer continue its previous connection.
+
+        Args:
+            outcome: The job's `(reason, failed)` if it has already ended.
+
+        Returns:
+            True on success. Otherwise the new connection has been closed with an explanation.
+        """
+        previous = self._connections.by_number.get(hello.line)
+        if outcome is not None:
+            self._connections.close(connection, Goodbye(*outcome))
+            if previous is not None:
+                self._on_closed(previous)
+            return False
+        if previous is not None and self._recovery.log is None:  # the messages that it missed were not buffered
+            self._on_closed(previous)
+            previous = None
+        is_same_job = hello.job == self._connections.job
+        if previous is None or previous.state != "joined" or not is_same_job or not self._recovery.knows(hello.got):
+            self._reject(connection, hello)
+            return False
+        self._connections.supersede(previous, connection)
+        if self._servers.following.get(connection.shard) is previous:
+            self._servers.following[connection.shard] = connection
+        connection.kept.got(hello.got)
+        return True
+
+    def _reject(self, connection: Line, hello: Hello) -> None:
+        connection.hello = hello
+        if hello.role == "server" and hello.job == self._connections.job and self._config.replicas > 1:
+            reason = "its connection had ended, and it was given up"
+            self._connections.close(connection, Goodbye(reason, failed=False, again=True))
         else:
-            getattr(self, name)(*what)
-
-    def finish(self) -> None:
-        """As before; those that are away have little time left to hear it."""
-        was_over = self.outcome is not None
-        super().finish()
-        for line in [] if was_over else list(self._lines.values()):
-            if line.is_away:
-                self._later(BACK_S, self._miss, line)
-
-    def _miss(self, line: Line, until: float = 0.0) -> None:
-        """It was there before this process, and has not come back. until: so long it has if nobody can replace it."""
-        if not line.is_away or self._lines.get(line.number) is not line:
-            return
-        if time.monotonic() < until and not self._is_replaceable(line):
-            self._later(BACK_S, self._miss, line, until)
-            return
-        line.why = "it has not come back to the controller, which was started again"
-        self.closed(line)
-
-    def _is_replaceable(self, line: Line) -> bool:
-        """Another server has all that it had, and is back."""
-        other = self._servers.leading(line.shard) if line.follows else self._servers.following.get(line.shard)
-        has_all = line.follows or line.shard in self.core.seats.whole
-        return line.shard >= 0 and has_all and other is not None and not other.is_away
-
-    def _greet(self, line: Line, hello: Hello) -> None:
-        if (missed := self._unwelcomed(hello)) is not None:
-            hello = replace(hello, job=self.job, line=missed.number)
-        if hello.line:
-            self._take_back(line, hello)
-        else:
-            super()._greet(line, hello)
-
-    def _unwelcomed(self, hello: Hello) -> Line | None:
-        """A server whose Welcome was lost with the process that wrote it says its first Hello again."""
-        if hello.role != "server" or hello.line or self.core.batches.all or self._lasting.repeats:
-            return None
-        away = [line for line in self._lines.values() if line.is_away and line.hello is not None]
-        same = (line for line in away if line.hello is not None and line.hello.data_address == hello.data_address)
-        return next(same, None)
-
-    def _take_back(self, line: Line, hello: Hello) -> None:
-        """A peer whose stream has ended, and it knows of no reason."""
-        before = self._lines.get(hello.line)
-        if self.outcome is not None:  # the job has ended while it was away
-            self._end(line, Goodbye(*self.outcome))
-            if before is not None:
-                self.closed(before)
-            return
-        is_known = before is not None and before.state == "joined" and hello.job == self.job
-        if before is not None and self._lasting.log is None:  # nothing was kept of what it may have missed
-            self.closed(before)
-            is_known = False
-        if before is None or not is_known or not self._lasting.knows(hello.got):
-            line.hello = hello
-            if hello.role == "server" and hello.job == self.job and self.config.replicas > 1:
-                self._end(line, Goodbye("its connection had ended, and it was given up", False, True))
-            else:
-                got = "one that is not known any more"
-                self._refuse(line, Refusal("line", "a peer of this controller", got, "start it again"))
-            return
-        del self._lines[line.number], self._routes[line.name]
-        line.set_late(None)
-        line.go_on(before)
-        self._lines[line.number] = line
-        for peer in [peer for peer, routed in self._routes.items() if routed is before]:
-            self._routes[peer] = line
-        if self._servers.following.get(line.shard) is before:
-            self._servers.following[line.shard] = line
-        before.state = "over"
-        before.cut.set()
-        line.kept.got(hello.got)
-        self._put(line, self._welcome_of(line))
-        for raw in line.kept.left():
-            line.outbox.put(raw)
+            refusal = Refusal("line", "a peer of this controller", "one that is not known any more", "start it again")
+            self._connections.refuse(connection, refusal)

@@ -6,6 +6,7 @@ a peer that comes back can say what it has got.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +16,7 @@ from ps.controller.rpc.wal import EventLog
 
 AGAIN = "again"  # another process has begun
 SENT_BITS = 20  # of a number: messages of one event
+TIMER_S_MAX = 3600.0
 
 
 class Lasting:
@@ -31,6 +33,13 @@ class Lasting:
     def now(self) -> float:
         """Seconds since some moment, also across processes."""
         return time.monotonic() + self.shift if self._at is None else self._at
+
+    def call_later(self, seconds: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
+        """Schedule a callback. During replay the timer never fires, because its effects are already in the log."""
+        timer = asyncio.get_running_loop().call_later(min(seconds, TIMER_S_MAX), callback, *args)
+        if self.repeats:
+            timer.cancel()
+        return timer
 
     @contextmanager
     def event(self, name: str, *what: Any) -> Iterator[None]:

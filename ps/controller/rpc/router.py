@@ -6,8 +6,7 @@ import asyncio
 import json
 import time
 import traceback
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from ps import wire
@@ -16,11 +15,9 @@ from ps.control.frames import (
     METRICS_BYTES_MAX,
     Alive,
     Body,
-    FromController,
     Got,
     Leaving,
     MetricsJson,
-    from_controller,
     read_to_controller,
     to_controller,
 )
@@ -30,21 +27,22 @@ from ps.controller.build import build_controller
 from ps.controller.core.actions import Send
 from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import Line, misplaced
+from ps.controller.rpc.connection_table import ConnectionTable
+from ps.controller.rpc.failover import Failover
 from ps.controller.rpc.memory_check import Rooms
 from ps.controller.rpc.metric_queue import Logged, Logs
+from ps.controller.rpc.reconnect import BACK_S, Reconnect
 from ps.controller.rpc.recovery import Lasting
 from ps.controller.rpc.servers import Servers
 from ps.controller.rpc.wal import EventLog
 from ps.controller.status import of_job
 from ps.errors import FrameError
-from ps.messages import Committed, Cut, Enroll, Enrolled, KeepState, Log, Progress, Register, Rejected, Stop
+from ps.messages import Committed, Enroll, Enrolled, Log, Progress, Register, Rejected, Stop
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
 PASSING = (Progress, Log, Committed)  # messages that come again and again: the next one says all that the last one did
 LEAVE_S = 2.0  # after a failure the others have so long for their last words
-FLUSH_S = 2.0  # a peer has so long to take its last frame
-TIMER_S_MAX = 3600.0
 
 
 class Hub:
@@ -69,36 +67,25 @@ class Hub:
         self.core: Controller = build_controller(config)
         self.outcome: tuple[str, bool] | None = None  # reason, failed; once the job is over
         self.rejected = 0  # frames that were none, or not the sender's to say
-        self.refused = 0  # peers that could not join
         self.logs = Logs()
         self._rooms = Rooms(config)
         self._hold = hold
-        self._made = 0
         self._readers = 0
-        self._lines: dict[int, Line] = {}  # by number
         self._lasting = Lasting(log)
-        # What servers are to hear that have not come yet: a worker may be lost before they are up.
-        self._early: dict[PeerId, list[Body]] = {server_peer(shard): [] for shard in range(config.servers)}
-        self._routes: dict[PeerId, Line] = {}  # of lines, workers, servers and readers that are there
-        self._servers = Servers(config, self.core.seats, self._routes, config.server_lease_s)
-        self._events: list[str] = []  # that training has outlived
+        self.connections = ConnectionTable(job, config.servers, self._lasting)
+        self._servers = Servers(config, self.core.seats, self.connections.routes, config.server_lease_s)
+        self._failover = Failover(self, self.connections, self._servers, self._lasting)
+        self._reconnect = Reconnect(self.connections, self._servers, self._lasting, self.closed)
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._grace: asyncio.TimerHandle | None = None
-        self._watches = False  # for servers that fall silent
 
     # ---- streams ----------------------------------------------------------------------------------------------------
 
     def open(self) -> Line:
         """A stream has begun; it has `hello_s` to say who it is."""
-        self._made += 1
-        line = self._add(self._made)
-        line.set_late(self._later(self.hello_s, self._late, line))
-        return line
-
-    def _add(self, number: int) -> Line:
-        line = self._lines[number] = Line(number)
-        self._routes[line.name] = line
+        line = self.connections.add()
+        line.set_late(self._lasting.call_later(self.hello_s, self._late, line))
         return line
 
     def receive(self, line: Line, raw: bytes) -> None:
@@ -108,7 +95,7 @@ class Hub:
             frame = read_to_controller(raw)
         except FrameError as error:
             if line.state == "new":
-                self._refuse(
+                self.connections.refuse(
                     line, Refusal("hello", "a Hello of this release", str(error), "run one release everywhere")
                 )
             else:
@@ -129,7 +116,7 @@ class Hub:
                 self._is_left(line, why)
             case _ if line.state == "new":
                 got = type(frame).__name__
-                self._refuse(line, Refusal("hello", "a Hello as the first frame", got, "say first who you are"))
+                self.connections.refuse(line, Refusal("hello", "a Hello as the first frame", got, "say first who you are"))
             case _ if line.state != "over":  # what was under way when it ended is nobody's mistake
                 self.rejected += 1
         if line.state == "over":
@@ -137,23 +124,24 @@ class Hub:
 
     def closed(self, line: Line) -> None:
         """A stream has ended, whoever ended it."""
-        line.set_late(None)
-        if self._lines.get(line.number) is line:
-            del self._lines[line.number]
-        gone = [peer for peer, routed in self._routes.items() if routed is line]
-        for peer in gone:
-            del self._routes[peer]
+        gone = self.connections.remove(line)
         was_there, line.state = line.state == "joined", "over"
         if self.outcome is None and was_there:
             with self._lasting.event("closed", line.number, line.why):
                 self._lose(line, gone)
-        if self.outcome is not None and not self._lines:
+        if self.outcome is not None and not self.connections.by_number:
             self._on_over()
+
+    def _is_left(self, line: Line, why: str) -> None:
+        with self._lasting.event("leaves", line.number, why):
+            line.why = why
+            if line.shard >= 0:
+                self._failover.on_leaving(line, self._hold)
 
     def _lose(self, line: Line, gone: list[PeerId]) -> None:
         if line.shard >= 0:
             if line.follows or server_peer(line.shard) in gone:  # else another one is in its place
-                self._lose_server(line)
+                self._failover.on_server_lost(line)
         elif line.rank >= 0 and worker_peer(line.rank) in gone:  # else a later stream has taken its place
             self.worker_lost(line.rank, line.why)
         elif line.name in self.core.readers:
@@ -164,12 +152,12 @@ class Hub:
     def stop(self, reason: str, failed: bool) -> None:
         """Ends the job; the second does nothing."""
         with self._lasting.event("stop", reason, failed):
-            self._decide(lambda now: self.core.handle(CONTROLLER, Stop(reason, failed), now))
+            self.dispatch(lambda now: self.core.handle(CONTROLLER, Stop(reason, failed), now))
 
     def worker_lost(self, rank: int, why: str) -> None:
         """This worker is gone. Nothing happens when it has finished."""
         with self._lasting.event("worker_lost", rank, why):
-            self._decide(lambda now: self.core.worker_lost(rank, why, now))
+            self.dispatch(lambda now: self.core.worker_lost(rank, why, now))
 
     def server_lost(self, shard: int, why: str) -> None:
         """This server is gone, and the job with it."""
@@ -179,7 +167,7 @@ class Hub:
         elif self.outcome is None and self.core.stopped is not None:
             self._hurry()  # workers that finish their clock would wait for it
         with self._lasting.event("server_lost", shard, why):
-            self._decide(lambda now: self.core.server_lost(shard, why, now))
+            self.dispatch(lambda now: self.core.server_lost(shard, why, now))
 
     def interrupt(self, reason: str) -> None:
         """The owner was asked to end: the job ends in order, though all workers may be lost, by the same signal."""
@@ -194,12 +182,12 @@ class Hub:
     def hurry(self) -> None:
         """A last checkpoint is to be made: see `status`."""
         with self._lasting.event("hurry"):
-            self._decide(self.core.hurry)
+            self.dispatch(self.core.hurry)
 
     def release(self) -> None:
         """Nobody needs the values any more: servers and readers leave at the end, or now if it has been."""
         self._hold = False
-        self._decide(lambda now: [])
+        self.dispatch(lambda now: [])
 
     def finish(self) -> None:
         """Says goodbye to all; what they say from now on is not heard."""
@@ -213,10 +201,11 @@ class Hub:
         for timer in (self._timer, self._grace):
             if timer is not None:
                 timer.cancel()
-        for line in list(self._lines.values()):
+        for line in self.connections.all():
             if line.state != "over":
-                self._end(line, Goodbye(*self.outcome))
-        if not self._lines:
+                self.connections.close(line, Goodbye(*self.outcome))
+        self._reconnect.shorten_deadlines()
+        if not self.connections.by_number:
             self._on_over()
 
     def status(self) -> dict[str, Any]:
@@ -227,20 +216,20 @@ class Hub:
             member = core.members[worker["rank"]]
             worker["silent_s"] = now - member.heard if member.incarnation else -1.0
             worker["waits_for"] = core.knots.whom(worker["rank"])
-            line = self._routes.get(worker_peer(worker["rank"]))
+            line = self.connections.routes.get(worker_peer(worker["rank"]))
             worker["host"] = "" if line is None or line.hello is None else line.hello.host
         return job | {
             "servers": self._servers.status(self.outcome is not None),
             "given_up": [(line.hello.host, line.hello.pid) for line in self._servers.given_up if line.hello],
             "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
-            "events": [*self._events, *filter(None, [self._lasting.failed])],
+            "events": [*self._failover.events, *filter(None, [self._lasting.failed])],
             "failed": core.stopped is not None and core.stopped.failed,
             "culprit": core.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
             "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,
             "minimises": core.minimiser.is_at_work,
             "metrics": dict(self._metrics),
             "memory": self._rooms.status(),
-            "refused": self.refused,
+            "refused": self.connections.refused,
             "rejected": self.rejected,
             "dropped_logs": self.logs.dropped,
             "release": __version__,
@@ -251,27 +240,42 @@ class Hub:
     # ---- joining ----------------------------------------------------------------------------------------------------
 
     def _greet(self, line: Line, hello: Hello) -> None:
-        with self._lasting.event("hello", line.number, to_controller(hello)):
-            self._judge(line, hello)
+        if not self.core.batches.all and not self._lasting.repeats:
+            hello = self._reconnect.match_repeated_hello(hello)
+        if not hello.line:
+            with self._lasting.event("hello", line.number, to_controller(hello)):
+                self._judge(line, hello)
+        elif self._reconnect.resume(line, hello, self.outcome):
+            self.connections.send(line, self._welcome_of(line))
+            for raw in line.kept.left():
+                line.outbox.put(raw)
 
     def _judge(self, line: Line, hello: Hello) -> None:
         line.hello = hello
         if (refusal := check(hello, self.job)) is not None:
-            self._refuse(line, refusal)
+            self.connections.refuse(line, refusal)
         elif self.core.stopped is not None and (
             self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
         ):
-            self._end(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+            self.connections.close(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
         elif hello.role == "server":
             self._greet_server(line, hello)
         else:
             line.state = "waiting"
-            line.set_late(self._later(self.hello_s, self._late, line))
+            line.set_late(self._lasting.call_later(self.hello_s, self._late, line))
+            self._welcome_waiting()
+
+    def _greet_server(self, line: Line, hello: Hello) -> None:
+        if self._failover.admit(line, hello):
+            self._welcome(line)
+            if not line.follows:
+                self.connections.send_backlog(line)
+            self._failover.monitor_heartbeats()
             self._welcome_waiting()
 
     def _welcome_waiting(self) -> None:
         if not self.missing():
-            waiting = [line for line in self._lines.values() if line.state == "waiting"]
+            waiting = [line for line in self.connections.by_number.values() if line.state == "waiting"]
             for line in waiting:
                 self._welcome(line)
 
@@ -279,11 +283,11 @@ class Hub:
         line.set_late(None)
         line.state = "joined"
         if line.role == "reader":
-            self._routes[PeerId(f"reader:{self._readers}")] = line
-            del self._routes[line.name]
+            self.connections.routes[PeerId(f"reader:{self._readers}")] = line
+            del self.connections.routes[line.name]
             line.name = PeerId(f"reader:{self._readers}")
             self._readers += 1
-        self._put(line, self._welcome_of(line))
+        self.connections.send(line, self._welcome_of(line))
 
     def _welcome_of(self, line: Line) -> Welcome:
         place = (line.shard, self._servers.there(), line.seat)
@@ -297,10 +301,10 @@ class Hub:
                 wanted, missing, followers = 2 * wanted, missing + len(self._servers.alone()), ", half as followers"
             got = f"{wanted - missing} after {self.hello_s:g} s, {missing} missing"
             remedy = "start the missing servers, then this again"
-            self._refuse(line, Refusal("servers", f"{wanted} servers{followers}", got, remedy))
+            self.connections.refuse(line, Refusal("servers", f"{wanted} servers{followers}", got, remedy))
         elif line.state == "new":
             expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
-            self._refuse(line, Refusal("hello", expected, got, "say first who you are"))
+            self.connections.refuse(line, Refusal("hello", expected, got, "say first who you are"))
 
     def missing(self) -> list[int]:
         """Shards whose servers are not there; before the first worker, those without a follower, too."""
@@ -312,30 +316,12 @@ class Hub:
     def _had_workers(self) -> bool:
         return any(member.incarnation for member in self.core.members.values())
 
-    def _refuse(self, line: Line, refusal: Refusal) -> None:
-        self.refused += 1
-        self._end(line, refusal)
-
-    # ---- servers: see `ps.controller.rpc.failover` -------------------------------------------------------------------
-
-    def _greet_server(self, line: Line, hello: Hello) -> None:
-        raise NotImplementedError
-
-    def _is_left(self, line: Line, why: str) -> None:
-        raise NotImplementedError
-
-    def _lose_server(self, line: Line) -> None:
-        raise NotImplementedError
-
-    def _look_at_followers(self) -> None:
-        raise NotImplementedError
-
     # ---- messages ---------------------------------------------------------------------------------------------------
 
     def _hear(self, line: Line, encoded: bytes, number: int) -> None:
         line.got = number
         if number and number % GOT_EVERY == 0:
-            self._put(line, Got(number))
+            self.connections.send(line, Got(number))
         try:
             bodies = wire.decode(encoded, self.job)
         except FrameError:
@@ -354,19 +340,19 @@ class Hub:
     def _take(self, line: Line, body: Any) -> None:
         if (why := misplaced(line, body)) is not None:
             self.rejected += 1
-            self._perform([Send(line.name, Rejected(0, why, fenced=False))])
+            self.connections.route([Send(line.name, Rejected(0, why, fenced=False))])
         elif isinstance(body, Enroll):
-            self._decide(lambda now: self._bind(line, body, self.core.handle(line.name, body, now)))
+            self.dispatch(lambda now: self._bind(line, body, self.core.handle(line.name, body, now)))
         else:
             if isinstance(body, Log) and body.incarnation == self.core.members[line.rank].incarnation:
                 values = dict(zip(body.names, body.values, strict=False))
                 self.logs.put(Logged(time.monotonic() - max(body.ago, 0.0), line.rank, int(body.clock), values))
-            self._decide(lambda now: self.core.handle(line.name, body, now))
+            self.dispatch(lambda now: self.core.handle(line.name, body, now))
             if isinstance(body, Register):
-                self._decide(self._look_at_memory)
+                self.dispatch(self._look_at_memory)
 
     def _look_at_memory(self, now: float) -> list[Send]:
-        why = self._rooms.look(self.core, self._lines.values())
+        why = self._rooms.look(self.core, self.connections.by_number.values())
         return self.core.handle(CONTROLLER, Stop(why, True), now) if why else []
 
     def _bind(self, line: Line, enroll: Enroll, sends: list[Send]) -> list[Send]:
@@ -375,7 +361,7 @@ class Hub:
             match send.body:
                 case Enrolled(worker, _, nonce) if worker >= 0 and nonce == enroll.nonce:
                     line.rank = int(worker)
-                    self._routes[worker_peer(line.rank)] = line
+                    self.connections.routes[worker_peer(line.rank)] = line
         return sends
 
     def _note(self, line: Line, text: str) -> None:
@@ -386,20 +372,20 @@ class Hub:
         except (ValueError, RecursionError):
             self.rejected += 1
 
-    def _decide(self, ask: Callable[[float], list[Send]]) -> None:
+    def dispatch(self, event: Callable[[float], list[Send]]) -> None:
         """Asks the core and performs its answer; then looks at the timers and whether the job is over."""
         if self.outcome is not None:
             return
         try:
-            self._perform(ask(self._lasting.now()))
+            self.connections.route(event(self._lasting.now()))
         except Exception:  # a bug of ours must not become a hang of the user's
             self.core.stopped = self.core.stopped or Stop(f"the controller failed:\n{traceback.format_exc()}", True)
             self._hurry()
         if self._timer is not None:
             self._timer.cancel()
         wait = float("inf") if self._is_held else self.core.next_timer() - self._lasting.now()
-        self._timer = None if wait == float("inf") else self._later(max(wait, 0.001), self._on_timer)
-        self._look_at_followers()
+        self._timer = None if wait == float("inf") else self._lasting.call_later(max(wait, 0.001), self._on_timer)
+        self._failover.check_followers()
         if self.core.stopped is not None:
             if self._is_held:
                 self._dismiss_workers()
@@ -427,9 +413,9 @@ class Hub:
 
     def _dismiss_workers(self) -> None:
         assert self.core.stopped is not None
-        for line in list(self._lines.values()):
+        for line in self.connections.all():
             if line.role == "worker" and line.state != "over":
-                self._end(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+                self.connections.close(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
 
     def _on_timer(self, heard: Sequence[tuple[int, float]] | None = None) -> None:
         """heard: when each worker was, as not all that they say is written down."""
@@ -438,48 +424,66 @@ class Hub:
         with self._lasting.event("timer", heard):
             for rank, at in heard:
                 members[rank].heard = at
-            self._decide(self.core.on_timer)
+            self.dispatch(self.core.on_timer)
 
     def _hurry(self) -> None:
         if self._grace is None:
-            self._grace = self._later(LEAVE_S, self.finish)
+            self._grace = self._lasting.call_later(LEAVE_S, self.finish)
 
-    def _perform(self, sends: Iterable[Send]) -> None:
-        for send in sends:
-            line, frame = self._routes.get(send.to), Body(wire.encode(self.job, send.body))
-            if line is not None:  # checkpoints are made anew by the next controller
-                self._put(line, frame, not isinstance(send.body, KeepState | Cut))
-            elif send.to in self._early:  # else it is gone, and the core will hear of it or has
-                self._early[send.to].append(frame)
+    # ---- crash recovery ---------------------------------------------------------------------------------------------
 
-    def _put(self, line: Line, frame: FromController, is_kept: bool = True) -> None:
-        if line.state == "over":
-            return
-        if isinstance(frame, Body) and is_kept and self._lasting.log is not None:
-            frame = replace(frame, number=self._lasting.number())
-            raw = from_controller(frame)
-            line.kept.add(frame.number, raw)
-        else:
-            raw = from_controller(frame)
-        if line.is_away:
-            return
-        if line.outbox.takes(len(raw)):
-            line.outbox.put(raw)
-        else:
-            line.why = "it does not take what it is sent"
-            line.cut.set()  # the control plane drops no message, so it drops the peer that takes none
+    def recover(self) -> None:
+        """Rebuild the job's state from the write-ahead log, then wait for its peers to reconnect."""
+        checkpoints, self.core.checkpoints = self.core.checkpoints, None  # an interrupted checkpoint starts over
+        self._lasting.repeat(self._replay_event)
+        self._failover.events.clear()
+        self._reconnect.await_peers()
+        for line in self.connections.all():
+            if line.leaves_by:
+                self._lasting.call_later(BACK_S, self._failover.drain, line)
+        now, self._grace = self._lasting.now(), None
+        self.core.members.excuse(now)
+        if checkpoints is not None:
+            checkpoints.begin_again(now)
+            self.core.checkpoints = checkpoints
+        if self._servers.following:
+            self._failover.monitor_heartbeats()
+        self.dispatch(lambda now: [])
 
-    def _end(self, line: Line, frame: Refusal | Goodbye) -> None:
-        self._put(line, frame)
-        line.state = "over"
-        line.outbox.end()
-        line.set_late(self._later(FLUSH_S, line.cut.set))
+    def detach(self) -> None:
+        """Stop handling events but keep the write-ahead log, so that the next controller can take over the job."""
+        assert self._lasting.log is not None
+        self._lasting.log.close()
+        self._lasting.log, self.outcome = None, ("its controller has left", False)
 
-    def _later(self, seconds: float, what: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
-        """Not while the past is gone through: what was to come of it is in there, too."""
-        seconds, what = (TIMER_S_MAX, _nothing) if self._lasting.repeats else (min(seconds, TIMER_S_MAX), what)
-        return asyncio.get_running_loop().call_later(seconds, what, *args)
+    def _replay_event(self, name: str, *args: Any) -> None:
+        """Apply one log entry. The event names are part of the `--state` file format."""
+        job_events: dict[str, Callable[..., None]] = {
+            "hello": self._replay_hello,
+            "timer": self._on_timer,
+            "stop": self.stop,
+            "worker_lost": self.worker_lost,
+            "server_lost": self.server_lost,
+            "interrupt": self.interrupt,
+            "hurry": self.hurry,
+        }
+        connection_events: dict[str, Callable[..., None]] = {
+            "heard": self._hear,
+            "closed": self._replay_closed,
+            "gave up": self._failover.evict,
+            "leaves": self._is_left,
+        }
+        if name in job_events:
+            job_events[name](*args)
+        elif (line := self.connections.by_number.get(args[0])) is not None:
+            connection_events[name](line, *args[1:])
 
+    def _replay_hello(self, number: int, raw: bytes) -> None:
+        hello, line = read_to_controller(raw), self.connections.add(number)
+        assert isinstance(hello, Hello)
+        line.is_away = True
+        self._greet(line, hello)
 
-def _nothing(*_: object) -> None:
-    return None
+    def _replay_closed(self, line: Line, reason: str) -> None:
+        line.why = reason
+        self.closed(line)

@@ -16,10 +16,10 @@ from ps.control import loop as loops
 from ps.control.handshake import HELLO_S
 from ps.control.rpc import SERVICE, add_port, aio, grpc, options
 from ps.controller.rpc.connection import Line
+from ps.controller.rpc.connection_table import FLUSH_S
 from ps.controller.rpc.jobs import Jobs, WorkerEnd
 from ps.controller.rpc.metric_queue import Logged
-from ps.controller.rpc.reconnect import Returning
-from ps.controller.rpc.router import FLUSH_S
+from ps.controller.rpc.router import Hub
 from ps.controller.rpc.wal import EventLog
 from ps.errors import ConfigError
 from ps.keyspace import Parameter
@@ -67,7 +67,7 @@ class ControlServer:
         self._address = ""
         self._over = threading.Event()
         self._log = log
-        self._hub = Returning(config, self.job, hello_s, self._over.set, hold, log)
+        self._hub = Hub(config, self.job, hello_s, self._over.set, hold, log)
         self._jobs = Jobs(self._hub, takes_jobs)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._server: aio.Server | None = None
@@ -206,7 +206,7 @@ class ControlServer:
         """As `close`, but the job goes on, and with it the next controller that is given the log."""
         assert self._log is not None
         self._says_goodbye = False
-        self._in_loop(self._hub.leave)
+        self._in_loop(self._hub.detach)
         self.close()
 
     async def _listen(self) -> None:
@@ -230,7 +230,7 @@ class ControlServer:
             if self._log.is_new:
                 self._log.begin(self._hub.config, self.job, self._address)
             else:
-                self._hub.go_on()
+                self._hub.recover()
         await server.start()
 
     async def _shut(self) -> None:

@@ -14,7 +14,7 @@ from ps.control.handshake import Hello
 from ps.controller.memory_estimate import Bill, bill_of
 from ps.controller.rpc import memory_check
 from ps.controller.rpc.connection import Line
-from ps.controller.rpc.failover import Replacing as Hub
+from ps.controller.rpc.router import Hub
 from ps.keyspace import Parameter, Slice
 from ps.messages import BatchReady, Enroll, Placed, Register, Spec
 from ps.types import WorkerId

@@ -11,8 +11,8 @@ import pytest
 
 from ps.config import RunConfig
 from ps.control.handshake import Hello
-from ps.controller.rpc.reconnect import Returning
 from ps.controller.rpc.recovery import Lasting
+from ps.controller.rpc.router import Hub
 from ps.controller.rpc.service import ControlServer
 from ps.controller.rpc.wal import EventLog
 from ps.errors import ConfigError, StoppedError
@@ -128,16 +128,16 @@ def test_the_same_events_give_the_same_messages(lives: Lives) -> None:
         peer.say(Register(WorkerId(rank), 1, 0, (SPEC,)))
     place(server, 0)
     assert workers[0].expect(Registered).initialise
-    lines = dict(lives.server._hub._lines)
+    lines = dict(lives.server._hub.connections.by_number)
     lives.end()
     sent = {number: line.kept.left() for number, line in lines.items()}
 
     async def repeat() -> dict[int, list[bytes]]:
         log = EventLog(lives.path, lives.config)
-        hub = Returning(lives.config, lives.server.job, 60.0, lambda: None, log=log)
-        hub.go_on()
+        hub = Hub(lives.config, lives.server.job, 60.0, lambda: None, log=log)
+        hub.recover()
         log.close()
-        return {number: line.kept.left() for number, line in hub._lines.items()}
+        return {number: line.kept.left() for number, line in hub.connections.by_number.items()}
 
     repeated = asyncio.run(repeat())
     lives.begin()  # else workers wait for it to say how they end

@@ -12,7 +12,7 @@ from ps.control import outbox
 from ps.control.frames import Body, read_from_controller, to_controller
 from ps.control.handshake import Goodbye, Hello, Welcome
 from ps.controller.rpc.connection import Line
-from ps.controller.rpc.failover import Replacing as Hub
+from ps.controller.rpc.router import Hub
 from ps.messages import Enroll, Placed
 from ps.types import WorkerId
 
