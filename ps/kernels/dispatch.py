@@ -1,6 +1,6 @@
-"""Who computes: the native module where it is built, else the NumPy twins. Both give the same bytes.
+"""Kernel selection: the native module if it is built, otherwise the bitwise identical NumPy reference.
 
-`PS_KERNELS` forces one: `twin`, or a dispatch target of the native module (`avx512`, `avx2`, `portable`).
+Set `PS_KERNELS` to force `numpy` (alias: `twin`) or a native target: `avx512`, `avx2` or `portable`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ps.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
-TWIN = "twin"
+TWIN = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored sweep and benchmark results
 
 
 def _native_module() -> Any:
@@ -34,10 +34,12 @@ def available() -> tuple[str, ...]:
 
 def _choose() -> str:
     name = os.environ.get("PS_KERNELS") or available()[0]
+    if name in ("numpy", TWIN):
+        return TWIN
     if name not in available():
-        raise ConfigError(f"PS_KERNELS: expected one of {', '.join(available())} on this machine, got {name!r}")
-    if name != TWIN:
-        _native.use(name)
+        choices = ", ".join("numpy" if backend == TWIN else backend for backend in available())
+        raise ConfigError(f"PS_KERNELS: expected one of {choices} on this machine, got {name!r}")
+    _native.use(name)
     return name
 
 

@@ -117,5 +117,11 @@ def test_arrays_of_different_length_are_refused(target: str) -> None:
 
 def test_an_unknown_target_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PS_KERNELS", "avx1024")
-    with pytest.raises(ConfigError, match=r"PS_KERNELS: expected one of .*twin.*, got 'avx1024'"):
+    with pytest.raises(ConfigError, match=r"PS_KERNELS: expected one of .*numpy.*, got 'avx1024'"):
         dispatch._choose()
+
+
+@pytest.mark.parametrize("name", ["numpy", "twin"])
+def test_numpy_and_its_alias_select_the_reference_kernels(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    monkeypatch.setenv("PS_KERNELS", name)
+    assert dispatch._choose() == dispatch.TWIN
