@@ -1,1 +1,5 @@
-"""Experiments: a file says what to compare, `psctl sweep` runs it cell by cell, `psctl report` shows what came out."""
+"""Experiment sweeps (`psctl sweep`) and their reports (`psctl report`).
+
+An experiment file defines *arms*, the configurations to compare. A *cell* is one run of one arm with one seed. A cell's
+*world* is its execution mode: the simulator, local processes, or network namespaces (netlab).
+"""

@@ -1,4 +1,4 @@
-"""An experiment becomes cells: each one run, with nothing left open."""
+"""Expansion of an experiment into cells: fully specified runs, one per arm, seed and tuning candidate."""
 
 from __future__ import annotations
 
@@ -26,30 +26,30 @@ Phase = Literal["tune", "final"]
 Settings = dict[str, Setting]
 
 _PLACEHOLDER = re.compile(r"\{([A-Za-z_][A-Za-z0-9_]*)\}")
-_LINKS = ("rate_mbit", "delay_ms")  # settings that change the links
-_SHOWN = 4  # arms in an error
-_OWN = "seed"  # {seed} needs no setting
-_DIGITS = 12  # of a number in the name of an arm
-_SIZE = "workers"  # the one option that reaches ranks
+_LINK_SETTINGS = ("rate_mbit", "delay_ms")  # settings that change the links
+_MAX_ARMS_SHOWN = 4  # arm names listed in an error message
+_SEED = "seed"  # the {seed} placeholder is always available
+_DIGITS = 12  # significant digits of numbers in arm names
+_WORKERS = "workers"  # the only run option that applies with launch = "ranks"
 
 
 class Cell(BaseModel):
-    """One run. Two cells with equal `id` are the same run."""
+    """One fully specified run of a sweep. Cells with the same `id` are interchangeable."""
 
     model_config = ConfigDict(frozen=True)
 
-    id: str  # digest of all that follows
+    id: str  # hash of the other fields
     arm: str
     phase: Phase
     seed: int
-    settings: Settings  # what tells it from others: of grid, compare and tune
-    tuned: Settings  # those of tune
+    settings: Settings  # values from [grid], [[compare]] and [tune]
+    tuned: Settings  # the subset that comes from [tune]
     world: World
     launch: Launch
     script: str  # an absolute path
-    script_sha256: str  # of what is in it
+    script_sha256: str
     args: list[str]
-    options: dict[str, Any]  # of `psctl run`
+    options: dict[str, Any]  # `psctl run` options
     stop_after: str | None
     stop_when: str | None
     patience: str | None
@@ -59,192 +59,228 @@ class Cell(BaseModel):
     timeout_s: float
 
     def with_own_checkpoints(self) -> Cell:
-        """Each cell writes into a folder of its own, and goes on from none: all of it is measured."""
-        if (place := self.options.get("checkpoint_dir")) is None:
+        """Return a copy that checkpoints to its own subfolder and never resumes, so that the whole run is measured."""
+        if (checkpoint_dir := self.options.get("checkpoint_dir")) is None:
             return self
-        own = {"checkpoint_dir": f"{place}/{self.id}", "resume": "never"}
-        return self.model_copy(update={"options": {**self.options, **own}})
+        overrides = {"checkpoint_dir": f"{checkpoint_dir}/{self.id}", "resume": "never"}
+        return self.model_copy(update={"options": {**self.options, **overrides}})
 
     @property
     def config(self) -> RunConfig:
-        """The run's config, but for a number of servers that is a word."""
+        """The run configuration, with `servers = "colocated"` resolved to a number."""
         return RunConfig.check(counted(self.options))
 
     @property
     def hosts(self) -> dict[str, str]:
-        """Which host each worker and server is on: worker:0 -> h1. Followers share the hosts of those that lead."""
+        """The host of each worker and server, such as worker:0 -> h1. Followers share their primary's host."""
         config = self.config
-        found = {f"worker:{rank}": f"h{rank + 1}" for rank in range(config.workers)}
-        first = 0 if is_colocated(self.options) else config.workers
+        worker_hosts = {f"worker:{rank}": f"h{rank + 1}" for rank in range(config.workers)}
+        server_offset = 0 if is_colocated(self.options) else config.workers
         servers = range(config.servers * config.replicas)
-        return found | {f"server:{number}": f"h{first + number % config.servers + 1}" for number in servers}
+        return worker_hosts | {
+            f"server:{number}": f"h{server_offset + number % config.servers + 1}" for number in servers
+        }
 
 
 def arms(experiment: Experiment) -> dict[str, tuple[Arm, Settings]]:
-    """By name: what is compared. Grids multiply what `compare` lists."""
-    found: dict[str, tuple[Arm, Settings]] = {}
+    """Return each arm and its settings by name. Arms are the product of the `compare` entries and the grid."""
+    by_name: dict[str, tuple[Arm, Settings]] = {}
     varied = {name for name, values in experiment.grid.items() if len(values) > 1}
     for arm in experiment.compare or [Arm.model_validate({"name": ""})]:
         for settings in product(experiment.grid):
-            said = [arm.name, *(spelled(name, value) for name, value in settings.items() if name in varied)]
-            name = ", ".join(filter(None, said)) or experiment.name
-            if name in found:
-                raise ConfigError(f"grid: expected values that tell arms apart, got two arms called {name!r}")
-            found[name] = (arm, arm.settings | settings)
-    return found
+            labels = [arm.name, *(spelled(name, value) for name, value in settings.items() if name in varied)]
+            name = ", ".join(filter(None, labels)) or experiment.name
+            if name in by_name:
+                raise ConfigError(
+                    f"grid: Two arms would both be named {name!r}. Use grid values that distinguish them."
+                )
+            by_name[name] = (arm, arm.settings | settings)
+    return by_name
 
 
 def tuned_by(experiment: Experiment) -> dict[str, str]:
-    """By arm: the one whose tuning it takes, itself unless `tune.at` says where arms are tuned."""
-    at = experiment.tune.at if experiment.tune is not None else {}
-    known = arms(experiment)
-    names = {(arm.name, frozenset(settings.items())): name for name, (arm, settings) in known.items()}
-    return {name: names[arm.name, frozenset((settings | at).items())] for name, (arm, settings) in known.items()}
+    """Map each arm to the arm whose tuning result it uses: itself, unless `tune.at` shares the tuning."""
+    tuning_point = experiment.tune.at if experiment.tune is not None else {}
+    all_arms = arms(experiment)
+    names = {(arm.name, frozenset(settings.items())): name for name, (arm, settings) in all_arms.items()}
+    return {
+        name: names[arm.name, frozenset((settings | tuning_point).items())]
+        for name, (arm, settings) in all_arms.items()
+    }
 
 
 def matching(experiment: Experiment, pattern: str) -> list[str]:
-    """The arms whose names match, as file names do. Raises: ConfigError with some names, when none does."""
-    known = list(arms(experiment))
-    found = fnmatch.filter(known, pattern)
-    if not found:
-        some = "; ".join(known[:_SHOWN]) + (f"; ... ({len(known)} in all)" if len(known) > _SHOWN else "")
-        raise ConfigError(f"--only: expected a pattern such as '*onebit*' that fits some of {some}, got {pattern!r}")
-    return found
+    """Return the arm names that match a glob pattern. Raise ConfigError if none does."""
+    all_arms = list(arms(experiment))
+    matches = fnmatch.filter(all_arms, pattern)
+    if not matches:
+        examples = "; ".join(all_arms[:_MAX_ARMS_SHOWN]) + (
+            f"; ... ({len(all_arms)} in total)" if len(all_arms) > _MAX_ARMS_SHOWN else ""
+        )
+        raise ConfigError(f"--only: No arm matches {pattern!r}. Use a glob such as '*onebit*'. Arms: {examples}")
+    return matches
 
 
 def tuning_cells(experiment: Experiment, folder: Path, names: Sequence[str] | None = None) -> list[Cell]:
-    """What has to run before each arm (of those named) knows its settings; none without [tune]."""
+    """Return the hyperparameter tuning runs for the named arms (default: all). Empty without [tune]."""
     if experiment.tune is None:
         return []
-    known = arms(experiment)
+    all_arms = arms(experiment)
     return [
-        make_cell(experiment, folder, name, *known[name], settings, "tune", seed)
-        for name in _tuned(experiment, names)
+        make_cell(experiment, folder, name, *all_arms[name], settings, "tune", seed)
+        for name in _arms_to_tune(experiment, names)
         for settings in product(experiment.tune.grid)
         for seed in experiment.tune.seeds
     ]
 
 
 def final_cells(experiment: Experiment, folder: Path, chosen: Mapping[str, Settings]) -> list[Cell]:
-    """What is reported, seed by seed: a sweep that is broken off has had all arms on the first ones.
+    """Return the runs whose results are reported, ordered by seed so that an interrupted sweep covers every arm.
 
-    chosen: by arm, the settings that tuning has found, {} without [tune].
+    Args:
+        experiment: The parsed experiment file.
+        folder: Base folder for script paths.
+        chosen: The tuned settings of each arm to run; each is {} without [tune].
     """
-    known = arms(experiment)
+    all_arms = arms(experiment)
     return [
-        make_cell(experiment, folder, name, *known[name], tuned, "final", seed)
+        make_cell(experiment, folder, name, *all_arms[name], tuned, "final", seed)
         for seed in experiment.seeds
         for name, tuned in chosen.items()
     ]
 
 
 def check_cells(experiment: Experiment, folder: Path) -> None:
-    """Makes every cell that may run once. Raises: ConfigError naming the arm and field."""
+    """Validate an experiment by building its cells. Raise ConfigError naming the invalid arm and field."""
     tuning_cells(experiment, folder)
     untuned_cells(experiment, folder)
 
 
 def count_cells(experiment: Experiment, names: Sequence[str] | None = None) -> int:
-    """That a sweep of all arms, or of those named, runs."""
+    """Return the number of tuning and final runs for the named arms (default: all)."""
     tune = experiment.tune
-    each = 0 if tune is None else len(list(product(tune.grid))) * len(tune.seeds)
-    final = len(arms(experiment)) if names is None else len(names)
-    return len(_tuned(experiment, names)) * each + final * len(experiment.seeds)
+    tuning_runs_per_arm = 0 if tune is None else len(list(product(tune.grid))) * len(tune.seeds)
+    num_arms = len(arms(experiment)) if names is None else len(names)
+    return len(_arms_to_tune(experiment, names)) * tuning_runs_per_arm + num_arms * len(experiment.seeds)
 
 
-def _tuned(experiment: Experiment, names: Sequence[str] | None) -> list[str]:
-    by = tuned_by(experiment)
-    return list(dict.fromkeys(by[name] for name in (by if names is None else names)))
+def _arms_to_tune(experiment: Experiment, names: Sequence[str] | None) -> list[str]:
+    sources = tuned_by(experiment)
+    return list(dict.fromkeys(sources[name] for name in (sources if names is None else names)))
 
 
 def untuned_cells(experiment: Experiment, folder: Path) -> list[Cell]:
-    """As `final_cells`, before anything was tuned: with the first setting of the tuning grid."""
+    """Return the final runs with the first tuning candidate substituted for the tuned settings."""
     first = next(product(experiment.tune.grid)) if experiment.tune is not None else {}
     return final_cells(experiment, folder, dict.fromkeys(arms(experiment), first))
 
 
 def worlds(experiment: Experiment) -> set[World]:
-    """Where its cells run, those of tuning too."""
-    found: set[World] = {experiment.world}
+    """Return the execution modes that the experiment uses, including those for tuning."""
+    modes: set[World] = {experiment.world}
     if (tune := experiment.tune) is not None:
-        found |= {_world_to_tune_in(tune.world or experiment.world, arm) for arm, _ in arms(experiment).values()}
-    return found
+        modes |= {_tuning_world(tune.world or experiment.world, arm) for arm, _ in arms(experiment).values()}
+    return modes
 
 
 def product(grid: Mapping[str, list[Setting]]) -> Iterator[Settings]:
-    """Every choice of one value each; one empty choice of nothing."""
+    """Yield every combination of the grid's values. An empty grid yields one empty combination."""
     return (dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values()))
 
 
 def spelled(name: str, value: Setting) -> str:
-    """Of a setting, in the name of an arm: a text speaks for itself, a number does not."""
+    """Format a setting for an arm name: strings appear alone, other values as `name=value`."""
     if isinstance(value, str):
         return value
     return f"{name}={value}" if isinstance(value, bool) else f"{name}={value:.{_DIGITS}g}"
 
 
 def make_cell(
-    experiment: Experiment, folder: Path, name: str, arm: Arm, own: Settings, tuned: Settings, phase: Phase, seed: int
+    experiment: Experiment,
+    folder: Path,
+    name: str,
+    arm: Arm,
+    arm_settings: Settings,
+    tuned: Settings,
+    phase: Phase,
+    seed: int,
 ) -> Cell:
-    """One run of an arm of this name and settings. Raises: ConfigError naming the arm and what is impossible in it."""
+    """Build and validate one run of an arm. Raise ConfigError, prefixed with the arm's name, if it is invalid."""
     try:
-        script = _existing(folder / (arm.script or experiment.script))
-        cell = _filled(experiment, script, name, arm, own, tuned, phase, seed)
-        _check(cell)
+        script = _resolve_script(folder / (arm.script or experiment.script))
+        cell = _build_cell(experiment, script, name, arm, arm_settings, tuned, phase, seed)
+        _validate_cell(cell)
     except ConfigError as error:
         raise ConfigError(f"{name}: {error}") from None
     return cell
 
 
 def is_of(cell: Cell, experiment: Experiment) -> bool:
-    """Whether the experiment, as it is now, may run this cell. Nothing is looked for on this machine."""
-    arm, own = arms(experiment).get(cell.arm, (None, {}))
+    """Return whether the current experiment definition could produce this cell. Does not access any files."""
+    arm, arm_settings = arms(experiment).get(cell.arm, (None, {}))
     tune = experiment.tune
     tuned = [{}] if tune is None else list(product(tune.grid))
     seeds = experiment.seeds if cell.phase == "final" else tune.seeds if tune is not None else []
     if arm is None or cell.seed not in seeds or cell.tuned not in tuned:
         return False
-    if cell.phase == "tune" and tune is not None and any(own[name] != value for name, value in tune.at.items()):
-        return False  # another arm is tuned for it
+    if (
+        cell.phase == "tune"
+        and tune is not None
+        and any(arm_settings[name] != value for name, value in tune.at.items())
+    ):
+        return False  # this arm reuses another arm's tuning
     if Path(cell.script).name != Path(arm.script or experiment.script).name:
         return False
     try:
-        made = _filled(
-            experiment, (cell.script, cell.script_sha256), cell.arm, arm, own, cell.tuned, cell.phase, cell.seed
+        expected = _build_cell(
+            experiment,
+            (cell.script, cell.script_sha256),
+            cell.arm,
+            arm,
+            arm_settings,
+            cell.tuned,
+            cell.phase,
+            cell.seed,
         )
     except ConfigError:
         return False
-    return made.model_dump(exclude={"id"}) == cell.model_dump(exclude={"id"})
+    return expected.model_dump(exclude={"id"}) == cell.model_dump(exclude={"id"})
 
 
-def _filled(
+def _build_cell(
     experiment: Experiment,
     script: tuple[str, str],
     name: str,
     arm: Arm,
-    own: Settings,
+    arm_settings: Settings,
     tuned: Settings,
     phase: Phase,
     seed: int,
 ) -> Cell:
-    settings = own | tuned
-    world, after, when = experiment.world, experiment.stop_after, experiment.stop_when
+    settings = arm_settings | tuned
+    world, stop_after, stop_when = experiment.world, experiment.stop_after, experiment.stop_when
     if phase == "tune" and (tune := experiment.tune) is not None:
-        world, after, when = _world_to_tune_in(tune.world or world, arm), tune.stop_after or after, tune.stop_when
-    known = {**settings, _OWN: seed}
-    fill = _Filler(known)
+        world, stop_after, stop_when = (
+            _tuning_world(tune.world or world, arm),
+            tune.stop_after or stop_after,
+            tune.stop_when,
+        )
+    substitutions = {**settings, _SEED: seed}
+    template = _Substituter(substitutions)
     run = {**experiment.run, **{key: value for key, value in settings.items() if key in SPELLED}}
-    options = fill.all(run, "run")
+    options = template.fill_all(run, "run")
     if arm.launch == "ranks":
-        fill = _Filler(known)  # of the options they use the number of workers alone
-        fill.text(run.get(_SIZE), f"run.{_SIZE}")
+        template = _Substituter(
+            substitutions
+        )  # reset `used`: the worker count is the only option that these processes see
+        template.fill(run.get(_WORKERS), f"run.{_WORKERS}")
     if experiment.max_restarts:
-        options.setdefault("on_worker_loss", "wait")  # as `psctl run --max-restarts`
+        options.setdefault("on_worker_loss", "wait")  # same default as `psctl run --max-restarts`
     args = experiment.args if arm.args is None else arm.args
-    links = _linked(experiment.links, settings)
+    links = _apply_link_settings(experiment.links, settings)
     if phase == "tune" and arm.launch == "ranks" and world == "processes":
-        links = Links()  # they have none there
-    made = {
+        links = Links()  # their traffic cannot be shaped in this mode
+    fields = {
         "arm": name,
         "phase": phase,
         "seed": seed,
@@ -254,99 +290,99 @@ def _filled(
         "launch": arm.launch,
         "script": script[0],
         "script_sha256": script[1],
-        "args": [fill.text(part, "args") for part in args],
+        "args": [template.fill(arg, "args") for arg in args],
         "options": {**options, "seed": seed},
-        "stop_after": fill.text(after, "stop_after"),
-        "stop_when": fill.text(when, "stop_when"),
-        "patience": fill.text(experiment.patience, "patience"),
+        "stop_after": template.fill(stop_after, "stop_after"),
+        "stop_when": template.fill(stop_when, "stop_when"),
+        "patience": template.fill(experiment.patience, "patience"),
         "max_restarts": experiment.max_restarts,
         "links": links.filled().model_dump(),
         "faults": [fault.model_dump() for fault in experiment.faults],
         "timeout_s": experiment.timeout_s,
     }
-    _check_used(arm.launch, set(settings) - fill.used)
-    digest = hashlib.sha256(json.dumps(made, sort_keys=True).encode()).hexdigest()[:12]
-    return Cell(id=digest, **made)
+    _check_used(arm.launch, set(settings) - template.used)
+    digest = hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:12]
+    return Cell(id=digest, **fields)
 
 
-def _check_used(launch: Launch, unnamed: set[str]) -> None:
-    """Of the settings those that stand nowhere in braces. Raises: ConfigError for one that is no option, no link."""
-    unused = unnamed - set(_LINKS) - ({_SIZE} if launch == "ranks" else set(SPELLED))
+def _check_used(launch: Launch, unreferenced: set[str]) -> None:
+    """Reject settings without effect: those used by no placeholder that are neither run nor link options."""
+    unused = unreferenced - set(_LINK_SETTINGS) - ({_WORKERS} if launch == "ranks" else set(SPELLED))
     if not unused:
         return
     name = min(unused)
     if launch == "ranks":
         raise ConfigError(
-            f"{name}: expected workers, rate_mbit, delay_ms, or a name that args of ranks hold as {{{name}}}, got "
-            "a setting that changes nothing for them; let args hold it, or give it to other arms under [[compare]]"
+            f'{name}: This setting has no effect with launch = "ranks", which uses only workers, rate_mbit and '
+            f"delay_ms. Reference it in args as {{{name}}}, or set it only for other arms under [[compare]]."
         )
     if name in Experiment.model_fields:
         raise ConfigError(unknown_key(("grid", name), (), Experiment.model_fields))
     raise ConfigError(
-        f"{name}: expected a run option, rate_mbit, delay_ms, or a name that args or an option hold as "
-        f"{{{name}}}, got a setting that changes nothing"
+        f"{name}: This setting has no effect because it is not a run option, rate_mbit or delay_ms. "
+        f"Check its spelling, or reference it as {{{name}}} in args or an option."
     )
 
 
-def _linked(links: Links, settings: Settings) -> Links:
-    """With what the settings change of them. Raises: ConfigError naming the setting."""
-    own = {key: settings[key] for key in _LINKS if key in settings}
+def _apply_link_settings(links: Links, settings: Settings) -> Links:
+    """Return `links` with the rate and delay settings applied. Raise ConfigError if one is invalid."""
+    overrides = {key: settings[key] for key in _LINK_SETTINGS if key in settings}
     try:
-        Links.model_validate(own)
+        Links.model_validate(overrides)
     except ValidationError as error:
         raise ConfigError(describe(error)) from None
-    return links.model_copy(update=own)
+    return links.model_copy(update=overrides)
 
 
-def _world_to_tune_in(world: World, arm: Arm) -> World:
-    """Ranks need processes."""
+def _tuning_world(world: World, arm: Arm) -> World:
+    """Return an arm's execution mode for tuning. Arms with launch = "ranks" cannot be simulated."""
     return "processes" if world == "virtual" and arm.launch == "ranks" else world
 
 
-class _Filler:
-    """Puts settings where {name} stands."""
+class _Substituter:
+    """A substituter for {name} placeholders that records which settings were used."""
 
     def __init__(self, settings: Mapping[str, Setting]) -> None:
         self._settings = settings
         self.used: set[str] = set()
 
-    def text(self, text: Any, where: str) -> Any:
-        """Anything that is no text stays as it is. Raises: ConfigError naming a setting that there is none of."""
+    def fill(self, text: Any, where: str) -> Any:
+        """Fill the placeholders of a string; return other types unchanged. Raise ConfigError for unknown names."""
         if not isinstance(text, str):
             return text
 
-        def value(found: re.Match[str]) -> str:
-            if found[1] not in self._settings:
-                known = ", ".join(sorted(self._settings))
-                raise ConfigError(f"{where}: expected one of the settings {known} in braces, got {found[0]}")
-            self.used.add(found[1])
-            return str(self._settings[found[1]])
+        def lookup(match: re.Match[str]) -> str:
+            if match[1] not in self._settings:
+                names = ", ".join(sorted(self._settings))
+                raise ConfigError(f"{where}: Unknown placeholder {match[0]}. Available settings: {names}")
+            self.used.add(match[1])
+            return str(self._settings[match[1]])
 
-        return _PLACEHOLDER.sub(value, text)
+        return _PLACEHOLDER.sub(lookup, text)
 
-    def all(self, options: Mapping[str, Any], where: str) -> dict[str, Any]:
-        """Of a table."""
-        return {name: self.text(value, f"{where}.{name}") for name, value in options.items()}
+    def fill_all(self, options: Mapping[str, Any], where: str) -> dict[str, Any]:
+        """Fill the placeholders in every value of `options`."""
+        return {name: self.fill(value, f"{where}.{name}") for name, value in options.items()}
 
 
-def _existing(script: Path) -> tuple[str, str]:
-    """Its absolute path, and a digest of what is in it: an edited script makes new cells."""
+def _resolve_script(script: Path) -> tuple[str, str]:
+    """Return the script's absolute path and content hash. Editing the script therefore changes the cell ids."""
     if not script.is_file():
-        raise ConfigError(f"script: expected a Python file, got {str(script)!r}, which is none")
+        raise ConfigError(f"script: File not found: {str(script)!r}")
     return str(script.resolve()), digest_of(script)
 
 
 def digest_of(script: Path) -> str:
-    """Of what is in it."""
+    """Return the SHA-256 hex digest of a file's contents."""
     return hashlib.sha256(script.read_bytes()).hexdigest()
 
 
-def _check(cell: Cell) -> None:
+def _validate_cell(cell: Cell) -> None:
     look_beside(cell.script)
     config = cell.config
     rules = rules_of(cell.stop_after, cell.stop_when, cell.patience)
     if cell.faults and cell.launch == "ranks":
-        raise ConfigError("faults: expected none beside launch = ranks, which they cannot reach, got some")
+        raise ConfigError('faults: Fault injection is not supported for arms with launch = "ranks".')
     for fault in cell.faults:
         peer = fault.kill or fault.cut or ""
         if peer not in cell.hosts:
@@ -360,15 +396,15 @@ def _check(cell: Cell) -> None:
             last = f"h{len(set(cell.hosts.values()))}"
             raise ConfigError(f"links.hosts: expected h1 to {last}, got {host!r}")
     if cell.world == "virtual" and config.stragglers not in (None, "none") and config.compute_s is None:
-        raise ConfigError("stragglers: expected compute_s beside them in virtual time, where computing takes none")
+        raise ConfigError("stragglers: Set compute_s as well. Without it, simulated steps take no time to slow down.")
     if cell.world == "processes" and cell.launch == "ranks" and cell.links != Links():
         raise ConfigError(
-            "links: expected world = netlab for launch = ranks, whose transport is their own, got processes; "
-            "their bytes cannot be held back there"
+            'links: Arms with launch = "ranks" use their own transport, which cannot be rate-limited with '
+            'world = "processes". Use world = "netlab".'
         )
     if cell.world == "netlab" and any(link.delay_ms != cell.links.delay_ms for link in cell.links.hosts.values()):
-        raise ConfigError("links.hosts: expected the delay_ms of all hosts in world = netlab, got another one")
+        raise ConfigError('links.hosts: All hosts must have the same delay_ms with world = "netlab".')
     if cell.world == "processes" and any(fault.cut for fault in cell.faults):
-        raise ConfigError("faults: expected kill, or world = virtual or netlab, where hosts can be cut, got cut")
+        raise ConfigError('faults: Network partitions (cut) require world = "virtual" or "netlab".')
     if cell.world == "virtual" and cell.launch == "ranks":
-        raise ConfigError("launch: expected world = processes or netlab for ranks, got virtual")
+        raise ConfigError('launch: "ranks" cannot be simulated. Use world = "processes" or "netlab".')

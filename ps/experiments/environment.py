@@ -1,4 +1,4 @@
-"""On what an experiment ran: versions, machine, commit."""
+"""Capture of the software versions, hardware and git commit that a sweep ran on."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ GIT_S = 5.0
 
 
 def environment(folder: Path) -> dict[str, Any]:
-    """Builtin types. folder: the experiment file's; its commit is told where it is under version control."""
+    """Describe this machine as a JSON-serializable dict, including the git commit of `folder` if it has one."""
     return {
         "ps": ps.__version__,
         "kernels": dispatch.IN_USE,
@@ -42,7 +42,7 @@ def _version(package: str) -> str | None:
 
 
 def processor() -> str:
-    """Its model's name, where the kernel says it."""
+    """Return the CPU model name, or the architecture if the kernel does not report one."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:
@@ -51,9 +51,9 @@ def processor() -> str:
 
 
 def git(folder: Path, *args: str) -> str:
-    """What git says in this folder; nothing where there is no git, or no repository."""
+    """Run git in `folder` and return its output, or "" if git is missing or fails."""
     try:
-        found = subprocess.run(["git", "-C", str(folder), *args], capture_output=True, text=True, timeout=GIT_S)
+        result = subprocess.run(["git", "-C", str(folder), *args], capture_output=True, text=True, timeout=GIT_S)
     except (OSError, subprocess.TimeoutExpired):
         return ""
-    return found.stdout.strip() if found.returncode == 0 else ""
+    return result.stdout.strip() if result.returncode == 0 else ""

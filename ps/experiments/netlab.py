@@ -1,6 +1,6 @@
-"""Hosts with links of a chosen speed on this machine: the command `netlab` makes them of network namespaces.
+"""Network emulation with the `netlab` command, which creates rate-limited hosts from network namespaces.
 
-The cell's hosts are h1, h2, ...; one more, after the last, is the controller's, whose link is not limited.
+A cell uses hosts h1, h2, ... The controller runs on one additional host with an unlimited link.
 """
 
 from __future__ import annotations
@@ -22,55 +22,63 @@ from ps.launch.options import Place
 
 COMMAND = "netlab"
 ADDRESS = "10.77.0.{number}"
-FREE_MBIT = 10_000  # of a link without a rate
+FREE_MBIT = 10_000  # rate used for an unlimited link
 COMMAND_S = 60.0
-SLOTS = "netlab-slots"  # in a sweep's folder: of how many a cell may have left hosts
-_CUTS: Counter[str] = Counter()  # in force, by host
-_LOCK = Lock()  # held from the count of cuts to the end of the command that goes with it: timers mend in threads
+SLOTS = "netlab-slots"  # file in the sweep folder: the number of job slots that may have leftover hosts
+_CUTS: Counter[str] = Counter()  # active partitions per host
+_LOCK = Lock()  # makes updating _CUTS and running the matching command atomic with respect to timer threads
 
 
 def missing() -> str | None:
-    """Why there can be no hosts here; None: there can."""
+    """Return the reason why netlab cannot be used on this machine, or None if it can."""
     if shutil.which(COMMAND) is None:
-        return f"expected the command {COMMAND}, which makes hosts of network namespaces, got none on PATH"
+        return f"The {COMMAND} command, which emulates hosts with network namespaces, is not on PATH"
     if os.geteuid() != 0:
-        return f"expected root, as {COMMAND} needs, got user {os.geteuid()}"
+        return f"{COMMAND} must run as root, but the current user id is {os.geteuid()}"
     return None
 
 
 def name_of(sweep: Path, slot: int) -> str:
-    """The network of a sweep's cells, one at a time in each slot: a cell finds what the last one may have left."""
+    """Return the network name for a sweep's job slot. It is stable, so a cell can clean up after its predecessor."""
     return f"ps{hashlib.sha256(str(sweep.resolve()).encode()).hexdigest()[:8]}s{slot}"
 
 
 def remove_idle(sweep: Path, jobs: int) -> None:
-    """Removes hosts that cells of an earlier start have left in slots beyond those of this one: nobody else will.
+    """Remove networks left by an earlier invocation that used more job slots, since no cell will reuse them.
 
-    sweep: its folder, where the number of slots is kept. Raises: ConfigError, OSError.
+    Args:
+        sweep: The sweep folder, which records the number of slots.
+        jobs: The number of slots in this invocation.
+
+    Raises:
+        ConfigError: netlab timed out.
+        OSError: The slot count cannot be read or written.
     """
-    kept = sweep / SLOTS
-    text = kept.read_text() if kept.is_file() else "0"
+    slots_file = sweep / SLOTS
+    text = slots_file.read_text() if slots_file.is_file() else "0"
     for slot in range(jobs, int(text) if text.isdecimal() else 0):
-        _said("down", network=name_of(sweep, slot))
-    kept.write_text(str(jobs))
+        _run_unchecked("down", network=name_of(sweep, slot))
+    slots_file.write_text(str(jobs))
 
 
 def inside(cell: Cell, network: str, command: Sequence[str]) -> int:
-    """Makes the hosts, runs the command on the controller's, removes them again; the command's exit code.
+    """Run `command` on the controller host of a temporary network for `cell` and return its exit code.
 
-    network: its name. Raises: ConfigError when hosts cannot be made.
+    Raises:
+        ConfigError: The hosts cannot be created.
     """
-    rates = {host: cell.links.of(host).rate_mbit for host in sorted(set(cell.hosts.values()), key=_number)}
+    rates = {host: cell.links.of(host).rate_mbit for host in sorted(set(cell.hosts.values()), key=_host_number)}
     return on_hosts(rates, network, command, 2 * cell.links.delay_ms)
 
 
 def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[str], round_trip_ms: float = 0) -> int:
-    """Makes h1, h2, ... with links of so many Mbit/s, runs the command on one more, removes them again; its exit code.
+    """Create temporary hosts with the given Mbit/s rates, run `command` on an extra host, and return its exit code.
 
-    Raises: ConfigError when hosts cannot be made.
+    Raises:
+        ConfigError: The hosts cannot be created.
     """
     os.environ["NETLAB"] = network
-    _down()  # what a run that was killed has left
+    _down()  # a killed run may have left hosts behind
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         delay = ["--rtt", f"{round_trip_ms:g}"] if round_trip_ms else []
@@ -84,56 +92,56 @@ def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[
 
 
 def place_of(cell: Cell) -> Callable[[str], Place]:
-    """Where each process is started, by its name: "worker 0", "server 1", "controller"."""
+    """Return a function that maps a process name ("worker 0", "server 1", "controller") to its emulated host."""
     hosts = cell.hosts
 
     def place(name: str) -> Place:
         if name == "controller":
             return Place((), ADDRESS.format(number=len(set(hosts.values())) + 1))
         host = hosts[name.replace(" ", ":")]
-        return Place((COMMAND, "run", host, "--"), ADDRESS.format(number=_number(host)))
+        return Place((COMMAND, "run", host, "--"), ADDRESS.format(number=_host_number(host)))
 
     return place
 
 
 def cut(host: str, seconds: float) -> None:
-    """Nothing comes from or gets to the host for so long: all peers on it, and their control connections."""
+    """Disconnect a host for `seconds`. This affects all peers on it, including their control connections."""
     with _LOCK:
         _netlab("cut", host)
         _CUTS[host] += 1
-    mend = Timer(seconds, _mend, (host,))
-    mend.daemon = True  # the network goes with the run
-    mend.start()
+    timer = Timer(seconds, _reconnect, (host,))
+    timer.daemon = True  # the network is removed when the run ends
+    timer.start()
 
 
-def _mend(host: str) -> None:
-    """Once the last of the cuts that it is under is over."""
+def _reconnect(host: str) -> None:
+    """End one partition, and reconnect the host if no other is active."""
     with _LOCK:
         _CUTS[host] -= 1
         if not _CUTS[host]:
             try:
                 _netlab("mend", host)
-            except ConfigError as error:  # in a thread of its own nobody else would say it
-                print(f"{host} stays cut: {error}", file=sys.stderr)
+            except ConfigError as error:  # a timer thread has no caller to report to
+                print(f"Could not reconnect {host}: {error}", file=sys.stderr)
 
 
 def _down() -> None:
-    _said("down")  # nothing to remove is fine
+    _run_unchecked("down")  # ignore failure: the network may not exist
 
 
-def _number(host: str) -> int:
+def _host_number(host: str) -> int:
     return int(host.removeprefix("h"))
 
 
 def _netlab(*args: str) -> None:
-    done = _said(*args)
-    if done.returncode != 0:
-        raise ConfigError(f"{COMMAND} {' '.join(args)}: {done.stderr.strip() or f'exit code {done.returncode}'}")
+    result = _run_unchecked(*args)
+    if result.returncode != 0:
+        raise ConfigError(f"{COMMAND} {' '.join(args)}: {result.stderr.strip() or f'exit code {result.returncode}'}")
 
 
-def _said(*args: str, network: str | None = None) -> subprocess.CompletedProcess[str]:
+def _run_unchecked(*args: str, network: str | None = None) -> subprocess.CompletedProcess[str]:
     env = None if network is None else {**os.environ, "NETLAB": network}
     try:
         return subprocess.run([COMMAND, *args], capture_output=True, text=True, timeout=COMMAND_S, env=env)
     except subprocess.TimeoutExpired:
-        raise ConfigError(f"{COMMAND} {' '.join(args)}: expected an end within {COMMAND_S:g} s, got none") from None
+        raise ConfigError(f"{COMMAND} {' '.join(args)}: Timed out after {COMMAND_S:g} s.") from None

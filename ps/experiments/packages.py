@@ -1,4 +1,4 @@
-"""Packages of the extra `experiments`: needed by some commands, and by nothing that trains."""
+"""A check for the optional `experiments` dependencies, which training itself does not need."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from ps.errors import ConfigError
 
 
 def need(*packages: str) -> None:
-    """Raises: ConfigError that names the first one that is missing, and the extra that has it."""
+    """Raise ConfigError with installation instructions if any of the packages is missing."""
     for package in packages:
         if find_spec(package) is None:
-            raise ConfigError(
-                f"expected the package {package}, which is not installed; run pip install 'paramserver[experiments]'"
-            )
+            raise ConfigError(f"The {package} package is not installed. Run: pip install 'paramserver[experiments]'")

@@ -1,4 +1,4 @@
-"""What a run has logged becomes rows: one per logged value, with the bytes and commits up to then."""
+"""Conversion of run.jsonl to points.parquet: one row per logged value, with cumulative bytes and commits."""
 
 from __future__ import annotations
 
@@ -20,29 +20,32 @@ if TYPE_CHECKING:
     import pyarrow
 
 Axis = Literal["virtual", "emulated", "wall"]
-FIGURES_S = 0.5  # between two reports of our own figures: bytes and commits in between are taken to grow evenly
-FIGURES = "ps/"  # how the names of our own figures begin
-_SUMS = {"pushed_mb": "ps/pushed_mb", "pulled_mb": "ps/pulled_mb", "commits": "ps/commits"}
+FIGURES_S = 0.5  # interval between system metric samples; bytes and commits are interpolated linearly
+FIGURES = "ps/"  # name prefix of system metrics
+_COUNTERS = {"pushed_mb": "ps/pushed_mb", "pulled_mb": "ps/pulled_mb", "commits": "ps/commits"}
 
 
 def axis_of(cell: Cell, links: str) -> Axis:
-    """What the seconds of a cell are; they are compared with no others."""
+    """Return the kind of time a cell measures: virtual, emulated or wall. Different kinds are never compared."""
     if cell.world == "virtual":
         return "virtual"
     config = cell.config
-    made = config.compute_s is not None or config.stragglers is not None or links != "none"
-    return "emulated" if made else "wall"
+    is_emulated = config.compute_s is not None or config.stragglers is not None or links != "none"
+    return "emulated" if is_emulated else "wall"
 
 
 def read_log(path: Path) -> list[dict[str, Any]]:
-    """The logged values of a run.jsonl. Raises: ConfigError."""
+    """Read the metric rows of a run.jsonl. Raise ConfigError if one has missing or invalid fields."""
     lines = enumerate(path.read_bytes().splitlines(), 1)
     return [row for number, line in lines if (row := logged_row(line, path, number)) is not None]
 
 
 def logged_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
-    """One logged value; None for a line that holds none: an event, one that was cut off or that two have written into.
-    Raises: ConfigError naming file and line."""
+    """Parse one line of run.jsonl into a metric row. Return None for events and truncated or interleaved lines.
+
+    Raises:
+        ConfigError: The row has missing or invalid fields. The message names the file and line.
+    """
     try:
         row = json.loads(line)
     except ValueError:
@@ -60,16 +63,16 @@ def logged_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
     return row
 
 
-def points(cell: Cell, rows: list[dict[str, Any]], axis: Axis, began: float) -> pyarrow.Table:
-    """The table of a cell: rows that a script has logged, those of our own figures as columns beside them.
+def points(cell: Cell, rows: list[dict[str, Any]], axis: Axis, start_s: float) -> pyarrow.Table:
+    """Build a cell's table, with one row per value that the script logged and system metrics as extra columns.
 
-    began: when the first clock was finished: seconds count from there, not from the start of processes.
+    Times are relative to `start_s`, the end of the first clock, so they exclude process startup.
     """
     import pyarrow as pa
 
     logged = [row for row in rows if not row["name"].startswith(FIGURES)]
     seconds = np.array([row["seconds"] for row in logged], np.float64)
-    same = {
+    constants = {
         "cell": cell.id,
         "arm": cell.arm,
         "phase": cell.phase,
@@ -78,17 +81,19 @@ def points(cell: Cell, rows: list[dict[str, Any]], axis: Axis, began: float) -> 
         "axis": axis,
         "settings": json.dumps(cell.settings, sort_keys=True),
     }
-    columns: dict[str, Any] = {name: pa.array([value] * len(logged)) for name, value in same.items()}
-    columns["seconds"] = pa.array(np.maximum(seconds - began, 0.0))
+    columns: dict[str, Any] = {name: pa.array([value] * len(logged)) for name, value in constants.items()}
+    columns["seconds"] = pa.array(np.maximum(seconds - start_s, 0.0))
     columns |= {name: pa.array([row[name] for row in logged], pa.int64()) for name in ("rank", "clock")}
-    columns |= {name: pa.array(_at(seconds, rows, figure, began)) for name, figure in _SUMS.items()}
+    columns |= {
+        name: pa.array(_interpolate_counter(seconds, rows, counter, start_s)) for name, counter in _COUNTERS.items()
+    }
     columns["metric"] = pa.array([row["name"] for row in logged], pa.string())
     columns["value"] = pa.array([row["value"] for row in logged], pa.float64())
     return pa.table(columns)
 
 
 def write_points(table: pyarrow.Table, environment: Mapping[str, Any], path: Path) -> None:
-    """As Parquet, the environment in its metadata under `environment`."""
+    """Write the table as Parquet, with `environment` stored in its metadata."""
     import pyarrow.parquet as pq
 
     with atomic_write(path) as file:
@@ -97,7 +102,7 @@ def write_points(table: pyarrow.Table, environment: Mapping[str, Any], path: Pat
 
 @contextmanager
 def wholly_read(path: Path) -> Iterator[None]:
-    """Around the reading of a file of points. Raises: ConfigError naming it, in one line, when it is damaged."""
+    """Convert errors raised while reading a Parquet file into a one-line ConfigError that names the file."""
     import pyarrow as pa
 
     try:
@@ -105,21 +110,23 @@ def wholly_read(path: Path) -> Iterator[None]:
     except (OSError, pa.ArrowException, ValueError, TypeError) as error:
         if isinstance(error, ConfigError):
             raise
-        said = str(error).partition("\n")[0]
-        raise ConfigError(f"{path}: expected a Parquet file of a sweep, got one that fails with: {said}") from None
+        detail = str(error).partition("\n")[0]
+        raise ConfigError(f"{path}: Cannot read this Parquet file: {detail}") from None
 
 
-def _at(seconds: np.ndarray[Any, Any], rows: list[dict[str, Any]], figure: str, began: float) -> np.ndarray[Any, Any]:
-    """The sum of a figure over all ranks at these times, over all lives of each; nan where nobody has told it."""
-    told = [row for row in rows if row["name"] == figure]
-    if not told:
+def _interpolate_counter(
+    seconds: np.ndarray[Any, Any], rows: list[dict[str, Any]], counter: str, start_s: float
+) -> np.ndarray[Any, Any]:
+    """Interpolate a counter at the given times, summed over ranks and restarts. NaN if it was never reported."""
+    samples = [row for row in rows if row["name"] == counter]
+    if not samples:
         return np.full(len(seconds), np.nan)
     total = np.zeros(len(seconds))
-    for rank in {row["rank"] for row in told}:
-        own = [row for row in told if row["rank"] == rank]
-        values = np.array([0.0, *(row["value"] for row in own)])
-        lost = np.where(np.diff(values) < 0, values[:-1], 0.0)  # a restarted worker counts from 0
-        values[1:] += np.cumsum(lost)
-        first = began if began < own[0]["seconds"] else 0.0  # a long first clock is told of before its end
-        total += np.interp(seconds, [first, *(row["seconds"] for row in own)], values)
+    for rank in {row["rank"] for row in samples}:
+        rank_samples = [row for row in samples if row["rank"] == rank]
+        values = np.array([0.0, *(row["value"] for row in rank_samples)])
+        resets = np.where(np.diff(values) < 0, values[:-1], 0.0)  # a restarted worker counts from 0
+        values[1:] += np.cumsum(resets)
+        first = start_s if start_s < rank_samples[0]["seconds"] else 0.0  # a long first clock is sampled before it ends
+        total += np.interp(seconds, [first, *(row["seconds"] for row in rank_samples)], values)
     return total

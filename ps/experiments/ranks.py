@@ -1,4 +1,4 @@
-"""Something else to compare with: processes that find each other by the variables of torch.distributed."""
+"""Launcher for baseline arms (launch = "ranks"): plain torch.distributed processes without a ps cluster."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ TICK_S = 0.1
 
 
 def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, Any]:
-    """Starts `workers` processes and waits for their end, or until a stop rule holds; the outcome.
+    """Run `workers` processes until they exit or a stop rule fires, and return the outcome.
 
-    The first that fails ends the others. The rules know what the ranks have written to PS_RUN_LOG.
+    The first failure terminates the other ranks. Stop rules use the metrics that ranks append to PS_RUN_LOG.
     """
     log = Log(folder / "run.jsonl", cell.config.workers)
     rules = rules_of(cell.stop_after, cell.stop_when, cell.patience)
@@ -45,13 +45,13 @@ def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, An
                 supervisor.kill()
         processes = used(supervisor.ended)
     log.look([])
-    why = "all ranks are done" if failed is None else f"{failed.name}: {failed.words}"
+    exit_reason = "all ranks are done" if failed is None else f"{failed.name}: {failed.words}"
     return {
         "exit_code": 0 if failed is None else failed.shell_code,
-        "reason": stopped or why,
+        "reason": stopped or exit_reason,
         "seconds": log.seconds,
         "began": log.began,
-        "clocks": [clock or max(log.clocks) for clock in log.clocks],  # who logs nothing is where the others are
+        "clocks": [clock or max(log.clocks) for clock in log.clocks],  # assume that silent ranks kept pace
         "restarts": {},
         "checksum": None,
         "peers": {},
@@ -61,14 +61,14 @@ def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, An
 
 @dataclass
 class Log:
-    """What the ranks have written so far."""
+    """An incremental reader of the metrics log that the ranks append to."""
 
     path: Path
     size: int
-    clocks: list[int] = field(init=False)  # the last that each has told
-    began: float | None = None  # when the first line was there, in `seconds`: ranks have clocks of their own
+    clocks: list[int] = field(init=False)  # latest clock logged by each rank
+    began: float | None = None  # `seconds` when the first row arrived; the ranks' timestamps use another origin
     started: float = field(default_factory=time.monotonic)
-    _read: int = 0  # bytes
+    _offset: int = 0  # in bytes
     _lines: int = 0
 
     def __post_init__(self) -> None:
@@ -77,18 +77,18 @@ class Log:
 
     @property
     def seconds(self) -> float:
-        """Since the start."""
+        """The time in seconds since the run started."""
         return time.monotonic() - self.started
 
     def look(self, rules: list[Rule]) -> str | None:
-        """Takes what is new; why the run is to stop, if it is. Raises: ConfigError naming file and line."""
+        """Read new rows and return the reason to stop if a rule fires. Raise ConfigError for an invalid row."""
         with self.path.open("rb") as file:
-            file.seek(self._read)
+            file.seek(self._offset)
             new = file.read()
-        whole = new[: new.rfind(b"\n") + 1]
-        self._read += len(whole)
+        complete_lines = new[: new.rfind(b"\n") + 1]
+        self._offset += len(complete_lines)
         reports = []
-        for line in whole.splitlines():
+        for line in complete_lines.splitlines():
             self._lines += 1
             if (row := logged_row(line, self.path, self._lines)) is None:
                 continue
@@ -100,13 +100,13 @@ class Log:
                 self.clocks[report.rank] = max(self.clocks[report.rank], report.clock)
         if reports and self.began is None:
             self.began = self.seconds
-        told = [clock for clock in self.clocks if clock] or [0]  # ranks that log nothing are where the others are
-        here = Progress(self.seconds, told, [])
-        return next((reason for rule in rules if (reason := rule.reason(here, reports)) is not None), None)
+        clocks = [clock for clock in self.clocks if clock] or [0]  # ignore ranks that have logged nothing
+        progress = Progress(self.seconds, clocks, [])
+        return next((reason for rule in rules if (reason := rule.reason(progress, reports)) is not None), None)
 
 
 def _commands(cell: Cell, log: Path, place: Callable[[str], Place]) -> list[tuple[list[str], dict[str, str]]]:
-    """Of each rank: its command line and its environment."""
+    """Return the command line and environment for each rank."""
     size = cell.config.workers
     variables = {
         "MASTER_ADDR": place("worker 0").address,
@@ -117,14 +117,14 @@ def _commands(cell: Cell, log: Path, place: Callable[[str], Place]) -> list[tupl
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", threads_of(size)),
     }
-    found = []
+    commands = []
     for rank in range(size):
-        at = place(f"worker {rank}")
-        # gloo must not take the loopback device of a host for the way to the others
-        device = {"GLOO_SOCKET_IFNAME": "eth0"} if at.command else {}
+        placement = place(f"worker {rank}")
+        # On an emulated host, keep gloo from choosing the loopback interface.
+        device = {"GLOO_SOCKET_IFNAME": "eth0"} if placement.command else {}
         env = {**os.environ, **variables, **device, "RANK": str(rank), "LOCAL_RANK": str(rank)}
-        found.append(([*at.command, sys.executable, cell.script, *cell.args], env))
-    return found
+        commands.append(([*placement.command, sys.executable, cell.script, *cell.args], env))
+    return commands
 
 
 def _free_port() -> int:

@@ -1,4 +1,4 @@
-"""The report of a sweep: one page, Markdown, CSV, LaTeX, figures."""
+"""Generation of a sweep's report as HTML, Markdown, CSV, LaTeX and PDF figures."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from ps.experiments.tables import (
 
 @dataclass(frozen=True)
 class Group:
-    """The arms of one time axis under one condition."""
+    """A report section covering the arms that share a time axis and conditions."""
 
     title: str
     note: str
@@ -41,85 +41,92 @@ class Group:
 
 
 def write_report(results: Results, folder: Path) -> tuple[Path, list[str]]:
-    """Writes report.html, report.md, summary.csv, summary.tex and figures/*.pdf. Returns: the first, and what came out,
-    a line for each finding.
+    """Write report.html, report.md, summary.csv, summary.tex and figures/*.pdf to `folder`.
 
-    Raises: ConfigError when a package is missing or the folder cannot be written.
+    Returns:
+        The path of report.html, and one line of text per finding.
+
+    Raises:
+        ConfigError: A required package is missing or the folder is not writable.
     """
     need("matplotlib", "jinja2")
     summaries = summarize(results)
-    groups = _groups(summaries, results)
+    groups = _build_sections(summaries, results)
     try:
         (folder / "figures").mkdir(parents=True, exist_ok=True)
         for old in (folder / "figures").glob("*.pdf"):
-            if is_named(old.stem):  # of an earlier report, which may have had more
+            if is_named(old.stem):  # remove an earlier report's plots, but keep the user's files
                 old.unlink()
         for group in groups:
-            for drawn in group.pictures:
-                drawn.save(folder / "figures")
-        tables = _tables(summaries, groups, results)
+            for plot in group.pictures:
+                plot.save(folder / "figures")
+        tables = _build_tables(summaries, groups, results)
         (folder / "summary.csv").write_text(summary_csv(summaries))
         (folder / "summary.tex").write_text(latex(summary_table(summaries, results)))
         for name in ("report.md", "report.html"):
-            (folder / name).write_text(_rendered(name, results, groups, tables))
+            (folder / name).write_text(_render(name, results, groups, tables))
     except OSError as error:
-        raise ConfigError(f"{folder}: expected a folder to write into, got: {error.strerror or error}") from None
+        raise ConfigError(f"{folder}: Cannot write the report: {error.strerror or error}") from None
     return folder / "report.html", [finding.sentence for group in groups for finding in group.findings]
 
 
-def _groups(summaries: Sequence[Summary], results: Results) -> list[Group]:
-    """Of each axis: a group for each of its conditions, then one over all of them where there is a figure of that."""
-    found: list[Group] = []
-    for axis, alike in by_axis(summaries).items():
-        links = ", ".join(sorted({one.links for one in alike}))
-        note = f"Time is {AXIS_WORDS[axis]}. Links: {links}."
-        conditions = by_condition(alike, results.experiment)
-        for place, (condition, group) in enumerate(conditions.items(), start=1):
-            tag = axis if len(conditions) == 1 else f"{axis}-{place}"
-            title = f"What came out ({axis} time{f', {condition}' if condition else ''})"
-            said = findings(group, results.experiment.report, condition)
-            found.append(Group(title, note, said, caution(said), pictures(group, results, tag)))
-        if drawn := overviews(alike, results):
-            found.append(Group(f"Over all arms ({axis} time)", note, [], "", drawn))
-    return found
+def _build_sections(summaries: Sequence[Summary], results: Results) -> list[Group]:
+    """Build one section per time axis and condition, plus an overview section for axes with overview plots."""
+    sections: list[Group] = []
+    for axis, axis_summaries in by_axis(summaries).items():
+        links = ", ".join(sorted({summary.links for summary in axis_summaries}))
+        note = f"Time axis: {AXIS_WORDS[axis]}. Links: {links}."
+        conditions = by_condition(axis_summaries, results.experiment)
+        for number, (condition, group) in enumerate(conditions.items(), start=1):
+            tag = axis if len(conditions) == 1 else f"{axis}-{number}"
+            title = f"Results ({axis} time{f', {condition}' if condition else ''})"
+            comparisons = findings(group, results.experiment.report, condition)
+            sections.append(Group(title, note, comparisons, caution(comparisons), pictures(group, results, tag)))
+        if plots := overviews(axis_summaries, results):
+            sections.append(Group(f"Overview ({axis} time)", note, [], "", plots))
+    return sections
 
 
-def _tables(summaries: Sequence[Summary], groups: Sequence[Group], results: Results) -> list[Table]:
-    found: list[Table | None] = [condition_table(alike, results) for alike in by_axis(summaries).values()]
-    found += [summary_table(summaries, results)] if summaries else []
-    found += [finding_table(finding) for group in groups for finding in group.findings if len(finding.behind) > 1]
-    found += [tuning_table(results)]
-    found += [failure_table(results)] if results.failures or results.begun else []
-    found += [waiting_table(summaries), resource_table(summaries)]
-    found += [environment_table(results.environment)] if results.environment else []
-    return [table for table in found if table is not None]
+def _build_tables(summaries: Sequence[Summary], groups: Sequence[Group], results: Results) -> list[Table]:
+    tables: list[Table | None] = [
+        condition_table(axis_summaries, results) for axis_summaries in by_axis(summaries).values()
+    ]
+    tables += [summary_table(summaries, results)] if summaries else []
+    tables += [finding_table(finding) for group in groups for finding in group.findings if len(finding.behind) > 1]
+    tables += [tuning_table(results)]
+    tables += [failure_table(results)] if results.failures or results.begun else []
+    tables += [waiting_table(summaries), resource_table(summaries)]
+    tables += [environment_table(results.environment)] if results.environment else []
+    return [table for table in tables if table is not None]
 
 
 def state(results: Results) -> str:
-    """How far the sweep has come."""
+    """Describe the sweep's progress in one sentence."""
     ended = len(results.runs)
     seeds = ", ".join(map(str, results.experiment.seeds))
-    return f"{ended} of {ended + results.missing} cells have ended; {len(results.arms)} arms, seeds {seeds}."
+    return f"{ended} of {ended + results.missing} cells finished; {len(results.arms)} arms, seeds {seeds}."
 
 
 def warnings(results: Results) -> list[str]:
-    """What a reader must know before reading on."""
-    found = []
+    """Return the warnings shown at the top of the report about missing, failed or outdated runs."""
+    messages = []
     if results.missing:
-        found.append(f"Unfinished, {counted(results.missing, 'cell')} missing: psctl sweep goes on where it has ended.")
+        messages.append(f"Incomplete sweep: {counted(results.missing, 'cell')} missing. Rerun psctl sweep to resume.")
     if results.failures:
-        found.append(f"{counted(len(results.failures), 'cell')} failed: listed below, and counted in nothing else.")
+        messages.append(
+            f"{counted(len(results.failures), 'cell')} failed (listed below and excluded from the results)."
+        )
     if results.foreign:
-        found.append(f"{counted(results.foreign, 'cell')} that experiment.toml does not have (any more): left out.")
-    mixed = "Runs of different versions of {} stand side by side: run the sweep to its end."
-    return found + [mixed.format(script) for script in results.edited]
+        messages.append(f"Ignored {counted(results.foreign, 'cell')} that the current experiment.toml does not define.")
+    mixed = "The results mix different versions of {}. Rerun the sweep to completion."
+    return messages + [mixed.format(script) for script in results.edited]
 
 
-def _rendered(name: str, results: Results, groups: Sequence[Group], tables: Sequence[Table]) -> str:
+def _render(name: str, results: Results, groups: Sequence[Group], tables: Sequence[Table]) -> str:
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     loader = PackageLoader("ps.experiments")
-    made = Environment(
+    jinja = Environment(
         loader=loader,
         autoescape=name.endswith(".html"),
         trim_blocks=True,
@@ -127,7 +134,7 @@ def _rendered(name: str, results: Results, groups: Sequence[Group], tables: Sequ
         keep_trailing_newline=True,
         undefined=StrictUndefined,
     )
-    return made.get_template(name).render(
+    return jinja.get_template(name).render(
         experiment=results.experiment,
         state=state(results),
         warnings=warnings(results),

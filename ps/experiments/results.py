@@ -1,4 +1,4 @@
-"""What a sweep has left in its folder, checked: cells, how they ended, what they logged."""
+"""Loading and validation of a sweep folder: cells, outcomes and logged metrics."""
 
 from __future__ import annotations
 
@@ -32,28 +32,28 @@ T = TypeVar("T", bound=BaseModel)
 
 
 class Use(BaseModel):
-    """What one process has taken."""
+    """The CPU time and peak memory of one process."""
 
     cpu_s: float
     peak_mb: float  # 10^6 bytes
 
 
 class Outcome(BaseModel):
-    """`outcome.json`: how a cell ended. Fields that are not here are left alone."""
+    """The contents of a cell's `outcome.json`, which records how the run ended. Unknown fields are ignored."""
 
     exit_code: int
     reason: str | None = None
     seconds: float  # since the start of the run
-    clocks: list[int]  # finished, by rank
+    clocks: list[int]  # completed clocks by rank
     restarts: dict[int, int] = {}  # by rank
     links: str
-    peers: dict[str, dict[str, Any]] = {}  # "worker:0", "server:0": as `Snapshot.to_dict` gives them
-    processes: dict[str, Use] = {}  # "worker 0", "server 0"
+    peers: dict[str, dict[str, Any]] = {}  # `Snapshot.to_dict()` by peer id, such as "worker:0"
+    processes: dict[str, Use] = {}  # by process name, such as "worker 0"
 
 
 @dataclass(frozen=True)
 class Points:
-    """Every logged value of a cell, by time; columns of equal length."""
+    """All metric values logged by one run, as equal-length columns sorted by time."""
 
     axis: str
     seconds: Floats
@@ -66,15 +66,15 @@ class Points:
     value: Floats
 
     def of(self, metric: str) -> Points:
-        """The rows of one metric, NaN among them."""
-        here_N = self.metric == metric
-        columns = {name: getattr(self, name)[here_N] for name in (*NUMBERS, *COUNTS, "metric")}
+        """Return the rows of one metric, including NaN values."""
+        mask_N = self.metric == metric
+        columns = {name: getattr(self, name)[mask_N] for name in (*NUMBERS, *COUNTS, "metric")}
         return Points(self.axis, **columns)
 
 
 @dataclass(frozen=True)
 class Run:
-    """A cell that has ended. points: None where it logged nothing."""
+    """A finished cell with its outcome and logged metrics. `points` is None if it logged nothing."""
 
     cell: Cell
     outcome: Outcome
@@ -82,127 +82,137 @@ class Run:
 
     @property
     def problem(self) -> str | None:
-        """Why it is not reported: it failed, or there is nothing to report."""
+        """The reason to exclude this run from the report (it failed or logged nothing), or None."""
         if not has_ended_well(self.cell, vars(self.outcome)):
             return f"exit code {self.outcome.exit_code}: {self.outcome.reason or 'no reason was given'}"
         return "nothing was logged" if self.points is None and not self.nonfinite else None
 
     @property
     def axis(self) -> str:
-        """What its seconds are."""
+        """The kind of time this run measured: "virtual", "emulated" or "wall"."""
         return axis_of(self.cell, self.outcome.links) if self.points is None else self.points.axis
 
     @cached_property
     def nonfinite(self) -> set[str]:
-        """Metrics whose last value at some worker was NaN or infinite: points hold none of these."""
+        """The metrics whose last value on some worker was NaN or infinite. Such values are absent from `points`."""
         workers = [snapshot for peer, snapshot in self.peers.items() if peer.startswith("worker:")]
-        gauges = [(name, dict(labels), value) for one in workers for (name, labels), value in one.gauges.items()]
+        gauges = [(name, dict(labels), value) for worker in workers for (name, labels), value in worker.gauges.items()]
         return {labels["metric"] for name, labels, value in gauges if name == "nonfinite_log" and value == 1}
 
     @cached_property
     def peers(self) -> dict[str, Snapshot]:
-        """What each worker and server has measured. Raises: ConfigError."""
+        """The metrics snapshot of each worker and server. Raises ConfigError if one is malformed."""
         try:
-            return {peer: Snapshot.from_dict(plain) for peer, plain in self.outcome.peers.items()}
+            return {peer: Snapshot.from_dict(data) for peer, data in self.outcome.peers.items()}
         except FrameError as error:
             raise ConfigError(f"cells/{self.cell.id}/outcome.json: peers: {error}") from None
 
 
 @dataclass(frozen=True)
 class Results:
-    """A sweep as far as it got. Cells that the experiment, as it is now, does not have are only counted."""
+    """The results of a possibly incomplete sweep. Cells that the experiment no longer defines are only counted."""
 
     experiment: Experiment
     environment: Mapping[str, Any]
-    runs: tuple[Run, ...]  # that have ended, tuning too: by arm as in the file, then seed
-    begun: tuple[tuple[Cell, str], ...]  # without an outcome, and the last that they have said
-    missing: int  # cells without an outcome, begun or not
-    foreign: int  # cells of an earlier version of the file
-    chosen: Mapping[str, Settings]  # by arm, what tuning has found in the grid as it is now
+    runs: tuple[Run, ...]  # finished runs, including tuning, ordered by arm and then seed
+    begun: tuple[tuple[Cell, str], ...]  # started but unfinished cells, each with its last output line
+    missing: int  # number of cells without an outcome, whether started or not
+    foreign: int  # number of cells from an earlier version of the experiment file
+    chosen: Mapping[str, Settings]  # tuned settings by arm, if they are still in the tuning grid
 
     @property
     def arms(self) -> list[str]:
-        """In the order of the file."""
+        """The arm names, in the order of the experiment file."""
         return list(arms(self.experiment))
 
     def final(self, arm: str) -> list[Run]:
-        """All of an arm that are no tuning, with or without a problem."""
+        """Return an arm's non-tuning runs, including failed ones."""
         return [run for run in self.runs if run.cell.arm == arm and run.cell.phase == "final"]
 
     @property
     def edited(self) -> list[str]:
-        """The scripts of which runs had different versions."""
-        known = arms(self.experiment)
+        """The scripts whose contents changed between runs."""
+        all_arms = arms(self.experiment)
         versions: dict[str, set[str]] = {}
         for run in self.runs:
-            script = known[run.cell.arm][0].script or self.experiment.script
+            script = all_arms[run.cell.arm][0].script or self.experiment.script
             versions.setdefault(script, set()).add(run.cell.script_sha256)
-        return [script for script, found in versions.items() if len(found) > 1]
+        return [script for script, digests in versions.items() if len(digests) > 1]
 
     @property
     def failures(self) -> list[Run]:
-        """In both phases."""
+        """The tuning and final runs that failed or logged nothing."""
         return [run for run in self.runs if run.problem is not None]
 
 
 def read_results(folder: Path) -> Results:
-    """Reads the folder of a sweep. Raises: ConfigError naming the file, in one line, when it is damaged or none."""
+    """Load the results in a sweep folder.
+
+    Raises:
+        ConfigError: The folder does not hold a sweep, or a file is corrupt. The message names the path.
+    """
     need("pyarrow")
     if not (folder / "experiment.toml").is_file():
-        raise ConfigError(f"expected the folder of a sweep, with experiment.toml in it, got {str(folder)!r}")
+        raise ConfigError(f"{str(folder)!r} is not a sweep folder: it has no experiment.toml.")
     experiment = read_experiment(folder / "experiment.toml")
     environment = read_object(folder / "environment.json") if (folder / "environment.json").is_file() else {}
-    found = [read_cell(path.parent) for path in sorted((folder / "cells").glob("*/cell.json"))]
-    cells = _newest([cell for cell in found if is_of(cell, experiment)], folder)
-    order = {name: place for place, name in enumerate(arms(experiment))}
+    stored = [read_cell(path.parent) for path in sorted((folder / "cells").glob("*/cell.json"))]
+    cells = _newest([cell for cell in stored if is_of(cell, experiment)], folder)
+    order = {name: index for index, name in enumerate(arms(experiment))}
     cells.sort(key=lambda cell: (order[cell.arm], cell.phase, cell.seed))
-    runs, begun = [], []
+    runs, unfinished = [], []
     for cell in cells:
-        at = folder / "cells" / cell.id
-        if (at / "outcome.json").is_file():
-            runs.append(Run(cell, _checked(Outcome, at / "outcome.json"), _points(at / "points.parquet")))
+        cell_dir = folder / "cells" / cell.id
+        if (cell_dir / "outcome.json").is_file():
+            runs.append(
+                Run(cell, _read_model(Outcome, cell_dir / "outcome.json"), _read_points(cell_dir / "points.parquet"))
+            )
         else:
-            begun.append((cell, _last_line(at / "output.log")))
-    chosen = _chosen(folder / CHOSEN, experiment.tune)
-    runs, left = _of_the_choice(runs, experiment, chosen)
+            unfinished.append((cell, _last_line(cell_dir / "output.log")))
+    chosen = _read_tuned_settings(folder / CHOSEN, experiment.tune)
+    runs, dropped = _drop_outdated_runs(runs, experiment, chosen)
     missing = max(0, count_cells(experiment) - len(runs))
-    return Results(experiment, environment, tuple(runs), tuple(begun), missing, len(found) - len(cells) + left, chosen)
+    return Results(
+        experiment, environment, tuple(runs), tuple(unfinished), missing, len(stored) - len(cells) + dropped, chosen
+    )
 
 
 def _newest(cells: list[Cell], folder: Path) -> list[Cell]:
-    """Of cells that differ in what their script held only, the last that a sweep has begun or found done."""
-    found: dict[tuple[str, str, int, str], Cell] = {}
+    """Among cells that differ only in script contents, keep the one that a sweep most recently ran or reused."""
+    latest: dict[tuple[str, str, int, str], Cell] = {}
     for cell in sorted(cells, key=lambda cell: (folder / "cells" / cell.id / "cell.json").stat().st_mtime_ns):
-        found[cell.arm, cell.phase, cell.seed, json.dumps(cell.tuned, sort_keys=True)] = cell
-    return list(found.values())
+        latest[cell.arm, cell.phase, cell.seed, json.dumps(cell.tuned, sort_keys=True)] = cell
+    return list(latest.values())
 
 
-def _chosen(path: Path, tune: Tune | None) -> dict[str, Settings]:
-    """By arm. A choice that the grid no longer has is none: the arms are being tuned once more."""
+def _read_tuned_settings(path: Path, tune: Tune | None) -> dict[str, Settings]:
+    """Read the tuned settings by arm, dropping any that are no longer in the grid and so need retuning."""
     if tune is None or not path.is_file():
         return {}
-    tried = list(product(tune.grid))
-    return {arm: settings for arm, settings in read_object(path).items() if settings in tried}
+    candidates = list(product(tune.grid))
+    return {arm: settings for arm, settings in read_object(path).items() if settings in candidates}
 
 
-def _of_the_choice(runs: list[Run], experiment: Experiment, chosen: Mapping[str, Settings]) -> tuple[list[Run], int]:
-    """The runs without those whose settings its arm did not choose, and how many these are: the tuning has changed."""
+def _drop_outdated_runs(
+    runs: list[Run], experiment: Experiment, chosen: Mapping[str, Settings]
+) -> tuple[list[Run], int]:
+    """Drop final runs that used outdated tuned settings. Return the remaining runs and the number dropped."""
     if experiment.tune is None:
         return runs, 0
-    kept = [run for run in runs if run.cell.phase == "tune" or run.cell.tuned == chosen.get(run.cell.arm)]
-    return kept, len(runs) - len(kept)
+    current = [run for run in runs if run.cell.phase == "tune" or run.cell.tuned == chosen.get(run.cell.arm)]
+    return current, len(runs) - len(current)
 
 
 def read_cell(folder: Path) -> Cell:
-    """Of cells/ID. Raises: ConfigError naming file and field."""
-    cell = _checked(Cell, folder / "cell.json")
+    """Load the cell stored in a cells/ID folder. Raise ConfigError, naming the file and field, if it is invalid."""
+    cell = _read_model(Cell, folder / "cell.json")
     if cell.id != folder.name:
-        raise ConfigError(f"{folder / 'cell.json'}: id: expected that of its folder, {folder.name}, got {cell.id}")
+        raise ConfigError(f"{folder / 'cell.json'}: id: expected the folder name {folder.name}, got {cell.id}")
     return cell
 
 
 def _last_line(path: Path) -> str:
-    """Of what a cell has printed, or nothing."""
+    """Return the last line of a log file, or "" if it is empty or unreadable."""
     try:
         lines = path.read_text(errors="replace").strip().splitlines()
     except OSError:
@@ -210,14 +220,14 @@ def _last_line(path: Path) -> str:
     return lines[-1] if lines else ""
 
 
-def _checked(kind: type[T], path: Path) -> T:
+def _read_model(model: type[T], path: Path) -> T:
     try:
-        return kind.model_validate(read_object(path))
+        return model.model_validate(read_object(path))
     except ValidationError as error:
         raise ConfigError(f"{path}: {describe(error)}") from None
 
 
-def _points(path: Path) -> Points | None:
+def _read_points(path: Path) -> Points | None:
     from pyarrow import parquet
 
     if not path.is_file():

@@ -1,4 +1,4 @@
-"""One cell in a process of its own: `python -m ps.experiments.runner FOLDER`, where the sweep has put cell.json."""
+"""The subprocess that runs one sweep cell: `python -m ps.experiments.runner FOLDER` reads FOLDER/cell.json."""
 
 from __future__ import annotations
 
@@ -28,21 +28,19 @@ from ps.strict_json import json_text
 
 
 def main() -> int:
-    """The exit code of the cell's run; 2 when it could not begin."""
+    """Run the cell and return its exit code, or 2 if it could not be started."""
     parser = argparse.ArgumentParser(prog="ps.experiments.runner", description=__doc__)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--inside", action="store_true", help="the network is made already, this is a host of it")
-    parser.add_argument("--slot", type=int, default=0, help="no other cell of the sweep that runs now has this one")
-    given = parser.parse_args()
-    folder: Path = given.folder
+    parser.add_argument("--inside", action="store_true", help="already running inside the cell's emulated network")
+    parser.add_argument("--slot", type=int, default=0, help="job slot, unique among the sweep's running cells")
+    args = parser.parse_args()
+    folder: Path = args.folder
     try:
         cell = Cell.model_validate_json((folder / "cell.json").read_text())
         if digest_of(Path(cell.script)) != cell.script_sha256:
-            raise ConfigError(
-                "script: expected the file as the sweep found it, got an edited one; start the sweep again"
-            )
-        if cell.world == "netlab" and not given.inside:
-            network = netlab.name_of(folder.parent.parent, given.slot)
+            raise ConfigError("script: The file changed after the sweep started. Restart the sweep.")
+        if cell.world == "netlab" and not args.inside:
+            network = netlab.name_of(folder.parent.parent, args.slot)
             command = [sys.executable, "-m", "ps.experiments.runner", "--inside", str(folder)]
             return netlab.inside(cell, network, command)
         environment = read_object(folder.parent.parent / "environment.json")
@@ -56,12 +54,12 @@ def main() -> int:
 
 
 def finish(cell: Cell, folder: Path, outcome: dict[str, Any], environment: dict[str, Any]) -> None:
-    """Writes the points, with what the sweep has found where it runs, and last the outcome: whole or not at all."""
+    """Write points.parquet and then outcome.json, which marks the cell as finished. Both writes are atomic."""
     rows = read_log(folder / "run.jsonl")
-    began = outcome["began"] or 0.0
-    if cell.launch == "ranks":  # their times are of a clock of their own
-        began = min((row["seconds"] for row in rows), default=0.0)
-    write_points(points(cell, rows, axis_of(cell, outcome["links"]), began), environment, folder / "points.parquet")
+    start_s = outcome["began"] or 0.0
+    if cell.launch == "ranks":  # their timestamps use a different origin
+        start_s = min((row["seconds"] for row in rows), default=0.0)
+    write_points(points(cell, rows, axis_of(cell, outcome["links"]), start_s), environment, folder / "points.parquet")
     write_whole(folder / "outcome.json", json_text(outcome))
 
 
@@ -78,25 +76,25 @@ def _run(cell: Cell, folder: Path) -> dict[str, Any]:
 
 
 def end_of(path: Path) -> dict[str, Any]:
-    """What a run.jsonl tells at last: how the run ended. Raises: ConfigError where it was cut off."""
+    """Return the final "end" event of a run.jsonl. Raise ConfigError if the log is truncated."""
     *_, last = path.read_bytes().splitlines() or [b""]
     try:
         row = json.loads(last)
     except ValueError:
         row = None
     if not isinstance(row, dict) or row.get("event") != "end":
-        raise ConfigError(f"{path}: expected the run's end in its last line, got none; make room, and start it again")
+        raise ConfigError(f"{path}: The log is truncated. Check for a full disk, then rerun the sweep.")
     return row
 
 
 def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, Any]:
     if cell.launch == "ranks":
         return ranks.run(cell, folder, place)
-    made: list[ControlServer] = []
+    controllers: list[ControlServer] = []
 
     def control(config: RunConfig) -> ControlServer:
-        made.append(ControlServer(config, host=place("controller").address, hold=True))
-        return made[-1]
+        controllers.append(ControlServer(config, host=place("controller").address, hold=True))
+        return controllers[-1]
 
     options = RunOptions(
         cell.script,
@@ -109,7 +107,7 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> d
         log_dir=str(folder / "logs"),
         quiet=True,
         figures_s=FIGURES_S,
-        faults=tuple(Deed(fault.clock, fault.words, partial(_happen, cell, fault)) for fault in cell.faults),
+        faults=tuple(Deed(fault.clock, fault.words, partial(_inject_fault, cell, fault)) for fault in cell.faults),
         place=place,
     )
     code = run_cluster(options, make_control=control)
@@ -117,13 +115,13 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> d
         shutil.move(log, folder / log.name)
     shutil.rmtree(folder / "logs", ignore_errors=True)
     if code and not (folder / "run.jsonl").exists():
-        sys.exit(code)  # it could not begin, and has said why
-    ended = end_of(folder / "run.jsonl")
-    kept = {name: ended[name] for name in ("reason", "seconds", "began", "clocks", "restarts", "processes")}
-    return {"exit_code": code, **kept, "checksum": None, "peers": made[0].status()["metrics"]}
+        sys.exit(code)  # startup failed, and the error has already been printed
+    end_event = end_of(folder / "run.jsonl")
+    fields = {name: end_event[name] for name in ("reason", "seconds", "began", "clocks", "restarts", "processes")}
+    return {"exit_code": code, **fields, "checksum": None, "peers": controllers[0].status()["metrics"]}
 
 
-def _happen(cell: Cell, fault: Fault, supervisor: Supervisor) -> None:
+def _inject_fault(cell: Cell, fault: Fault, supervisor: Supervisor) -> None:
     if fault.cut is None:
         supervisor.signal(fault.killed, signal.SIGKILL)
     else:

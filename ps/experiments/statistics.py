@@ -1,4 +1,4 @@
-"""What may be concluded from a few seeds: intervals of paired differences, and bands of curves. Pure, seeded."""
+"""Deterministic small-sample statistics: confidence intervals for paired differences, and bands around curves."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 Floats = NDArray[np.float64]
-Curve = tuple[Floats, Floats]  # x, never falling, and y: both (points,)
+Curve = tuple[Floats, Floats]  # non-decreasing x, and y; both have shape (points,)
 
-BOOTSTRAP_LEAST = 10  # pairs; below, resampling has too few different outcomes and its intervals are too short
-SIGNS_LEAST = 6  # pairs; below, no test that assumes nothing of the distribution can reach 5 %
+BOOTSTRAP_LEAST = 10  # with fewer pairs, there are too few distinct resamples and intervals are too narrow
+SIGNS_LEAST = 6  # with fewer pairs, no distribution-free test can reach the 5% level
 RESAMPLES = 10_000
-FLAT = 0.1  # of the spread of the pairs: a resample with less, of values that are about equal, tells nothing of it
-FLAT_MOST = 0.001  # of all resamples: with more such the bootstrap has lost a tail
+FLAT = 0.1  # a resample is degenerate if its standard error is below this fraction of the sample's
+FLAT_MOST = 0.001  # with a larger fraction of degenerate resamples, the bootstrap loses a tail
 BAND_POINTS = 300
 _T_975 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306)  # Student's t, 1 to 8 degrees of freedom
 
 
 @dataclass(frozen=True)
 class Interval:
-    """A mean difference with its 95 % confidence interval, from n pairs. NaN at both ends: there is none."""
+    """A mean difference over `n` pairs with its 95% confidence interval. The bounds are NaN if undefined."""
 
     mean: float
     low: float
@@ -31,20 +31,21 @@ class Interval:
     n: int
 
     def mapped(self, scale: float) -> Interval:
-        """Of `scale` times the difference."""
+        """Return the interval for `scale` times the difference."""
         low, high = sorted((scale * self.low, scale * self.high))
         return Interval(scale * self.mean, low, high, self.n)
 
 
 def paired(left: Mapping[int, float], right: Mapping[int, float]) -> Interval | None:
-    """The mean of left - right over the seeds that both have; None where they share none.
+    """Return the mean of left - right over common seeds with its confidence interval, or None without common seeds.
 
-    Up to 9 pairs: Student's t of the differences, which holds if they are normally distributed. From 10 on: the
-    bootstrap of the studentised mean, which needs no distribution (Efron and Tibshirani, An Introduction to the
-    Bootstrap, 1993, section 12.5; the plain percentile bootstrap is too short for so few), or Student's t again where
-    most differences are about equal, as then many resamples have no spread of their own. One pair has no interval.
-    Differences that are equal in every pair (values are often rounded) tell nothing of their spread: from 6 pairs on
-    the interval has length 0, as a sign test would reject at 2 / 2^6 = 3 %; below there is none.
+    Up to 9 pairs use Student's t, which assumes normally distributed differences. From 10 pairs on, the
+    distribution-free studentized bootstrap is used (Efron and Tibshirani, An Introduction to the Bootstrap, 1993,
+    section 12.5); percentile intervals are too narrow at these sizes. If most differences are nearly equal, many
+    resamples have no variance and Student's t is used instead.
+
+    A single pair has no interval. Identical differences, common with rounded values, give no variance estimate: the
+    interval has zero width from 6 pairs on (a sign test rejects at 2 / 2^6 = 3%) and is undefined below that.
     """
     seeds = sorted(left.keys() & right.keys())
     if not seeds:
@@ -52,31 +53,35 @@ def paired(left: Mapping[int, float], right: Mapping[int, float]) -> Interval | 
     diff_N = np.array([left[seed] - right[seed] for seed in seeds])
     n, mean = len(diff_N), float(diff_N.mean())
     error = 0.0 if n == 1 else float(diff_N.std(ddof=1)) / math.sqrt(n)
-    if error <= 1e-12 * abs(mean):  # the same in every pair, but for rounding
-        end = mean if n >= SIGNS_LEAST else math.nan
-        return Interval(mean, end, end, n)
-    ends = _bootstrap_t(diff_N, error) if n >= BOOTSTRAP_LEAST else None
-    low, high = (-_t_975(n - 1), _t_975(n - 1)) if ends is None else ends
+    if error <= 1e-12 * abs(mean):  # all differences are equal up to rounding
+        bound = mean if n >= SIGNS_LEAST else math.nan
+        return Interval(mean, bound, bound, n)
+    quantiles = _bootstrap_t(diff_N, error) if n >= BOOTSTRAP_LEAST else None
+    low, high = (-_t_975(n - 1), _t_975(n - 1)) if quantiles is None else quantiles
     return Interval(mean, mean - high * error, mean - low * error, n)
 
 
 def _bootstrap_t(diff_N: Floats, error: float) -> tuple[float, float] | None:
-    """The quantiles 0.025 and 0.975 of (mean of a resample - mean) / (its standard error); None where too many have
-    next to none. error: the standard error of the mean."""
+    """Return the 2.5% and 97.5% quantiles of the bootstrap t statistic, or None if too many resamples are degenerate.
+
+    The statistic is (resample mean - mean) / resample standard error. `error` is the standard error of the mean.
+    """
     n = len(diff_N)
-    drawn_RN = diff_N[np.random.default_rng(0).integers(n, size=(RESAMPLES, n))]
-    error_R = drawn_RN.std(axis=1, ddof=1) / math.sqrt(n)
-    spread_R = error_R >= FLAT * error
-    if spread_R.mean() < 1 - FLAT_MOST:
+    resamples_RN = diff_N[np.random.default_rng(0).integers(n, size=(RESAMPLES, n))]
+    error_R = resamples_RN.std(axis=1, ddof=1) / math.sqrt(n)
+    usable_R = error_R >= FLAT * error
+    if usable_R.mean() < 1 - FLAT_MOST:
         return None
-    t_R = (drawn_RN.mean(axis=1) - diff_N.mean())[spread_R] / error_R[spread_R]
+    t_R = (resamples_RN.mean(axis=1) - diff_N.mean())[usable_R] / error_R[usable_R]
     low, high = np.quantile(t_R, (0.025, 0.975))
     return float(low), float(high)
 
 
 def _t_975(df: int) -> float:
-    """Student's t. From 9 degrees of freedom on by its expansion around the normal quantile, to three decimals
-    (Abramowitz and Stegun, 1964, 26.7.5)."""
+    """Return the 97.5% quantile of Student's t distribution, to three decimals.
+
+    From 9 degrees of freedom on, this expands around the normal quantile (Abramowitz and Stegun, 1964, 26.7.5).
+    """
     if df <= len(_T_975):
         return _T_975[df - 1]
     z = 1.959964
@@ -86,28 +91,34 @@ def _t_975(df: int) -> float:
 
 @dataclass(frozen=True)
 class Verdict:
-    """The arm with the best mean, and its lead over each other arm: positive where it is better."""
+    """The arm with the best mean and its lead over every other arm. A positive lead favors the leader."""
 
     leader: str
-    leads: Mapping[str, Interval | None]  # by arm, the nearest first; None: no seed in common
+    leads: Mapping[str, Interval | None]  # by arm, closest first; None without common seeds
 
     @property
     def beaten(self) -> list[str]:
-        """Those that are worse, at 95 % each."""
+        """The arms that are significantly worse than the leader, each at 95% confidence."""
         return [arm for arm, lead in self.leads.items() if lead is not None and lead.low > 0]
 
     @property
     def won(self) -> bool:
-        """Better than every other arm. Chance alone makes that so for some arm in at most 5 % of experiments: each of
-        the comparisons has to hold (an intersection-union test: Berger, Technometrics 1982), so none needs widening.
+        """Whether the leader is significantly better than every other arm.
+
+        All comparisons must hold, so the false positive rate is at most 5% without a multiple-comparison correction (an
+        intersection-union test: Berger, Technometrics 1982).
         """
         return bool(self.leads) and len(self.beaten) == len(self.leads)
 
 
 def judge(values: Mapping[str, Mapping[int, float]], best: str) -> Verdict | None:
-    """values: by arm and seed, `best` is "max" or "min". None when no arm has any value.
+    """Find the best arm and compare it with the others. Return None if no arm has a value.
 
-    An arm with values of more seeds goes before one with fewer: what did not get so far is no winner.
+    Arms with values for more seeds rank first, so an arm cannot win by often missing the target.
+
+    Args:
+        values: The metric by arm and seed.
+        best: "max" or "min".
     """
     sign = 1.0 if best == "max" else -1.0
     means = {
@@ -123,9 +134,9 @@ def judge(values: Mapping[str, Mapping[int, float]], best: str) -> Verdict | Non
 
 
 def band(curves: Sequence[Curve]) -> tuple[Floats, Floats, Floats, Floats]:
-    """Of curves that stay at each value until the next: x and lowest, median and highest y there, each (<= 300,).
+    """Return x and the pointwise minimum, median and maximum of step curves, with at most BAND_POINTS points.
 
-    It begins where all have begun; a curve that has ended stays at its last value.
+    The band starts once all curves have started. A curve that has ended keeps its last value.
     """
     start = max(x_N[0] for x_N, _ in curves)
     x_N = np.unique(np.concatenate([x_N for x_N, _ in curves]))

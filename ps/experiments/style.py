@@ -1,4 +1,4 @@
-"""How figures look: readable in print, in grey and by the colour-blind; and how they become SVG and PDF."""
+"""A plot style that suits print, grayscale and color-blind readers, and export to SVG and PDF."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-# Okabe and Ito, Color Universal Design, 2008; without yellow, which is lost on white paper.
+# Okabe and Ito, Color Universal Design, 2008. Yellow is omitted because it is hard to see on white.
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 DASHES: tuple[Any, ...] = ("-", (0, (5, 1.5)), (0, (5, 1.5, 1, 1.5)), (0, (1.5, 1.2)), (0, (8, 2)))
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "<", "*")
@@ -32,46 +32,46 @@ _RC: dict[str, Any] = {
     "lines.markeredgecolor": "white",
     "hatch.linewidth": 0.6,
     "svg.fonttype": "none",
-    "pdf.fonttype": 42,  # text stays text: journals ask for it
+    "pdf.fonttype": 42,  # embed TrueType fonts, as journals require
 }
 
 
 @dataclass(frozen=True)
 class Picture:
-    """A drawn figure."""
+    """A figure rendered as SVG and PDF, with its title and caption."""
 
-    name: str  # of its file, without suffix
+    name: str  # file stem
     title: str
     caption: str
-    svg: str  # to stand inside a page: no header, no addresses, ids of its own
+    svg: str  # for inlining in HTML: no XML header or URLs, and unique element ids
     pdf: bytes
 
     def save(self, folder: Path) -> None:
-        """As PDF."""
+        """Write the figure to `folder` as a PDF file."""
         (folder / f"{self.name}.pdf").write_bytes(self.pdf)
 
 
 @contextmanager
 def styled(name: str) -> Iterator[None]:
-    """All that is drawn within looks alike, and comes out alike each time."""
+    """Apply the report's matplotlib style and make SVG output deterministic within this context."""
     import matplotlib.style
 
-    salted: Any = {**_RC, "svg.hashsalt": name}
-    with matplotlib.style.context(["default", salted]):  # whatever a matplotlibrc says
+    rc_params: Any = {**_RC, "svg.hashsalt": name}
+    with matplotlib.style.context(["default", rc_params]):  # ignore the user's matplotlibrc
         yield
 
 
-def line_style(place: int) -> dict[str, Any]:
-    """Of the arm at this place: colour, dashes and marker differ, so that one of them is enough."""
-    dashes = DASHES[place % len(DASHES)]
-    return {"color": COLOURS[place % len(COLOURS)], "linestyle": dashes, "marker": MARKERS[place % len(MARKERS)]}
+def line_style(index: int) -> dict[str, Any]:
+    """Return the line style of the arm at `index`. Color, dashes and marker each distinguish it from its neighbors."""
+    dashes = DASHES[index % len(DASHES)]
+    return {"color": COLOURS[index % len(COLOURS)], "linestyle": dashes, "marker": MARKERS[index % len(MARKERS)]}
 
 
 def picture(figure: Any, name: str, title: str, caption: str) -> Picture:
-    """figure: of matplotlib, drawn within `styled`."""
+    """Render a matplotlib figure as SVG and PDF. Call this inside `plot_style`."""
     svg, pdf = io.StringIO(), io.BytesIO()
     figure.savefig(svg, format="svg", bbox_inches="tight", metadata={"Date": None})
-    figure.set_layout_engine("none")  # it is laid out: once is enough for both
+    figure.set_layout_engine("none")  # reuse the layout computed for the SVG
     figure.savefig(pdf, format="pdf", bbox_inches="tight", metadata={"CreationDate": None})
     return Picture(name, title, caption, _inline(svg.getvalue(), name, title), pdf.getvalue())
 

@@ -1,4 +1,4 @@
-"""Runs all cells of an experiment, several at a time, and goes on where it was broken off."""
+"""The sweep scheduler, which runs an experiment's cells in parallel and resumes interrupted sweeps."""
 
 from __future__ import annotations
 
@@ -38,49 +38,49 @@ from ps.launch.process.supervisor import Exit, Supervisor
 from ps.strict_json import json_text
 
 FOLDER = "ps-sweeps"
-CHOSEN = "chosen.json"  # what tuning has found: arm -> settings
-TICK_S = 0.2  # between looks at the clock
-GRACE_S = 10.0  # from SIGTERM to SIGKILL of a cell, beside what its hosts take to be removed
+CHOSEN = "chosen.json"  # tuning results: arm -> settings
+TICK_S = 0.2  # interval between timeout checks
+GRACE_S = 10.0  # from SIGTERM to SIGKILL of a cell, excluding the time to remove its netlab hosts
 
 
 class View(Protocol):
-    """What a sweep shows."""
+    """The interface through which a sweep reports progress."""
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, why: str) -> None: ...
+    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None: ...
     def say(self, text: str) -> None: ...
 
 
 @dataclass
 class Running:
-    """A cell that runs."""
+    """A cell whose subprocess is running."""
 
     cell: Cell
-    slot: int  # of `jobs`
+    slot: int  # in range(jobs)
     began: float
     is_late: bool = False
 
 
 @dataclass
 class Sweep:
-    """One experiment in one folder. `jobs`: cells at a time."""
+    """The execution of one experiment, running `jobs` cells at a time and writing results to `folder`."""
 
-    path: Path  # of the experiment file
+    path: Path  # the experiment file
     folder: Path
     jobs: int
     view: View
-    virtual: bool = False  # in virtual time, whatever world the file says
-    only: str = "*"  # arms whose names match, as file names do
+    virtual: bool = False  # use the simulator regardless of the file's `world`
+    only: str = "*"  # glob pattern that selects arms by name
     experiment: Experiment = field(init=False)
-    failed: dict[str, str] = field(default_factory=dict)  # cell -> why
-    stopped: bool = False  # before its end
-    broken: bool = False  # by something that the user has to mend
-    _lock: int | None = None  # the folder, open: held as long as this lives
-    total: int = 0  # cells
-    _took_s: list[float] = field(default_factory=list)
+    failed: dict[str, str] = field(default_factory=dict)  # cell id -> failure reason
+    stopped: bool = False  # ended early
+    broken: bool = False  # ended by an I/O error that the user must fix
+    _lock: int | None = None  # file descriptor that holds the folder lock
+    total: int = 0  # number of cells
+    _durations_s: list[float] = field(default_factory=list)
     _done: int = 0
-    _source: str = field(init=False)  # of the experiment file
-    _arms: list[str] = field(init=False)  # that are run
+    _source: str = field(init=False)  # text of the experiment file
+    _arms: list[str] = field(init=False)  # selected arms
 
     def __post_init__(self) -> None:
         self._source = read_text(str(self.path))
@@ -90,44 +90,48 @@ class Sweep:
         check_cells(self.experiment, self.path.parent)
         self._arms = matching(self.experiment, self.only)
         self.total = count_cells(self.experiment, self._arms)
-        if "netlab" in worlds(self.experiment) and (why := netlab.missing()) is not None:
-            where = "world" if self.experiment.world == "netlab" else "tune.world"
-            raise ConfigError(f"{self.path}: {where}: {why}; or choose {where} = virtual")
+        if "netlab" in worlds(self.experiment) and (reason := netlab.missing()) is not None:
+            key = "world" if self.experiment.world == "netlab" else "tune.world"
+            raise ConfigError(f"{self.path}: {key}: {reason}. To simulate instead, set {key} = 'virtual'.")
 
     def prepare(self) -> None:
-        """Makes the folder, or finds what an earlier start has left in it.
+        """Create and lock the output folder, keeping any results of an earlier invocation.
 
-        Raises: ConfigError when it belongs to another experiment, or cannot be written.
+        Raises:
+            ConfigError: The folder is in use, holds other files or another experiment, or is not writable.
         """
-        copy, described = self.folder / "experiment.toml", self.folder / "environment.json"
+        copy, environment_path = self.folder / "experiment.toml", self.folder / "environment.json"
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
             self._lock = os.open(self.folder, os.O_RDONLY)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not copy.exists():
                 if any(path != part_of(copy) for path in self.folder.iterdir()):
-                    raise ConfigError(f"{self.folder}: expected no files, or those of a sweep, got others; use --out")
+                    raise ConfigError(f"{self.folder}: The folder contains unrelated files. Choose another with --out.")
             elif (other := read_experiment(copy).name) != self.experiment.name:
-                own = self.experiment.name
-                raise ConfigError(f"{self.folder}: expected results of {own}, got those of {other}; use --out")
-            write_whole(copy, self._source)  # cells are told apart by what they are: those that are the same stay
-            if not described.exists():
-                write_whole(described, json_text(environment(self.path.parent), indent=1))
+                raise ConfigError(
+                    f"{self.folder}: The folder holds results of experiment {other}, not {self.experiment.name}. "
+                    "Choose another with --out."
+                )
+            write_whole(copy, self._source)  # cell ids are content hashes, so unchanged cells stay valid
+            if not environment_path.exists():
+                write_whole(environment_path, json_text(environment(self.path.parent), indent=1))
         except BlockingIOError:
-            raise ConfigError(f"{self.folder}: expected a folder of its own, got one that a sweep works in") from None
+            raise ConfigError(f"{self.folder}: Another sweep is using this folder. Wait, or use --out.") from None
         except OSError as error:
-            raise ConfigError(f"{self.folder}: expected a folder to write in, got {error.strerror or error}") from None
+            raise ConfigError(f"{self.folder}: Cannot write to this folder: {error.strerror or error}") from None
 
     def run(self) -> bool:
-        """Everything that is not there yet; whether nothing is missing and nothing has failed.
+        """Run all unfinished cells and return whether the sweep completed without failures.
 
-        Raises: ConfigError naming a file that an earlier start has left, and that is damaged.
+        Raises:
+            ConfigError: A file from an earlier invocation is corrupt.
         """
         try:
             return self._run_all()
         except OSError as error:
             self.stopped = self.broken = True
-            self.view.say(f"stopped: {error}; what has finished stays: mend that, and start the same sweep again")
+            self.view.say(f"Sweep stopped: {error}. Finished cells are kept. Fix the error and rerun to resume.")
             return False
 
     def _run_all(self) -> bool:
@@ -137,28 +141,28 @@ class Sweep:
             self._run(cells)
             if self.stopped:
                 return False
-            chosen = self._choose(self.experiment.tune, cells)
+            chosen = self._select_tuned_settings(self.experiment.tune, cells)
         self._run(final_cells(self.experiment, self.path.parent, chosen))
         return not (self.stopped or self.failed) and len(chosen) == len(self._arms)
 
-    def _choose(self, tune: Tune, cells: Sequence[Cell]) -> dict[str, Settings]:
-        """What each arm runs with. It stays in the folder, as does what the arms of other tunings have chosen."""
-        best, by = choose(tune, self.folder, cells), tuned_by(self.experiment)
-        tuned = dict.fromkeys(by[name] for name in self._arms)
+    def _select_tuned_settings(self, tune: Tune, cells: Sequence[Cell]) -> dict[str, Settings]:
+        """Select each arm's tuned settings and save them, keeping the saved settings of arms that were not retuned."""
+        best, sources = choose(tune, self.folder, cells), tuned_by(self.experiment)
+        tuned = dict.fromkeys(sources[name] for name in self._arms)
         for name in tuned:
             if name in best:
                 self.view.say(f"{name}: tuned to {', '.join(f'{key}={value}' for key, value in best[name].items())}")
             else:
-                self.view.say(f"{name}: no setting has given a value of {tune.metric}, so it is left out")
+                self.view.say(f"{name}: Skipping this arm because no tuning candidate produced {tune.metric}.")
         path = self.folder / CHOSEN
-        before = read_object(path) if path.is_file() else {}
-        others = {name: settings for name, settings in before.items() if name in by and by[name] not in tuned}
-        chosen = {name: best[at] for name, at in by.items() if at in best}
+        saved = read_object(path) if path.is_file() else {}
+        others = {name: settings for name, settings in saved.items() if name in sources and sources[name] not in tuned}
+        chosen = {name: best[source] for name, source in sources.items() if source in best}
         write_whole(path, json_text(others | chosen))
         return {name: chosen[name] for name in self._arms if name in chosen}
 
     def close(self) -> None:
-        """Others may work in the folder."""
+        """Release the lock on the output folder."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -167,7 +171,7 @@ class Sweep:
         waiting: deque[Cell] = deque()
         for cell in cells:
             if self.is_done(cell):
-                (self.folder_of(cell) / "cell.json").touch()  # of cells that are alike the report takes the latest
+                (self.folder_of(cell) / "cell.json").touch()  # reports use the most recently touched script version
             else:
                 waiting.append(cell)
         self._done += len(cells) - len(waiting)
@@ -187,47 +191,47 @@ class Sweep:
                 self.view.progress(self._done, self.total, len(running), self.left_s(running))
 
     def is_done(self, cell: Cell) -> bool:
-        """It has an outcome already, and did not fail."""
+        """Return whether the cell already has a valid result."""
         return has_ended_well(cell, read_outcome(self.folder_of(cell)))
 
     def folder_of(self, cell: Cell) -> Path:
-        """Of its results."""
+        """Return the folder that holds the cell's results."""
         return self.folder / "cells" / cell.id
 
     def start(self, cell: Cell, slot: int, supervisor: Supervisor) -> str:
-        """Begins a cell in a process of its own, and gives its name; what an earlier try has left goes."""
+        """Delete any earlier attempt, start the cell's subprocess, and return the process name."""
         folder = self.folder_of(cell)
         if folder.exists():
             shutil.rmtree(folder)
         folder.mkdir(parents=True)
         write_whole(folder / "cell.json", cell.model_dump_json(indent=1))
-        # one thread, however many cells run at a time: sums are then made in one order, and cells end in the same bytes
+        # A single thread fixes the summation order, so simulated results are bitwise identical for any `jobs`.
         threads = {"OMP_NUM_THREADS": "1"} if cell.world == "virtual" else {}
-        name = f"{cell.id}/output"  # its log is output.log in its folder
+        name = f"{cell.id}/output"  # makes the supervisor log to output.log in the cell's folder
         argv = [sys.executable, "-m", "ps.experiments.runner", "--slot", str(slot), str(folder.resolve())]
         supervisor.start(name, argv, {**os.environ, **threads, "PYTHONUNBUFFERED": "1"})
         return name
 
     def take(self, item: Running, exit: Exit) -> None:
-        """A cell has ended."""
-        outcome, why = read_outcome(self.folder_of(item.cell)), ""
+        """Record and display the result of a cell whose subprocess has exited."""
+        outcome, reason = read_outcome(self.folder_of(item.cell)), ""
         if self.stopped:
             return
         self._done += 1
-        self._took_s.append(time.monotonic() - item.began)
+        self._durations_s.append(time.monotonic() - item.began)
         if item.is_late:
-            why = f"not ended after {item.cell.timeout_s:g} s (timeout_s)"
+            reason = f"timed out after {item.cell.timeout_s:g} s (timeout_s)"
         elif not has_ended_well(item.cell, outcome):
-            why = next((line for line in reversed(exit.tail) if line.strip()), exit.words)
-        if why:
-            self.failed[item.cell.id] = why
-        self.view.ended(item.cell, outcome, why)
+            reason = next((line for line in reversed(exit.tail) if line.strip()), exit.words)
+        if reason:
+            self.failed[item.cell.id] = reason
+        self.view.ended(item.cell, outcome, reason)
 
     def look_at_time(self, running: Mapping[str, Running], supervisor: Supervisor) -> None:
-        """Ends cells whose time is up, and all of them when the user says so."""
+        """Terminate cells that have timed out, or all cells if the sweep was interrupted."""
         if supervisor.signals and not self.stopped:
             self.stopped = True
-            self.view.say("interrupted: what has finished stays, psctl sweep with the same file goes on")
+            self.view.say("Interrupted. Finished cells are kept; rerun the same command to resume.")
         if len(supervisor.signals) > 1:
             supervisor.kill()
         for name, item in running.items():
@@ -236,43 +240,44 @@ class Sweep:
                 supervisor.terminate([name])
 
     def left_s(self, running: Mapping[str, Running]) -> float | None:
-        """About how long the rest takes, by the cells so far; None before the first has ended."""
-        if not self._took_s:
+        """Estimate the remaining seconds from the mean cell duration. Return None until a cell has finished."""
+        if not self._durations_s:
             return None
-        each, now = statistics.mean(self._took_s), time.monotonic()
-        begun = sum(max(each - (now - item.began), 0.0) for item in running.values())
-        later = self.total - self._done - len(running)
-        return (later * each + begun) / self.jobs
+        mean_s, now = statistics.mean(self._durations_s), time.monotonic()
+        running_s = sum(max(mean_s - (now - item.began), 0.0) for item in running.values())
+        queued = self.total - self._done - len(running)
+        return (queued * mean_s + running_s) / self.jobs
 
 
 def choose(tune: Tune, folder: Path, cells: Sequence[Cell]) -> dict[str, Settings]:
-    """By arm, the tuned settings whose validation metric is best: the mean over the seeds of its best value in a run.
+    """Return each arm's best tuning candidate, scored by a run's best validation value averaged over seeds.
 
-    A run that has failed, or logged no such value, counts as the worst; an arm of which that holds for all is left out.
+    A run that failed or did not log the metric scores -inf. Arms whose candidates all score -inf are omitted.
     """
-    found: dict[str, dict[str, list[float]]] = {}
+    scores_by_arm: dict[str, dict[str, list[float]]] = {}
     for cell in cells:
         values = metric_of(cell, folder / "cells" / cell.id, tune.metric)
         key = json.dumps(cell.tuned)
-        found.setdefault(cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
+        scores_by_arm.setdefault(cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
     chosen: dict[str, Settings] = {}
-    for arm, tried in found.items():
-        key, scores = max(tried.items(), key=lambda pair: statistics.mean(pair[1]))
+    for arm, candidates in scores_by_arm.items():
+        key, scores = max(candidates.items(), key=lambda pair: statistics.mean(pair[1]))
         if statistics.mean(scores) > float("-inf"):
             chosen[arm] = json.loads(key)
     return chosen
 
 
 def score(values: Iterable[float], best: Best) -> float:
-    """Of a run that tunes, the larger the better: its best value, negative where less is better; -inf without any."""
+    """Score a tuning run by its best finite value, negated when minimizing so that higher is better; -inf if none."""
     sign = 1.0 if best == "max" else -1.0
     return max((sign * value for value in values if math.isfinite(value)), default=float("-inf"))
 
 
 def metric_of(cell: Cell, folder: Path, name: str) -> list[float]:
-    """The values of a logged metric of a finished cell, in the order of time; none of one that has failed.
+    """Return the values that a cell logged for a metric, in time order. Empty if the cell failed.
 
-    Raises: ConfigError naming the file when it is damaged.
+    Raises:
+        ConfigError: The cell's Parquet file is corrupt.
     """
     if not has_ended_well(cell, read_outcome(folder)):
         return []
@@ -286,7 +291,7 @@ def metric_of(cell: Cell, folder: Path, name: str) -> list[float]:
 
 
 def read_outcome(folder: Path) -> dict[str, Any] | None:
-    """None where the cell has not ended, or its outcome was cut off."""
+    """Read a cell's outcome.json, or return None if it is missing or truncated."""
     try:
         return read_object(folder / "outcome.json")
     except ConfigError:
@@ -294,18 +299,18 @@ def read_outcome(folder: Path) -> dict[str, Any] | None:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """Of a file of JSON. Raises: ConfigError naming it."""
+    """Read a JSON object from a file. Raise ConfigError, naming the file, on failure."""
     try:
-        plain = json.loads(path.read_text())
+        data = json.loads(path.read_text())
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{path}: expected a JSON object, got a file that fails with: {error}") from None
-    if not isinstance(plain, dict):
-        raise ConfigError(f"{path}: expected a JSON object, got {type(plain).__name__}")
-    return plain
+        raise ConfigError(f"{path}: Cannot read this JSON file: {error}") from None
+    if not isinstance(data, dict):
+        raise ConfigError(f"{path}: expected a JSON object, got {type(data).__name__}")
+    return data
 
 
 def has_ended_well(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
-    """It is a result: it has ended by itself, or because of the peer that its faults kill."""
+    """Return whether a run is a valid result: it succeeded, or it failed because of an injected kill."""
     if outcome is None or outcome.get("exit_code") is None:
         return False
     if outcome["exit_code"] == 0:
@@ -316,18 +321,21 @@ def has_ended_well(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
 
 
 def write_whole(path: Path, text: str) -> None:
-    """The file is there whole, or not at all."""
+    """Write a text file atomically."""
     with atomic_write(path, part_of(path)) as file:
         file.write(text.encode())
 
 
 def part_of(path: Path) -> Path:
-    """The name of a file until it is whole."""
+    """Return the temporary path used while writing `path` atomically."""
     return path.with_name(path.name + ".part")
 
 
-def jobs_for(experiment: Experiment, wanted: int | None) -> int:
-    """Cells at a time: one core each in virtual time; real processes disturb each other's clocks, so one."""
-    if wanted is not None:
-        return wanted
+def jobs_for(experiment: Experiment, requested: int | None) -> int:
+    """Return how many cells to run in parallel.
+
+    The default is one per core in the simulator, and otherwise one, because real runs distort each other's timings.
+    """
+    if requested is not None:
+        return requested
     return len(os.sched_getaffinity(0)) if worlds(experiment) == {"virtual"} else 1

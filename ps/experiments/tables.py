@@ -1,4 +1,4 @@
-"""Tables of a report: rows of text, which pages and LaTeX show alike; and the summary as numbers, for CSV."""
+"""Report tables and their Markdown, LaTeX and CSV formats."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ SPREADS = ("final", "best", "step_s", "steps_per_s", "moved_gb", "epoch_s")
 
 @dataclass(frozen=True)
 class Table:
-    """The first column names the rows, the others are as long."""
+    """A table of strings whose first column labels the rows. Every row has as many cells as `head`."""
 
     title: str
     head: Row
@@ -38,7 +38,7 @@ class Table:
 
 
 def shown(spread: Spread) -> str:
-    """The median, and the range where there are several seeds."""
+    """Format a spread as "median [min, max]", omitting the range if all values are equal."""
     if spread.n == 0:
         return "–"
     if spread.n == 1 or spread.low == spread.high:
@@ -47,102 +47,104 @@ def shown(spread: Spread) -> str:
 
 
 def summary_table(summaries: Sequence[Summary], results: Results) -> Table:
-    """A row for each arm: what it came to and what it took."""
+    """Build the main results table: one row per arm, with its metric values and costs."""
     report, seeds = results.experiment.report, len(results.experiment.seeds)
-    head = ["arm", "time", "runs", f"last {report.metric}", f"best {report.metric}"]
+    head = ["arm", "time", "runs", f"final {report.metric}", f"best {report.metric}"]
     head += [] if report.target is None else ["reached", *COST_HEADS.values()]
-    epochs = any(one.spread("epoch_s").n for one in summaries)
-    head += ["s per step", *(["s per epoch"] if epochs else []), "GB moved", "restarts"]
+    epochs = any(summary.spread("epoch_s").n for summary in summaries)
+    head += ["s per step", *(["s per epoch"] if epochs else []), "GB transferred", "restarts"]
     head += ["tuned"] if results.experiment.tune is not None else []
     rows = []
-    for one in summaries:
-        failed = f", {one.failed} failed" if one.failed else ""
-        runs = f"{len(one.runs)} of {seeds}{failed}{f', {one.diverged} diverged' if one.diverged else ''}"
-        row = [one.arm, one.axis, runs, shown(one.spread("final")), shown(one.spread("best"))]
+    for summary in summaries:
+        failed = f", {summary.failed} failed" if summary.failed else ""
+        runs = f"{len(summary.runs)} of {seeds}{failed}{f', {summary.diverged} diverged' if summary.diverged else ''}"
+        row = [summary.arm, summary.axis, runs, shown(summary.spread("final")), shown(summary.spread("best"))]
         if report.target is not None:
-            costs = [shown(one.to_target(cost)) if one.reached else "not reached" for cost in COSTS]
-            row += [f"{one.reached} of {len(one.runs)}", *costs]
-        row += [shown(one.spread("step_s")), *([shown(one.spread("epoch_s"))] if epochs else [])]
-        row += [shown(one.spread("moved_gb")), str(one.restarts)]
-        row += [settings_text(one.tuned)] if results.experiment.tune is not None else []
+            costs = [shown(summary.to_target(cost)) if summary.reached else "not reached" for cost in COSTS]
+            row += [f"{summary.reached} of {len(summary.runs)}", *costs]
+        row += [shown(summary.spread("step_s")), *([shown(summary.spread("epoch_s"))] if epochs else [])]
+        row += [shown(summary.spread("moved_gb")), str(summary.restarts)]
+        row += [settings_text(summary.tuned)] if results.experiment.tune is not None else []
         rows.append(tuple(row))
-    note = "Median over seeds [lowest, highest]."
+    note = "Median over seeds [min, max]."
     note += (
-        f" Target: {target_words(report)}; what it took, over the runs that reached it."
+        f" Target: {target_words(report)}; costs include only the runs that reached it."
         if report.target is not None
         else ""
     )
     if (tune := results.experiment.tune) is not None:
-        tried = len(list(product(tune.grid)))
-        note += f" Tuned: each arm's choice out of {tried}, by {tune.metric} ({tune.best}), with seeds of its own."
+        candidates = len(list(product(tune.grid)))
+        note += f" Tuned: the best of {candidates} candidates by {tune.metric} ({tune.best}), on separate seeds."
     return Table("Summary", tuple(head), tuple(rows), note)
 
 
 def condition_table(summaries: Sequence[Summary], results: Results) -> Table | None:
-    """Of one axis: a row for each choice, a column for each condition; None where no choice was run under two."""
+    """Build a table of arms (rows) by conditions (columns). Return None if no arm ran under several conditions."""
     report, names = results.experiment.report, choices(results.experiment)
     conditions = by_condition(summaries, results.experiment)
     rows: dict[str, dict[str, str]] = {}
     for condition, group in conditions.items():
-        for one in group:
-            reached = f" ({one.reached} of {len(one.runs)})" if 0 < one.reached < len(one.runs) else ""
-            took = shown(one.to_target("seconds")) + reached if one.reached else "not reached"
-            rows.setdefault(names[one.arm], {})[condition] = (
-                shown(one.spread("final")) if report.target is None else took
+        for summary in group:
+            reached = f" ({summary.reached} of {len(summary.runs)})" if 0 < summary.reached < len(summary.runs) else ""
+            time_text = shown(summary.to_target("seconds")) + reached if summary.reached else "not reached"
+            rows.setdefault(names[summary.arm], {})[condition] = (
+                shown(summary.spread("final")) if report.target is None else time_text
             )
-    if len(conditions) < 2 or all(len(found) < 2 for found in rows.values()):
+    if len(conditions) < 2 or all(len(row) < 2 for row in rows.values()):
         return None
-    cells = tuple((name, *(found.get(condition, "–") for condition in conditions)) for name, found in rows.items())
-    what = f"Last {report.metric}" if report.target is None else f"Seconds to {target_words(report)}"
-    title = f"{what}, by condition ({summaries[0].axis} time)"
-    head = (condition or "otherwise" for condition in conditions)
-    return Table(title, ("arm", *head), cells, "Median over seeds [lowest, highest].")
+    cells = tuple((name, *(row.get(condition, "–") for condition in conditions)) for name, row in rows.items())
+    quantity = f"Final {report.metric}" if report.target is None else f"Seconds to {target_words(report)}"
+    title = f"{quantity}, by condition ({summaries[0].axis} time)"
+    head = (condition or "default" for condition in conditions)
+    return Table(title, ("arm", *head), cells, "Median over seeds [min, max].")
 
 
 def summary_csv(summaries: Sequence[Summary]) -> str:
-    """The same as numbers of full precision; empty where there is none."""
+    """Return the per-arm summary as CSV with full-precision numbers. Missing values are empty."""
     names = [*SPREADS, *(f"{cost}_to_target" for cost in COSTS)]
     head = ["arm", "axis", "links", "runs", "failed", "diverged", "reached", "restarts", "tuned"]
-    head += [f"{name}_{part}" for name in names for part in ("median", "low", "high")]
+    head += [f"{name}_{statistic}" for name in names for statistic in ("median", "low", "high")]
     text = io.StringIO()
     rows = csv.writer(text, lineterminator="\n")
     rows.writerow(head)
-    for one in summaries:
-        counts = (len(one.runs), one.failed, one.diverged, one.reached, one.restarts)
-        spreads = [*(one.spread(name) for name in SPREADS), *(one.to_target(cost) for cost in COSTS)]
+    for summary in summaries:
+        counts = (len(summary.runs), summary.failed, summary.diverged, summary.reached, summary.restarts)
+        spreads = [*(summary.spread(name) for name in SPREADS), *(summary.to_target(cost) for cost in COSTS)]
         numbers = [number for spread in spreads for number in (spread.median, spread.low, spread.high)]
-        tuned = json.dumps(one.tuned, sort_keys=True)
-        rows.writerow([one.arm, one.axis, one.links, *counts, tuned, *("" if math.isnan(n) else n for n in numbers)])
+        tuned = json.dumps(summary.tuned, sort_keys=True)
+        rows.writerow(
+            [summary.arm, summary.axis, summary.links, *counts, tuned, *("" if math.isnan(n) else n for n in numbers)]
+        )
     return text.getvalue()
 
 
 def tuning_table(results: Results) -> Table | None:
-    """What tuning has found: a row for each arm, a column for each setting; None without any."""
-    found: dict[str, dict[str, list[float]]] = {}
+    """Build a table of validation scores by arm and tuning candidate. Return None without tuning runs."""
+    scores_by_arm: dict[str, dict[str, list[float]]] = {}
     if (tune := results.experiment.tune) is None:
         return None
     for run in results.runs:
         if run.cell.phase == "tune":
             values = [] if run.points is None or run.problem else run.points.of(tune.metric).value.tolist()
             key = settings_text(run.cell.tuned)
-            found.setdefault(run.cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
-    if not found:
+            scores_by_arm.setdefault(run.cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
+    if not scores_by_arm:
         return None
     columns = [settings_text(settings) for settings in product(tune.grid)]
     rows, sign = [], 1 if tune.best == "max" else -1
-    for arm, tried in found.items():
-        whole = {name: float(np.mean(scores)) for name, scores in tried.items() if len(scores) == len(tune.seeds)}
+    for arm, candidates in scores_by_arm.items():
+        means = {name: float(np.mean(scores)) for name, scores in candidates.items() if len(scores) == len(tune.seeds)}
         choice = settings_text(results.chosen[arm]) if arm in results.chosen else None
-        shown_ = {name: f"{sign * mean:.4g}" for name, mean in whole.items() if math.isfinite(mean)}
-        rows.append((arm, *(shown_.get(name, "–") + " *" * (name == choice) for name in columns)))
-    note = f"Best {tune.metric} of a run, mean over tuning seeds; * is what the arm has chosen."
-    edge = [arm for arm in found if arm in results.chosen and _at_the_edge(results.chosen[arm], tune)]
-    note += f" At the edge of the grid, so a wider one may hold a better setting: {'; '.join(edge)}." if edge else ""
+        labels = {name: f"{sign * mean:.4g}" for name, mean in means.items() if math.isfinite(mean)}
+        rows.append((arm, *(labels.get(name, "–") + " *" * (name == choice) for name in columns)))
+    note = f"Best {tune.metric} of a run, mean over tuning seeds; * marks the selected candidate."
+    edge = [arm for arm in scores_by_arm if arm in results.chosen and _is_on_grid_edge(results.chosen[arm], tune)]
+    note += f" Consider a wider grid for arms whose best value is at its edge: {'; '.join(edge)}." if edge else ""
     return Table("Tuning", ("arm", *columns), tuple(rows), note)
 
 
-def _at_the_edge(settings: Settings, tune: Tune) -> bool:
-    """Whether any of them is the least or the largest of several numbers that were tried."""
+def _is_on_grid_edge(settings: Settings, tune: Tune) -> bool:
+    """Return whether any setting is the smallest or largest of at least three numeric candidates."""
     for name, values in tune.grid.items():
         numbers = [value for value in values if isinstance(value, int | float) and not isinstance(value, bool)]
         if len(numbers) == len(values) > 2 and settings[name] in (min(numbers), max(numbers)):
@@ -151,62 +153,58 @@ def _at_the_edge(settings: Settings, tune: Tune) -> bool:
 
 
 def finding_table(finding: Finding) -> Table:
-    """How far each arm is behind the leader."""
-    rows = tuple((arm, words, str(pairs)) for arm, words, pairs in finding.behind)
-    return Table(f"{finding.measure}: behind {finding.leader}", ("arm", "compared with the leader", "pairs"), rows)
+    """Build a table of each arm's gap to the best arm."""
+    rows = tuple((arm, gap, str(pairs)) for arm, gap, pairs in finding.behind)
+    return Table(f"{finding.measure}: gap to {finding.leader}", ("arm", "compared with the leader", "pairs"), rows)
 
 
 def failure_table(results: Results) -> Table:
-    """Cells that ended badly, or have begun and not ended."""
-    why = [(run.cell, run.problem or "") for run in results.failures]
-    why += [(cell, f"no outcome; last it said: {said or 'nothing'}") for cell, said in results.begun]
-    rows = tuple((cell.arm, cell.phase, str(cell.seed), f"cells/{cell.id}", text) for cell, text in why)
-    head = ("arm", "phase", "seed", "folder", "why")
-    return Table("Failed and unfinished cells", head, rows, "They count in nothing above.")
+    """Build a table of the cells that failed or did not finish."""
+    reasons = [(run.cell, run.problem or "") for run in results.failures]
+    reasons += [(cell, f"unfinished; last output: {last_line or 'none'}") for cell, last_line in results.begun]
+    rows = tuple((cell.arm, cell.phase, str(cell.seed), f"cells/{cell.id}", text) for cell, text in reasons)
+    head = ("arm", "phase", "seed", "folder", "reason")
+    return Table("Failed and unfinished cells", head, rows, "These cells are excluded from the results.")
 
 
 def waiting_table(summaries: Sequence[Summary]) -> Table | None:
-    """Who waited for whom, mean over the runs; None where nobody did."""
-    waits = {one.arm: [waited_for(run) for run in one.runs] for one in summaries}
-    others = sorted({to for found in waits.values() for run in found for by_other in run.values() for to in by_other})
+    """Build a table of the mean time each worker waited for each other worker. Return None if none waited."""
+    waits = {summary.arm: [waited_for(run) for run in summary.runs] for summary in summaries}
+    others = sorted({rank for runs in waits.values() for run in runs for by_other in run.values() for rank in by_other})
     rows = []
-    for arm, found in waits.items():
-        for worker in sorted({worker for run in found for worker in run}):
-            means = [np.mean([run.get(worker, {}).get(other, 0.0) for run in found]) for other in others]
+    for arm, runs in waits.items():
+        for worker in sorted({worker for run in runs for worker in run}):
+            means = [np.mean([run.get(worker, {}).get(other, 0.0) for run in runs]) for other in others]
             rows.append((arm, str(worker), *(f"{mean:.3g}" for mean in means)))
     head = ("arm", "worker", *(f"for {other}" if other >= 0 else "for others" for other in others))
-    note = "Mean over runs. For itself: its own push was being applied."
-    return (
-        Table("Seconds that servers held a worker's pulls back, and for whom", head, tuple(rows), note)
-        if rows
-        else None
-    )
+    note = "Mean over runs. A worker waits for itself while its own push is being applied."
+    return Table("Pull wait time in seconds, by blocking worker", head, tuple(rows), note) if rows else None
 
 
 def resource_table(summaries: Sequence[Summary]) -> Table | None:
-    """CPU, memory and network of each process, medians over runs; None where nothing was measured."""
+    """Build a table of each process's median CPU, memory and network use. Return None without measurements."""
     rows = []
-    for one in summaries:
-        measured = [{peer.replace(":", " "): snapshot for peer, snapshot in run.peers.items()} for run in one.runs]
-        names = {*(name for found in measured for name in found)}
-        for name in sorted(names | {name for run in one.runs for name in run.outcome.processes}):
-            uses = [run.outcome.processes[name] for run in one.runs if name in run.outcome.processes]
-            peers = [found[name] for found in measured if name in found]
+    for summary in summaries:
+        measured = [{peer.replace(":", " "): snapshot for peer, snapshot in run.peers.items()} for run in summary.runs]
+        names = {*(name for snapshots in measured for name in snapshots)}
+        for name in sorted(names | {name for run in summary.runs for name in run.outcome.processes}):
+            uses = [run.outcome.processes[name] for run in summary.runs if name in run.outcome.processes]
+            peers = [snapshots[name] for snapshots in measured if name in snapshots]
             columns = (
                 [use.cpu_s for use in uses],
                 [use.peak_mb for use in uses],
                 [network_mb(peer, "sent") for peer in peers],
                 [network_mb(peer, "received") for peer in peers],
             )
-            rows.append((one.arm, name, *(f"{np.median(column):.4g}" if column else "–" for column in columns)))
+            rows.append((summary.arm, name, *(f"{np.median(column):.4g}" if column else "–" for column in columns)))
     head = ("arm", "process", "CPU s", "peak MB", "sent MB", "received MB")
     return Table("Processes", head, tuple(rows), "Medians over runs.") if rows else None
 
 
 def environment_table(environment: Mapping[str, object]) -> Table:
-    """As the sweep wrote it."""
+    """Build a table of the hardware and software recorded in environment.json."""
     rows = ((name, value if isinstance(value, str) else json.dumps(value)) for name, value in environment.items())
-    return Table("Where it ran", ("what", "value"), tuple(rows))
+    return Table("Environment", ("property", "value"), tuple(rows))
 
 
 _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "–": "--"}
@@ -215,8 +213,8 @@ _LATEX |= {character: f"\\{character}" for character in "&%$#_{}"}
 
 
 def latex(table: Table) -> str:
-    """A table environment for the package booktabs."""
-    lines = [[_for_latex(text) for text in row] for row in (table.head, *table.rows)]
+    """Format a table as a LaTeX `table` environment. Requires the booktabs package."""
+    lines = [[_escape_latex(text) for text in row] for row in (table.head, *table.rows)]
     head, *rows = [" & ".join(line) + r" \\" for line in lines]
     columns = "l" * len(table.head)
     return "\n".join(
@@ -230,23 +228,23 @@ def latex(table: Table) -> str:
             *rows,
             r"\bottomrule",
             r"\end{tabular}",
-            rf"\caption{{{_for_latex(table.note)}}}",
+            rf"\caption{{{_escape_latex(table.note)}}}",
             r"\end{table}",
             "",
         ]
     )
 
 
-def _for_latex(text: str) -> str:
+def _escape_latex(text: str) -> str:
     return "".join(_LATEX.get(character, character) for character in text)
 
 
 def markdown(table: Table) -> str:
-    """A table of GitHub's kind, a line for each row: of a text of several lines the last, as of a traceback."""
+    """Format a table as GitHub Markdown. Multi-line cells, such as tracebacks, keep only their last line."""
     rows = [table.head, ("---",) * len(table.head), *table.rows]
-    return "\n".join(f"| {' | '.join(_for_markdown(text) for text in row)} |" for row in rows)
+    return "\n".join(f"| {' | '.join(_escape_markdown(text) for text in row)} |" for row in rows)
 
 
-def _for_markdown(text: str) -> str:
+def _escape_markdown(text: str) -> str:
     lines = [line.strip() for line in text.splitlines() if line.strip()]
     return lines[-1].replace("|", r"\|") if lines else ""

@@ -1,4 +1,4 @@
-"""Links of a chosen speed for processes of this machine, by a token bucket in their transport: without root."""
+"""Network emulation for local processes using the transport's token bucket, which does not require root."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ps.transport.link_rates import Host, Layout
 
 
 def place_of(cell: Cell, folder: Path) -> Callable[[str], Place]:
-    """Where each process is started, by its name ("worker 0"); the table of the cell's links is in its folder."""
+    """Write links.json to `folder` and return a function that maps a process name ("worker 0") to its placement."""
     path = folder.resolve() / "links.json"
     layout_of(cell).write(path)
 
@@ -23,7 +23,7 @@ def place_of(cell: Cell, folder: Path) -> Callable[[str], Place]:
 
 
 def layout_of(cell: Cell) -> Layout:
-    """The cell's hosts and their links."""
+    """Return the cell's hosts, link rates and peer placement in the transport's format."""
     hosts = {}
     for name in sorted(set(cell.hosts.values())):
         link = cell.links.of(name)

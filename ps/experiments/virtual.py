@@ -1,7 +1,8 @@
-"""A cell in virtual time: every worker runs the script in this process, where `ps.connect()` is that worker's client.
+"""Execution of a sweep cell in the simulator (virtual time).
 
-Stop rules, figures and `run.jsonl` are those of `psctl run`, on the simulator's clock. One worker computes at a time,
-so what belongs to a process (global random state, the current folder) is shared by the scripts of all workers.
+Every worker runs the script in this process, and `ps.connect()` returns that worker's client. Stop rules, system
+metrics and `run.jsonl` work as in `psctl run`, on the simulated clock. Workers run one at a time and share process-wide
+state such as global random generators and the working directory.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from ps.sim.loop import Simulator
 from ps.sim.network import Host, Network
 from ps.types import PeerId, server_peer, worker_peer
 
-RESTART_S = 1.0  # from a worker's death until its script runs again
+RESTART_S = 1.0  # delay before a killed worker restarts
 
 
 def run_virtual(cell: Cell, folder: Path) -> dict[str, Any]:
-    """Runs the cell, writes `run.jsonl` into the folder. Returns: the outcome, as `outcome.json` has it."""
+    """Simulate the cell, write `run.jsonl` to `folder`, and return the contents for `outcome.json`."""
     sys.argv = [cell.script, *cell.args]
     sys.path.insert(0, str(Path(cell.script).parent))
     journal = Journal(sinks_of("jsonl"), lambda text: print(text, file=sys.stderr))
@@ -50,12 +51,12 @@ def run_virtual(cell: Cell, folder: Path) -> dict[str, Any]:
 
 @dataclass
 class VirtualRun:
-    """One run; it is also the control that its watch looks at."""
+    """One simulated run. It also stands in for the controller that the job monitor polls."""
 
     cell: Cell
     journal: Journal
     rules: list[Rule]
-    clients: dict[int, Client] = field(default_factory=dict)  # the last of each rank
+    clients: dict[int, Client] = field(default_factory=dict)  # latest incarnation by rank
     restarts: dict[int, int] = field(default_factory=dict)
     coming_back: set[int] = field(default_factory=set)
 
@@ -68,16 +69,16 @@ class VirtualRun:
         self.watch = Watch(self, self.rules, Plain(True), self.journal, figures, now=lambda: self.simulator.now)
 
     def execute(self) -> dict[str, Any]:
-        """From the first event to the last; the outcome."""
+        """Run the simulation to completion and return the outcome."""
         for rank in range(self.cell.config.workers):
             self.start(rank)
         self.simulator.at(TICK_S, self.look)
         self.simulator.run(lambda: self.simulator.is_quiet and not self.coming_back)
         outcome = self.watch.look()
-        reason, failed = outcome if outcome is not None else ("the workers have ended", False)
+        reason, failed = outcome if outcome is not None else ("all workers exited", False)
         if self.faults:
-            left = [fault.words for fault in self.faults]
-            reason, failed = missed(len(self.cell.faults), left, self.watch.clocks, reason), True
+            pending = [fault.words for fault in self.faults]
+            reason, failed = missed(len(self.cell.faults), pending, self.watch.clocks, reason), True
         self.watch.end(reason=reason, exit_code=int(failed), restarts=self.restarts, processes={})
         if failed:
             print(reason, file=sys.stderr)
@@ -95,26 +96,26 @@ class VirtualRun:
         }
 
     def start(self, rank: int) -> None:
-        """A worker, now."""
+        """Start or restart a worker at the current virtual time."""
         self.coming_back.discard(rank)
         self.simulator.run_worker(rank, self.train)
 
     def train(self, client: Client) -> None:
-        """What one worker does."""
+        """Run the training script as the worker that owns `client`."""
         self.clients[client.rank] = client
         token = HERE.set(client)
         try:
             runpy.run_path(self.cell.script, run_name="__main__")
-        except SystemExit as ended:
-            if ended.code not in (None, 0):
+        except SystemExit as exit:
+            if exit.code not in (None, 0):
                 raise
         finally:
             HERE.reset(token)
 
-    # ---- what a watch looks at --------------------------------------------------------------------------------------
+    # ---- Controller interface for the job monitor ----
 
     def status(self) -> dict[str, Any]:
-        """As `ControlServer.status`, as far as a watch needs it."""
+        """Return the subset of `ControlServer.status` that the job monitor needs."""
         core = self.simulator.controller.core
         failed = core.stopped is not None and core.stopped.failed
         return {
@@ -126,29 +127,29 @@ class VirtualRun:
         }
 
     def take_logs(self) -> list[Logged]:
-        """All that came since the last call."""
+        """Return the metrics logged since the previous call."""
         return self.logs.take()
 
     def stop(self, reason: str, failed: bool = False) -> None:
-        """Ends the job."""
+        """Stop the job."""
         self.simulator.stop(reason, failed)
 
     def measured(self, peer: str) -> dict[str, Any]:
-        """The snapshot of a worker or server. Raises: KeyError when there is none."""
-        kind, number = _parts(peer)
+        """Return a worker's or server's metrics snapshot. Raise KeyError if the peer does not exist."""
+        kind, number = _split_peer_id(peer)
         peers: Mapping[int, Any] = self.simulator.servers if kind == "server" else self.clients
-        found: dict[str, Any] = peers[number].metrics.snapshot().to_dict()
-        return found
+        snapshot: dict[str, Any] = peers[number].metrics.snapshot().to_dict()
+        return snapshot
 
     def _on_log(self, log: Log, now: float) -> None:
         self.logs.put(
             Logged(now - log.ago, int(log.worker), int(log.clock), dict(zip(log.names, log.values, strict=True)))
         )
 
-    # ---- as time goes by --------------------------------------------------------------------------------------------
+    # ---- Timers ----
 
     def look(self) -> None:
-        """Every TICK_S: logs, rules, faults."""
+        """Collect logs, evaluate stop rules, inject due faults, and schedule the next poll."""
         outcome = self.watch.look()
         clocks = progress(self.watch.status, 0.0).clocks
         for fault in [fault for fault in self.faults if outcome is None and clocks and min(clocks) >= fault.clock]:
@@ -157,8 +158,8 @@ class VirtualRun:
         self.simulator.at(self.simulator.now + TICK_S, self.look)
 
     def do(self, fault: Fault) -> None:
-        """Kills a worker, which comes back if it may, or a server; or cuts either off for a while."""
-        simulator, kind, number = self.simulator, *_parts(fault.kill or fault.cut or "")
+        """Inject a fault: partition or kill a peer. A killed worker restarts if `max_restarts` allows."""
+        simulator, kind, number = self.simulator, *_split_peer_id(fault.kill or fault.cut or "")
         if fault.cut is not None:
             peer = PeerId(fault.cut)
             simulator.links.cut(peer)
@@ -174,7 +175,7 @@ class VirtualRun:
 
 
 def network_of(cell: Cell) -> Network | None:
-    """The cell's links in the simulator; None where it has none: every message then takes 1 to 2 ms."""
+    """Return the cell's simulated network, or None for the default in which each message takes 1 to 2 ms."""
     if cell.links == Links():
         return None
     hosts = {}
@@ -186,18 +187,18 @@ def network_of(cell: Cell) -> Network | None:
 
 @dataclass(frozen=True)
 class Measured:
-    """What peers have measured, by name, made only for who asks."""
+    """A lookup of metrics snapshots by peer id that builds each snapshot on demand."""
 
     of: Callable[[str], dict[str, Any]]
 
     def get(self, peer: str, default: Any = None) -> Any:
-        """As of a dict."""
+        """Return the peer's snapshot, or `default` if the peer does not exist."""
         try:
             return self.of(peer)
         except KeyError:
             return default
 
 
-def _parts(peer: str) -> tuple[str, int]:
+def _split_peer_id(peer: str) -> tuple[str, int]:
     kind, _, number = peer.partition(":")
     return kind, int(number)

@@ -1,4 +1,4 @@
-"""Folders as `psctl sweep` leaves them, written by hand: the reader is held against the contract, not the writer."""
+"""Builders for synthetic sweep folders, so that readers are tested against the format and not the writer."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ COLUMNS = ("seconds", "rank", "clock", "commits", "pushed_mb", "pulled_mb", "met
 
 @dataclass
 class Ended:
-    """How a cell ended, and what it logged: rows of COLUMNS."""
+    """A synthetic run's outcome and logged rows, in the order of COLUMNS."""
 
     rows: list[Row] = field(default_factory=list)
     axis: str = "virtual"
     outcome: dict[str, Any] = field(default_factory=dict)
 
 
-Make = Callable[[Cell], Ended | None]  # None: it has begun and not ended
+Make = Callable[[Cell], Ended | None]  # returns None for a cell that started but did not finish
 
 
 def write_sweep(folder: Path, toml: str, make: Make, chosen: Mapping[str, Settings] | None = None) -> list[Cell]:
-    """Writes DIR = folder / "sweep", and gives its cells in the order in which they ran."""
+    """Write a sweep to `folder / "sweep"` and return its cells in execution order."""
     (folder / "train.py").write_text("")
     sweep = folder / "sweep"
     sweep.mkdir()
@@ -49,23 +49,23 @@ def write_sweep(folder: Path, toml: str, make: Make, chosen: Mapping[str, Settin
     return cells
 
 
-def write_cell(sweep: Path, cell: Cell, ended: Ended | None) -> None:
-    """cells/ID of one cell."""
+def write_cell(sweep: Path, cell: Cell, run: Ended | None) -> None:
+    """Write one cell's cells/ID folder."""
     folder = sweep / "cells" / cell.id
     folder.mkdir(parents=True)
     (folder / "cell.json").write_text(cell.model_dump_json())
-    (folder / "output.log").write_text("it begins\nit goes on\n")
-    if ended is None:
+    (folder / "output.log").write_text("first line\nlast line\n")
+    if run is None:
         return
-    if ended.rows:
+    if run.rows:
         columns: dict[str, list[Any]] = {
-            name: list(column) for name, column in zip(COLUMNS, zip(*ended.rows, strict=True), strict=True)
+            name: list(column) for name, column in zip(COLUMNS, zip(*run.rows, strict=True), strict=True)
         }
-        own = {"cell": cell.id, "arm": cell.arm, "phase": cell.phase, "seed": cell.seed, "world": cell.world}
-        own |= {"axis": ended.axis, "settings": json.dumps(cell.settings)}
-        columns |= {name: [value] * len(ended.rows) for name, value in own.items()}
+        constants = {"cell": cell.id, "arm": cell.arm, "phase": cell.phase, "seed": cell.seed, "world": cell.world}
+        constants |= {"axis": run.axis, "settings": json.dumps(cell.settings)}
+        columns |= {name: [value] * len(run.rows) for name, value in constants.items()}
         parquet.write_table(pa.table(columns), folder / "points.parquet")
-    last = ended.rows[-1][0] if ended.rows else 0.0
+    last = run.rows[-1][0] if run.rows else 0.0
     outcome: dict[str, Any] = {
         "exit_code": 0,
         "reason": None,
@@ -76,18 +76,19 @@ def write_cell(sweep: Path, cell: Cell, ended: Ended | None) -> None:
         "links": "virtual",
         "peers": {},
     }
-    (folder / "outcome.json").write_text(json.dumps(outcome | {"processes": {}} | ended.outcome))
+    (folder / "outcome.json").write_text(json.dumps(outcome | {"processes": {}} | run.outcome))
 
 
 def logged(values: list[float], metric: str = "accuracy", every_s: float = 1.0, mb: float = 2.0) -> list[Row]:
-    """One value after the other by rank 0: `every_s` seconds, 2 clocks, 4 commits, and so many MB each way apart."""
+    """Return rank 0 rows for `values`, spaced by `every_s` seconds, 2 clocks, 4 commits and `mb` MB each way."""
     return [
-        (every_s * at, 0, 2 * at, 4.0 * at, mb * at, mb * at, metric, value) for at, value in enumerate(values, start=1)
+        (every_s * index, 0, 2 * index, 4.0 * index, mb * index, mb * index, metric, value)
+        for index, value in enumerate(values, start=1)
     ]
 
 
 def worker_peer(compute_s: float, wait_s: float, clocks: int = 10) -> dict[str, Any]:
-    """A worker's measures; each clock but the first is measured from tick to tick, and takes a second."""
+    """Return a worker snapshot in which every clock after the first takes one second."""
     metrics = Metrics()
     for clock in range(clocks):
         if clock:
@@ -100,7 +101,7 @@ def worker_peer(compute_s: float, wait_s: float, clocks: int = 10) -> dict[str, 
 
 
 def server_peer(gate_s: Mapping[tuple[int, int], float], staleness: list[int]) -> dict[str, Any]:
-    """A server's measures. gate_s: by who waited and for whom."""
+    """Return a server snapshot. `gate_s` maps (blocked rank, blocking rank) to seconds."""
     metrics = Metrics()
     for (worker, other), seconds in gate_s.items():
         metrics.observe("gate_wait", seconds, worker=worker, waited_for=other)

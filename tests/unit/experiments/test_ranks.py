@@ -1,4 +1,4 @@
-"""What ranks write is read as it comes: clocks, the begin, and when a stop rule holds."""
+"""Tests for incrementally reading the metrics log of torch.distributed baselines."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ def write(log: Log, *rows: tuple[float, int, int, float], end: str = "\n") -> No
             file.write(json.dumps(row) + end)
 
 
-def test_rules_see_each_row_once_and_whole(tmp_path: Path) -> None:
+def test_stop_rules_see_each_complete_row_once(tmp_path: Path) -> None:
     log = Log(tmp_path / "run.jsonl", size=2)
-    low = stop_when("loss<=0.3")
-    assert log.look([low]) is None
+    rule = stop_when("loss<=0.3")
+    assert log.look([rule]) is None
     write(log, (2.0, 0, 5, 0.9), (1.5, 1, 4, 0.8))
-    write(log, (3.0, 0, 6, 0.2), end="")  # not all of the line is there
-    assert log.look([low]) is None
+    write(log, (3.0, 0, 6, 0.2), end="")  # incomplete line
+    assert log.look([rule]) is None
     assert log.clocks == [5, 4]
     with log.path.open("a") as file:
         file.write("\n")
-    assert log.look([low]) == "--stop-when loss<=0.3: worker 0 logged 0.2"
+    assert log.look([rule]) == "--stop-when loss<=0.3: worker 0 logged 0.2"
     assert log.clocks == [6, 4]
-    assert log.look([low]) is None, "a row that was seen holds no more"
+    assert log.look([rule]) is None, "a row must not trigger the rule twice"
 
 
-def test_clocks_are_those_of_the_ranks_that_tell(tmp_path: Path) -> None:
+def test_clock_limit_ignores_silent_ranks(tmp_path: Path) -> None:
     log = Log(tmp_path / "run.jsonl", size=3)
     write(log, (1.0, 0, 9, 1.0))
     assert log.look([stop_after("10clocks")]) is None
@@ -42,19 +42,19 @@ def test_clocks_are_those_of_the_ranks_that_tell(tmp_path: Path) -> None:
     assert log.look([stop_after("10clocks")]) == "--stop-after 10clocks is reached"
 
 
-def test_the_begin_is_told_by_our_clock_not_by_theirs(tmp_path: Path) -> None:
+def test_start_time_ignores_rank_timestamps(tmp_path: Path) -> None:
     log = Log(tmp_path / "run.jsonl", size=1)
-    told: list[float | None] = []
+    starts: list[float | None] = []
     before = log.seconds
     for row in ([], [(5000.0, 0, 1, 0.9)], [(1.0, 0, 2, 0.8)]):
         write(log, *row)
         log.look([])
-        told.append(log.began)
-    assert told[0] is None and told[1] == told[2]
-    assert told[1] is not None and before <= told[1] <= log.seconds
+        starts.append(log.began)
+    assert starts[0] is None and starts[1] == starts[2]
+    assert starts[1] is not None and before <= starts[1] <= log.seconds
 
 
-def test_what_two_ranks_have_written_into_is_passed_over(tmp_path: Path) -> None:
+def test_interleaved_lines_are_skipped(tmp_path: Path) -> None:
     log = Log(tmp_path / "run.jsonl", size=2)
     with log.path.open("a") as file:
         file.write('{"time": 1.0, "ra{"time": 1.0, "rank": 1}\nk": 0, "clock": 1}\n\n7\n')
@@ -64,18 +64,18 @@ def test_what_two_ranks_have_written_into_is_passed_over(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ('{"time": 1.0, "rank": 0, "name": "loss", "value": 1.0}', "expected time, rank, clock, name and value, got "),
         ('{"time": 1.0, "rank": 2, "clock": 1, "name": "loss", "value": 1.0}', "rank: expected 0 to 1, got 2"),
         ('{"time": 1.0, "rank": -2, "clock": 1, "name": "loss", "value": 1.0}', "rank: expected 0 to 1, got -2"),
     ],
 )
-def test_a_wrong_line_is_named(tmp_path: Path, line: str, said: str) -> None:
+def test_invalid_row_error_names_line(tmp_path: Path, line: str, message: str) -> None:
     log = Log(tmp_path / "run.jsonl", size=2)
     write(log, (1.0, 0, 1, 1.0))
     log.look([])
     with log.path.open("a") as file:
         file.write(line + "\n")
-    with pytest.raises(ConfigError, match=rf"^{log.path}:2: {said}"):
+    with pytest.raises(ConfigError, match=rf"^{log.path}:2: {message}"):
         log.look([])

@@ -1,4 +1,4 @@
-"""What a sweep does with its folder: whose it is, what is left of a start that was broken off, what is damaged."""
+"""Tests for a sweep's output folder: locking, resuming, and handling of corrupt files."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ best = "min"
 PLAIN = TOML.replace("{lr}", "0.1").replace(TOML[TOML.index("[tune]") : TOML.index("[report]")], "")
 
 
-class Said:
-    """What a sweep shows, kept."""
+class RecordingView:
+    """A sweep view that records messages."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, why: str) -> None: ...
+    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
 
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None: ...
 
@@ -53,101 +53,101 @@ class Said:
         self.lines.append(text)
 
 
-def sweep_of(folder: Path, toml: str = PLAIN) -> Sweep:
+def make_sweep(folder: Path, toml: str = PLAIN) -> Sweep:
     (folder / "train.py").touch()
     (folder / "e.toml").write_text(toml)
-    return Sweep(folder / "e.toml", folder / "sweep", 1, Said())
+    return Sweep(folder / "e.toml", folder / "sweep", 1, RecordingView())
 
 
 def tuned(cell: Cell) -> Ended:
     return Ended([*logged([0.5], metric="loss"), *logged([float(str(cell.tuned["lr"]))], metric="val")])
 
 
-def test_a_sweep_that_is_refused_leaves_the_file_of_the_one_that_runs(tmp_path: Path) -> None:
-    with closing(sweep_of(tmp_path)) as first:
+def test_concurrent_sweep_is_rejected_without_overwriting_experiment(tmp_path: Path) -> None:
+    with closing(make_sweep(tmp_path)) as first:
         first.prepare()
-        words = "expected a folder of its own, got one that a sweep works in"
-        with closing(sweep_of(tmp_path, PLAIN + "# edited")) as second, pytest.raises(ConfigError, match=words):
+        message = "Another sweep is using this folder"
+        with closing(make_sweep(tmp_path, PLAIN + "# edited")) as second, pytest.raises(ConfigError, match=message):
             second.prepare()
         assert (tmp_path / "sweep" / "experiment.toml").read_text() == PLAIN
-    with closing(sweep_of(tmp_path)) as third:
+    with closing(make_sweep(tmp_path)) as third:
         third.prepare()
 
 
-def test_the_environment_is_written_where_an_earlier_start_was_broken_off_before(tmp_path: Path) -> None:
+def test_missing_environment_file_is_written_on_resume(tmp_path: Path) -> None:
     for _ in range(2):
-        with closing(sweep_of(tmp_path)) as sweep:
+        with closing(make_sweep(tmp_path)) as sweep:
             sweep.prepare()
-        described = tmp_path / "sweep" / "environment.json"
-        assert "python" in json.loads(described.read_text())
-        described.unlink()
+        environment_path = tmp_path / "sweep" / "environment.json"
+        assert "python" in json.loads(environment_path.read_text())
+        environment_path.unlink()
 
 
-def full(path: Path, text: str) -> None:
-    """As `Path.write_text` where the disk is full."""
+def write_to_full_disk(path: Path, text: str) -> None:
+    """Imitate `Path.write_text` on a full disk."""
     path.open("w").close()
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_the_same_command_goes_on_after_a_full_disk(
+def test_prepare_succeeds_after_full_disk_is_cleared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new: bool
 ) -> None:
     if not is_new:
-        with closing(sweep_of(tmp_path)) as sweep:
+        with closing(make_sweep(tmp_path)) as sweep:
             sweep.prepare()
-    with closing(sweep_of(tmp_path)) as sweep, monkeypatch.context() as patched:
-        patched.setattr(Path, "write_text", full)
-        with pytest.raises(ConfigError, match="expected a folder to write in, got No space left on device"):
+    with closing(make_sweep(tmp_path)) as sweep, monkeypatch.context() as patched:
+        patched.setattr(Path, "write_text", write_to_full_disk)
+        with pytest.raises(ConfigError, match="Cannot write to this folder: No space left on device"):
             sweep.prepare()
-    with closing(sweep_of(tmp_path)) as sweep:
+    with closing(make_sweep(tmp_path)) as sweep:
         sweep.prepare()
     assert (tmp_path / "sweep" / "experiment.toml").read_text() == PLAIN
 
 
-def test_a_cell_that_the_disk_has_no_room_for_leaves_a_sweep_that_can_be_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with closing(sweep_of(tmp_path)) as sweep, monkeypatch.context() as patched:
+def test_sweep_stays_readable_after_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(make_sweep(tmp_path)) as sweep, monkeypatch.context() as patched:
         sweep.prepare()
-        patched.setattr(Path, "write_text", full)
+        patched.setattr(Path, "write_text", write_to_full_disk)
         assert not sweep.run()
     [cell] = (tmp_path / "sweep" / "cells").iterdir()
-    assert list(cell.iterdir()), "it was begun"
-    found = read_results(tmp_path / "sweep")
-    assert (found.runs, found.begun, found.missing) == ((), (), 1)
+    assert list(cell.iterdir()), "the cell must have been started"
+    results = read_results(tmp_path / "sweep")
+    assert (results.runs, results.begun, results.missing) == ((), (), 1)
 
 
-def test_the_other_experiment_is_named(tmp_path: Path) -> None:
-    with closing(sweep_of(tmp_path)) as sweep:
+def test_folder_of_other_experiment_is_rejected(tmp_path: Path) -> None:
+    with closing(make_sweep(tmp_path)) as sweep:
         sweep.prepare()
-    words = "expected results of f, got those of e; use --out"
-    with closing(sweep_of(tmp_path, PLAIN.replace('"e"', '"f"'))) as sweep, pytest.raises(ConfigError, match=words):
+    message = "holds results of experiment e, not f. Choose another with --out"
+    with closing(make_sweep(tmp_path, PLAIN.replace('"e"', '"f"'))) as sweep, pytest.raises(ConfigError, match=message):
         sweep.prepare()
 
 
-def test_a_damaged_choice_and_damaged_points_of_tuning_are_named(tmp_path: Path) -> None:
+def test_corrupt_tuning_file_error_names_file(tmp_path: Path) -> None:
     cells = write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
     chosen = tmp_path / "sweep" / CHOSEN
     chosen.write_text("{")
-    with pytest.raises(ConfigError, match=r"chosen.json: expected a JSON object, got a file that fails with"):
-        sweep_of(tmp_path, TOML).run()
+    with pytest.raises(ConfigError, match=r"chosen.json: Cannot read this JSON file"):
+        make_sweep(tmp_path, TOML).run()
     chosen.unlink()
     (tmp_path / "sweep" / "cells" / cells[0].id / "points.parquet").write_bytes(b"PAR1")
-    with pytest.raises(ConfigError, match=r"points.parquet: expected a Parquet file of a sweep, got one that fails"):
-        sweep_of(tmp_path, TOML).run()
+    with pytest.raises(ConfigError, match=r"points.parquet: Cannot read this Parquet file"):
+        make_sweep(tmp_path, TOML).run()
 
 
-def test_a_choice_that_cannot_be_written_stops_the_sweep_with_a_line(tmp_path: Path) -> None:
+def test_unwritable_tuning_result_stops_sweep(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
     (tmp_path / "sweep" / f"{CHOSEN}.part").mkdir()
-    sweep = sweep_of(tmp_path, TOML)
+    sweep = make_sweep(tmp_path, TOML)
     assert not sweep.run() and sweep.broken
-    assert isinstance(sweep.view, Said) and sweep.view.lines[-1].startswith("stopped: [Errno 21] Is a directory")
+    assert isinstance(sweep.view, RecordingView) and sweep.view.lines[-1].startswith(
+        "Sweep stopped: [Errno 21] Is a directory"
+    )
 
 
-def test_of_two_versions_of_the_script_the_one_that_was_swept_last_is_reported(tmp_path: Path) -> None:
-    """A, then B, then A again, of which all cells are done."""
+def test_report_uses_most_recently_swept_script_version(tmp_path: Path) -> None:
+    """Sweep version A, then B, then A again, whose cells are already finished."""
     [first] = write_sweep(tmp_path, PLAIN, lambda cell: Ended(logged([1.0], metric="loss")))
     (tmp_path / "train.py").write_text("edited")
     [second] = final_cells(parse_experiment(tmp_path / "e.toml", PLAIN), tmp_path, {"e": {}})
@@ -156,38 +156,38 @@ def test_of_two_versions_of_the_script_the_one_that_was_swept_last_is_reported(t
     assert [run.cell.id for run in read_results(tmp_path / "sweep").runs] == [second.id]
     os.utime(tmp_path / "sweep" / "cells" / second.id / "cell.json", (2, 2))
     (tmp_path / "train.py").write_text("")
-    assert sweep_of(tmp_path).run()
+    assert make_sweep(tmp_path).run()
     assert [run.cell.id for run in read_results(tmp_path / "sweep").runs] == [first.id]
 
 
-def test_tuning_needs_what_its_own_world_needs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(netlab, "missing", lambda: "expected root, got none")
-    with pytest.raises(ConfigError, match=r"tune.world: expected root, got none; or choose tune.world = virtual$"):
-        sweep_of(tmp_path, TOML.replace("[tune]", '[tune]\nworld = "netlab"'))
+def test_tuning_world_sets_requirements_and_parallelism(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(netlab, "missing", lambda: "Not root")
+    with pytest.raises(ConfigError, match=r"tune.world: Not root. To simulate instead, set tune.world = 'virtual'.$"):
+        make_sweep(tmp_path, TOML.replace("[tune]", '[tune]\nworld = "netlab"'))
     experiment = parse_experiment(tmp_path / "e.toml", TOML.replace("[tune]", '[tune]\nworld = "processes"'))
     assert jobs_for(experiment, None) == 1
 
 
-@pytest.mark.parametrize(("world", "least_s"), [("virtual", 0.0), ("netlab", netlab.COMMAND_S)])
-def test_hosts_can_be_removed_before_a_cell_that_is_to_end_is_killed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, world: str, least_s: float
+@pytest.mark.parametrize(("world", "min_grace_s"), [("virtual", 0.0), ("netlab", netlab.COMMAND_S)])
+def test_kill_grace_period_covers_netlab_cleanup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, world: str, min_grace_s: float
 ) -> None:
     graces: list[float] = []
 
     def supervisor(show: object, warn: object, logs: Path, grace_s: float) -> None:
         graces.append(grace_s)
-        raise OSError("that is all")
+        raise OSError("stop here")
 
     monkeypatch.setattr(netlab, "missing", lambda: None)
     monkeypatch.setattr(sweep, "Supervisor", supervisor)
-    with closing(sweep_of(tmp_path, PLAIN.replace("[run]", f'world = "{world}"\n[run]'))) as work:
+    with closing(make_sweep(tmp_path, PLAIN.replace("[run]", f'world = "{world}"\n[run]'))) as work:
         work.prepare()
         assert not work.run()
-    assert [grace_s > least_s for grace_s in graces] == [True]
+    assert [grace_s > min_grace_s for grace_s in graces] == [True]
 
 
 @pytest.mark.parametrize(
-    ("outcome", "ended_well"),
+    ("outcome", "is_valid"),
     [
         (None, False),
         ({}, False),
@@ -198,13 +198,13 @@ def test_hosts_can_be_removed_before_a_cell_that_is_to_end_is_killed(
         ({"exit_code": 1, "reason": "worker 0: killed by SIGKILL"}, False),
     ],
 )
-def test_a_cell_has_ended_well_by_itself_or_by_the_peer_that_its_fault_kills(
-    tmp_path: Path, outcome: dict[str, Any] | None, ended_well: bool
+def test_result_is_valid_after_success_or_injected_kill(
+    tmp_path: Path, outcome: dict[str, Any] | None, is_valid: bool
 ) -> None:
     (tmp_path / "train.py").write_text("")
     toml = PLAIN.replace("[report]", '[[faults]]\nclock = 3\nkill = "worker:1"\n[report]')
     [cell] = final_cells(parse_experiment(tmp_path / "e.toml", toml), tmp_path, {"e": {}})
-    assert has_ended_well(cell, outcome) is ended_well
+    assert has_ended_well(cell, outcome) is is_valid
 
 
 def run(monkeypatch: pytest.MonkeyPatch, folder: Path, cell: Cell, environment: str = "{}") -> int:
@@ -214,42 +214,42 @@ def run(monkeypatch: pytest.MonkeyPatch, folder: Path, cell: Cell, environment: 
     return runner.main()
 
 
-def test_a_script_that_was_edited_since_its_cell_was_made_is_not_run(
+def test_runner_rejects_edited_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "train.py").write_text("")
     cell = tuning_cells(parse_experiment(tmp_path / "e.toml", TOML), tmp_path)[0]
-    (tmp_path / "train.py").write_text("raise AssertionError('it runs')")
+    (tmp_path / "train.py").write_text("raise AssertionError('must not run')")
     assert run(monkeypatch, tmp_path, cell) == 2
-    assert "script: expected the file as the sweep found it, got an edited one" in capsys.readouterr().err
+    assert "script: The file changed after the sweep started" in capsys.readouterr().err
 
 
-def test_a_cell_whose_environment_is_damaged_is_not_run(
+def test_runner_rejects_corrupt_environment_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (tmp_path / "train.py").write_text("raise AssertionError('it runs')")
+    (tmp_path / "train.py").write_text("raise AssertionError('must not run')")
     cell = tuning_cells(parse_experiment(tmp_path / "e.toml", TOML), tmp_path)[0]
     assert run(monkeypatch, tmp_path, cell, '{"python": ') == 2
-    said = capsys.readouterr().err
-    assert "environment.json: expected a JSON object, got a file that fails with: " in said and said.count("\n") == 1
+    stderr = capsys.readouterr().err
+    assert "environment.json: Cannot read this JSON file: " in stderr and stderr.count("\n") == 1
 
 
-def test_a_run_in_virtual_time_whose_log_was_cut_off_is_no_result(
+def test_truncated_simulation_log_produces_no_outcome(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def cut_off(cell: Cell, folder: Path) -> dict[str, Any]:
+    def write_truncated_log(cell: Cell, folder: Path) -> dict[str, Any]:
         (folder / "run.jsonl").write_text('{"event": "start"}\n{"time": 1, "ra')
         return {"exit_code": 0, "began": 0.0}
 
-    monkeypatch.setattr(runner, "run_virtual", cut_off)
+    monkeypatch.setattr(runner, "run_virtual", write_truncated_log)
     (tmp_path / "train.py").write_text("")
     cell = tuning_cells(parse_experiment(tmp_path / "e.toml", TOML), tmp_path)[0]
     assert run(monkeypatch, tmp_path, cell) == 2
-    assert "run.jsonl: expected the run's end in its last line, got none" in capsys.readouterr().err
+    assert "run.jsonl: The log is truncated" in capsys.readouterr().err
     assert not (tmp_path / "cells" / cell.id / "outcome.json").exists()
 
 
-def test_a_run_that_could_not_begin_has_said_why_last(
+def test_startup_error_is_last_output_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def broken(options: object, make_control: object) -> int:
@@ -260,7 +260,7 @@ def test_a_run_that_could_not_begin_has_said_why_last(
     (tmp_path / "train.py").write_text("")
     toml = PLAIN.replace("[run]", 'world = "processes"\n[run]')
     [cell] = final_cells(parse_experiment(tmp_path / "e.toml", toml), tmp_path, {"e": {}})
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as raised:
         run(monkeypatch, tmp_path, cell)
-    assert ended.value.code == 1
+    assert raised.value.code == 1
     assert capsys.readouterr().err == "psctl run: no port is free\n"

@@ -1,4 +1,4 @@
-"""Faults of a cell in virtual time: what they do to workers that are through, and a run that ends before them."""
+"""Tests for fault injection in simulated cells."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ best = "min"
 """
 
 
-def outcome(folder: Path, head: str, *faults: tuple[int, str]) -> dict[str, Any]:
-    """Of a run with `head` before its file, whose worker 0 does 20 steps and worker 1 60."""
+def simulate(folder: Path, head: str, *faults: tuple[int, str]) -> dict[str, Any]:
+    """Simulate FILE, prefixed with `head`, and return the outcome. Worker 0 runs 20 steps and worker 1 runs 60."""
     (folder / "train.py").write_text(SCRIPT)
     tables = "".join(f'[[faults]]\nclock = {clock}\nkill = "{peer}"\n' for clock, peer in faults)
     (folder / "e.toml").write_text(head + FILE + tables)
@@ -52,32 +52,32 @@ def outcome(folder: Path, head: str, *faults: tuple[int, str]) -> dict[str, Any]
     return VirtualRun(cell, Journal({}, pytest.fail), rules).execute()
 
 
-def test_a_worker_that_is_through_is_not_started_again(tmp_path: Path) -> None:
-    found = outcome(tmp_path, "", (40, "worker:0"))
-    assert (found["exit_code"], found["restarts"], found["clocks"]) == (0, {}, [20, 60])
+def test_finished_worker_is_not_restarted(tmp_path: Path) -> None:
+    result = simulate(tmp_path, "", (40, "worker:0"))
+    assert (result["exit_code"], result["restarts"], result["clocks"]) == (0, {}, [20, 60])
 
 
-def test_who_is_dead_already_is_not_killed_twice(tmp_path: Path) -> None:
-    found = outcome(tmp_path, "", (10, "worker:0"), (10, "worker:0"))
-    assert (found["exit_code"], found["restarts"]) == (0, {0: 1})
+def test_dead_worker_is_not_killed_twice(tmp_path: Path) -> None:
+    result = simulate(tmp_path, "", (10, "worker:0"), (10, "worker:0"))
+    assert (result["exit_code"], result["restarts"]) == (0, {0: 1})
 
 
-def test_a_fault_that_has_not_happened_fails_the_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    found = outcome(tmp_path, "", (10, "worker:1"), (500, "worker:0"))
-    assert (found["exit_code"], found["restarts"]) == (1, {1: 1})
-    assert found["reason"].startswith(
+def test_untriggered_fault_fails_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    result = simulate(tmp_path, "", (10, "worker:1"), (500, "worker:0"))
+    assert (result["exit_code"], result["restarts"]) == (1, {1: 1})
+    assert result["reason"].startswith(
         "faults: expected all to happen, 1 of 2 has not: kill worker:0 at clock 500; the run ended at clocks 20 to "
     )
-    assert found["reason"] in capsys.readouterr().err
+    assert result["reason"] in capsys.readouterr().err
 
 
-def test_a_stop_rule_that_holds_before_the_fault_fails_the_run(tmp_path: Path) -> None:
-    found = outcome(tmp_path, 'stop_after = "5s"\n', (30, "worker:1"))
-    assert found["exit_code"] == 1 and found["restarts"] == {}
-    assert "kill worker:1 at clock 30" in found["reason"]
-    assert found["reason"].endswith(": --stop-after 5s is reached")
+def test_stopping_before_fault_fails_run(tmp_path: Path) -> None:
+    result = simulate(tmp_path, 'stop_after = "5s"\n', (30, "worker:1"))
+    assert result["exit_code"] == 1 and result["restarts"] == {}
+    assert "kill worker:1 at clock 30" in result["reason"]
+    assert result["reason"].endswith(": --stop-after 5s is reached")
 
 
-def test_a_fault_that_the_stop_rule_leaves_no_room_for_is_refused(tmp_path: Path) -> None:
+def test_fault_at_or_after_clock_limit_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"faults: expected a clock below 30, where stop_after ends the run, got 30"):
-        outcome(tmp_path, 'stop_after = "30clocks"\n', (30, "worker:1"))
+        simulate(tmp_path, 'stop_after = "30clocks"\n', (30, "worker:1"))

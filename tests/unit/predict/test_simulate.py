@@ -113,7 +113,7 @@ def test_ranks_are_refused(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
     with pytest.raises(ConfigError, match="ddp, none: launch: expected a cluster of ours to predict, got ranks"):
         predict_experiment(made, tmp_path, [profile()], 5)
-    with pytest.raises(ConfigError, match="launch: expected world = processes or netlab for ranks, got virtual"):
+    with pytest.raises(ConfigError, match=r"launch: .ranks. cannot be simulated"):
         check_workers(experiment(tmp_path, text), tmp_path)
 
 
