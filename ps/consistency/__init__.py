@@ -1,8 +1,9 @@
-"""Consistency models, one per file: who may read when, what happens to a push, what travels when.
+"""Consistency models: when a worker may read, how pushes are committed, and how often workers communicate.
 
-Spelled `bsp`, `ssp:staleness=3`, `async`, `downpour:push_every=5,pull_every=5,local_lr=0.01`, `quorum:n=3`,
-`local:every=20,local_lr=0.1`, `local:every=20,fragments=4,overlap=2`, `async_local:every=20`, `easgd:alpha=0.2`, or
-`package.module:Class:key=value` for one's own.
+A model is selected by a spec string: `bsp`, `ssp:staleness=3`, `async`,
+`downpour:push_every=5,pull_every=5,local_lr=0.01`, `quorum:n=3`, `local:every=20,local_lr=0.1`,
+`local:every=20,fragments=4,overlap=2`, `async_local:every=20`, `easgd:alpha=0.2`, or `package.module:Class:key=value`
+for a custom class.
 """
 
 from __future__ import annotations
@@ -32,7 +33,14 @@ CONSISTENCY: dict[str, type[Consistency]] = {
 
 
 def consistency(spec: str) -> Consistency:
-    """The model that `spec` spells. Raises: ConfigError naming what is wrong and what is known."""
+    """Build a consistency model from a spec string.
+
+    Args:
+        spec: The model's name and options, such as `ssp:staleness=3`.
+
+    Raises:
+        ConfigError: The name or an option is unknown, or a value is out of range.
+    """
     model = build("consistency", CONSISTENCY, spec)
     if not isinstance(model, Consistency):
         raise ConfigError(f"consistency: expected a subclass of ps.consistency.Consistency, got {spec!r}")

@@ -1,4 +1,4 @@
-"""Asynchronous SGD, plain and in DistBelief's Downpour form."""
+"""Asynchronous SGD and its Downpour variant from DistBelief."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True)
 class Asynchronous(Consistency):
-    """Nobody waits for anybody; every push commits on arrival (Dean et al., NIPS 2012, section 4.1)."""
+    """Asynchronous SGD: reads never block, and each push is committed as soon as it arrives.
+
+    Reference: Dean et al., NIPS 2012, section 4.1.
+    """
 
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
-        return version_E >= 0  # all of them
+        return version_E >= 0  # always true
 
     def commit(self, live: int) -> OnArrival:
         return OnArrival(rate=1 / live)
@@ -24,18 +27,22 @@ class Asynchronous(Consistency):
 
 @dataclass(frozen=True)
 class Downpour(Asynchronous):
-    """Fetches every `pull_every` clocks, pushes the sum of its gradients every `push_every` clocks.
+    """Downpour SGD: pull every `pull_every` clocks and push the accumulated gradient every `push_every` clocks.
 
-    Between fetches the replica steps by `local_lr`, else as the servers would if all workers had its gradients (Dean et
-    al., NIPS 2012, section 4.1: at the same rate), where their steps add up: sgd, momentum, nesterov. 0: it stays, so
-    the gradients of one push are all of the same values. Warm start: until a slice has `warm_start` commits only the
-    first live worker reads it, the others wait at their first clock.
+    Between pulls, a worker updates its cached parameters with learning rate `local_lr`. By default it takes the step
+    that the servers would take if all workers had its gradient, which requires sgd, momentum or nesterov. With
+    `local_lr=0` the cache does not change, so all gradients between two pulls use the same parameters.
+
+    Until a slice has `warm_start` commits, only the lowest live rank may read it. The other workers wait at their first
+    clock.
+
+    Reference: Dean et al., NIPS 2012, section 4.1.
     """
 
-    push_every: Annotated[int, Field(ge=1)] = 1  # clocks between two pushes
-    pull_every: Annotated[int, Field(ge=1)] = 1  # clocks between two pulls
-    local_lr: Annotated[float, Field(ge=0)] | None = None  # rate of own steps; None: the servers'; 0: no steps
-    warm_start: Annotated[int, Field(ge=0)] = 0  # commits of one worker before the others begin
+    push_every: Annotated[int, Field(ge=1)] = 1  # clocks between pushes
+    pull_every: Annotated[int, Field(ge=1)] = 1  # clocks between pulls
+    local_lr: Annotated[float, Field(ge=0)] | None = None  # local learning rate; None: as the servers; 0: off
+    warm_start: Annotated[int, Field(ge=0)] = 0  # commits that one worker makes before the others start
 
     @property
     def cadence(self) -> Cadence:

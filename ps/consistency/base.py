@@ -1,4 +1,7 @@
-"""The three answers that a consistency model gives, and nothing else."""
+"""The consistency model interface: a read gate, a commit policy and a communication schedule.
+
+Arrays with the suffix `_E` have one entry per slice in the request.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +14,54 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True, slots=True)
 class OnArrival:
-    """Every push is one commit, at once. `rate` multiplies the learning rate (1 / live workers)."""
+    """Asynchronous commit policy: each push is applied immediately as a separate commit.
+
+    Attributes:
+        rate: Learning-rate multiplier, usually 1 / number of live workers.
+    """
 
     rate: float
 
 
 @dataclass(frozen=True, slots=True)
 class Gather:
-    """Pushes of one round are gathered and committed as one aggregated step when `quorum` workers have finished it.
+    """Synchronous commit policy: the pushes of a round are aggregated into one commit.
 
-    The round of a push: `by="clock"` its slice's clock // `clocks` (every live worker takes part in every round);
-    `by="version"` the version it was computed on (who comes too late is refused, and goes on from the newer version).
+    Attributes:
+        quorum: Number of workers that must finish a round before it is committed.
+        by: How a push is assigned to a round. With "clock", the round is the slice's clock // `clocks`, and every live
+            worker takes part in every round. With "version", it is the version that the gradient was computed on; a
+            late push is rejected, and its worker continues from the newer version.
+        clocks: Clocks per round.
     """
 
     quorum: int
     by: Literal["clock", "version"] = "clock"
-    clocks: int = 1  # clocks per round
+    clocks: int = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Cadence:
-    """What travels when, in clocks. Off-cadence calls are answered from the worker's replica.
+    """A worker's communication schedule. Calls between scheduled exchanges use the worker's cache.
 
-    `carries`: the accumulated `gradient`, or the `delta` (values at the last pull - replica now) that the server
-    optimizer takes as a gradient. `local_lr` steps the replica at each push; None: no replica is kept, unless
-    it `follows`: then it steps as the servers would if all workers had the same gradient.
-    `elastic`: the replica is the worker's own for good; at the end of a round the values are pulled beside it, this
-    share of (replica - values) is taken off the replica and is the delta, which the servers add.
-    `fragments`: slices are dealt out to so many, in the order of registration; their rounds end one after the other,
-    `stretch` clocks apart. `overlap`: clocks from the end of a round until its outcome is taken in, which is then
-    asked for ahead. `mix`: share of the worker's own values in what it takes in.
-    `lazy`: a pull is served from the worker's cache while the gate is open for the cached copy.
-
-    What follows from that: `stretch`, the clocks between two exchanges of a worker: of a round, where all slices end
-    theirs together. `steps_locally`: between two fetches pulls are answered from a replica with this worker's own steps
-    in it. `accumulates`: pushes are summed on the worker (or are in its replica) and travel with a tick.
+    Attributes:
+        push_every: Clocks between pushes.
+        pull_every: Clocks between pulls.
+        carries: Content of a push: the accumulated "gradient", or a "delta" (the pseudo-gradient: parameters at the
+            last pull minus the current local ones), which the server optimizer treats as a gradient.
+        local_lr: Learning rate at which each `push` call updates the cache. None disables local steps, unless `follows`
+            is set.
+        elastic: Elastic averaging coefficient. If set, pulls never overwrite the local parameters. After each round,
+            elastic * (local - server parameters) is subtracted locally and added on the servers.
+        fragments: Number of groups to which slices are assigned round-robin, in registration order. The groups end
+            their rounds in turn, `stretch` clocks apart.
+        overlap: Clocks between the end of a round and merging its result, which is prefetched meanwhile.
+        mix: Weight of the local parameters when the result of a round is merged.
+        lazy: Serve pulls from the cache for as long as the cached version passes the read gate.
+        follows: Update the cache as the servers would if all workers had this worker's gradient.
+        stretch: Clocks between two exchanges of a worker, `push_every // fragments` (derived).
+        steps_locally: Whether the cache includes this worker's own steps between pulls (derived).
+        accumulates: Whether pushes accumulate on the worker and are sent by `tick` (derived).
     """
 
     push_every: int = 1
@@ -68,9 +84,10 @@ class Cadence:
         object.__setattr__(self, "accumulates", self.push_every > 1 or self.carries == "delta")
 
     def shift_E(self, slice_E: Int64) -> Int64:
-        """How many clocks the rounds of these slices (by id) are ahead: clock c is in round (c + shift) // push_every.
+        """Return the offset, in clocks, that staggers the rounds of each given slice id.
 
-        So fragment p (slices p, p + fragments, ...) ends rounds at clocks c with (c - p * stretch) % push_every = 0.
+        Clock c belongs to round (c + offset) // push_every. Fragment p (slices p, p + fragments, ...) therefore ends
+        its rounds at the clocks c with (c - p * stretch) % push_every == 0.
         """
         shift_E: Int64 = -(slice_E % self.fragments) * self.stretch % self.push_every
         return shift_E
@@ -78,28 +95,38 @@ class Cadence:
 
 @dataclass(frozen=True)
 class Consistency(ABC):
-    """One model. Pure; the same object answers on shards and workers."""
+    """Base class of consistency models. Methods must be pure, because both servers and workers evaluate them."""
 
-    OPTIMIZER: ClassVar[str] = "sgd:lr=0.1"  # of the servers, where neither the run nor its script asks for one
-    BY_CLOCKS: ClassVar[bool] = False  # `gate` goes by clocks alone: who waits is looked at when the least one moves
+    OPTIMIZER: ClassVar[str] = "sgd:lr=0.1"  # server optimizer used when neither the run nor the script sets one
+    # True if `gate` depends only on clocks, so blocked reads are rechecked only when the minimum clock advances.
+    BY_CLOCKS: ClassVar[bool] = False
 
     def __init_subclass__(cls) -> None:
         if "gate" in cls.__dict__ and "BY_CLOCKS" not in cls.__dict__:
-            cls.BY_CLOCKS = False  # what a base class says of its gate holds for no other
+            cls.BY_CLOCKS = False  # an overriding `gate` does not inherit the base class's guarantee
 
     @property
     def cadence(self) -> Cadence:
-        """What travels when."""
+        """The schedule on which workers push and pull; by default, every clock."""
         return Cadence()
 
     @abstractmethod
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
-        """May this worker read these slices now? Each by its own numbers: those that change are asked about again.
+        """Return, for each slice, whether a worker may read it now.
 
-        clock_E: the worker's clock on each slice, plus the shift of its rounds; min_clock_E: the least clock finished
-        by all live workers; version_E: commits of each slice; first: this worker is the lowest live rank.
+        Each result must depend only on that slice's inputs. A blocked slice is evaluated again when they change.
+
+        Args:
+            clock_E: The worker's clock on each slice, plus the offset from `Cadence.shift_E`.
+            min_clock_E: The minimum finished clock over all live workers.
+            version_E: The number of commits of each slice.
+            first: Whether the worker has the lowest live rank.
         """
 
     @abstractmethod
     def commit(self, live: int) -> OnArrival | Gather:
-        """What happens to a push while `live` workers (>= 1) take part."""
+        """Return the policy by which servers commit pushes.
+
+        Args:
+            live: The current number of live workers, at least 1.
+        """

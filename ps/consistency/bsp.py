@@ -1,4 +1,4 @@
-"""Bulk synchronous parallel: every clock is one commit of everybody's gradients."""
+"""Bulk synchronous parallel (BSP): one commit per clock, from the gradients of all workers."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True)
 class BulkSynchronous(Consistency):
-    """A read at clock c waits for commit c, which waits for all live workers (Valiant, 1990).
+    """Fully synchronous training: a read at clock c waits for commit c, which waits for all live workers.
 
-    Commits (sum over k in rank order of float32(weight_k) * g_k) / sum of weight_k, bit for bit what one process does.
+    A commit applies sum(float32(weight_k) * g_k) / sum(weight_k), summed in rank order, so the result is bitwise
+    identical to the same computation in one process.
+
+    Reference: Valiant, 1990.
     """
 
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:

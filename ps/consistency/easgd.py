@@ -1,4 +1,4 @@
-"""Elastic averaging: every worker keeps values of its own, tied to those of the servers by a spring."""
+"""Elastic averaging SGD (EASGD): each worker keeps local parameters that are drawn toward the servers' parameters."""
 
 from __future__ import annotations
 
@@ -13,17 +13,22 @@ from ps.consistency.base import Cadence
 
 @dataclass(frozen=True)
 class ElasticAveraging(Asynchronous):
-    """After `every` local steps w_k <- w_k - d and the servers' w <- w + d, with d = alpha * (w_k - w); nobody waits.
+    """Asynchronous EASGD: after `every` local steps, local and server parameters move toward each other.
 
-    w is pulled for the exchange; what others commit before d arrives is in w, not in d. So w_k + w is conserved always,
-    and with all P workers at once it is the synchronous form, which contracts for alpha <= 2 / (P + 1). One after the
-    other: any alpha <= (4 - 2 lr) / (4 - lr) on x^2 / 2. Usual: 0.9 / P. Its server optimizer is `add`; `pull` gives
-    w_k, a reader sees w. With momentum in the script's own optimizer it is EAMSGD (Zhang et al., NIPS 2015).
+    Worker k pulls w, computes d = alpha * (w_k - w), sets w_k <- w_k - d and pushes d. The servers set w <- w + d with
+    the `add` optimizer. Commits by other workers in between affect w but not d, so an exchange always conserves w_k +
+    w. `pull` returns w_k, while a read-only client sees w.
+
+    If all P workers exchange simultaneously, this is the synchronous form, which contracts for alpha <= 2 / (P + 1). If
+    they take turns, any alpha <= (4 - 2 lr) / (4 - lr) is stable on x^2 / 2. A typical value is 0.9 / P. With momentum
+    in the script's local optimizer, this is EAMSGD.
+
+    Reference: Zhang et al., NIPS 2015.
     """
 
-    alpha: Annotated[float, Field(gt=0, le=1)]  # share of the distance that both move; lr * rho in the paper
-    local_lr: Annotated[float, Field(ge=0)] = 0.0  # the worker's own rate; 0: the script steps (`Client.step_to`)
-    every: Annotated[int, Field(ge=1)] = 10  # clocks of a worker between its exchanges (tau)
+    alpha: Annotated[float, Field(gt=0, le=1)]  # fraction of the gap that each side moves; lr * rho in the paper
+    local_lr: Annotated[float, Field(ge=0)] = 0.0  # local learning rate; 0: the script calls `Client.step_to`
+    every: Annotated[int, Field(ge=1)] = 10  # local steps between exchanges (tau)
 
     OPTIMIZER: ClassVar[str] = "add"
 

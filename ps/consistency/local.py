@@ -1,4 +1,4 @@
-"""Local SGD and DiLoCo: H steps alone, then a commit of what they moved: of all together, or of each on arrival."""
+"""Local SGD and DiLoCo: workers take H local steps, then push the parameter change as a pseudo-gradient."""
 
 from __future__ import annotations
 
@@ -14,23 +14,25 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True)
 class LocalSteps(Consistency):
-    """Each worker steps its replica `every` times, by `local_lr` or by itself, then pushes theta - theta_k.
+    """Synchronous local SGD: each worker takes `every` local steps, then pushes the pseudo-gradient theta - theta_k.
 
-    The server optimizer is `sgd:lr=1` where none is named: model averaging (Stich, ICLR 2019). With
-    `nesterov:lr=0.7,decay=0.9` it is DiLoCo's outer step (Douillard et al., arXiv 2311.08105). every=1 and plain steps
-    equal `bsp`. fragments > 1 is Streaming DiLoCo (Douillard et al., arXiv 2501.18512): slices take turns, fragment p
-    ends its rounds at the clocks c with (c - p * every / fragments) % every == 0, so a fragment's part of the bytes
-    travels at a time. overlap > 0: the worker steps on meanwhile, and takes in mix * its own values + (1 - mix) * the
-    servers' so many clocks later.
+    Local steps use `local_lr` or the script's own optimizer. The default server optimizer, `sgd:lr=1`, gives model
+    averaging (Stich, ICLR 2019); `nesterov:lr=0.7,decay=0.9` gives DiLoCo (Douillard et al., arXiv 2311.08105). With
+    every=1 and plain SGD steps, this is equivalent to `bsp`.
+
+    fragments > 1 gives Streaming DiLoCo (Douillard et al., arXiv 2501.18512), which sends one group of slices at a
+    time: fragment p ends its rounds at the clocks c with (c - p * every / fragments) % every == 0. With overlap > 0,
+    the worker keeps training during an exchange, and `overlap` clocks later sets its parameters to mix * local + (1 -
+    mix) * server.
     """
 
-    local_lr: Annotated[float, Field(ge=0)] = 0.0  # the worker's own rate; 0: the script steps (`Client.step_to`)
-    every: Annotated[int, Field(ge=1)] = 20  # clocks between exchanges of a slice (H)
-    fragments: Annotated[int, Field(ge=1)] = 1  # groups of slices, which take turns
-    overlap: Annotated[int, Field(ge=0)] = 0  # clocks that an exchange may take while the worker steps on
-    mix: Annotated[float | None, Field(ge=0, lt=1)] = None  # share of own values kept; None: 0.5 with overlap, else 0
+    local_lr: Annotated[float, Field(ge=0)] = 0.0  # local learning rate; 0: the script calls `Client.step_to`
+    every: Annotated[int, Field(ge=1)] = 20  # local steps between synchronizations of a slice (H)
+    fragments: Annotated[int, Field(ge=1)] = 1  # number of slice groups that synchronize in turn
+    overlap: Annotated[int, Field(ge=0)] = 0  # clocks of training that overlap with a synchronization
+    mix: Annotated[float | None, Field(ge=0, lt=1)] = None  # local merge weight; None: 0.5 with overlap, else 0
 
-    OPTIMIZER: ClassVar[str] = "sgd:lr=1"  # all of what was moved
+    OPTIMIZER: ClassVar[str] = "sgd:lr=1"  # applies the full mean pseudo-gradient
 
     def __post_init__(self) -> None:
         if self.every % self.fragments:
@@ -66,16 +68,17 @@ class LocalSteps(Consistency):
 
 @dataclass(frozen=True)
 class AsyncLocalSteps(Asynchronous):
-    """As `local`, but nobody waits: each worker pushes after `every` steps of its own, each push commits on arrival.
+    """Asynchronous local SGD: a worker's pseudo-gradient is committed after `every` steps without waiting for others.
 
-    With server optimizer `delayed_nesterov:lr=0.7,decay=0.9,period=WORKERS` that is asynchronous DiLoCo (Liu et al.,
-    arXiv 2401.09135; its dynamic local updates: `ps.data.leased(balanced=True)`). One worker alone equals `local`.
+    With the server optimizer `delayed_nesterov:lr=0.7,decay=0.9,period=WORKERS`, this is asynchronous DiLoCo (Liu et
+    al., arXiv 2401.09135); `ps.data.leased(balanced=True)` provides the paper's dynamic local updates. With one worker,
+    it is equivalent to `local`.
     """
 
-    local_lr: Annotated[float, Field(ge=0)] = 0.0  # the worker's own rate; 0: the script steps (`Client.step_to`)
-    every: Annotated[int, Field(ge=1)] = 20  # clocks of a worker between its exchanges (H)
+    local_lr: Annotated[float, Field(ge=0)] = 0.0  # local learning rate; 0: the script calls `Client.step_to`
+    every: Annotated[int, Field(ge=1)] = 20  # local steps between synchronizations (H)
 
-    OPTIMIZER: ClassVar[str] = "sgd:lr=1"  # all of what was moved, divided by the workers
+    OPTIMIZER: ClassVar[str] = "sgd:lr=1"  # applies each pseudo-gradient divided by the number of workers
 
     @property
     def cadence(self) -> Cadence:

@@ -1,4 +1,4 @@
-"""Synchronous commits that do not wait for the slowest: backup workers."""
+"""Synchronous SGD with backup workers: commits do not wait for stragglers."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True)
 class Quorum(Consistency):
-    """A commit takes the first `n` workers of a round; later ones are refused and jump to the new version.
+    """Synchronous training that commits the first `n` pushes of each round and rejects the rest.
 
-    Per slice; all n gradients were computed on the version they commit on (Chen et al., arXiv 1604.00981, section 3).
-    With fewer than `n` live workers it takes all of them.
+    A rejected worker continues from the new version. Each slice forms its own quorum, and all `n` gradients were
+    computed on the version that they update. With fewer than `n` live workers, a commit waits for all of them.
+
+    Reference: Chen et al., arXiv 1604.00981, section 3.
     """
 
-    n: Annotated[int, Field(ge=1)]  # workers whose pushes make a commit
+    n: Annotated[int, Field(ge=1)]  # number of workers whose pushes form a commit
 
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return version_E >= clock_E

@@ -1,4 +1,4 @@
-"""Stale synchronous parallel: workers may run ahead of the slowest by a bound."""
+"""Stale synchronous parallel (SSP): a worker may run a bounded number of clocks ahead of the slowest worker."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from ps.types import Bool, Int64
 
 @dataclass(frozen=True)
 class StaleSynchronous(Consistency):
-    """At each read, reader clock - min finished clock <= staleness (Ho et al., NIPS 2013, section 3).
+    """Bounded staleness: a read blocks until the reader's clock - the minimum finished clock <= `staleness`.
 
-    0 is not `bsp`: pushes still commit one by one, and a read may see newer ones. A large bound never blocks.
+    staleness=0 differs from `bsp`: pushes are still committed individually, and a read may include newer ones. A
+    sufficiently large bound never blocks.
+
+    Reference: Ho et al., NIPS 2013, section 3.
     """
 
     BY_CLOCKS: ClassVar[bool] = True
 
-    staleness: Annotated[int, Field(ge=0)]  # clocks that a worker may be ahead of the slowest
+    staleness: Annotated[int, Field(ge=0)]  # maximum lead over the slowest worker, in clocks
 
     @property
     def cadence(self) -> Cadence:

@@ -1,10 +1,12 @@
-"""The narrow seam to native code: everything on the commit path that touches every element.
+"""Per-element compute kernels for commits, codecs and embedding tables, in native code or NumPy.
 
-Each function works in place on the flat contiguous buffers it is given, float32 or float64, keeps nothing, takes no
-lock and lets other threads run. NumPy twins define the meaning; a native kernel of the same signature gives the same
-bytes. To that end: only + - * / sqrt and exact operations (abs, sign, compare, copysign), each rounding once, never
-contracted to a fused multiply-add, in the written order. Block length and slicing never change a bit. Kernels of
-codecs take float32 and flat bytes, which may start anywhere; their sums are `groups.lane_sums`.
+Kernel functions work in place on flat, contiguous float32 or float64 buffers. They keep no state, take no locks and
+release the GIL. Codec kernels take float32 arrays and byte buffers, which may be unaligned.
+
+The NumPy reference implementations define the results, and each native kernel must match its reference bitwise. Kernels
+therefore use only + - * / sqrt and exact operations (abs, sign, compare, copysign), in the written order, with one
+rounding each and no fused multiply-add. Codec reductions use `groups.lane_sums`. Block size and slicing never affect a
+result.
 """
 
 from __future__ import annotations

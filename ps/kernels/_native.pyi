@@ -1,4 +1,4 @@
-# The kernels themselves are typed by their twins.
+# Kernels take their types from their reference implementations; see `dispatch.kernel`.
 from typing import Any
 
 def available() -> list[str]: ...

@@ -1,4 +1,4 @@
-"""Sums, scalings and tests of flat arrays: what a commit does before the optimizer has its turn."""
+"""Sums, scaling and finiteness checks on flat arrays, used to aggregate gradients before the optimizer step."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from ps.types import Float
 
 @np.errstate(all="ignore")
 def weighted_sum(grads: Sequence[Float], weights: Sequence[float], total: float, out: Float) -> None:
-    """out = (w0 * g0 + w1 * g1 + w2 * g2 + ...) / total: a left fold in the given order, then a true division.
+    """Compute out = (w0 * g0 + w1 * g1 + ...) / total, summing from left to right.
 
-    Shapes: each gradient and `out` (n,), one weight per gradient, at least one. Weights and total are cast to the dtype
-    first; every product, every sum and the division rounds once. `out` may be the first gradient, no other one.
+    All arrays have shape (n,), and there must be at least one gradient. The weights and `total` are first cast to the
+    array dtype; each product, each sum and the division rounds once. `out` may alias only the first gradient.
     """
     assert len(grads) == len(weights) > 0
     *scale, divisor = cast(out, *weights, total)
@@ -30,21 +30,22 @@ def weighted_sum(grads: Sequence[Float], weights: Sequence[float], total: float,
 
 @np.errstate(all="ignore")
 def scale_into(x: Float, factor: float, out: Float) -> None:
-    """out = x * factor. Shapes: (n,); `out` may be `x`."""
+    """Compute out = x * factor on flat arrays. `out` may be `x`."""
     np.multiply(x, cast(x, factor)[0], out=out)
 
 
 @np.errstate(all="ignore")
 def divide(x: Float, total: float, out: Float) -> None:
-    """out = x / total, a true division: a reciprocal would round twice. Shapes: (n,); `out` may be `x`."""
+    """Compute out = x / total by true division, since a reciprocal would round twice. `out` may be `x`."""
     np.divide(x, cast(x, total)[0], out=out)
 
 
 @np.errstate(all="ignore")
 def all_finite(x: Float) -> bool:
-    """Whether no element is NaN or infinite. Shape: (n,).
+    """Return whether a flat array contains no NaN or Inf.
 
-    A finite sum proves it in one pass; a sum that is not may have overflowed, then every element is looked at.
+    A finite sum proves this in one pass. A non-finite sum may be an overflow, so the elements are then checked
+    individually.
     """
     if np.isfinite(np.add.reduce(x)):
         return True
@@ -52,25 +53,26 @@ def all_finite(x: Float) -> bool:
 
 
 def sum_of_squares(x: Float) -> float:
-    """The squared 2-norm, in float64 whatever the dtype, block by block."""
+    """Return the squared L2 norm, accumulated blockwise in float64."""
     return sum(float(np.sum(np.square(x_B, dtype=np.float64))) for (x_B,) in blocks(x))
 
 
 def dots(left: Sequence[Float], right: Sequence[Float]) -> list[float]:
-    """The dot product of each pair, block by block of all: who is in many pairs comes from memory once.
+    """Return the dot product of each pair of flat arrays; there must be at least one pair.
 
-    Shapes: (n,), at least one pair. Sums are in the dtype of the arrays.
+    All pairs advance block by block together, so an array that occurs in several pairs is read from memory once. Each
+    block is summed in the array dtype.
     """
     totals = [0.0] * len(left)
     for *array_B, product_B in blocks(*left, *right, scratch=1):
-        for place in range(len(left)):
-            np.multiply(array_B[place], array_B[len(left) + place], out=product_B)
-            totals[place] += float(np.sum(product_B))
+        for pair in range(len(left)):
+            np.multiply(array_B[pair], array_B[len(left) + pair], out=product_B)
+            totals[pair] += float(np.sum(product_B))
     return totals
 
 
 def power(base: float, exponent: int) -> float:
-    """base ** exponent by square and multiply: the same bits on every machine, which libm's pow does not promise."""
+    """Return base ** exponent by repeated squaring, which, unlike libm's pow, is identical on every machine."""
     assert exponent >= 0
     result = 1.0
     while exponent:

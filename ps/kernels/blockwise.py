@@ -1,6 +1,6 @@
-"""Walks flat arrays block by block, so that every intermediate value stays in the cache and none is n long.
+"""Blockwise iteration over flat arrays, which keeps temporaries small enough for the CPU cache.
 
-Shape letters: `_N` elements of the whole array, `_B` elements of the block at hand.
+Shape suffixes: `_N` elements of the whole array, `_B` elements of the current block.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ import numpy as np
 
 from ps.types import Float
 
-BLOCK = 32 * 1024  # elements; speed only: element-wise kernels give the same bytes for any block length
+BLOCK = 32 * 1024  # elements per block; does not affect the results of element-wise kernels
 
 
-class _Pool(threading.local):
-    """Scratch blocks of this thread that nobody uses now, by dtype and length."""
+class _ScratchPool(threading.local):
+    """Thread-local free lists of scratch blocks, keyed by dtype and length."""
 
     def __init__(self) -> None:
         self.free: dict[tuple[np.dtype[np.floating], int], list[Float]] = {}
 
 
-_pool = _Pool()
+_pool = _ScratchPool()
 
 
 def blocks(*array_N: Float, scratch: int = 0) -> Iterator[tuple[Float, ...]]:
-    """Views of the next block of each array, then `scratch` uninitialised arrays as long as that block.
+    """Yield, per block, a view of each array followed by `scratch` uninitialized arrays of the same length.
 
-    The arrays are flat and agree in length and dtype. Walks may nest: each holds scratch of its own until it ends.
+    The arrays must be flat and match in length and dtype. Iterations may nest; each has its own scratch arrays.
     """
     n, dtype = array_N[0].size, array_N[0].dtype
     assert all(x.shape == (n,) and x.dtype == dtype for x in array_N), [(x.shape, x.dtype) for x in array_N]
@@ -43,8 +43,8 @@ def blocks(*array_N: Float, scratch: int = 0) -> Iterator[tuple[Float, ...]]:
 
 
 def cast(like: Float, *value: float) -> tuple[np.floating, ...]:
-    """The float64 scalars in the dtype of `like`, the form in which they enter every array operation.
+    """Cast scalars to the dtype of `like` for use in array operations.
 
-    A NumPy float64 scalar would otherwise lift a float32 operation to float64, and another CPU need not do the same.
+    A NumPy float64 scalar would otherwise promote a float32 operation to float64 and break bitwise reproducibility.
     """
     return tuple(like.dtype.type(v) for v in value)

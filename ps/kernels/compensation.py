@@ -1,7 +1,8 @@
-"""Gradients corrected for the drift of the values since a worker read them (DC-ASGD).
+"""DC-ASGD kernels, which correct a gradient for the change in parameters since the worker pulled them.
 
-Written as a factor on g, out = g * (1 + f): no drift gives f = 0 and exactly g, g * g is never formed and so never
-overflows here, and |f| <= 1 is the clip of the correction to |g|. `out` may be none of the inputs.
+The correction has the form out = g * (1 + f). Unchanged parameters then give f = 0 and exactly g, the correction never
+forms g * g and cannot overflow through it, and clipping it to |g| becomes |f| <= 1. All arrays have shape (n,), and
+`out` must not alias an input.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from ps.types import Float
 
 @np.errstate(all="ignore")
 def compensate(w: Float, grad: Float, base: Float, out: Float, lam: float) -> None:
-    """out = g * (1 + clip(lam * g * (w - base), -1, 1)). Shapes: (n,)."""
+    """Compute the delay-compensated gradient out = g * (1 + clip(lam * g * (w - base), -1, 1))."""
     lam_, one = cast(w, lam, 1.0)
     for w_B, g_B, base_B, out_B in blocks(w, grad, base, out):
         np.subtract(w_B, base_B, out=out_B)
@@ -27,11 +28,11 @@ def compensate(w: Float, grad: Float, base: Float, out: Float, lam: float) -> No
 def compensate_adaptive(
     w: Float, grad: Float, base: Float, mean_square: Float, out: Float, lam: float, decay: float, eps: float
 ) -> None:
-    """m = decay * m + (1 - decay) * (g * g); then `compensate` with lam / sqrt(m + eps). Shapes: (n,)."""
-    lam_, keep, fresh, tiny, one = cast(w, lam, decay, 1.0 - decay, eps, 1.0)
+    """Update m = decay * m + (1 - decay) * (g * g), then apply `compensate` with strength lam / sqrt(m + eps)."""
+    lam_, old_weight, new_weight, epsilon, one = cast(w, lam, decay, 1.0 - decay, eps, 1.0)
     for w_B, g_B, base_B, m_B, out_B, t_B in blocks(w, grad, base, mean_square, out, scratch=1):
-        blend_square(m_B, g_B, keep, fresh, t_B)
-        np.add(m_B, tiny, out=t_B)
+        blend_square(m_B, g_B, old_weight, new_weight, t_B)
+        np.add(m_B, epsilon, out=t_B)
         np.sqrt(t_B, out=t_B)
         np.subtract(w_B, base_B, out=out_B)
         np.multiply(out_B, lam_, out=out_B)
@@ -40,7 +41,7 @@ def compensate_adaptive(
 
 
 def _apply_factor(g_B: Float, out_B: Float, one: np.floating) -> None:
-    """out = g * (1 + clip(out * g, -1, 1))."""
+    """Compute out = g * (1 + clip(out * g, -1, 1))."""
     np.multiply(out_B, g_B, out=out_B)
     np.minimum(out_B, one, out=out_B)
     np.maximum(out_B, -one, out=out_B)

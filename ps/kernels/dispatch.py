@@ -16,7 +16,7 @@ TWIN = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored swee
 
 
 def _native_module() -> Any:
-    """None where it was installed without a compiler."""
+    """Import the native extension, or return None if the package was installed without it."""
     try:
         from ps.kernels import _native
     except ImportError:
@@ -28,7 +28,7 @@ _native = _native_module()
 
 
 def available() -> tuple[str, ...]:
-    """What can compute on this machine, the fastest first."""
+    """Return the kernel backends that this machine supports, fastest first."""
     return (*(_native.available() if _native is not None else ()), TWIN)
 
 
@@ -46,15 +46,15 @@ def _choose() -> str:
 IN_USE = _choose()
 
 
-def kernel(twin: F) -> F:
-    """The kernel that `twin` defines: the native one of the same name, or the twin itself."""
+def kernel(reference: F) -> F:
+    """Return the selected implementation of a kernel: the native one with the same name, or `reference` itself."""
     if IN_USE == TWIN:
-        return twin
+        return reference
     try:
-        native: F = getattr(_native, twin.__name__)
+        native: F = getattr(_native, reference.__name__)
     except AttributeError:
         raise ImportError(
-            f"ps.kernels._native has no {twin.__name__}: it is older than this source; `make native` builds it again, "
-            f"PS_KERNELS=twin does without"
+            f"ps.kernels._native is out of date: it has no {reference.__name__}. Rebuild it with `make native`, "
+            "or set PS_KERNELS=numpy."
         ) from None
     return native

@@ -1,4 +1,4 @@
-"""The product of sufficient factors: what a server adds for a layer's push. M rows, N columns, K examples."""
+"""Reconstruction of a dense gradient from its sufficient factors. Shapes: M rows, N columns, K examples."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import numpy as np
 
 from ps.types import Float32
 
-PIECE = 32 * 1024  # elements of a block; speed only: elements do not know of each other
+PIECE = 32 * 1024  # elements per block; affects speed only
 
 
 @np.errstate(all="ignore")
 def factors_add(u_KM: Float32, v_KN: Float32, out_N: Float32, weight: float) -> None:
-    """out += float32(weight) * (u_0^T v_0 + u_1^T v_1 + ...): each product and each sum rounded once, k ascending.
+    """Compute out += float32(weight) * (u_0^T v_0 + u_1^T v_1 + ...) in order of k, rounding each operation once.
 
-    The sum starts from the first product; with K = 0 nothing is added. Shapes: u (k, m), v (k, n), contiguous;
-    out (m * n,), rows of n elements. Source: Chilimbi et al., OSDI 2014, section 3.3.2.
+    The sum starts from the first product; K = 0 adds nothing. Shapes: contiguous u (k, m) and v (k, n); row-major out
+    (m * n,). Reference: Chilimbi et al., OSDI 2014, section 3.3.2.
     """
     (depth, rows), columns = u_KM.shape, v_KN.shape[1]
     if not (depth and rows and columns):

@@ -1,8 +1,10 @@
-"""Groups of elements: walks over whole groups, sums in one fixed order, and the choice between two levels by bit.
+"""Helpers for codecs that quantize groups of elements: tiling, fixed-order sums and bitwise selection.
 
-Shape letters, here and in all codec kernels: `_N` elements of the slice, `_C` groups (of the piece at hand), `_CR` the
-elements of each group, `_K` elements that are sent. The last group may be short. Native kernels give the same bytes:
-float32 + - * / sqrt and compare, each rounded once, in the written order; sums only by `lane_sums`.
+Shape suffixes in all codec kernels: `_N` elements of the slice, `_C` groups in the current tile, `_CR` groups by
+elements per group, `_K` transmitted elements. The last group may be short.
+
+To match the native kernels bitwise, use only float32 + - * / sqrt and comparisons, in the written order, and reduce
+only with `lane_sums`.
 """
 
 from __future__ import annotations
@@ -18,15 +20,16 @@ Float64 = NDArray[np.float64]
 Int32 = NDArray[np.int32]
 UInt32 = NDArray[np.uint32]
 
-PIECE = 32 * 1024  # elements; speed only: no piece cuts a group, and groups do not know of each other
+PIECE = 32 * 1024  # elements per tile; affects speed only, because tiles never split a group
 LANES = 16
 FLOAT32_MAX = np.finfo(np.float32).max
 
 
 def pieces(n: int, group: int) -> Iterator[tuple[slice, slice]]:
-    """(elements, groups) of each piece: whole groups, about PIECE elements; a short last group comes alone.
+    """Split n elements into cache-sized tiles of whole groups, and yield each tile's (element range, group range).
 
-    Scratch is as long as one piece, so one group that is longer than PIECE costs scratch of its own length.
+    A short last group gets its own tile. Temporaries are tile-sized, so a very large group needs temporaries of its own
+    length.
     """
     whole, step = n // group, max(1, PIECE // max(group, LANES))
     for first in range(0, whole, step):
@@ -37,10 +40,11 @@ def pieces(n: int, group: int) -> Iterator[tuple[slice, slice]]:
 
 
 def lane_sums(x_CR: Float) -> Float64:
-    """The sum of each group, shape (C,).
+    """Return the sum of each group, shape (C,), in a fixed order that SIMD code can reproduce.
 
-    16 float64 lanes start at +0; lane l adds the elements i = l mod 16, i ascending; then the upper half of the lanes
-    is added to the lower one, 8, 4, 2, 1. A zero changes no lane, so elements may be masked by zeros.
+    16 float64 lanes start at +0, and lane l adds the elements with i mod 16 == l in ascending order. The upper half of
+    the lanes is then added to the lower half until one remains. Adding zero never changes a lane, so zeros can mask
+    elements.
     """
     groups, length = x_CR.shape
     whole = length - length % LANES
@@ -55,23 +59,26 @@ def lane_sums(x_CR: Float) -> Float64:
 
 
 def largest_magnitude(x_CR: Float32) -> Float32:
-    """The largest |x| of each group, shape (C,)."""
+    """Return the largest |x| in each group, shape (C,)."""
     largest: Float32 = np.maximum.reduce(np.abs(x_CR), axis=1)
     return largest
 
 
 def corrected(grad_B: Float32, residual_B: Float32 | None) -> Float32:
-    """c = grad + residual, written over the residual; without one, the gradient itself (read only)."""
+    """Add the gradient to the residual in place and return the sum. Without a residual, return the gradient."""
     return grad_B if residual_B is None else np.add(grad_B, residual_B, out=residual_B)
 
 
-def part(residual_N: Float32 | None, at: slice) -> Float32 | None:
-    """This part of the residual, where there is one."""
-    return None if residual_N is None else residual_N[at]
+def part(residual_N: Float32 | None, span: slice) -> Float32 | None:
+    """Return a range of the residual, or None if error feedback is off."""
+    return None if residual_N is None else residual_N[span]
 
 
 def select(bit_CR: Bool | UInt8, low_C: Float32, high_C: Float32) -> Float32:
-    """high where the bit is 1, else low, by exclusive or: exact, -0 too, and several times faster than np.where."""
+    """Return `high` where the bit is 1 and `low` elsewhere.
+
+    XOR on the bit patterns is exact, including for -0, and several times faster than `np.where`.
+    """
     low, high = bits_of(low_C)[:, None], bits_of(high_C)[:, None]
     chosen: Int32 = np.multiply(bit_CR.view(np.uint8), low ^ high)
     chosen ^= low
@@ -79,12 +86,12 @@ def select(bit_CR: Bool | UInt8, low_C: Float32, high_C: Float32) -> Float32:
 
 
 def bits_of(x: Float32) -> Int32:
-    """The float32 bit patterns."""
+    """Reinterpret float32 values as int32 bit patterns."""
     return np.ascontiguousarray(x).view(np.int32)
 
 
 def float32_of(x: Array) -> Float32:
-    """Rounded to float32; -0 becomes +0, so that a mean has one spelling."""
+    """Round to float32 and replace -0 with +0, so that a zero mean has a unique encoding."""
     rounded: Float32 = x.astype(np.float32)
     rounded += np.float32(0)
     return rounded

@@ -1,7 +1,7 @@
-"""A few elements of many: the kernels of `topk` and `dgc`. Letters: ps.kernels.groups.
+"""Sparsification kernels of the `topk` and `dgc` codecs. See `ps.kernels.groups` for the shape suffixes.
 
-`index_K` is uint32 and strictly ascending. It travels as u32, as a bitmap (element i is bit i mod 8 of byte i div 8),
-or as varints: LEB128 of index_0, then of index_j - index_(j-1) - 1.
+`index_K` is uint32 and strictly ascending. It is encoded as plain u32, as a bitmap (element i is bit i mod 8 of byte i
+div 8), or as LEB128 varints of index_0 followed by the gaps index_j - index_(j-1) - 1.
 """
 
 from __future__ import annotations
@@ -14,88 +14,88 @@ import numpy as np
 from ps.kernels.groups import PIECE, UInt32
 from ps.types import Array, Float32, UInt8
 
-VARINT_BYTES_MAX = 5  # of a gap below 2^32
-_MAGNITUDE = np.uint32(0x7FFFFFFF)  # the bits of |x|: as integers they order like the finite numbers
+VARINT_BYTES_MAX = 5  # enough for any gap below 2^32
+_MAGNITUDE = np.uint32(0x7FFFFFFF)  # clears the sign; the remaining bits sort like the finite magnitudes
 _POPCOUNT = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1).sum(axis=1, dtype=np.uint8)
 
 
 @np.errstate(all="ignore")
 def accumulate(grad_N: Float32, residual_N: Float32) -> None:
-    """residual += grad. Shapes: (n,)."""
+    """Add the gradient to the residual in place."""
     np.add(grad_N, residual_N, out=residual_N)
 
 
 @np.errstate(all="ignore")
 def momentum_accumulate(grad_N: Float32, velocity_N: Float32, residual_N: Float32, momentum: float) -> None:
-    """velocity = momentum * velocity + grad; residual += velocity. Shapes: (n,)."""
+    """Compute velocity = momentum * velocity + grad, then residual += velocity, in place."""
     factor = np.float32(momentum)
     for start in range(0, grad_N.size, PIECE):
-        at = slice(start, start + PIECE)
-        velocity_N[at] *= factor
-        velocity_N[at] += grad_N[at]
-        residual_N[at] += velocity_N[at]
+        span = slice(start, start + PIECE)
+        velocity_N[span] *= factor
+        velocity_N[span] += grad_N[span]
+        residual_N[span] += velocity_N[span]
 
 
 def largest(value_N: Float32, index_K: UInt32) -> None:
-    """Writes the indices of the k largest |value|, ascending; of equals, the lower indices. 0 <= k <= n < 2^32.
+    """Fill `index_K` with the indices of the k largest magnitudes, in ascending order. Lower indices win ties.
 
-    The selection needs one copy of the magnitudes, n long.
+    Requires 0 <= k <= n < 2^32, and allocates a temporary copy of the n magnitudes.
     """
     k = index_K.size
     if k == 0:
         return
     bits_N = value_N.view(np.uint32) & _MAGNITUDE
-    least = np.partition(bits_N, bits_N.size - k)[bits_N.size - k]
-    above, equal = np.flatnonzero(bits_N > least), np.flatnonzero(bits_N == least)
+    cutoff = np.partition(bits_N, bits_N.size - k)[bits_N.size - k]
+    above, equal = np.flatnonzero(bits_N > cutoff), np.flatnonzero(bits_N == cutoff)
     index_K[:] = np.sort(np.concatenate([above, equal[: k - above.size]]), kind="stable")
 
 
 def gather(value_N: Float32, index_K: UInt32, value_K: Float32) -> None:
-    """value_K = value_N at the indices."""
+    """Copy the elements of `value_N` at the given indices to `value_K`."""
     np.take(value_N, index_K, out=value_K)
 
 
 def clear(index_K: UInt32, out_N: Float32) -> None:
-    """out = 0 at the indices."""
+    """Zero the elements of `out_N` at the given indices."""
     out_N[index_K] = 0
 
 
 @np.errstate(all="ignore")
 def scatter_add(index_K: UInt32, value_K: Float32, out_N: Float32, weight: float) -> None:
-    """out += float32(weight) * value at the indices, which are unique."""
+    """Compute out[index] += float32(weight) * value. The indices must be unique."""
     out_N[index_K] += np.float32(weight) * value_K
 
 
 def bitmap_encode(index_K: UInt32, n: int, out: UInt8) -> None:
-    """Shapes: index (k,), out (ceil(n / 8),)."""
-    for start, stop, inside in _index_walk(index_K, n):
+    """Encode indices below n as a bitmap of ceil(n / 8) bytes."""
+    for start, stop, inside in _index_tiles(index_K, n):
         mask = np.zeros(stop - start, np.bool_)
         mask[index_K[inside] - np.uint32(start)] = True
         out[start // 8 : -(-stop // 8)] = np.packbits(mask, bitorder="little")
 
 
 def bitmap_decode(bitmap: UInt8, index_K: UInt32) -> None:
-    """Shapes: bitmap (ceil(n / 8),) with k bits set, index (k,)."""
+    """Write the positions of the set bits to `index_K`, which must have one element per set bit."""
     done, step = 0, PIECE // 8
     for start in range(0, bitmap.size, step):
-        found = np.flatnonzero(np.unpackbits(bitmap[start : start + step], bitorder="little"))
-        index_K[done : done + found.size] = found + start * 8
-        done += found.size
+        positions = np.flatnonzero(np.unpackbits(bitmap[start : start + step], bitorder="little"))
+        index_K[done : done + positions.size] = positions + start * 8
+        done += positions.size
 
 
 def bitmap_count(bitmap: UInt8) -> int:
-    """Bits that are set."""
+    """Return the number of set bits in a bitmap."""
     step = PIECE
     return sum(int(_POPCOUNT[bitmap[i : i + step]].sum(dtype=np.int64)) for i in range(0, bitmap.size, step))
 
 
 def varint_bytes(index_K: UInt32) -> int:
-    """Length of `varint_encode`'s output."""
+    """Return the number of bytes that `varint_encode` writes for these indices."""
     return int(_lengths(_gaps(index_K)).sum(dtype=np.int64))
 
 
 def varint_encode(index_K: UInt32, out: UInt8) -> None:
-    """Shapes: index (k,), out (varint_bytes(index),)."""
+    """Encode the gaps between indices as varints into `out`, which must have `varint_bytes(index_K)` bytes."""
     gap_K = _gaps(index_K)
     length_K = _lengths(gap_K)
     start_K = np.cumsum(length_K, dtype=np.int64) - length_K
@@ -106,7 +106,10 @@ def varint_encode(index_K: UInt32, out: UInt8) -> None:
 
 
 def varint_fault(code: UInt8, k: int, n: int) -> str:
-    """What is wrong with these bytes as k indices below n, or "". Takes memory by their length only."""
+    """Describe why `code` is not a valid encoding of k indices below n, or return "" if it is valid.
+
+    Memory use depends only on the length of `code`, not on k or n.
+    """
     end_K = np.flatnonzero(code < 0x80)
     if end_K.size != k or (code.size and code[-1] >= 0x80):
         return f"{end_K.size} varints" if end_K.size != k else "a varint without an end"
@@ -118,7 +121,7 @@ def varint_fault(code: UInt8, k: int, n: int) -> str:
 
 
 def varint_decode(code: UInt8, index_K: UInt32) -> None:
-    """Shapes: code as `varint_encode` writes it, index (k,)."""
+    """Decode the output of `varint_encode` into `index_K`."""
     end_K = np.flatnonzero(code < 0x80)
     index_K[:] = _from_varints(code, end_K, np.diff(end_K, prepend=-1))
 
@@ -145,8 +148,8 @@ def _lengths(gap_K: UInt32) -> UInt8:
     return length_K
 
 
-def _index_walk(index_K: UInt32, n: int) -> Iterator[tuple[int, int, slice]]:
-    """(start, stop, which indices lie between) for each piece of n elements."""
+def _index_tiles(index_K: UInt32, n: int) -> Iterator[tuple[int, int, slice]]:
+    """Yield (start, stop, the range of `index_K` within those bounds) for each tile of n elements."""
     edges = np.arange(0, n, PIECE, dtype=np.uint64).astype(np.uint32)
     first = np.searchsorted(index_K, edges).tolist()
     for i, (low, high) in enumerate(itertools.pairwise([*first, index_K.size])):

@@ -1,7 +1,8 @@
-"""Server optimizers, what may wrap them, and learning-rate schedules: one small file and one line in a table each.
+"""Server-side optimizers, optimizer wrappers and learning-rate schedules.
 
-`optimizer("momentum:lr=0.1,decay=0.9")`, `optimizer("staleness:kind=sqrt+dcasgd:lam=0.04+sgd:lr=0.1")`,
-`schedule("cosine:clocks=1000,warmup=20")`. One's own: `package.module:Class`, anywhere in the chain.
+Each is built from a spec string: `optimizer("momentum:lr=0.1,decay=0.9")`,
+`optimizer("staleness:kind=sqrt+dcasgd:lam=0.04+sgd:lr=0.1")`, `schedule("cosine:clocks=1000,warmup=20")`. A custom
+class, written `package.module:Class`, can appear anywhere in a chain.
 """
 
 from __future__ import annotations
@@ -52,56 +53,66 @@ SCHEDULES: dict[str, type[Schedule]] = {
 
 
 def optimizer(spec: str) -> Optimizer:
-    """The optimizer that `spec` spells: any number of wrappers, then one optimizer, joined by `+`.
+    """Build a server optimizer from a spec string.
 
-    Raises: ConfigError for an unknown name, option or range, a wrapper in the last place, an optimizer before it.
+    Args:
+        spec: Any number of wrappers followed by one optimizer, joined by `+`, such as `staleness+sgd:lr=0.1`.
+
+    Raises:
+        ConfigError: A name or option is unknown, a value is out of range, or the chain is in the wrong order.
     """
     *wrappers, last = split_chain(spec)
-    for part in wrappers:
-        _check_wrapper(part, spec)
+    for component in wrappers:
+        _check_wrapper(component, spec)
     _check_last(last, spec)
-    built = build("optimizer", OPTIMIZERS, last)
-    for part in reversed(wrappers):
-        refuse_sum(parse_spec(part)[0], built)
-        built = build("optimizer", WRAPPERS, part, {"inner": built})
-    return built
+    chain = build("optimizer", OPTIMIZERS, last)
+    for component in reversed(wrappers):
+        refuse_sum(parse_spec(component)[0], chain)
+        chain = build("optimizer", WRAPPERS, component, {"inner": chain})
+    return chain
 
 
 def schedule(spec: str) -> Schedule:
-    """The schedule that `spec` spells. Raises: ConfigError for an unknown name, option or range."""
+    """Build a learning-rate schedule from a spec string.
+
+    Args:
+        spec: The schedule's name and options, such as `cosine:clocks=1000`.
+
+    Raises:
+        ConfigError: The name or an option is unknown, or a value is out of range.
+    """
     name, _ = parse_spec(spec)
-    _check_kind("schedule", name, SCHEDULES.get(name) or own_class(name), Schedule)
+    _check_subclass("schedule", name, SCHEDULES.get(name) or own_class(name), Schedule)
     return build("schedule", SCHEDULES, spec)
 
 
-def _check_wrapper(part: str, spec: str) -> None:
-    name, options = parse_spec(part)
-    found = WRAPPERS.get(name) or OPTIMIZERS.get(name) or own_class(name)
-    if found is not None and issubclass(found, Optimizer) and not issubclass(found, Wrapper):
+def _check_wrapper(component: str, spec: str) -> None:
+    name, options = parse_spec(component)
+    plugin_class = WRAPPERS.get(name) or OPTIMIZERS.get(name) or own_class(name)
+    if plugin_class is not None and issubclass(plugin_class, Optimizer) and not issubclass(plugin_class, Wrapper):
         raise ConfigError(
-            f"optimizer: {spec!r}: expected wrappers ({', '.join(WRAPPERS)}), then one optimizer in the last place, "
-            f"got the optimizer {name!r} before it; write for example staleness+{name}:lr=0.1"
+            f"optimizer: In {spec!r}, only wrappers ({', '.join(WRAPPERS)}) may precede a '+', but {name!r} is an "
+            f"optimizer. Put it last, as in staleness+{name}:lr=0.1"
         )
-    _check_kind("optimizer", name, found, Wrapper)
+    _check_subclass("optimizer", name, plugin_class, Wrapper)
     if "inner" in options:
-        raise ConfigError(f"optimizer: {name}: inner is what follows the '+'; write {name}+{options['inner']}")
+        raise ConfigError(f"optimizer: {name} does not take `inner` as an option. Write {name}+{options['inner']}")
 
 
-def _check_last(part: str, spec: str) -> None:
-    name, _ = parse_spec(part)
-    found = OPTIMIZERS.get(name) or WRAPPERS.get(name) or own_class(name)
-    if found is not None and issubclass(found, Wrapper):
+def _check_last(component: str, spec: str) -> None:
+    name, _ = parse_spec(component)
+    plugin_class = OPTIMIZERS.get(name) or WRAPPERS.get(name) or own_class(name)
+    if plugin_class is not None and issubclass(plugin_class, Wrapper):
         raise ConfigError(
-            f"optimizer: {spec!r}: expected an optimizer in the last place, got {name!r}, which wraps one; "
-            f"write for example {spec}+sgd:lr=0.1"
+            f"optimizer: {spec!r} ends with the wrapper {name!r}. Append an optimizer, as in {spec}+sgd:lr=0.1"
         )
-    _check_kind("optimizer", name, found, Optimizer)
+    _check_subclass("optimizer", name, plugin_class, Optimizer)
 
 
-def _check_kind(family: str, name: str, found: type | None, base: type) -> None:
-    """An own class must be what the place wants; None passes, `build` then lists the known names."""
-    if found is not None and not (issubclass(found, base) and not inspect.isabstract(found)):
+def _check_subclass(family: str, name: str, plugin_class: type | None, base: type) -> None:
+    """Check that a plug-in is a concrete subclass of `base`. An unknown name (None) is left for `build` to report."""
+    if plugin_class is not None and not (issubclass(plugin_class, base) and not inspect.isabstract(plugin_class)):
         raise ConfigError(
             f"{family}: expected {name!r} to be a subclass of {base.__module__}.{base.__name__} without abstract "
-            f"methods, got {found.__name__}"
+            f"methods, got {plugin_class.__name__}"
         )

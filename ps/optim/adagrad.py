@@ -1,4 +1,4 @@
-"""A rate per element that falls with the squared gradients seen so far."""
+"""The Adagrad optimizer."""
 
 from __future__ import annotations
 
@@ -16,20 +16,25 @@ from ps.types import Float, Float32
 
 @dataclass(frozen=True)
 class Adagrad(Optimizer):
-    """G <- G + g * g; w <- w - lr * g / (sqrt(G) + eps), with g <- g + weight_decay * w first.
+    """Adagrad: a per-element learning rate that decreases with the sum of squared gradients.
 
-    Shapes: all (n,). Source: Duchi, Hazan & Singer, JMLR 2011; on a server: Dean et al., NIPS 2012 (Downpour). G is a
-    sum, so late and reordered gradients do little harm. In float32 g * g overflows above 1.8e19: clip by value.
+    After g <- g + weight_decay * w:
+
+        G <- G + g * g
+        w <- w - lr * g / (sqrt(G) + eps)
+
+    G is a plain sum, so stale or reordered gradients do little harm. In float32, g * g overflows above 1.8e19; clip
+    gradients by value to prevent this.
+
+    References: Duchi, Hazan & Singer, JMLR 2011; on a parameter server, Dean et al., NIPS 2012.
     """
 
-    eps: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1e-10  # keeps the divisor above 0, in float32, too
+    eps: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1e-10  # added to the denominator for stability
 
     STATE = ("square_sum",)
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         kernels.adagrad(w_N, grad_N, state[0], out_N, step.lr, step.weight_decay, self.eps)
 
     def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
-        """The same of some rows."""
         rows.adagrad(number_U, grad, step.lr, self.eps)

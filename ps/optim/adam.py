@@ -1,4 +1,4 @@
-"""Adam: momentum over a rate per element."""
+"""The Adam optimizer."""
 
 from __future__ import annotations
 
@@ -15,22 +15,26 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Adam(Optimizer):
-    """m <- beta1 * m + (1 - beta1) * g; v <- beta2 * v + (1 - beta2) * g * g, with g <- g + weight_decay * w first;
-    w <- w - lr * (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + eps).
+    """Adam: momentum with a per-element adaptive learning rate (Kingma & Ba, ICLR 2015).
 
-    Shapes: all (n,). t counts the commits of the slice, so the first step moves by about lr * sign(g). Source: Kingma &
-    Ba, ICLR 2015. Where P workers commit one by one the betas look back P times less far: raise them, or gather.
+    After g <- g + weight_decay * w:
+
+        m <- beta1 * m + (1 - beta1) * g
+        v <- beta2 * v + (1 - beta2) * g * g
+        w <- w - lr * (m / (1 - beta1^t)) / (sqrt(v / (1 - beta2^t)) + eps)
+
+    t counts the slice's commits, so the first step is about lr * sign(g). When P workers commit asynchronously, the
+    moving averages span P times fewer clocks; raise the betas or use a synchronous consistency model.
     """
 
-    beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9  # memory of the mean gradient
-    beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999  # memory of the mean squared gradient
-    eps: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1e-8  # keeps the divisor above 0, in float32, too
+    beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9  # decay rate of the first moment
+    beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999  # decay rate of the second moment
+    eps: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1e-8  # added to the denominator for stability
 
     STATE = ("mean", "mean_square")
-    DECOUPLED: ClassVar[bool] = False  # weight decay enters the gradient
+    DECOUPLED: ClassVar[bool] = False  # if False, weight decay is added to the gradient
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         mean_N, mean_square_N = state
         correction1 = 1.0 - kernels.power(self.beta1, step.number)
         correction2 = 1.0 - kernels.power(self.beta2, step.number)

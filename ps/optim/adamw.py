@@ -1,4 +1,4 @@
-"""Adam whose weight decay does not pass through the moments."""
+"""The AdamW optimizer."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from ps.optim.adam import Adam
 
 @dataclass(frozen=True)
 class AdamW(Adam):
-    """Adam's step on g alone, and w <- w - lr * weight_decay * w beside it (Loshchilov & Hutter, ICLR 2019).
+    """Adam with decoupled weight decay (Loshchilov & Hutter, ICLR 2019).
 
-    Shapes: all (n,). Decay 0.01 as in PyTorch: without any it is `adam`.
+    The decay w <- w - lr * weight_decay * w bypasses the moment estimates. It defaults to 0.01, as in PyTorch; with 0,
+    this is `adam`.
     """
 
-    weight_decay: Annotated[float, Field(ge=0)] = 0.01  # a parameter may have its own
+    weight_decay: Annotated[float, Field(ge=0)] = 0.01  # decoupled weight decay; can be overridden per parameter
 
     DECOUPLED: ClassVar[bool] = True

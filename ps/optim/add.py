@@ -1,4 +1,4 @@
-"""No optimizer at all: pushes are summed into the values."""
+"""The `add` optimizer, which adds pushes directly to the parameters."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from ps.types import Float, Float32
 
 @dataclass(frozen=True)
 class Add(Optimizer):
-    """w <- w + sum of weight_k * g_k. The push is an update, not a gradient: no learning rate, no weight decay.
+    """Stateless additive update: w <- w + sum(weight_k * g_k).
 
-    Shapes: all (n,). Element-wise, stateless. Source: the `Inc` of Ho et al., NIPS 2013.
+    A push is an increment rather than a gradient, so there is no learning rate or weight decay. This is the `Inc`
+    operation of Ho et al., NIPS 2013.
     """
 
     TAKES: ClassVar[Literal["mean", "sum"]] = "sum"
@@ -25,9 +26,7 @@ class Add(Optimizer):
     weight_decay: float = field(default=0.0, init=False)
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit; `grad_N` is the weighted sum."""
         kernels.add(w_N, grad_N, out_N)
 
     def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
-        """The same of some rows."""
         rows.add(number_U, grad)

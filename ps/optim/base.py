@@ -1,4 +1,7 @@
-"""What every server optimizer is: a frozen dataclass with one in-place, element-wise update."""
+"""The server optimizer interface: a frozen dataclass with an in-place, element-wise update.
+
+Shape suffixes in this package: `_N` elements of a slice, `_B` elements of a block, `_U` distinct table rows.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,15 @@ from ps.types import Float, Float32
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The scalars of one commit on one slice, decided by the shard and carried in its event.
+    """Per-commit inputs to `Optimizer.update`, computed by the shard for one slice.
 
-    `lr` has the schedule, 1/live workers and the slice's lr_scale in it. `number` counts the steps of this slice from
-    1 (Adam's t). `staleness` in commits. `base_N` are the values that the gradient was computed on, where the
-    optimizer asks for them (`needs_base`), else None.
+    Attributes:
+        lr: Effective learning rate, including the schedule, the slice's `lr_scale` and, for asynchronous commits, 1 /
+            live workers.
+        weight_decay: Weight decay coefficient for this slice.
+        number: The slice's step count, starting at 1 (Adam's t).
+        staleness: Age of the gradient, in commits.
+        base_N: The parameter values that the gradient was computed on, or None unless the optimizer sets `needs_base`.
     """
 
     lr: float
@@ -31,48 +38,70 @@ class Step:
 
 @dataclass(frozen=True)
 class Optimizer(ABC):
-    """One server optimizer. Element-wise, so any slicing gives the same bytes; float32 or float64 throughout.
+    """Base class of server-side optimizers.
 
-    `lr` is the rate for one mean gradient of all workers per clock. `weight_decay` may be replaced per parameter.
+    Updates must be element-wise, so that results are bitwise identical however parameters are sliced. All arithmetic
+    uses the slice's dtype, float32 or float64.
     """
 
-    lr: Annotated[float, Field(gt=0)]  # for one mean gradient of all workers per clock
-    weight_decay: Annotated[float, Field(ge=0)] = 0.0  # a parameter may have its own
+    lr: Annotated[float, Field(gt=0)]  # learning rate for one step per clock on the mean gradient of all workers
+    weight_decay: Annotated[float, Field(ge=0)] = 0.0  # weight decay coefficient; can be overridden per parameter
 
-    PER_CLOCK: ClassVar[bool] = False  # it counts commits as clocks: one commit per clock, of gradients
-    IMPLIES: ClassVar[str] = "none"  # the codec of both directions, where the run names none; {option} is filled in
-    STATE: ClassVar[tuple[str, ...]] = ()  # names of the state arrays; each as long as the slice, zero at first
-    TAKES: ClassVar[Literal["mean", "sum"]] = "mean"  # of the weighted gradients of one commit
+    PER_CLOCK: ClassVar[bool] = False  # whether the optimizer requires exactly one gradient commit per clock
+    IMPLIES: ClassVar[str] = "none"  # default push and pull codec; `{option}` expands to that option's value
+    STATE: ClassVar[tuple[str, ...]] = ()  # names of the state arrays, each slice-sized and initially zero
+    TAKES: ClassVar[Literal["mean", "sum"]] = "mean"  # how the weighted gradients of a commit are combined
 
     @property
     def state(self) -> tuple[str, ...]:
-        """Names of the state arrays of this instance; a wrapper adds its own to those of what it wraps."""
+        """The names of this optimizer's state arrays, including those of any optimizer that it wraps."""
         return self.STATE
 
     @property
     def adds_up(self) -> bool:
-        """Steps of several gradients are as long as that of their sum: a worker's replica can make them ahead of it."""
+        """Whether separate steps on several gradients move the parameters as far in total as one step on their sum.
+
+        If so, a worker can anticipate the servers' steps in its cache.
+        """
         return False
 
     @property
     def needs_base(self) -> bool:
-        """True when `update` wants Step.base_N: the server then keeps what it last sent to each worker."""
+        """Whether `update` needs `Step.base_N`, which makes the server retain the values last sent to each worker."""
         return False
 
     @abstractmethod
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit. Writes the new values into `out_N` (which may be `w_N`) and the new state in place.
+        """Apply one optimizer step to a slice.
 
-        All arrays are flat, of equal length n >= 0 and one dtype; `grad_N` is read-only.
+        All arrays are flat and have the same dtype and length, which may be zero.
+
+        Args:
+            w_N: Current parameter values.
+            grad_N: The aggregated gradient. Read-only.
+            state: State arrays in the order of `self.state`, updated in place.
+            out_N: Receives the new values. May be `w_N`.
+            step: Learning rate and other inputs for this commit.
         """
 
     @classmethod
     def takes_rows(cls) -> bool:
-        """`update_rows` says the same as `update`: a class that has only one of them anew has no steps for tables."""
-        by = [next(one for one in cls.__mro__ if name in vars(one)) for name in ("update_rows", "update")]
-        return by[0] is not Optimizer and issubclass(*by)
+        """Return whether the optimizer supports embedding tables.
+
+        A subclass that overrides `update` must also override `update_rows`, or the two could disagree.
+        """
+        definers = [next(base for base in cls.__mro__ if name in vars(base)) for name in ("update_rows", "update")]
+        return definers[0] is not Optimizer and issubclass(*definers)
 
     def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
-        """The same of some rows of a table, where a gradient of zeros would change neither values nor state: so rows
-        that nobody pushes can be left out. rows: values, then the state arrays."""
+        """Apply the equivalent of `update` to selected rows of an embedding table.
+
+        Rows without a gradient are skipped, so implement this only if a zero gradient changes neither values nor state.
+
+        Args:
+            rows: Row storage, holding the values followed by the state arrays.
+            number_U: Numbers of the rows to update.
+            grad: One gradient row per row number, flattened.
+            step: Learning rate and other inputs for this commit.
+        """
         raise NotImplementedError

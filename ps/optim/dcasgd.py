@@ -1,4 +1,4 @@
-"""Delay compensation: a late gradient, corrected towards what it would be at the server's current values."""
+"""Delay-compensated asynchronous SGD (DC-ASGD)."""
 
 from __future__ import annotations
 
@@ -13,47 +13,52 @@ from ps.optim.base import Step
 from ps.optim.wrapper import Wrapper
 from ps.types import Float
 
-DECAY = 0.95  # of the mean square that `adaptive` keeps
-EPS = 1e-7  # under the root of `adaptive`
+DECAY = 0.95  # decay rate of the mean squared gradient in adaptive mode
+EPS = 1e-7  # added under the square root in adaptive mode
 
 
 @dataclass(frozen=True)
 class DelayCompensated(Wrapper):
-    """g <- g + clip(lam_t * g * g * (w - base), -|g|, |g|), then the inner optimizer (Zheng et al., ICML 2017).
+    """Wrapper that corrects a stale gradient toward its value at the current parameters (Zheng et al., ICML 2017).
 
-    base are the values that the worker computed g on. `constant`: lam_t = lam. `adaptive`: m <- 0.95 * m + 0.05 * g * g
-    and lam_t = lam / sqrt(m + 1e-7); lam of 1 to 2 is usual there. Shapes: all (n,).
-    lam_t * g * g stands for the diagonal of the Hessian: with the true one a quadratic sees no delay at all. The clip
-    keeps a far drift from exploding. No drift, lam = 0 or no known base: the inner optimizer alone, bit for bit.
+    With `base` the values that g was computed on, the inner optimizer receives
+
+        g + clip(lam_t * g * g * (w - base), -|g|, |g|)
+
+    In `constant` mode, lam_t = lam. In `adaptive` mode, m <- 0.95 * m + 0.05 * g * g and lam_t = lam / sqrt(m + 1e-7),
+    where lam is typically 1 to 2.
+
+    lam_t * g * g approximates the Hessian diagonal; the true Hessian would cancel the delay exactly on a quadratic.
+    Clipping bounds the correction when w is far from base. If w == base, lam == 0 or base is unknown, the result is
+    bitwise that of the inner optimizer.
     """
 
     lam: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.04  # strength of the correction
-    mode: Literal["constant", "adaptive"] = "constant"  # adaptive: lam is divided by the gradients' size
+    mode: Literal["constant", "adaptive"] = "constant"  # adaptive divides lam by the running RMS of the gradient
 
     @property
     def state(self) -> tuple[str, ...]:
-        """`adaptive` keeps a mean square of its own."""
-        own = ("dcasgd_mean_square",) if self.mode == "adaptive" else ()
-        return (*own, *self.inner.state)
+        """The inner optimizer's state names, preceded in adaptive mode by the mean squared gradient."""
+        own_names = ("dcasgd_mean_square",) if self.mode == "adaptive" else ()
+        return (*own_names, *self.inner.state)
 
     @property
     def needs_base(self) -> bool:
-        """Always."""
         return True
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit of the inner optimizer on the compensated gradient, made and used block by block."""
-        own = len(state) - len(self.inner.state)
+        """Compensate the gradient and apply the inner optimizer, one block at a time."""
+        own_count = len(state) - len(self.inner.state)
         if step.base_N is None:
-            self.inner.update(w_N, grad_N, state[own:], out_N, step)
+            self.inner.update(w_N, grad_N, state[own_count:], out_N, step)
             return
         for w_B, g_B, base_B, out_B, *rest in kernels.blocks(w_N, grad_N, step.base_N, out_N, *state, scratch=1):
             *state_B, compensated_B = rest
-            self._compensate(w_B, g_B, base_B, state_B[:own], compensated_B)
-            self.inner.update(w_B, compensated_B, state_B[own:], out_B, replace(step, base_N=base_B))
+            self._compensate(w_B, g_B, base_B, state_B[:own_count], compensated_B)
+            self.inner.update(w_B, compensated_B, state_B[own_count:], out_B, replace(step, base_N=base_B))
 
-    def _compensate(self, w_B: Float, g_B: Float, base_B: Float, own: Sequence[Float], out_B: Float) -> None:
+    def _compensate(self, w_B: Float, g_B: Float, base_B: Float, own_state: Sequence[Float], out_B: Float) -> None:
         if self.mode == "constant":
             kernels.compensate(w_B, g_B, base_B, out_B, self.lam)
         else:
-            kernels.compensate_adaptive(w_B, g_B, base_B, own[0], out_B, self.lam, DECAY, EPS)
+            kernels.compensate_adaptive(w_B, g_B, base_B, own_state[0], out_B, self.lam, DECAY, EPS)

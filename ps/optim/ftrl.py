@@ -1,4 +1,4 @@
-"""FTRL-proximal: Adagrad that holds rarely needed weights at exactly zero."""
+"""FTRL-Proximal: an Adagrad-like optimizer whose L1 penalty produces exactly sparse weights."""
 
 from __future__ import annotations
 
@@ -15,31 +15,33 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Ftrl(Optimizer):
-    """Follow the regularised leader, per coordinate (McMahan et al., KDD 2013), with lr as the paper's alpha:
+    """Per-coordinate follow-the-regularized-leader (McMahan et al., KDD 2013), with `lr` as the paper's alpha.
 
-    z <- z + lr * g - (sqrt(q + g * g) - sqrt(q)) * w;  q <- q + g * g
-    w <- 0 where |z| <= lr * l1, else -(z - sign(z) * lr * l1) / (beta + sqrt(q) + lr * l2)
+    The update is:
 
-    Shapes: all (n,). w is the server's current value, however old g is: then l1 = l2 = 0 is exactly Adagrad,
-    w <- w - lr * g / (beta + sqrt(q)).
+        z <- z + lr * g - (sqrt(q + g * g) - sqrt(q)) * w
+        q <- q + g * g
+        w <- 0 if |z| <= lr * l1, else -(z - sign(z) * lr * l1) / (beta + sqrt(q) + lr * l2)
 
-    z is alpha times the paper's z: the same values while the rate is constant. A schedule, 1 / live or a staleness
-    factor then scales the new gradient only; in the paper's scale a smaller alpha would shrink w even where g = 0.
-    For the same reason the thresholds use this optimizer's own `lr`, not the rate of the commit.
+    w is the server's current value even if g is stale, so l1 = l2 = 0 gives exactly Adagrad: w <- w - lr * g / (beta +
+    sqrt(q)).
 
-    Start: with q = 0 the closed form gives back the registered w, for w != 0, from z = -(beta + lr * l2) * w -
-    sign(w) * lr * l1: sign(z) = -sign(w), |z| > lr * l1, and z - sign(z) * lr * l1 = -(beta + lr * l2) * w. For w = 0
-    that is z = 0. So step 1 sets z so. As w is derived anew at each commit, g = 0 keeps it only to rounding.
+    z is alpha times the paper's z, which is equivalent at a constant learning rate. In this form, a schedule, 1 / live
+    workers or a staleness factor scales only the new gradient; in the paper's form, a smaller alpha would shrink w even
+    where g = 0. For the same reason, the thresholds use the configured `lr` rather than `Step.lr`.
+
+    Step 1 initializes z = -(beta + lr * l2) * w - sign(w) * lr * l1, so that the closed form with q = 0 reproduces the
+    registered w: for w != 0, sign(z) = -sign(w), |z| > lr * l1 and z - sign(z) * lr * l1 = -(beta + lr * l2) * w; for w
+    = 0, z = 0. Because each commit recomputes w, a zero gradient preserves it only up to rounding.
     """
 
-    beta: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1.0  # smooths the first steps
-    l1: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # holds weights that are rarely needed at 0
-    l2: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # draws weights toward 0
+    beta: Annotated[float, Field(ge=1e-30, allow_inf_nan=False)] = 1.0  # added to the denominator; damps early steps
+    l1: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # L1 penalty; keeps rarely used weights at 0
+    l2: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # L2 penalty; shrinks weights toward 0
 
     STATE = ("z", "q")
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         z_N, q_N = state
         threshold, ridge = self.lr * self.l1, self.beta + self.lr * self.l2
         if step.number == 1:

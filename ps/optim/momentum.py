@@ -1,4 +1,4 @@
-"""Gradient descent with a heavy ball."""
+"""SGD with heavy-ball momentum."""
 
 from __future__ import annotations
 
@@ -15,22 +15,25 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Momentum(Optimizer):
-    """v <- decay * v + g; w <- w - lr * v, with g <- g + weight_decay * w first (Polyak, 1964; the form of PyTorch).
+    """SGD with momentum (Polyak, 1964), in PyTorch's formulation.
 
-    Shapes: all (n,). A velocity decays once per commit: where P workers commit one by one, decay ** (1 / P) keeps its
-    reach. Asynchrony itself acts as momentum 1 - 1 / P, so the best `decay` falls with P, even below zero (Mitliagkas
-    et al., Allerton 2016).
+    After g <- g + weight_decay * w:
+
+        v <- decay * v + g
+        w <- w - lr * v
+
+    The velocity decays once per commit, so with P asynchronous workers, decay ** (1 / P) preserves its time horizon.
+    Asynchrony also adds an implicit momentum of 1 - 1 / P, so the best `decay` decreases with P and can be negative
+    (Mitliagkas et al., Allerton 2016).
     """
 
-    decay: Annotated[float, Field(gt=-1, lt=1)] = 0.9  # share of the velocity that stays at each commit
+    decay: Annotated[float, Field(gt=-1, lt=1)] = 0.9  # momentum coefficient, applied once per commit
 
     STATE = ("velocity",)
 
     @property
     def adds_up(self) -> bool:
-        """In the end."""
-        return True
+        return True  # in the limit, once the velocity has decayed
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         kernels.momentum(w_N, grad_N, state[0], out_N, step.lr, step.weight_decay, self.decay)

@@ -1,4 +1,4 @@
-"""Nesterov's momentum, also the outer optimizer of DiLoCo."""
+"""SGD with Nesterov momentum, which is also the outer optimizer of DiLoCo."""
 
 from __future__ import annotations
 
@@ -15,21 +15,24 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Nesterov(Optimizer):
-    """v <- decay * v + g; w <- w - lr * (g + decay * v), with g <- g + weight_decay * w first.
+    """Nesterov momentum (Nesterov, 1983; Sutskever et al., ICML 2013), in PyTorch's formulation.
 
-    Shapes: all (n,). The form of PyTorch (Nesterov, 1983; Sutskever et al., ICML 2013). With lr = 0.7, decay = 0.9 and
-    g = theta - theta_k it is the outer step of DiLoCo (Douillard et al., 2023), whose gain is lr / (1 - decay) = 7.
+    After g <- g + weight_decay * w:
+
+        v <- decay * v + g
+        w <- w - lr * (g + decay * v)
+
+    With lr = 0.7, decay = 0.9 and g = theta - theta_k, this is the outer step of DiLoCo (Douillard et al., 2023), whose
+    steady-state gain is lr / (1 - decay) = 7.
     """
 
-    decay: Annotated[float, Field(gt=-1, lt=1)] = 0.9  # share of the velocity that stays at each commit
+    decay: Annotated[float, Field(gt=-1, lt=1)] = 0.9  # momentum coefficient, applied once per commit
 
     STATE = ("velocity",)
 
     @property
     def adds_up(self) -> bool:
-        """In the end."""
-        return True
+        return True  # in the limit, once the velocity has decayed
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         kernels.nesterov(w_N, grad_N, state[0], out_N, step.lr, step.weight_decay, self.decay)

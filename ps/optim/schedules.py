@@ -1,4 +1,4 @@
-"""How the learning rate changes with the finished clocks: a factor on `lr`, decided by the shard at each commit."""
+"""Learning-rate schedules: multipliers that a shard computes at each commit from the number of finished clocks."""
 
 from __future__ import annotations
 
@@ -14,51 +14,54 @@ from ps import kernels
 
 @dataclass(frozen=True)
 class Schedule(ABC):
-    """1/warmup, 2/warmup, ... 1 over the first `warmup` clocks, then the subclass's `decayed` from its own clock 0."""
+    """Base class of learning-rate schedules: a linear warmup followed by the subclass's decay.
 
-    warmup: Annotated[int, Field(ge=0)] = 0  # clocks over which the rate rises to its full size
+    The multiplier is 1/warmup, 2/warmup, ..., 1 during the first `warmup` clocks, and then follows `decayed`.
+    """
+
+    warmup: Annotated[int, Field(ge=0)] = 0  # clocks of linear learning-rate warmup
 
     def factor(self, clock: int) -> float:
-        """What lr is multiplied by when the slowest worker has finished `clock` clocks."""
+        """Return the learning-rate multiplier once the slowest worker has finished `clock` clocks."""
         if clock < self.warmup:
             return (clock + 1) / self.warmup
         return self.decayed(clock - self.warmup)
 
     @abstractmethod
     def decayed(self, clock: int) -> float:
-        """The factor `clock` clocks after the warm-up; 1 at 0."""
+        """Return the learning-rate multiplier `clock` clocks after the warmup. It must be 1 at clock 0."""
 
 
 @dataclass(frozen=True)
 class Constant(Schedule):
-    """Always 1."""
+    """Constant learning rate after the warmup."""
 
     def decayed(self, clock: int) -> float:
-        """Always 1."""
         return 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepDecay(Schedule):
-    """decay ** floor(clock / every)."""
+    """Step schedule that multiplies the learning rate by decay ** floor(clock / every)."""
 
-    every: Annotated[int, Field(ge=1)]  # clocks between two falls
-    decay: Annotated[float, Field(gt=0, le=1)] = 0.1  # what each fall multiplies the rate by
+    every: Annotated[int, Field(ge=1)]  # clocks between learning-rate reductions
+    decay: Annotated[float, Field(gt=0, le=1)] = 0.1  # factor applied at each reduction
 
     def decayed(self, clock: int) -> float:
-        """Falls by `decay` at every `every`-th clock."""
         return kernels.power(self.decay, clock // self.every)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cosine(Schedule):
-    """floor + (1 - floor) * (1 + cos(pi * clock / clocks)) / 2, then floor (Loshchilov & Hutter, ICLR 2017)."""
+    """Cosine annealing of the learning rate (Loshchilov & Hutter, ICLR 2017).
 
-    clocks: Annotated[int, Field(ge=1)]  # from the end of the warm-up to the floor
-    floor: Annotated[float, Field(ge=0, le=1)] = 0.0  # share of the rate that stays
+    The multiplier is floor + (1 - floor) * (1 + cos(pi * clock / clocks)) / 2 for `clocks` clocks, and then `floor`.
+    """
+
+    clocks: Annotated[int, Field(ge=1)]  # length of the decay in clocks, excluding the warmup
+    floor: Annotated[float, Field(ge=0, le=1)] = 0.0  # final learning rate as a fraction of the peak
 
     def decayed(self, clock: int) -> float:
-        """From 1 to `floor` along half a cosine."""
         if clock >= self.clocks:
             return self.floor
         return self.floor + (1.0 - self.floor) * (0.5 + 0.5 * math.cos(math.pi * clock / self.clocks))
@@ -66,8 +69,10 @@ class Cosine(Schedule):
 
 @dataclass(frozen=True)
 class InverseSqrt(Schedule):
-    """1 / sqrt(clock + 1) (Zinkevich, ICML 2003; the rate in the regret bound of SSP)."""
+    """Schedule that multiplies the learning rate by 1 / sqrt(clock + 1).
+
+    The regret bound of SSP assumes this decay. Reference: Zinkevich, ICML 2003.
+    """
 
     def decayed(self, clock: int) -> float:
-        """Falls like one over the root."""
         return 1.0 / math.sqrt(clock + 1)

@@ -13,17 +13,14 @@ from ps.types import Float, Float32
 
 @dataclass(frozen=True)
 class Sgd(Optimizer):
-    """w <- w - lr * (g + weight_decay * w) (Robbins & Monro, 1951). Shapes: all (n,). Stateless and additive."""
+    """Stateless SGD: w <- w - lr * (g + weight_decay * w) (Robbins & Monro, 1951)."""
 
     @property
     def adds_up(self) -> bool:
-        """Exactly."""
         return True
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit."""
         kernels.sgd(w_N, grad_N, out_N, step.lr, step.weight_decay)
 
     def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
-        """The same of some rows."""
         rows.sgd(number_U, grad, step.lr)

@@ -1,4 +1,4 @@
-"""A smaller rate for a gradient that comes late."""
+"""Staleness-aware learning-rate scaling."""
 
 from __future__ import annotations
 
@@ -14,19 +14,20 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Staleness(Wrapper):
-    """lr <- lr / max(1, tau) (`inverse`; Zhang et al., IJCAI 2016) or lr / sqrt(1 + tau) (`sqrt`, softer).
+    """Wrapper that reduces the learning rate for stale gradients.
 
-    tau is the staleness in commits. At tau = 0 it is the inner optimizer, bit for bit. Less is applied than was pushed,
-    which error feedback does not know of: the worker still conserves, the server damps.
+    For a staleness of tau commits, `inverse` uses lr / max(1, tau) (Zhang et al., IJCAI 2016) and the gentler `sqrt`
+    uses lr / sqrt(1 + tau). At tau = 0, the result is bitwise that of the inner optimizer. Error feedback does not
+    compensate for the damping, because the worker counts the whole push as delivered.
     """
 
-    kind: Literal["inverse", "sqrt"] = "inverse"  # what divides the rate: tau, or the root of 1 + tau
+    kind: Literal["inverse", "sqrt"] = "inverse"  # divide lr by the staleness, or by sqrt(1 + staleness)
 
     def factor(self, staleness: int) -> float:
-        """What the rate is multiplied by: 1 at staleness 0, never rising with it."""
+        """Return the learning-rate multiplier, which is 1 at staleness 0 and never increases with staleness."""
         return 1.0 / max(1, staleness) if self.kind == "inverse" else 1.0 / math.sqrt(1 + staleness)
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit of the inner optimizer at the smaller rate."""
+        """Apply the inner optimizer with the learning rate reduced for the gradient's staleness."""
         damped = replace(step, lr=step.lr * self.factor(step.staleness))
         super().update(w_N, grad_N, state, out_N, damped)

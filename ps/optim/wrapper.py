@@ -1,4 +1,4 @@
-"""What stands before an optimizer in a chain: it changes the gradient or the step, then hands on to the inner one."""
+"""Optimizer wrappers, which modify the gradient or the step before delegating to another optimizer."""
 
 from __future__ import annotations
 
@@ -12,9 +12,12 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class Wrapper(Optimizer):
-    """Wraps `inner`, whose lr, weight decay and state are its own. A subclass overrides `update` and calls inner's.
+    """Base class of optimizer wrappers. Subclasses override `update` and call the inner optimizer from it.
 
-    State arrays of the wrapper stand before those of the inner one; so their names must differ.
+    A wrapper's state arrays precede those of the inner optimizer and must have different names.
+
+    Attributes:
+        inner: The wrapped optimizer, which also supplies `lr` and `weight_decay`.
     """
 
     inner: Optimizer
@@ -28,28 +31,26 @@ class Wrapper(Optimizer):
 
     @property
     def state(self) -> tuple[str, ...]:
-        """The wrapper's own state, then that of the inner optimizer."""
+        """The names of the wrapper's state arrays, followed by those of the inner optimizer."""
         return (*self.STATE, *self.inner.state)
 
     @property
     def needs_base(self) -> bool:
-        """Whatever the inner one wants."""
         return self.inner.needs_base
 
     @property
     def adds_up(self) -> bool:
-        """As the inner one does."""
         return self.inner.adds_up
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        """One commit of the inner optimizer."""
+        """Apply the inner optimizer, passing it only its own state arrays."""
         self.inner.update(w_N, grad_N, state[len(self.STATE) :], out_N, step)
 
 
 def refuse_sum(name: str, inner: Optimizer) -> None:
-    """Raises ConfigError for an inner optimizer that adds pushes up: it has neither a rate nor a gradient to change."""
+    """Raise ConfigError if `inner` sums pushes directly, which leaves a wrapper no gradient or rate to adjust."""
     if inner.TAKES == "sum":
         raise ConfigError(
-            f"optimizer: {name} expected an optimizer of gradients to wrap, such as sgd:lr=0.1, got "
-            f"{type(inner).__name__}, which sums pushes as they are; write it alone"
+            f"optimizer: {name} cannot wrap {type(inner).__name__}, which adds pushes directly to the parameters. "
+            "Remove the wrapper, or use a gradient-based optimizer such as sgd:lr=0.1."
         )

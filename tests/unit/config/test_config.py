@@ -110,9 +110,9 @@ def test_the_codecs_of_both_directions(options: dict[str, Any], push: str, pull:
         ({"consistency": "ps.keyspace:Options"}, "consistency: expected a subclass of ps.consistency.Consistency"),
         ({"optimizer": "sgd"}, "optimizer: sgd: lr: expected a value, got none"),
         ({"optimizer": "sdg:lr=1"}, "optimizer: expected one of adagrad, adam,"),
-        ({"optimizer": "staleness:kind=sqrt"}, "expected an optimizer in the last place, got 'staleness'"),
-        ({"optimizer": "sgd:lr=0.1+adam:lr=0.1"}, "got the optimizer 'sgd' before it"),
-        ({"optimizer": "dcasgd:lam=1+add"}, "expected an optimizer of gradients to wrap"),
+        ({"optimizer": "staleness:kind=sqrt"}, "ends with the wrapper 'staleness'"),
+        ({"optimizer": "sgd:lr=0.1+adam:lr=0.1"}, "'sgd' is an optimizer"),
+        ({"optimizer": "dcasgd:lam=1+add"}, "cannot wrap Add"),
         ({"compression": "onebits"}, "compression: expected one of bf16, dgc, fp16, int8, none, onebit,"),
         ({"push_compression": "topk:ratio=2"}, "compression: topk: ratio: expected less than or equal to 1, got '2'"),
         (

@@ -68,5 +68,5 @@ def test_native_code_that_lacks_a_kernel_is_older_than_its_twins(monkeypatch: py
         return x
 
     monkeypatch.setattr(dispatch, "IN_USE", "avx2")
-    with pytest.raises(ImportError, match="has no only_here: it is older than this source; `make native`"):
+    with pytest.raises(ImportError, match=r"out of date: it has no only_here.*`make native`"):
         dispatch.kernel(only_here)
