@@ -18,10 +18,10 @@ TWIN = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored swee
 def _native_module() -> Any:
     """Import the native extension, or return None if the package was installed without it."""
     try:
-        from ps.kernels import _native
+        import ps.kernels._native as native
     except ImportError:
         return None
-    return _native
+    return native
 
 
 _native = _native_module()

@@ -43,7 +43,6 @@ OWNED = {
         "ps.controller.core.lbfgs.coordinator",
         "ps.controller.core.controller",
     ): "it posts to workers and shards, and names who is waited for",
-    ("ps.kernels.dispatch", "ps.kernels"): "the twins are looked up by name in the table that it completes",
 }
 
 
