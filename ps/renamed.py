@@ -5,5 +5,6 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.sim.scale": {"SHAPES": "ps.sim.scale_context:SHAPES", "Shape": "ps.sim.scale_context:Shape"},
     "ps.compression.summary": {"in_mb": "ps.units:format_bytes"},
     "ps.control.host_info": {"in_words": "ps.units:format_memory"},
+    "ps.worker.io.event_loop": {"Hear": "ps.worker.io.features:Handler", "Lent": "ps.worker.ops.data_leases:Leases"},
     "ps.worker.io.payloads": {"Payloads": "Sending"},
 }

@@ -16,7 +16,7 @@ from ps.client.validation import checked_number
 from ps.errors import ConfigError
 from ps.messages import Barrier, Done, EpochDone, SetLr, Skipped, Stop
 from ps.types import Clock, WorkerId
-from ps.worker.ops.data_leases import Leases
+from ps.worker.ops.data_leases import Leases, enable_leases
 from ps.worker.runtime import Worker
 
 REASON_BYTES_MAX = 8000
@@ -173,7 +173,9 @@ class Client(MinimisingCalls, MailCalls):
             lambda state: leases.restore(state["floor"], [(start, stop) for start, stop in state["done"]]),
             moves_behind=True,
         )
-        self._worker.lent[data] = self._leases[data] = leases
+        if not self._leases:
+            enable_leases(self._worker, self._leases)
+        self._leases[data] = leases
         return leases
 
     def _idle_clock(self, timeout_s: float) -> None:

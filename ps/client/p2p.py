@@ -35,13 +35,15 @@ class MailCalls(Calls):
         if array.dtype.name not in DTYPES:
             raise ConfigError(f"send {name!r}: expected an array of numbers, got dtype {array.dtype}")
         array, rank = array.astype(array.dtype.newbyteorder("="), copy=False), self.data_rank * parts + int(to)
+        mail = worker.mail
+        assert mail is not None
 
         def has_room() -> bool:
-            waiting = worker.mail.waiting_bytes[rank]
-            return not waiting or waiting + array.nbytes <= MAIL_BYTES_MAX or rank in worker.mail.over
+            waiting = mail.waiting_bytes[rank]
+            return not waiting or waiting + array.nbytes <= MAIL_BYTES_MAX or rank in mail.over
 
-        worker.wait(has_room, seconds, worker.missing.at_mail, lambda: worker.mail.ask(rank))
-        worker.mail.put(rank, name, array)
+        worker.wait(has_room, seconds, worker.missing.at_mail, lambda: mail.ask(rank))
+        mail.put(rank, name, array)
         worker.outbox.flush()
 
     def receive(self, name: str, *, timeout: float | None = None) -> Array:
@@ -52,7 +54,7 @@ class MailCalls(Calls):
         """
         self._open("receive")
         seconds, worker = self._timeout(timeout), self._worker
-        if self.config.parts == 1:
+        if worker.mail is None:
             raise ConfigError("receive: expected a run with parts=2 or more, whose workers share a model, got parts=1")
         _check_name("receive", name)
         worker.poll()
@@ -61,7 +63,7 @@ class MailCalls(Calls):
         worker.wait(
             lambda: mail.is_here(name) or mail.is_over(name),
             seconds,
-            lambda: worker.missing.at_mail(name, worker.mail.unread),
+            lambda: worker.missing.at_mail(name, mail.unread),
             lambda: mail.ask(mail.sender_of.get(name, -1)),
         )
         if not mail.is_here(name):

@@ -51,12 +51,13 @@ class Life:
         self.owed: set[int] = set()  # slices of which a frame of factors was refused, and not yet sent again
         self.original: dict[str, Callable[..., Any]] = {
             "handle": self.session.handle, "send": self.worker.pushing.sending.send, "_take": self.worker._take,
-            "ready": self.worker.broadcast.ready,
         }  # fmt: skip
         vars(self.session)["handle"] = self._handle
         vars(self.worker.pushing.sending)["send"] = self._send_push
         vars(self.worker)["_take"] = self._take
-        vars(self.worker.broadcast)["ready"] = self._ready
+        if self.worker.broadcast is not None:
+            self.original["ready"] = self.worker.broadcast.ready
+            vars(self.worker.broadcast)["ready"] = self._ready
 
     # ---- what the script does ---------------------------------------------------------------------------------------
 

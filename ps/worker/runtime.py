@@ -15,7 +15,9 @@ from ps.worker.encoding.factor_choice import DenseOrFactors
 from ps.worker.encoding.table_rows import NOTHING, PulledRows
 from ps.worker.io.driver import Port
 from ps.worker.io.event_loop import Engine
+from ps.worker.io.factor_broadcast import Broadcast
 from ps.worker.io.join import enroll
+from ps.worker.io.p2p import Mailboxes
 from ps.worker.ops.checkpoint import Keeping
 from ps.worker.ops.loop_checks import Unfinished
 from ps.worker.ops.overlapped_sync import Ahead
@@ -46,6 +48,8 @@ class Worker(Engine):
             raise
 
     def _join(self) -> None:
+        self.mail = Mailboxes(self) if self.config.parts > 1 else None
+        self.broadcast = Broadcast(self) if self.config.factors == "workers" else None
         self.schemes = DenseOrFactors(self.keyspace, self.session, self.arrays.encoder, self.config)
         self.registration = Registration(self, self.schemes)
         self.unfinished, self.pace = Unfinished(self), Pace(self)
@@ -70,7 +74,7 @@ class Worker(Engine):
     ) -> PullFuture:
         """One clock. Tick and pull go ahead of the push, so that values come back while the rest still leaves."""
         session, pushing = self.session, self.pushing
-        if session.cadence.accumulates or session.cadence.lazy or self.mail.must_arrive:
+        if session.cadence.accumulates or session.cadence.lazy or (self.mail is not None and self.mail.must_arrive):
             pushing.push(grads, weight, True, timeout_s)
             self.tick(timeout_s)
             return self.pull_later(names, outputs, timeout_s, lookups)
@@ -129,7 +133,7 @@ class Worker(Engine):
         if travels and self.arrays.summed:
             self.pushing.send_accumulated(timeout_s)
         self.pushing.let_go()
-        if self.mail.must_arrive:
+        if self.mail is not None and self.mail.must_arrive:
             self.deliver(timeout_s)
         self._end_clock()
         if travels and self._ahead is not None:
@@ -143,6 +147,8 @@ class Worker(Engine):
 
     def deliver(self, timeout_s: float) -> None:
         """Waits until the others have what this worker has sent them: who is gone sends nothing again."""
+        if self.mail is None:
+            return
         mail, self.behind = self.mail, None
 
         def is_over() -> bool:
@@ -152,7 +158,7 @@ class Worker(Engine):
 
     def stay(self, timeout_s: float) -> None:
         """Until the others can do without what this worker has sent them: one that dies would need it again."""
-        if self.leaves:  # it comes back, or its replica ends
+        if self.mail is None or self.leaves:  # it comes back, or its replica ends
             return
         mail, self.behind = self.mail, None
         mail.end()

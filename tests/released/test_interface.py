@@ -23,6 +23,8 @@ REMOVED = {  # internals that no program could use on their own
     "ps.launch.page.board.INTERRUPTED": "prefix by which a stop reason was parsed",
     "ps.torch.pulls": "half of DistributedOptimizer.step",
     "ps.torch.pushes": "half of DistributedOptimizer.step",
+    "ps.worker.engine.OF_WORKERS": "dispatch table of the event loop",
+    "ps.worker.engine.WHO_IS_WAITED_FOR": "dispatch table of the event loop",
 }
 
 each_release = pytest.mark.parametrize("release", RELEASES)

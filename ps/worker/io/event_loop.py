@@ -2,39 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 from ps import wire
 from ps.buffers import Buffer
-from ps.compression.codecs import FACTORS
 from ps.compression.overrides import NOTES
 from ps.errors import ConfigError, FrameError, PeerError, StoppedError
-from ps.messages import (
-    BarrierOpen,
-    Code,
-    Enrolled,
-    EpochEnd,
-    Factored,
-    KeepState,
-    Leased,
-    Led,
-    LrSet,
-    Mail,
-    MailHad,
-    Partner,
-    PartnerOver,
-    Place,
-    Probe,
-    Pull,
-    Registered,
-    Rejected,
-    Stop,
-    Values,
-    Waiting,
-    Withheld,
-)
+from ps.messages import BarrierOpen, Code, Enrolled, EpochEnd, Led, LrSet, Pull, Registered, Rejected, Stop, Waiting
 from ps.metrics import Metrics
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
@@ -45,23 +22,10 @@ from ps.worker.encoding.table_rows import NOTHING, PulledRows
 from ps.worker.io.context import Shared
 from ps.worker.io.deadlines import ASLEEP_S, Patience
 from ps.worker.io.driver import Port
-from ps.worker.io.factor_broadcast import Broadcast
-from ps.worker.io.p2p import Mailboxes
+from ps.worker.io.features import FeatureRegistry
 from ps.worker.io.payloads import Sending, Sink
 from ps.worker.io.reports import Reports
 from ps.worker.io.stall_report import Missing
-
-WHO_IS_WAITED_FOR = (Waiting, Withheld)  # answers that say so
-OF_WORKERS = frozenset({Mail, MailHad, Factored})
-
-
-class Lent(Protocol):
-    """What this worker has of a leased data set."""
-
-    def hear(self, body: Leased | Withheld) -> None: ...
-
-
-Hear = Callable[[PeerId, Any, Sequence[Array]], None]  # the sender, the message, its buffers
 
 
 class Engine(Shared):
@@ -76,18 +40,12 @@ class Engine(Shared):
         self.epoch_ended = enrolled.epochs - 1
         self.lr_asked = self.lr_set = 0  # changes that this worker asked for; the last that is in force
         self.placed: dict[int, Registered] = {}  # batch -> what the controller has said
-        self.others: dict[int, Place] = {}  # batches of other parts of the replica
-        self.lent: dict[str, Lent] = {}  # by data set
-        self.state_asked: KeepState | None = None  # it belongs to a checkpoint
-        self.heard_by: dict[type[Any], Hear] = {}  # messages that a part of the worker takes itself
-        self.questions = 0  # asked by `minimise` in all calls so far
-        self.probed = 0  # the last probe that has come back
-        self._shard_of = {server_peer(shard): shard for shard in range(self.config.servers)}
-        self.mail = Mailboxes(self)
+        self.features = FeatureRegistry()
+        self.request_ids = itertools.count(1)  # never reused, so that features can recognize stale replies
+        self.shard_by_peer = {server_peer(shard): shard for shard in range(self.config.servers)}
         self.missing = Missing(self)
         self.reports = Reports(self)
-        self.broadcast = Broadcast(self, self.mail)
-        self.sending = Sending(self, self.broadcast)
+        self.sending = Sending(self)
         self._header_bytes = metrics.counter("header_bytes", direction="received")
         self._waits = metrics.observer("wait")
 
@@ -124,7 +82,7 @@ class Engine(Shared):
     def _run_until(
         self, done: Callable[[], bool], patience: Patience, ask: Callable[[], None] | None, ask_at: float
     ) -> None:
-        port, outbox = self.port, self.outbox
+        port, outbox, features = self.port, self.outbox, self.features
         while not done():
             self._check()
             now = port.now()
@@ -134,8 +92,11 @@ class Engine(Shared):
                 ask()
                 ask_at = now + self.config.resend_s
             outbox.retry()
-            self.mail.confirm()
-            until = min(patience.until, ask_at, self.reports.report(now), self._next_timer())
+            for callback in features.before_wait:
+                callback()
+            until = min(patience.until, ask_at, self.reports.report(now), self.session.next_timer())
+            for timer in features.timers:
+                until = min(until, timer.next_timer())
             outbox.flush()
             item = port.recv(min(until, now + 0.01) if outbox else until)
             began, now = now, port.now()
@@ -147,19 +108,13 @@ class Engine(Shared):
             self._on_timer(now)
         outbox.flush()
 
-    def _next_timer(self) -> float:
-        return min(self.session.next_timer(), self.mail.next_timer(), self.broadcast.next_timer())
-
     def _on_timer(self, now: float) -> None:
-        """Sends again what is due."""
-        if now < self._next_timer():
-            return
-        if now >= self.broadcast.next_timer():
-            self.broadcast.on_timer(now)
+        """Run the timers that are due. Features go first, because they may schedule a session retransmission."""
+        for timer in self.features.timers:
+            if now >= timer.next_timer():
+                timer.on_timer(now)
         if now >= self.session.next_timer():
             self.perform(self.session.on_timer(now))
-        if now >= self.mail.next_timer():
-            self.mail.on_timer(now)
 
     def poll(self) -> None:
         """Takes in what has arrived, without waiting."""
@@ -209,8 +164,7 @@ class Engine(Shared):
         try:
             *small, last = wire.decode(message.header, self.job)
         except FrameError as error:
-            self.metrics.count("rejected_messages")
-            self.rejected = f"{sender}: {error}"
+            self.reject(sender, error)
             message.release()
             return
         try:
@@ -221,76 +175,47 @@ class Engine(Shared):
             message.release()
 
     def _take(self, sender: PeerId, body: Any, buffers: Sequence[Array], now: float) -> None:
-        """One message with its own buffers."""
-        self.answers += type(body) in WHO_IS_WAITED_FOR
-        shard = self._shard_of.get(sender)
-        hear = self.heard_by.get(type(body))
-        if hear is not None and (shard is not None or sender == CONTROLLER):
-            hear(sender, body, buffers)
-        elif shard is None or isinstance(body, Probe):
-            if type(body) in OF_WORKERS:
-                self._take_of_worker(sender, body, buffers, now)
-            elif shard is not None or sender == CONTROLLER:  # workers that are dialled by others obey none of them
-                self._hear(body)
-        elif type(body) is Values and FACTORS in body.codec_K:
-            self._take_told(shard, body, buffers, now)
-        elif actions := self.session.handle(shard, body, now):
-            self.perform(actions, body, buffers)
-
-    def _take_told(self, shard: int, body: Values, buffers: Sequence[Array], now: float) -> None:
-        """Values of which some are to be made from factors: as far as they can be had now."""
-        body, buffers = self.broadcast.ready(shard, body, buffers, now)
-        if actions := self.session.handle(shard, body, now):
-            self.perform(actions, body, buffers)
-
-    def _take_of_worker(
-        self, sender: PeerId, body: Mail | MailHad | Factored, buffers: Sequence[Array], now: float
-    ) -> None:
-        """What another worker has sent."""
-        try:
-            if sender != worker_peer(body.worker):
-                raise FrameError(f"{type(body).__name__}.worker: expected the sender, got {body.worker}")
-            if isinstance(body, Factored):
-                self.broadcast.hear(body, buffers)
+        """Route one decoded message to a feature's handler, or else to the default handler for its sender."""
+        message_type, features = type(body), self.features
+        self.answers += message_type is Waiting
+        if (shard := self.shard_by_peer.get(sender)) is not None:
+            if message_type in features.from_servers:
+                features.from_servers[message_type](sender, body, buffers)
+            elif actions := self.session.handle(shard, body, now):
+                self.perform(actions, body, buffers)
+        elif sender == CONTROLLER:
+            if message_type in features.from_controller:
+                features.from_controller[message_type](sender, body, buffers)
             else:
-                self.mail.hear(body, buffers)
-        except FrameError as error:
-            self.metrics.count("rejected_messages")
-            self.rejected = f"{sender}: {error}"
-        for one in self.broadcast.take_awaited():
-            self._take_told(one.shard, one.body, one.buffers, now)
+                self._hear(body)
+        elif message_type in features.from_workers:  # anything else from another worker is ignored
+            if sender == worker_peer(body.worker):
+                features.from_workers[message_type](sender, body, buffers)
+            else:
+                error = FrameError(f"{message_type.__name__}.worker: expected the sender, got {body.worker}")
+                self.reject(sender, error)
+
+    def reject(self, sender: PeerId, error: FrameError) -> None:
+        """Record an invalid message, so that `wait` or `poll` raises ConfigError for it."""
+        self.metrics.count("rejected_messages")
+        self.rejected = f"{sender}: {error}"
 
     def _hear(self, body: Any) -> None:
         """What the controller says."""
         match body:
             case Registered():
                 self.placed[body.batch] = body
-            case Place():
-                self.others[body.batch] = body
             case BarrierOpen(number):
                 self.barrier_opened = max(self.barrier_opened, number)
             case Waiting():
                 self.behind = body
             case LrSet(number):
                 self.lr_set = max(self.lr_set, number)
-            case Probe(number):
-                self.probed = max(self.probed, number)
             case EpochEnd(epoch):
                 self.epoch_ended = max(self.epoch_ended, epoch)
-            case Leased() | Withheld() if body.data in self.lent:
-                self.lent[body.data].hear(body)
-            case Partner(rank, _, place):
-                self.port.is_reached(int(rank), place)
-                self.mail.meet(body)
-            case PartnerOver(rank, _, _, lost):
-                self.mail.over[int(rank)] = body
-                self.mail.is_broken |= lost
-                self.leaves |= lost
             case Led(shard, seat, place):
                 self.port.is_led(shard, seat, place)
                 self.session.moved(shard, self.port.now())
-            case KeepState():
-                self.state_asked = body
             case Stop():
                 self.stopped = body
             case Rejected() if body.incarnation in (0, self.incarnation):

@@ -17,13 +17,13 @@ from ps.compression.codecs import FACTORS, Frame
 from ps.compression.cost import Machine, link_s
 from ps.compression.overrides import Rule
 from ps.errors import FrameError
-from ps.messages import Factored, Values
+from ps.messages import Factored, Partner, PartnerOver, Values
 from ps.transport.base import Message
-from ps.types import Array, Float, WorkerId, worker_peer
+from ps.types import Array, Float, PeerId, WorkerId, worker_peer
 from ps.worker.core.actions import PushEntry
 from ps.worker.encoding.encoder import shared_by
-from ps.worker.io.context import Shared
-from ps.worker.io.p2p import Mailboxes
+from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 
 NEAR = 2  # clocks around this worker's own whose factors it may need
 Key: TypeAlias = tuple[int, int, int, int]  # slice, and of the push: worker, sent, number
@@ -41,13 +41,52 @@ class Awaited(NamedTuple):
 class Broadcast:
     """The factors that one worker has: its own, and those of the others."""
 
-    def __init__(self, worker: Shared, mail: Mailboxes) -> None:
-        self._worker, self._mail = worker, mail
+    def __init__(self, worker: Engine) -> None:
+        self._worker = worker
+        self._peers: set[int] = set()  # ranks of the other live workers
         self._frames: dict[int, dict[Key, Frame]] = {}  # by clock
         self._awaited: list[Awaited] = []
         self._travel_s = 0.0  # that the factors of all others need
         counter = worker.metrics.counter
         self._sent, self._received = (counter("factor_bytes", direction=way) for way in ("sent", "received"))
+        worker.features.enable(
+            Feature(
+                from_controller={Partner: self._on_peer_started, PartnerOver: self._on_peer_ended},
+                from_servers={Values: self._on_values},
+                from_workers={Factored: self._on_factors},
+                timer=self,
+            )
+        )
+        worker.sending.after_push.append(self.share)
+        worker.sending.pull_decoders[FACTORS] = self.step
+
+    # ---- message handlers -------------------------------------------------------------------------------------------
+
+    def _on_peer_started(self, sender: PeerId, body: Partner, buffers: Sequence[Array]) -> None:
+        self._worker.port.is_reached(int(body.worker), body.place)
+        self._peers.add(int(body.worker))
+
+    def _on_peer_ended(self, sender: PeerId, body: PartnerOver, buffers: Sequence[Array]) -> None:
+        self._peers.discard(int(body.worker))
+
+    def _on_values(self, sender: PeerId, body: Values, buffers: Sequence[Array]) -> None:
+        self._deliver_ready(self._worker.shard_by_peer[sender], body, buffers)
+
+    def _on_factors(self, sender: PeerId, body: Factored, buffers: Sequence[Array]) -> None:
+        try:
+            self._receive(body, buffers)
+        except FrameError as error:
+            self._worker.reject(sender, error)
+        deferred, self._awaited = self._awaited, []
+        for reply in deferred:
+            self._deliver_ready(reply.shard, reply.body, reply.buffers)
+
+    def _deliver_ready(self, shard: int, body: Values, buffers: Sequence[Array]) -> None:
+        """Pass a pull reply to the session, except for slices whose factors have not arrived."""
+        worker, now = self._worker, self._worker.port.now()
+        if FACTORS in body.codec_K:
+            body, buffers = self.ready(shard, body, buffers, now)
+        worker.perform(worker.session.handle(shard, body, now), body, buffers)
 
     # ---- factors ----------------------------------------------------------------------------------------------------
 
@@ -65,14 +104,14 @@ class Broadcast:
         self._send(body, [*(one.data for one in frames), *more])
 
     def _send(self, body: Factored, buffers: Sequence[Array]) -> None:
-        worker, others = self._worker, sorted(self._mail.partners.keys() - self._mail.over.keys())
+        worker, others = self._worker, sorted(self._peers)
         header, nbytes = wire.encode(worker.job, body), sum([buffer.nbytes for buffer in buffers])
         self._travel_s = link_s(len(others) * nbytes, worker.link or Machine.link_bytes_per_s)
         for rank in others:
             self._sent.n += nbytes
             worker.outbox.hand_over(worker_peer(rank), Message(header, buffers), keep=False)
 
-    def hear(self, body: Factored, buffers: Sequence[Array]) -> None:
+    def _receive(self, body: Factored, buffers: Sequence[Array]) -> None:
         """Takes copies. Raises: FrameError for what cannot be factors of these slices."""
         slices, count = self._worker.keyspace.slices, len(body.slice_E)
         self._received.n += sum([buffer.nbytes for buffer in buffers])
@@ -115,11 +154,6 @@ class Broadcast:
     def _has_all(self, slice_id: int, frame: Array) -> bool:
         summands = factor_step.decode(frame).summands
         return len(self._found(slice_id, summands)) == len(summands)
-
-    def take_awaited(self) -> list[Awaited]:
-        """What waits for factors: some have come."""
-        awaited, self._awaited = self._awaited, []
-        return awaited
 
     def step(self, slice_id: int, frame: Array) -> Float:
         """This worker's view of a slice after one more commit, which it makes as the server did."""

@@ -20,9 +20,10 @@ from ps.buffers import Buffer
 from ps.errors import FrameError
 from ps.keyspace import numpy_dtype
 from ps.messages import Mail, MailHad, Missed, Partner, PartnerOver
-from ps.types import CONTROLLER, Array, Clock, WorkerId, worker_peer
+from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId, worker_peer
 from ps.worker.core.retransmit import Resends
-from ps.worker.io.context import Shared
+from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 
 log = logging.getLogger("ps")
 
@@ -46,7 +47,7 @@ class Letter:
 class Mailboxes:
     """Those of one worker."""
 
-    def __init__(self, worker: Shared) -> None:
+    def __init__(self, worker: Engine) -> None:
         self._worker, self._clock = worker, worker.session.clock
         self._keeps = worker.config.keep_versions  # who is lost comes back, and does its clock again
         self.partners: dict[int, int] = {}  # rank -> incarnation
@@ -62,6 +63,14 @@ class Mailboxes:
         self._taken_before: Counter[str] | None = None  # of the last clock; None: there was none
         self._resends = Resends(worker.config.resend_s)
         self._is_through = False  # it will ask for nothing again
+        worker.features.enable(
+            Feature(
+                from_controller={Partner: self._on_peer_started, PartnerOver: self._on_peer_ended},
+                from_workers={Mail: self._on_message, MailHad: self._on_message},
+                timer=self,
+                before_wait=self._send_acks,
+            )
+        )
 
     # ---- the script -------------------------------------------------------------------------------------------------
 
@@ -161,11 +170,17 @@ class Mailboxes:
 
     # ---- the other workers ------------------------------------------------------------------------------------------
 
-    def meet(self, partner: Partner) -> None:
-        """Another part of the replica has begun, perhaps again: what was sent to an earlier one leaves anew."""
-        rank = int(partner.worker)
+    def _on_peer_started(self, sender: PeerId, body: Partner, buffers: Sequence[Array]) -> None:
+        """Connect to a stage that has started or restarted, and send it the messages retained for it."""
+        rank = int(body.worker)
+        self._worker.port.is_reached(rank, body.place)
         self.over.pop(rank, None)
-        self._know(rank, partner.incarnation)
+        self._know(rank, body.incarnation)
+
+    def _on_peer_ended(self, sender: PeerId, body: PartnerOver, buffers: Sequence[Array]) -> None:
+        self.over[int(body.worker)] = body
+        self.is_broken |= body.lost
+        self._worker.leaves |= body.lost
 
     def _know(self, rank: int, incarnation: int) -> bool:
         """False: it speaks of an incarnation that is over."""
@@ -179,12 +194,14 @@ class Mailboxes:
                 self._send(rank, letter)
         return incarnation >= known
 
-    def hear(self, body: Mail | MailHad, buffers: Sequence[Array]) -> None:
-        """Raises: FrameError for an array that is none."""
+    def _on_message(self, sender: PeerId, body: Mail | MailHad, buffers: Sequence[Array]) -> None:
         if not self._know(int(body.worker), body.incarnation):
             return
         if isinstance(body, Mail):
-            self._receive(body, buffers)
+            try:
+                self._receive(body, buffers)
+            except FrameError as error:
+                self._worker.reject(sender, error)
         else:
             self._had(body)
 
@@ -209,7 +226,7 @@ class Mailboxes:
         else:
             self._unconfirmed.add(key)
 
-    def confirm(self) -> None:
+    def _send_acks(self) -> None:
         """Says what has arrived. The script may take it at once: that is one message less."""
         if self._unconfirmed:
             unconfirmed, self._unconfirmed = self._unconfirmed, set()

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 
 from ps.buffers import Buffer
-from ps.compression.codecs import FACTORS, RAW
+from ps.compression.codecs import RAW
 from ps.errors import FrameError
 from ps.messages import Values
 from ps.optim.sgd import Sgd
@@ -22,7 +22,6 @@ from ps.worker.encoding.bundling import Some
 from ps.worker.encoding.encoder import Packed, shared_by
 from ps.worker.encoding.table_rows import NOTHING, PulledRows
 from ps.worker.io.context import Shared
-from ps.worker.io.factor_broadcast import Broadcast
 
 Take: TypeAlias = Callable[[int], Buffer | Some | Packed]  # slice -> its gradient, or the frame where that is known
 UNITS = "messages", "bytes"
@@ -42,8 +41,9 @@ class Sink(NamedTuple):
 class Sending:
     """The payloads of one worker. sinks: of each pull under way."""
 
-    def __init__(self, worker: Shared, broadcast: Broadcast) -> None:
-        self._broadcast = broadcast
+    def __init__(self, worker: Shared) -> None:
+        self.after_push: list[Callable[[PushEntry], None]] = []  # called once all chunks of a push are sent
+        self.pull_decoders: dict[int, Callable[[int, Array], Array]] = {}  # by codec: (slice id, frame) -> values
         self._worker, self._session, self._arrays = worker, worker.session, worker.arrays
         self._cadence = worker.session.cadence
         self._steps = worker.arrays.keeps_replica and not self._cadence.accumulates  # else it has stepped already
@@ -66,8 +66,8 @@ class Sending:
                 assert isinstance(part, Send)
                 self._send_frames(part, self._pack(entry, part.body.slice_E, take))
             self._pass_over(entry, take)
-            if entry.thin:
-                self._broadcast.share(entry)
+            for callback in self.after_push:
+                callback(entry)
         except BaseException:
             self._session.fenced = (
                 f"push: expected to send all of it at clock {entry.clock}, got an interruption; close this client and "
@@ -189,8 +189,8 @@ class Sending:
                 continue
             if mark:
                 try:
-                    makes = codec == FACTORS
-                    values_N = self._broadcast.step(slice_id, buffer) if makes else arrays.look(slice_id, codec, buffer)
+                    decode = self.pull_decoders.get(codec)
+                    values_N = arrays.look(slice_id, codec, buffer) if decode is None else decode(slice_id, buffer)
                 except FrameError:
                     worker.session.take_back(entry, body.slice_E, worker.port.now())
                     raise

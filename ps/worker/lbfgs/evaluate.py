@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from ps.messages import Counted, Found, Point, Portion, Seek, Summed
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
-from ps.worker.io.event_loop import Hear
+from ps.worker.io.features import Feature
 from ps.worker.lbfgs.exchange import Named, Points
 from ps.worker.runtime import Worker
 
@@ -35,6 +35,7 @@ class Minimising:
     def __init__(self, worker: Worker, plan: Plan, compute: Compute, timeout_s: float) -> None:
         self._worker, self._plan, self._compute, self._timeout_s = worker, plan, compute, timeout_s
         self._points = Points(worker, timeout_s)
+        self._request_id = 0  # of the latest work request
         self._answer: Portion | Found | None = None  # to the last question
         self._done: Summed | None = None  # to be told once all shards have the gradients
         self._over: Counted | None = None  # the last portion of this worker that another one was faster with
@@ -42,9 +43,11 @@ class Minimising:
     def run(self) -> tuple[Found, Named] | None:
         """To the end of the call, with the values found; None: this worker was asked to leave before."""
         self._worker.behind = None  # what was said of a barrier
-        hears: dict[type[Any], Hear] = dict.fromkeys((Portion, Found), self._hear)
-        hears |= {Point: self._points.hear, Counted: self._hear_counted}
-        self._worker.heard_by |= hears
+        feature = Feature(
+            from_controller={Portion: self._hear, Found: self._hear, Counted: self._hear_counted},
+            from_servers={Point: self._points.hear, Counted: self._points.hear},
+        )
+        self._worker.features.enable(feature)
         try:
             self._ask()
             while isinstance(answer := self._take(), Portion):
@@ -55,8 +58,7 @@ class Minimising:
                 return None
             return answer, self._points.values
         finally:
-            for kind in hears:
-                del self._worker.heard_by[kind]
+            self._worker.features.disable(feature)
 
     def _do(self, portion: Portion) -> None:
         worker, began = self._worker, self._worker.busy_s
@@ -76,14 +78,14 @@ class Minimising:
             self._done = None
 
     def _ask(self) -> None:
-        self._worker.questions += 1
+        self._request_id = next(self._worker.request_ids)
         self._answer = None
         self._post(waits=False)
 
     def _post(self, waits: bool) -> None:
         worker, plan = self._worker, self._plan
         mine = WorkerId(worker.rank), worker.incarnation, Clock(worker.session.clock)
-        worker.post(CONTROLLER, Seek(*mine, **plan._asdict(), number=worker.questions, waits=waits))
+        worker.post(CONTROLLER, Seek(*mine, **plan._asdict(), number=self._request_id, waits=waits))
 
     def _take(self) -> Portion | Found | None:
         """The answer; None: this worker is to leave."""
@@ -100,25 +102,22 @@ class Minimising:
         worker.wait(
             lambda: self._answer is not None or worker.leaves or is_enough(),
             self._timeout_s,
-            lambda: worker.missing.at_portion(worker.questions),
+            lambda: worker.missing.at_portion(self._request_id),
             lambda: self._post(waits=True),
         )
 
     @property
     def _is_told(self) -> bool:
         """The controller has said for whom the answer waits."""
-        return self._worker.behind is not None and self._worker.behind.id == self._worker.questions
+        return self._worker.behind is not None and self._worker.behind.id == self._request_id
 
     def _is_over(self, portion: Portion) -> bool:
         """Another worker has done it meanwhile."""
         return self._over == Counted(portion.point, portion.portion)
 
     def _hear_counted(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
-        if sender == CONTROLLER:
-            self._over = body
-        else:
-            self._points.hear(sender, body, buffers)
+        self._over = body
 
     def _hear(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
-        if body.number == self._worker.questions:
+        if body.number == self._request_id:
             self._answer = body

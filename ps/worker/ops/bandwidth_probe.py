@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -10,9 +11,10 @@ import numpy as np
 from ps import wire
 from ps.messages import Probe
 from ps.transport.base import Message
-from ps.types import server_peer
+from ps.types import Array, PeerId, server_peer
 from ps.worker.encoding.factor_choice import DenseOrFactors
 from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 
 SIZES = (1 << 10, 1 << 20)  # bytes; the first pays for connecting, the difference of the two is the link
 TRIES = 3  # of each size; whatever disturbs one makes it slower
@@ -47,26 +49,31 @@ def _least_s(worker: Engine, size: int, timeout_s: float) -> float:
 
 
 def _there_and_back(worker: Engine, size: int, timeout_s: float) -> float:
-    """Seconds of the first try that comes back; one that has left, and may be lost, is tried again, under another
-    number."""
-    first = last = worker.probed
-    began: dict[int, float] = {}
-    leaving = set[int]()
+    """Return the round-trip time of a probe of `size` bytes. Unanswered probes are retried under a new id."""
+    sent_at: dict[int, float] = {}  # by probe id
+    in_transport = set[int]()
+    round_trips_s: list[float] = []
 
-    def ask() -> None:
-        nonlocal last
-        if last in leaving:
+    def send_probe() -> None:
+        if in_transport:
             return
-        last += 1
-        began[last] = worker.port.now()
-        leaving.add(last)
-        probe = Message(wire.encode(worker.job, Probe(last)), [np.zeros(size, np.uint8)])
-        probe.on_sent = partial(leaving.discard, last)  # by any thread
+        probe_id = next(worker.request_ids)
+        sent_at[probe_id] = worker.port.now()
+        in_transport.add(probe_id)
+        probe = Message(wire.encode(worker.job, Probe(probe_id)), [np.zeros(size, np.uint8)])
+        probe.on_sent = partial(in_transport.discard, probe_id)  # may run on any thread
         worker.send(server_peer(0), probe)
 
-    ask()
-    silent = "the link: server 0 has not answered a probe"
-    worker.wait(lambda: worker.probed > first, timeout_s, lambda: silent, ask)
-    seconds = worker.port.now() - began[worker.probed]
-    worker.probed = last  # what still comes of this size is of no interest
-    return seconds
+    def on_echo(sender: PeerId, body: Probe, buffers: Sequence[Array]) -> None:
+        if body.id in sent_at:  # otherwise it belongs to an earlier measurement
+            round_trips_s.append(worker.port.now() - sent_at[body.id])
+
+    feature = Feature(from_servers={Probe: on_echo})
+    worker.features.enable(feature)
+    try:
+        send_probe()
+        stall = "the link: server 0 has not answered a probe"
+        worker.wait(lambda: bool(round_trips_s), timeout_s, lambda: stall, send_probe)
+    finally:
+        worker.features.disable(feature)
+    return round_trips_s[0]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from ps.checkpoint.process_files import Part
@@ -11,8 +11,9 @@ from ps.checkpoint.state_encoding import read_state, write_state
 from ps.checkpoint.store import Store
 from ps.checkpoint.writer import Writer
 from ps.messages import KeepState, StateKept
-from ps.types import CONTROLLER, WorkerId
+from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 
 DATA_PLACE = "ps.data_place"  # the state that a worker takes over that was not there
 TELL_S = 0.05  # at the end it is looked so often whether all is written
@@ -24,6 +25,12 @@ class Keeping:
     def __init__(self, worker: Engine, writer: Writer | None) -> None:
         self._worker, self._writer = worker, writer
         self._begun: KeepState | None = None
+        self._request: KeepState | None = None  # received, but not yet started
+        if writer is not None:
+            worker.features.enable(Feature(from_controller={KeepState: self._on_request}))
+
+    def _on_request(self, sender: PeerId, body: KeepState, buffers: Sequence[Array]) -> None:
+        self._request = body
 
     def resumed(self) -> dict[str, Any]:
         """The state that this rank goes on from; empty where the run begins. A new one begins in the data where another
@@ -40,14 +47,14 @@ class Keeping:
     @property
     def is_due(self) -> bool:
         """The state of now is wanted: servers know this clock, and it is the one, or later."""
-        session, asked = self._worker.session, self._worker.state_asked
+        session, asked = self._worker.session, self._request
         return asked is not None and session.clock == session.told and session.clock >= max(asked.clock, 1)
 
     def begin(self) -> bool:
         """Tells the controller at which clock. False: that is too late, and it will choose another."""
-        worker, asked = self._worker, self._worker.state_asked
+        worker, asked = self._worker, self._request
         assert asked is not None
-        worker.state_asked, clock = None, worker.session.clock
+        self._request, clock = None, worker.session.clock
         worker.post(CONTROLLER, StateKept(WorkerId(worker.rank), worker.incarnation, asked.cut, clock))
         self._begun = asked
         return not asked.clock or clock == asked.clock

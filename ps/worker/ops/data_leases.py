@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,11 +11,23 @@ import numpy as np
 from ps.consistency import OnArrival
 from ps.intervals import Span, Spans, united, without
 from ps.messages import RATE_MAX, Lease, Leased, Withheld
-from ps.types import CONTROLLER, Clock, WorkerId
+from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 from ps.worker.io.reports import REPORT_S
 
 FAR = 1 << 40  # clocks and versions that no run reaches
+
+
+def enable_leases(worker: Engine, leases_by_dataset: Mapping[str, Leases]) -> None:
+    """Route the controller's lease replies to the entries of `leases_by_dataset`, including those added later."""
+
+    def on_reply(sender: PeerId, body: Leased | Withheld, buffers: Sequence[Array]) -> None:
+        worker.answers += isinstance(body, Withheld)
+        if body.data in leases_by_dataset:
+            leases_by_dataset[body.data].hear(body)
+
+    worker.features.enable(Feature(from_controller={Leased: on_reply, Withheld: on_reply}))
 
 
 class Leases:

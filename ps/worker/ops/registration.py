@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -15,13 +15,14 @@ from ps.config.auto import AUTO, decided
 from ps.config.pipeline import replicas
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.keyspace import Options, Parameter
-from ps.messages import BATCH_MAX, BatchAsked, BatchReady, Register, Registered, Spec
+from ps.messages import BATCH_MAX, BatchAsked, BatchReady, Place, Register, Registered, Spec
 from ps.tables.rows import Merged, Table
 from ps.transport.base import Message
-from ps.types import CONTROLLER, Array, WorkerId
+from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.core.progress import knows_updates
 from ps.worker.encoding.factor_choice import DenseOrFactors
 from ps.worker.io.event_loop import Engine
+from ps.worker.io.features import Feature
 from ps.worker.ops.bandwidth_probe import measure
 
 BATCH_BYTES_MAX = 48 << 20  # of one that travels; servers get a little more, and no header may be above 64 MiB
@@ -35,6 +36,12 @@ class Registration:
         self._worker, self._schemes = worker, schemes
         self.batches = 0
         self.is_alone = False  # the last batch has the values that this worker gave it, and no other may change them
+        self._other_stages: dict[int, Place] = {}  # parameters of the other pipeline stages, by registration number
+        if worker.config.parts > 1:
+            worker.features.enable(Feature(from_controller={Place: self._on_placement}))
+
+    def _on_placement(self, sender: PeerId, body: Place, buffers: Sequence[Array]) -> None:
+        self._other_stages[body.batch] = body
 
     def register(
         self, batch: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
@@ -88,7 +95,7 @@ class Registration:
         worker, number = self._worker, self.batches
         worker.post(CONTROLLER, Register(WorkerId(worker.rank), worker.incarnation, number, (), worker.link, optimizer))
         answer = self._answer(number, timeout_s)
-        parameters = [spec.parameter() for spec in worker.others.pop(number).specs]
+        parameters = [spec.parameter() for spec in self._other_stages.pop(number).specs]
         self._place(parameters, optimizer, answer)
         worker.keyspace.elsewhere.update(parameter.name for parameter in parameters)
 

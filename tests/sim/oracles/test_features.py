@@ -1,0 +1,41 @@
+"""Optional features are registered with the worker's event loop only while they are in use."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from ps.client.client import Client
+from ps.messages import Factored, Leased, Mail, MailHad, Partner, PartnerOver, Place, Values, Withheld
+from tests.sim.helpers import simulate
+
+
+def registered(client: Client) -> tuple[set[type], int]:
+    """Return the message types that features handle, and the number of feature timers."""
+    features = client._worker.features
+    return {*features.from_controller, *features.from_servers, *features.from_workers}, len(features.timers)
+
+
+@pytest.mark.parametrize(
+    ("options", "handled", "timers"),
+    [
+        ({}, set(), 0),
+        ({"parts": 2}, {Partner, PartnerOver, Place, Mail, MailHad}, 1),
+        ({"factors": "workers"}, {Partner, PartnerOver, Values, Factored}, 1),
+    ],
+)
+def test_only_configured_features_are_registered(options: dict[str, Any], handled: set[type], timers: int) -> None:
+    assert simulate(registered, seed=1, workers=2, **options).results == [(handled, timers)] * 2
+
+
+def test_probe_unregisters_and_datasets_share_lease_handlers() -> None:
+    def train(client: Client) -> tuple[set[type], int]:
+        client.register({"w": np.zeros(2)})
+        client.measure_link()
+        for name, size in (("train", 4), ("test", 2)):
+            assert client.leases(name, 100, 1, size).take(5.0) == (0, size)
+        return registered(client)
+
+    assert simulate(train, seed=1, workers=1).results == [({Leased, Withheld}, 0)]
