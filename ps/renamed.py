@@ -2,6 +2,12 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
+    "ps.controller.rpc.failover": {"Replacing": "ps.controller.rpc.router:Hub"},
+    "ps.controller.rpc.reconnect": {"Returning": "ps.controller.rpc.router:Hub"},
+    "ps.controller.rpc.router": {
+        "FLUSH_S": "ps.controller.rpc.connection_table:FLUSH_S",
+        "TIMER_S_MAX": "ps.controller.rpc.recovery:TIMER_S_MAX",
+    },
     "ps.sim.scale": {"SHAPES": "ps.sim.scale_context:SHAPES", "Shape": "ps.sim.scale_context:Shape"},
     "ps.compression.summary": {"in_mb": "ps.units:format_bytes"},
     "ps.control.host_info": {"in_words": "ps.units:format_memory"},
