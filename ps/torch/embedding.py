@@ -46,17 +46,18 @@ class Embedding(torch.nn.Module):
             )
         if not isinstance(ids, torch.Tensor):
             raise ConfigError(f"{type(self).__name__}: expected a tensor of ids, got {type(ids).__name__}")
-        keys = to_array(ids.detach().cpu())
+        keys = to_array(ids.detach().to("cpu", copy=True))  # the caller may refill `ids` before the step
         rows = torch.from_numpy(self._client.pull([], rows={self._name: keys})[self._name]).to(ids.device)
         if torch.is_grad_enabled():
             found = self._found
 
             def arrived(rows: torch.Tensor) -> None:
                 assert rows.grad is not None
-                found.append((keys, rows.grad))
+                found.append((keys, rows.grad.to("cpu", copy=True)))  # may alias the tensor passed to `backward`
                 rows.grad = None  # else another `backward` would add to what was taken
 
             rows.requires_grad_().register_post_accumulate_grad_hook(arrived)
+            return rows.clone()  # autograd forbids in-place operations on a leaf
         return rows
 
     def attach(self, client: Client, name: str) -> None:
@@ -72,7 +73,7 @@ class Embedding(torch.nn.Module):
         if not self._found:
             return None
         ids = np.concatenate([keys.reshape(-1) for keys, _ in self._found])
-        grads = [to_array(grad.cpu().contiguous()).reshape(-1, self.table.columns) for _, grad in self._found]
+        grads = [to_array(grad.contiguous()).reshape(-1, self.table.columns) for _, grad in self._found]
         self.forget()
         return Rows(ids, np.concatenate(grads))
 

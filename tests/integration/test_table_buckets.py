@@ -133,3 +133,19 @@ def test_a_worker_that_comes_back_reads_the_rows_that_it_had_read(replicas: int)
         return [script.result.tobytes() for script in scripts]
 
     assert run(5, 9, 16) == run()
+
+
+def test_id_and_gradient_buffers_can_be_reused_while_requests_are_in_flight(seed: int | None) -> None:
+    def reuse_buffers(client: ps.Client) -> list[list[float]]:
+        client.register({"t": ps.Table(1, "zeros", start=([1], [[10]]))})
+        ids, grads = np.array([1]), np.ones((1, 1), np.float32)
+        pull = client.pull_later(rows={"t": ids})
+        ids[:] = 2
+        assert pull.result()["t"].tolist() == [[10]]
+        pull = client.push_pull_later({"t": ps.Rows(ids, grads)}, rows={"t": ids})
+        ids[:], grads[:] = 3, 99
+        assert pull.result()["t"].tolist() == [[1]]
+        return client.pull(rows={"t": [1, 2, 3]})["t"].tolist()
+
+    with cluster(seed, workers=1, optimizer="add") as local:
+        assert local.run(reuse_buffers, timeout=DEADLINE_S) == [[[10], [1], [0]]]

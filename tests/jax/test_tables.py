@@ -135,3 +135,15 @@ def test_mistakes_name_the_table(call: Any, why: str) -> None:
         np.testing.assert_array_equal(optimizer.params["top"], np.zeros(WIDTH))
 
     run(train)
+
+
+def test_id_buffer_can_be_refilled_right_after_step() -> None:
+    def train(client: ps.Client) -> Any:
+        optimizer = DistributedOptimizer("sgd:lr=1", ps.Table(1, "zeros"), client)
+        rows = {"params": np.array([0])}
+        for step in range(3):
+            optimizer.step(optimizer.params_with(rows) - step - 1, rows=rows)
+            rows["params"] += 1
+        return optimizer.params_with({"params": np.arange(4)})[:, 0].tolist()
+
+    assert run(train, seed=1) == [[1, 2, 3, 0]]

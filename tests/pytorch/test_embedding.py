@@ -201,3 +201,35 @@ def test_what_tables_cannot_do_yet_is_said() -> None:
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
+
+
+@pytest.mark.parametrize("bags", [False, True])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_reused_buffers_and_in_place_outputs_match_torch(bags: bool, in_place: bool) -> None:
+    """The ids, offsets, weights and output gradient are each overwritten after `backward`."""
+    initial = torch.linspace(-1, 1, ROWS * WIDTH).reshape(ROWS, WIDTH)
+
+    def accumulate(table: nn.Module) -> None:
+        ids, offsets, weights = torch.arange(4), torch.tensor([0, 1]), torch.ones(4)
+        grad = torch.ones(2 if bags else 4, WIDTH)
+        for _ in range(3):
+            output = table(ids, offsets, weights) if bags else table(ids)
+            if in_place:
+                output *= 2
+            output.view(-1).backward(grad.view(-1))
+            for buffer in (ids, offsets[1:], weights, grad):
+                buffer.add_(1)
+
+    def train(client: ps.Client) -> Any:
+        kind = ps.torch.EmbeddingBag if bags else ps.torch.Embedding
+        table = kind(WIDTH, start=(range(ROWS), initial.numpy()), **options)
+        optimizer = wrapped(client, nn.ModuleDict({"table": table, "top": nn.Linear(1, 1)}))
+        accumulate(table)
+        optimizer.step()
+        return client.pull([], rows={"table": np.arange(ROWS)})["table"]
+
+    options = {"mode": "sum"} if bags else {}
+    reference = (nn.EmbeddingBag if bags else nn.Embedding).from_pretrained(initial.clone(), freeze=False, **options)
+    accumulate(reference)
+    with ps.LocalCluster(seed=1) as cluster:
+        np.testing.assert_allclose(cluster.run(train)[0], initial - 0.05 * reference.weight.grad, atol=1e-6)
