@@ -6,6 +6,8 @@ import copy
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from itertools import accumulate
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -13,6 +15,7 @@ import torch
 
 from ps.client.client import Client
 from ps.errors import ConfigError, StoppedError
+from ps.torch.shared_state import ConstantGuard, SharedState, find_shared_state
 from ps.torch.tensors import from_array, to_array
 
 log = logging.getLogger("ps")
@@ -50,8 +53,9 @@ class Pipeline(torch.nn.Sequential):
             )
         if micro_batches < 1:
             raise ConfigError(f"micro_batches: expected >= 1, got {micro_batches}")
-        layers = list(model.named_children())
-        lengths = _lengths([layer for _, layer in layers], client.config.parts, parts)
+        layers = list(zip(model._modules, model, strict=True))  # `named_children` skips repeated modules
+        shared = find_shared_state(list(model))
+        lengths = _lengths(list(model), client.config.parts, parts, shared)
         first = sum(lengths[: client.part])
         super().__init__(OrderedDict(layers[first : first + lengths[client.part]]))
         self.client, self.micro_batches, self.has_ended = client, micro_batches, False
@@ -61,6 +65,13 @@ class Pipeline(torch.nn.Sequential):
             log.warning("Pipeline: each of %d workers has the whole model; psctl run --parts N cuts it", client.size)
         for name, layer in self.named_children():
             _materialise(name, layer)
+        self._guards: list[ConstantGuard] = []
+        for state in shared:
+            uses = state.uses_in(range(first, first + len(self)))
+            for module, attribute in uses:
+                setattr(module, attribute, getattr(*uses[0]))  # leaving the meta device unties tensors
+                if state.crosses(accumulate(lengths)):
+                    self._guards.append(ConstantGuard(module, attribute, state.conflict))
 
     # ---- training ---------------------------------------------------------------------------------------------------
 
@@ -94,7 +105,10 @@ class Pipeline(torch.nn.Sequential):
                 part = self._receive(box)
                 part.requires_grad_(part.is_floating_point() and torch.is_grad_enabled())
             first = part.clone() if part.requires_grad else part  # a layer may write into it, but into no leaf
-            out = super().forward(first)  # type: ignore[no-untyped-call]
+            with ExitStack() as guards:
+                for guard in self._guards:
+                    guards.enter_context(guard.watch())
+                out = super().forward(first)  # type: ignore[no-untyped-call]
             if not isinstance(out, torch.Tensor):
                 raise ConfigError(f"model: expected layers that give one tensor, got {type(out).__name__}")
             if not self.is_last:
@@ -221,14 +235,17 @@ def _are_close(one: np.ndarray[Any, Any], other: np.ndarray[Any, Any]) -> bool:
     return one.shape == other.shape and np.allclose(one, other, rtol=1e-3, atol=1e-6, equal_nan=True)
 
 
-def _lengths(layers: Sequence[torch.nn.Module], count: int, parts: int | Sequence[int] | None) -> list[int]:
+def _lengths(
+    layers: Sequence[torch.nn.Module], count: int, parts: int | Sequence[int] | None, shared: Sequence[SharedState]
+) -> list[int]:
     """How many layers each part gets. count: of parts, as the run has it. Raises: ConfigError."""
     given = count if parts is None else parts if isinstance(parts, int) else len(parts)
     if given != count:
         raise ConfigError(f"parts: expected {count}, as the run has it, got {given}; start it with --parts {given}")
     sizes = [sum(parameter.numel() for parameter in layer.parameters()) for layer in layers]
+    inseparable = [state for state in shared if state.needs_one_stage]
     if parts is None or isinstance(parts, int):
-        lengths = _balanced(sizes, count)
+        lengths = _balanced(sizes, count, inseparable) or _balanced(sizes, count, [])  # the latter is rejected below
     else:
         lengths = list(parts)
         if min(lengths) < 1 or sum(lengths) != len(layers):
@@ -240,15 +257,20 @@ def _lengths(layers: Sequence[torch.nn.Module], count: int, parts: int | Sequenc
             f"parts: expected at least one layer with parameters in each of {count} parts, got layers with "
             f"{sizes} parameters{f', cut as {lengths}' if lengths else ''}"
         )
+    for state in inseparable:
+        if state.crosses(accumulate(lengths)):
+            raise ConfigError(state.conflict)
     return lengths
 
 
-def _balanced(sizes: Sequence[int], count: int) -> list[int]:
+def _balanced(sizes: Sequence[int], count: int, inseparable: Sequence[SharedState]) -> list[int]:
     """Cuts a row of sizes so that the largest sum is as small as can be; each part has some. Empty: there is no way."""
     best: dict[int, tuple[int, list[int]]] = {0: (0, [])}  # layers so far -> the largest sum, and the cut
     for _ in range(count):
         longer: dict[int, tuple[int, list[int]]] = {}
         for start, (largest, lengths) in best.items():
+            if any(state.crosses([start]) for state in inseparable):
+                continue
             for stop in range(start + 1, len(sizes) + 1):
                 size = sum(sizes[start:stop])
                 if size and (stop not in longer or max(largest, size) < longer[stop][0]):

@@ -289,3 +289,76 @@ def test_forgotten_parts_are_told(caplog: pytest.LogCaptureFixture) -> None:
     """It trains, as data-parallel workers do; but the model may have been too large for that."""
     run(lambda client: ps.torch.Pipeline(mlp(), client), 2, seed=1)
     assert caplog.text.count("each of 2 workers has the whole model; psctl run --parts N cuts it") == 1
+
+
+def model_with_reuse(kind: str) -> nn.Sequential:
+    """Build a model whose layers 0 and 2 share state, and which uses one activation module three times."""
+    first = second = nn.BatchNorm1d(7, affine=False) if kind == "buffers" else nn.Linear(7, 7)
+    if kind == "tied":
+        second = nn.Linear(7, 7)
+        second.weight = first.weight
+    if kind == "nested":
+        second = nn.Sequential(first)
+    activation = nn.Tanh()
+    return nn.Sequential(first, nn.Linear(7, 7), second, activation, activation, nn.Linear(7, 5), activation).double()
+
+
+@pytest.mark.parametrize("kind", ["layer", "buffers", "tied", "nested"])
+def test_reused_layers_train_like_unsplit_model(kind: str) -> None:
+    model, (_, x, y) = model_with_reuse(kind), problem("mlp")
+
+    def train(client: ps.Client) -> dict[str, torch.Tensor]:
+        pipe = ps.torch.Pipeline(copy.deepcopy(model), client, micro_batches=1)
+        optimizer = ps.torch.DistributedOptimizer(torch.optim.SGD(pipe.parameters(), 0.5), pipe, client)
+        pipe.backward(x[0], y[0], weighted)
+        optimizer.step()
+        return pipe.state_dict()
+
+    first, second = run(train, 2, parts=2, seed=1)
+    weighted(model(x[0]), y[0]).backward()
+    torch.optim.SGD(model.parameters(), 0.5).step()
+    torch.testing.assert_close(first | second, model.state_dict(), rtol=1e-9, atol=1e-12)
+
+
+@pytest.mark.parametrize("kind", ["layer", "buffers", "tied", "nested"])
+def test_reused_state_across_stages_is_rejected(kind: str) -> None:
+    with pytest.raises(ps.ConfigError, match="Layers 0 and 2 share"):
+        run(lambda client: ps.torch.Pipeline(model_with_reuse(kind), client, parts=(2, 5)), 2, parts=2, seed=1)
+
+
+def test_reused_state_that_prevents_any_split_is_rejected() -> None:
+    with pytest.raises(ps.ConfigError, match="Layers 0 and 2 share"):
+        run(lambda client: ps.torch.Pipeline(model_with_reuse("tied")[:3], client), 2, parts=2, seed=1)
+
+
+@pytest.mark.parametrize("kind", ["layer", "tied", "nested"])
+def test_reused_meta_parameters_stay_tied(kind: str) -> None:
+    with torch.device("meta"):
+        model = model_with_reuse(kind)
+    count = len(list(model.parameters()))
+    [pipe] = run(lambda client: ps.torch.Pipeline(model, client), seed=1)
+    assert [parameter.is_meta for parameter in pipe.parameters()] == [False] * count
+
+
+class Scale(nn.Module):
+    def __init__(self, growth: float) -> None:
+        super().__init__()
+        self.growth = growth
+        self.register_buffer("factor", torch.tensor(2.0))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.factor.data += self.growth
+        return x * self.factor
+
+
+def test_reused_buffer_may_cross_stages_only_while_constant() -> None:
+    scale, x = Scale(0), torch.ones(1, 2)
+    model = nn.Sequential(scale, nn.Linear(2, 2), nn.Linear(2, 2), scale)
+
+    def evaluate(client: ps.Client) -> Any:
+        return ps.torch.Pipeline(copy.deepcopy(model), client)(x)
+
+    torch.testing.assert_close(run(evaluate, 2, parts=2, seed=1)[1], model(x))
+    scale.growth = 1
+    with pytest.raises(ps.ConfigError, match=r"Layers 0 and 3 share Scale\.factor"):
+        run(evaluate, 2, parts=2, seed=1)
