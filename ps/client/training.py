@@ -23,7 +23,7 @@ from ps.client.validation import (
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.tables.rows import Lookup, Merged, Table
+from ps.tables.rows import Lookup, Merged, Table, remember_lookups
 from ps.types import Array
 from ps.worker.ops.bandwidth_probe import measure
 from ps.worker.ops.pull import PullFuture
@@ -143,7 +143,7 @@ class TrainingCalls(StateCalls):
         lookups = checked_rows(keyspace, call, rows)
         wanted = checked_names(keyspace, call, names, lookups)
         outputs = self._worker.arrays.outputs(wanted, checked_out(keyspace, out, wanted))
-        self._looked |= lookups
+        remember_lookups(self._looked, lookups)
         return wanted, outputs, lookups
 
     def _finish_pull(self) -> None:

@@ -16,6 +16,7 @@ from ps.tables.eviction import Life, entries, most_rows
 from ps.tables.frame import KEY_BYTES, MARK_REST, MARK_SHIFT, decode, encode, page, page_rows
 from ps.tables.initializers import first
 from ps.tables.keys import salt_of
+from ps.tables.placeholders import PLACEHOLDER, has_placeholders
 from ps.tables.rows import grouped
 from ps.tables.snapshot import Frozen, name_of
 from ps.tables.undo import Undo
@@ -44,6 +45,7 @@ class Bucket:
         assert table is not None
         self.table, self._columns, self._admit = table.name, item.columns, table.admit
         self._first, self.salt = first(table.first), salt_of(table.name, seed)
+        self._has_placeholders = has_placeholders(table)
         self._widths = widths(table, states)
         self._rows = kernels.Rows(self._widths, table.buckets.bit_length() - 1)
         keys = 2**64 // table.buckets
@@ -64,9 +66,12 @@ class Bucket:
         """Writes the rows of these keys, one after the other. What is not there: the first value, or, where rows have
         to be asked for more than once, zeros, which change no sum."""
         missing_U = np.empty(len(key_U), np.uint32)
-        if count := self._rows.read(key_U, values, missing_U):
+        count = self._rows.read(key_U, values, missing_U)
+        if self._has_placeholders:
+            values[values == 0] = 0  # a stored -0.0 must not look like the marker
+        if count:
             missing_U = missing_U[:count]
-            fresh = self._fresh(key_U[missing_U]) if self._admit == 1 else 0
+            fresh = PLACEHOLDER if self._has_placeholders else self._fresh(key_U[missing_U])
             values.reshape(-1, self._columns)[missing_U] = fresh
 
     def read_at(self, version: int, key_U: UInt64, values: Float32) -> None:

@@ -14,6 +14,7 @@ from ps.keyspace import Options, Parameter
 from ps.tables.frame import FRAME_BYTES_MAX, KEY_BYTES, encode
 from ps.tables.initializers import first
 from ps.tables.keys import words_of
+from ps.tables.placeholders import PlaceholderTracker, has_placeholders
 from ps.types import Array, Float32, Int64, UInt8
 
 
@@ -114,6 +115,8 @@ class Rows:
         grad_UD = np.zeros((len(key_U), table.shape[1]), np.float32)
         flat = np.ascontiguousarray(grads, np.float32).reshape(-1)
         kernels.sum_rows(place_N, flat, table.shape[1], grad_UD.reshape(-1))
+        if last is not None and last.placeholders is not None:
+            last.placeholders.discard_gradients(word_N, key_U, grad_UD)
         return Merged(key_U, grad_UD, edges_of(what, table, key_U))
 
 
@@ -147,6 +150,7 @@ class Lookup:
         self.edge_B = edges_of(what, table, self.key_U)
         self.row_UD = np.empty((len(self.key_U), table.shape[1]), np.float32)
         self._shape = (*words.shape, table.shape[1])
+        self.placeholders = PlaceholderTracker() if has_placeholders(table) else None
 
     def keys(self, bucket: int) -> UInt64:
         """Of one bucket, ascending."""
@@ -161,7 +165,16 @@ class Lookup:
 
     def values(self) -> Float32:
         """A row for each id, in their shape."""
+        if self.placeholders is not None:
+            self.placeholders.record(self.word_N, self.key_U, self.row_UD)
         return np.take(self.row_UD, self.place_N, axis=0).reshape(self._shape)
+
+
+def remember_lookups(latest: dict[str, Lookup], lookups: dict[str, Lookup]) -> None:
+    """Make `lookups` a worker's latest lookup of each table, carrying over the table's placeholder tracker."""
+    for name, lookup in lookups.items():
+        lookup.placeholders = latest.get(name, lookup).placeholders
+        latest[name] = lookup
 
 
 def grouped(key_N: UInt64) -> tuple[UInt64, UInt32]:
