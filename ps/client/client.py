@@ -13,6 +13,8 @@ from ps.client.base import one_at_a_time
 from ps.client.lbfgs import MinimisingCalls
 from ps.client.p2p import MailCalls
 from ps.client.validation import checked_number
+from ps.config.conflicts import check_conflicts
+from ps.config.features import DYNAMIC_LOCAL_STEPS
 from ps.errors import ConfigError
 from ps.messages import Barrier, Done, EpochDone, SetLr, Skipped, Stop
 from ps.types import Clock, WorkerId
@@ -121,8 +123,7 @@ class Client(MinimisingCalls, MailCalls):
             raise ConfigError(
                 f"take_steps: expected a model whose workers step, as local, got {self.config.consistency}"
             )
-        if self.config.parts > 1:
-            raise ConfigError("take_steps: expected workers that each have a whole model, got parts, which step alike")
+        check_conflicts({DYNAMIC_LOCAL_STEPS: True}, self.config.settings())
         if not 0 < share <= 1:
             raise ConfigError(f"take_steps: share: expected above 0 and at most 1, got {share}")
         self._worker.session.steps = max(int(share * cadence.stretch), 1)

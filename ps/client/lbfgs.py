@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -13,7 +13,8 @@ from ps import kernels
 from ps.client.overrides import TellingCalls
 from ps.client.training import TrainingCalls
 from ps.client.validation import checked_mapping, checked_number
-from ps.consistency.bsp import BulkSynchronous
+from ps.config.conflicts import check_conflicts
+from ps.config.features import COMPRESSED_PARAMETERS, HALF_PRECISION, LBFGS, TABLES
 from ps.errors import ConfigError
 from ps.messages import MEMORY_MAX, Found, Portion
 from ps.types import Array, Int64
@@ -21,13 +22,6 @@ from ps.wire_fields import COUNT_MAX
 from ps.worker.lbfgs.evaluate import Minimising, Plan
 
 Gradient: TypeAlias = Callable[[dict[str, Array], Int64], tuple[float, Mapping[str, Array]]]
-PLAIN = {
-    "replicas": 1,
-    "parts": 1,
-    "server_machines": 0,
-    "clip_norm": None,
-    "clip_value": None,
-}  # all that a run may say of these
 SAME = 1e-5  # two results of float32 that differ by less, relative to them
 
 
@@ -66,8 +60,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         DeadlineError.
         """
         self._registered("minimise")
-        for why in self._hindrances():
-            raise ConfigError(f"minimise: {why}")
+        self._check_can_minimize()
         plan = _checked_plan(examples, portion, steps, memory, tolerance)
         values = self.pull(timeout=timeout)  # once they are here, all servers have committed all clocks before
         fixed = {name: value for name, value in values.items() if not self._worker.keyspace.parameter(name).trainable}
@@ -86,25 +79,24 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         self._log(end)
         return Minimum(math.nan if end.loss is None else end.loss, end.steps, end.passes, end.why)
 
-    def _hindrances(self) -> Iterator[str]:
-        """What of this run does not go with it."""
-        config, worker = self.config, self._worker
-        if config.model() != BulkSynchronous():
-            yield f"consistency: expected bsp, got {config.consistency}"
-        for name, expected in PLAIN.items():
-            if (got := getattr(config, name)) != expected:
-                yield f"{name}: expected {expected}, got {got}; leave it out"
-        if worker.unfinished.has_pushed:
-            yield "expected a clock without a push, got one; call client.tick() first"
-        if worker.keyspace.tables:
-            yield f"expected arrays alone, got the table {next(iter(worker.keyspace.tables))!r}"
-        codecs, trained = worker.arrays.codecs, [item for item in worker.keyspace.slices if item.trainable]
-        if any(codecs.of_push(item) or codecs.of_pull(item) for item in trained):
-            yield "compression: expected none, got a run or a parameter with a codec; leave it out"
-        if half := [one.name for one in worker.keyspace.parameters if one.trainable and one.dtype != one.master]:
-            yield f"expected parameters of float32 or float64, got {half[0]!r} of fewer digits"
-        if not trained:
-            yield "expected parameters of real numbers that are not frozen, got none"
+    def _check_can_minimize(self) -> None:
+        keyspace, codecs = self._worker.keyspace, self._worker.arrays.codecs
+        trainable = [item for item in keyspace.slices if item.trainable]
+        features = {
+            LBFGS: True,
+            TABLES: next(map(repr, keyspace.tables), ""),
+            COMPRESSED_PARAMETERS: any(codecs.of_push(item) or codecs.of_pull(item) for item in trainable),
+            HALF_PRECISION: next(
+                (repr(p.name) for p in keyspace.parameters if p.trainable and p.dtype != p.master), ""
+            ),
+        }
+        check_conflicts(features, self.config.settings())
+        if self._worker.unfinished.has_pushed:
+            raise ConfigError(
+                "minimize: This worker has already pushed in the current clock. Call client.tick() first."
+            )
+        if not trainable:
+            raise ConfigError("minimize: There are no trainable parameters. Register a float array that is not frozen.")
 
     def _computed(
         self, gradient: Gradient, values: dict[str, Array], part: Portion

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from ps.config import RunConfig
+from ps.config.conflicts import check_conflicts
+from ps.config.features import TABLES, WEIGHT_DECAY
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.keys import names_in_files
@@ -12,18 +14,10 @@ from ps.tables.keys import names_in_files
 
 def check_tables(config: RunConfig, options: Mapping[str, Options], tables: Iterable[str]) -> None:
     """config: with the optimizer in force. Raises: ConfigError naming a table, what was expected, what came."""
-    rule, cadence = config.rule(), config.model().cadence
+    settings = config.settings()
     for name in tables:
-        decay, accumulates = options[name].weight_decay, cadence.steps_locally or cadence.accumulates
-        wrong = (
-            ("consistency", "bsp, ssp, async or quorum", config.consistency, accumulates),
-            ("optimizer", "sgd, adagrad or add", config.optimizer_in_words, not rule.takes_rows()),
-            ("weight_decay", "0, as it would change rows that nobody pushes", decay or rule.weight_decay, None),
-            ("clip_norm", "none", config.clip_norm, None),
-        )
-        for option, expected, got, is_wrong in wrong:
-            if is_wrong or (is_wrong is None and got):
-                raise ConfigError(f"table {name!r}: {option}: expected {expected}, got {got}; or register an array")
+        decay = options[name].weight_decay or settings.optimizer.weight_decay
+        check_conflicts({TABLES: True, WEIGHT_DECAY: decay}, settings, prefix=f"table {name!r}")
 
 
 def check_names(names: Iterable[str], tables: Iterable[str]) -> None:

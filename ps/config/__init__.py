@@ -11,10 +11,14 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, Field, ValidationError
 
 from ps.compression.codecs import Codecs
-from ps.config.codec_rules import AUTO, chosen, wrong_pull, wrong_push
+from ps.config.codec_rules import AUTO, chosen
+from ps.config.codec_rules import wrong_pull as wrong_pull
+from ps.config.codec_rules import wrong_push as wrong_push
+from ps.config.conflicts import CONFLICTS, check_conflicts, find_conflict
 from ps.config.every import every
-from ps.config.factor_broadcast import wrong_sharing
-from ps.config.pipeline import wrong_split
+from ps.config.factor_broadcast import wrong_sharing as wrong_sharing
+from ps.config.features import GRADIENT_OPTIMIZER, PULL_CODEC, PUSH_CODEC, Settings
+from ps.config.pipeline import wrong_split as wrong_split
 from ps.consistency import Consistency, consistency
 from ps.errors import ConfigError
 from ps.keyspace import SLICE_ELEMENTS_MAX, SLICE_ELEMENTS_MIN, Options
@@ -82,8 +86,16 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
     resume: str = "auto"  # from the newest checkpoint: auto, never, must; or the number of one
 
     @classmethod
-    def check(cls, options: dict[str, Any]) -> RunConfig:
-        """A config whose plug-ins exist too. Raises: ConfigError naming field, expected, got."""
+    def check(cls, options: dict[str, Any], *, allow_divergent: bool = False) -> RunConfig:
+        """Build a configuration and validate its values, plug-in specs and feature combinations.
+
+        Args:
+            options: Run options by name.
+            allow_divergent: Accept combinations that are known not to converge. Use it to load a stored run.
+
+        Raises:
+            ConfigError: An option is unknown or invalid, or two options conflict.
+        """
         known = set(cls.model_fields)
         for name in options:
             if name not in known:
@@ -92,29 +104,21 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
             config = cls(**options)
         except ValidationError as error:
             raise ConfigError(describe(error)) from None
-        config.model(), config.rule(), config.rates(), config.codecs()
-        slow = slowdowns(config.stragglers)
-        if config.compute_s is None and any(part.hastens for part in slow.parts):
-            raise ConfigError(
-                f"stragglers: expected compute_s beside {config.stragglers}, whose steps may take less time than what "
-                "they compute, got none"
-            )
-        if config.parts > 1 and (why := wrong_split(config.model_dump(), config.model())):
-            raise ConfigError(why)
-        if config.factors == "workers" and (why := wrong_sharing(config.model_dump(), config.model(), config.codecs())):
-            raise ConfigError(why)
-        if config.server_machines and config.replicas > 1:
-            raise ConfigError("replicas: expected 1 beside a range of servers, whose shards move, got 2; choose one")
-        if config.checkpoint_every is not None and config.checkpoint_dir is None:
-            raise ConfigError(f"checkpoint_every: expected checkpoint_dir beside {config.checkpoint_every}, got none")
+        config.model(), config.rule(), config.rates(), config._select_codecs(allow_divergent)
+        slowdowns(config.stragglers)
         every(config.checkpoint_every)
         if config.resume not in ("auto", "never", "must") and not config.resume.isdecimal():
             raise ConfigError(
                 f"resume: expected auto, never, must or the number of a checkpoint, got {config.resume!r}"
             )
-        if config.resume not in ("auto", "never") and config.checkpoint_dir is None:
-            raise ConfigError(f"resume: expected checkpoint_dir beside {config.resume}, got none")
-        return config._with_checked_rules()
+        run_features = {row.first: True for row in CONFLICTS if row.first.detect is not None}
+        check_conflicts(run_features, config.settings(), allow_divergent=allow_divergent)
+        return config._with_checked_rules(allow_divergent)
+
+    def settings(self) -> Settings:
+        """Return the options and resolved plug-ins, as input for conflict checks."""
+        codecs = self.codecs()
+        return Settings(vars(self), self.model(), self.rule(), codecs.push, codecs.pull)
 
     def model(self) -> Consistency:
         """The consistency model."""
@@ -122,10 +126,9 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
 
     def rule(self) -> Optimizer:
         """The server optimizer. Raises: ConfigError for one that would change the moves of an elastic model."""
-        spec = self.optimizer or self.model().OPTIMIZER
-        rule = optimizer(spec)
-        if self.model().cadence.elastic is not None and rule.TAKES != "sum":
-            raise ConfigError(f"optimizer: expected add, as {self.consistency} sends moves, got {spec}")
+        model = self.model()
+        rule = optimizer(self.optimizer or model.OPTIMIZER)
+        check_conflicts({GRADIENT_OPTIMIZER: True}, Settings(vars(self), model, rule))
         return rule
 
     @property
@@ -144,14 +147,14 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
                 f"{self.optimizer}; leave it out"
             )
         config = self.model_copy(update={"optimizer": spec})
-        if config.codecs() != self.codecs():
+        if config._select_codecs(allow_divergent=False) != self.codecs():
             raise ConfigError(f"optimizer: {spec} implies a compression: expected it named by the run, got it later")
         return config._with_checked_rules()
 
-    def _with_checked_rules(self) -> RunConfig:
+    def _with_checked_rules(self, allow_divergent: bool = False) -> RunConfig:
         """Itself. Raises: ConfigError for a rule of `parameters` that does not go with the rest."""
         for rule in self.parameters:
-            self.options_of("", Options(**rule.changes()))
+            self._check_codecs("", self._apply_rules("", Options(**rule.changes())), allow_divergent)
         return self
 
     def rates(self) -> Schedule:
@@ -160,26 +163,44 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
 
     def codecs(self) -> Codecs:
         """The codecs of both directions. Raises: ConfigError for a combination that is known to be wrong."""
-        both = "none" if self.compression == AUTO else self.compression  # until a batch is registered
-        return chosen(both, self.push_compression, self.pull_compression, self.rule(), self.model())
+        return self._select_codecs(allow_divergent=True)  # `check` decides whether divergence is an error
+
+    def _select_codecs(self, allow_divergent: bool) -> Codecs:
+        both = "none" if self.compression == AUTO else self.compression  # `auto` is resolved at registration
+        return chosen(
+            both,
+            self.push_compression,
+            self.pull_compression,
+            self.rule(),
+            self.model(),
+            allow_divergent=allow_divergent,
+        )
 
     def options_of(self, name: str, given: Options) -> Options:
         """The options of one parameter: what the script gives, and over it what the run says of its name.
 
         Raises: ConfigError for a codec that does not exist, or is wrong in this run.
         """
+        options = self._apply_rules(name, given)
+        self._check_codecs(name, options, allow_divergent=False)
+        return options
+
+    def _apply_rules(self, name: str, given: Options) -> Options:
         if given.slice_elements > self.slice_elements:
             given = replace(given, slice_elements=self.slice_elements)
         for rule in self.parameters:
             if fnmatchcase(name, rule.match):
                 given = replace(given, **rule.changes())
-        where = f"parameter {name!r}: " if name else "parameters: "
-        push, pull = given.push_compression, given.pull_compression
-        if push is not None and (why := wrong_push(push, self.rule(), self.model())):
-            raise ConfigError(f"{where}push_compression: {why}")
-        if pull is not None and (why := wrong_pull(pull, self.rule())):
-            raise ConfigError(f"{where}pull_compression: {why}")
         return given
+
+    def _check_codecs(self, name: str, options: Options, allow_divergent: bool) -> None:
+        specs = options.push_compression, options.pull_compression
+        if specs == (None, None):
+            return
+        push, pull = ("none" if spec is None else spec for spec in specs)
+        settings = Settings(vars(self), self.model(), self.rule(), push, pull)
+        if message := find_conflict({PUSH_CODEC: True, PULL_CODEC: True}, settings, allow_divergent=allow_divergent):
+            raise ConfigError(f"parameter {name!r}: {message}" if name else f"parameters: {message}")
 
     def without_effect(self, names: Sequence[str]) -> str:
         """The patterns of `parameters` that match none of these names, in words; empty where each matches some."""

@@ -12,6 +12,8 @@ from typing import Any
 import numpy as np
 
 from ps.client.client import Client
+from ps.config.conflicts import check_conflicts
+from ps.config.features import DATA_LEASES
 from ps.data.rows import Rows, rows_of
 from ps.errors import ConfigError
 from ps.intervals import Span
@@ -107,11 +109,7 @@ def leased(
     """
     examples, rows = (int(data), ()) if isinstance(data, int | np.integer) else rows_of("leased", data)
     _check_loop("leased", client, batch, epochs)
-    if client.config.parts > 1:
-        raise ConfigError(
-            f"data.leased: expected workers that each have a whole model, got {client.config.parts} parts, which need "
-            "the same examples; write ps.data.shard"
-        )
+    check_conflicts({DATA_LEASES: True}, client.config.settings())
     size = 8 * batch if lease is None else lease
     if examples < 1:
         raise ConfigError(f"data.leased: data: expected at least one example, got {examples}")

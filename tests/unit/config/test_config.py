@@ -103,7 +103,7 @@ def test_the_codecs_of_both_directions(options: dict[str, Any], push: str, pull:
         ({"consistency": "sssp"}, "consistency: expected one of async, async_local, bsp,"),
         (
             {"consistency": "easgd:alpha=0.2", "optimizer": "sgd:lr=0.1"},
-            "optimizer: expected add, as easgd:alpha=0.2 sends moves, got sgd:lr=0.1",
+            "optimizer: An optimizer other than add (sgd) cannot be combined with elastic averaging (easgd:alpha=0.2)",
         ),
         ({"consistency": "ssp"}, "consistency: ssp: staleness: expected a value, got none"),
         ({"consistency": "quorum:n=0"}, "consistency: quorum: n: expected greater than or equal to 1, got '0'"),
@@ -117,19 +117,26 @@ def test_the_codecs_of_both_directions(options: dict[str, Any], push: str, pull:
         ({"push_compression": "topk:ratio=2"}, "compression: topk: ratio: expected less than or equal to 1, got '2'"),
         (
             {"compression": "dgc", "optimizer": "momentum:lr=1,decay=0.9"},
-            "compression: dgc is wrong with optimizer momen",
+            "compression: Push compression (dgc) cannot be combined with an optimizer that the codec does not "
+            "support (momentum: ",
         ),
         (
             {"compression": "dgc", "consistency": "local:every=2,local_lr=0.1"},
-            "dgc is wrong where workers push the outco",
+            "(dgc) cannot be combined with a consistency model whose pushes the codec cannot encode",
         ),
         (
             {"optimizer": "onebit_adam:lr=1", "consistency": "async"},
-            "onebit_adam counts commits as clocks: use it under",
+            "counts commits as clocks (onebit_adam) cannot be combined with asynchronous",
         ),
         ({"compression": "none", "pull_compression": "auto"}, "pull_compression: expected a codec, got 'auto'"),
-        ({"pull_compression": "dgc"}, "pull_compression: dgc cannot encode values: it adds momentum"),
-        ({"pull_compression": "int8", "optimizer": "dcasgd:lam=1+sgd:lr=1"}, "pull_compression: expected none: this"),
+        (
+            {"pull_compression": "dgc"},
+            "pull_compression: Pull compression (dgc) cannot be combined with a push-only codec (it ",
+        ),
+        (
+            {"pull_compression": "int8", "optimizer": "dcasgd:lam=1+sgd:lr=1"},
+            "pull_compression: Pull compression (int8) cannot be combined with delay compensation",
+        ),
         ({"schedule": "cosinus"}, "schedule: expected one of constant, cosine, inverse_sqrt, step or package"),
         ({"schedule": "cosine"}, "schedule: cosine: clocks: expected a value, got none"),
     ],
@@ -168,7 +175,10 @@ def test_the_run_says_what_holds_for_parameters_by_name() -> None:
         ({"push_compression": "int8"}, "parameters.0.match: expected a value, got none"),
         ({"match": "*", "rate": 1}, "parameters.0.rate: extra inputs are not permitted"),
         ({"match": "*", "push_compression": "onebyte"}, "compression: expected one of bf16,"),
-        ({"match": "*", "pull_compression": "dgc"}, "parameters: pull_compression: dgc cannot encode values"),
+        (
+            {"match": "*", "pull_compression": "dgc"},
+            "parameters: pull_compression: Pull compression (dgc) cannot be combined with a push-only codec",
+        ),
     ],
 )
 def test_a_wrong_rule_for_parameters_is_refused(rule: dict[str, Any], text: str) -> None:
@@ -203,16 +213,16 @@ def test_servers_step_as_the_model_means_it_where_no_optimizer_is_named(consiste
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"consistency": "async"}, "factors: expected server under async, as all workers make the same steps under"),
-        ({"compression": "onebit"}, "expected server beside compression onebit, which encodes values, got workers"),
-        ({"compression": "auto"}, "expected server beside compression auto"),
-        ({"pull_compression": "int8"}, "expected server beside pull_compression int8"),
-        ({"optimizer": "onebit_adam:lr=1"}, "expected server beside optimizer onebit_adam:lr=1"),
-        ({"parts": 2, "workers": 4}, "expected server beside parts 2, got workers; leave one of them out"),
-        ({"clip_norm": 1.0}, "expected server beside clip_norm 1.0, got workers; leave one of them out"),
+        ({"consistency": "async"}, "a consistency model other than bsp (async)"),
+        ({"compression": "onebit"}, "pull compression (--compression onebit)"),
+        ({"compression": "auto"}, "pull compression (--compression auto)"),
+        ({"pull_compression": "int8"}, "pull compression (--pull-compression int8)"),
+        ({"optimizer": "onebit_adam:lr=1"}, "pull compression (--optimizer onebit_adam:lr=1)"),
+        ({"parts": 2, "workers": 4}, "pipeline parallelism (--pipeline-stages 2)"),
+        ({"clip_norm": 1.0}, "gradient norm clipping (--clip-norm 1.0)"),
     ],
 )
 def test_what_does_not_go_with_factors_between_workers_is_refused(options: dict[str, Any], text: str) -> None:
     RunConfig.check(options)
-    with pytest.raises(ConfigError, match=re.escape(text)):
+    with pytest.raises(ConfigError, match=f"^factors: .* cannot be combined with {re.escape(text)}"):
         RunConfig.check({**options, "factors": "workers"})

@@ -18,13 +18,13 @@ def test_parts_go_with_models_whose_workers_go_through_the_same_clocks(consisten
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"workers": 5}, "expected workers that are a multiple of 2, each part on its own, got 5"),
-        ({"workers_max": 8}, "expected a fixed number of workers beside 2, as replicas come whole, got a range"),
-        ({"consistency": "quorum:n=3"}, "expected bsp, ssp, async or local, .*, got quorum:n=3"),
-        ({"clip_norm": 0.5}, "expected no clip_norm, which no part can judge alone, got 0.5"),
-        ({"epoch_share": 0.5}, "expected no epoch_share, which no part can judge alone, got 0.5"),
+        ({"workers": 5}, r"a worker count that is not a multiple of the stage count \(--workers 5\)"),
+        ({"workers_max": 8}, "an elastic worker range"),
+        ({"consistency": "quorum:n=3"}, r"quorum consistency \(quorum:n=3\)"),
+        ({"clip_norm": 0.5}, r"gradient norm clipping \(--clip-norm 0.5\)"),
+        ({"epoch_share": 0.5}, r"ending epochs early \(--epoch-share 0.5\)"),
     ],
 )
 def test_what_would_part_a_replica_is_refused(options: dict[str, Any], text: str) -> None:
-    with pytest.raises(ConfigError, match=f"^parts: {text}"):
+    with pytest.raises(ConfigError, match=rf"^pipeline_stages: .*-stages 2\) cannot be combined with {text}"):
         RunConfig.check({"workers": 4, "parts": 2, **options})

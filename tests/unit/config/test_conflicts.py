@@ -1,0 +1,112 @@
+"""The table of feature conflicts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from ps.compression.codecs import Codecs
+from ps.config import RunConfig, wrong_pull, wrong_push, wrong_sharing, wrong_split
+from ps.config import features as f
+from ps.config.conflicts import CONFLICTS, Conflict, check_conflicts
+from ps.errors import ConfigError
+from ps.keyspace import Options
+
+NESTEROV = "nesterov:lr=0.7,decay=0.9"
+DILOCO = {"consistency": "local", "optimizer": NESTEROV}
+ENABLED_BY: dict[f.Feature, dict[str, Any]] = {
+    f.PIPELINE: {"parts": 2, "workers": 2},
+    f.UNEVEN_WORKERS: {"workers": 3},
+    f.WORKER_RANGE: {"workers_max": 4},
+    f.SERVER_RANGE: {"server_machines": 1},
+    f.FACTOR_BROADCAST: {"factors": "workers"},
+    f.REPLICATION: {"replicas": 2},
+    f.CLIP_NORM: {"clip_norm": 1},
+    f.CLIP_VALUE: {"clip_value": 1},
+    f.EPOCH_SHARE: {"epoch_share": 0.5},
+    f.CHECKPOINT_INTERVAL: {"checkpoint_every": "1min", "checkpoint_dir": "."},
+    f.REQUIRED_RESUME: {"resume": "must", "checkpoint_dir": "."},
+    f.NO_CHECKPOINT_DIR: {"checkpoint_dir": None},
+    f.SHORTENED_STEPS: {"stragglers": "pareto", "compute_s": 1},
+    f.REAL_COMPUTE_TIME: {"compute_s": None},
+    f.NOT_BSP: {"consistency": "async"},
+    f.NOT_PLAIN_BSP: {"consistency": "async"},
+    f.QUORUM: {"consistency": "quorum:n=1"},
+    f.ELASTIC_AVERAGING: {"consistency": "easgd:alpha=0.1"},
+    f.IRREGULAR_COMMITS: {"consistency": "async"},
+    f.ACCUMULATED_PUSHES: {"consistency": "local"},
+    f.WORKER_SIDE_UPDATES: {"consistency": "local"},
+    f.GRADIENT_OPTIMIZER: {"optimizer": "sgd:lr=1"},
+    f.PER_CLOCK_OPTIMIZER: {"optimizer": "onebit_adam:lr=1"},
+    f.DELAY_COMPENSATION: {"optimizer": "dcasgd:lam=1+sgd:lr=1"},
+    f.DENSE_OPTIMIZER: {"optimizer": "adam:lr=1"},
+    f.PUSH_CODEC: {"push_compression": "dgc"},
+    f.PULL_CODEC: {"pull_compression": "topk"},
+    f.PULL_CODEC_OR_AUTO: {"compression": "auto"},
+    f.REJECTED_OPTIMIZER: {"optimizer": NESTEROV},
+    f.UNSUPPORTED_PAYLOAD: {"consistency": "local"},
+    f.PUSH_ONLY_CODEC: {"pull_compression": "qsgd"},
+    f.UNSTABLE_PUSHES: {**DILOCO, "push_compression": "topk"},
+    f.UNSTABLE_PULLS: DILOCO,
+}
+
+
+def enable(*features: f.Feature) -> None:
+    options = {name: value for feature in features if feature.detect for name, value in ENABLED_BY[feature].items()}
+    config = RunConfig.check(options)
+    check_conflicts({feature: True for feature in features if not feature.detect}, config.settings())
+
+
+@pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{row.first.label} + {row.second.label}")
+def test_every_conflict_can_be_triggered(row: Conflict) -> None:
+    enable(row.first)
+    with pytest.raises(ConfigError) as raised:
+        enable(row.first, row.second)
+    message = str(raised.value)
+    assert message.startswith(row.first.option) and message.endswith(f"{row.reason} {row.remedy}")
+    assert row.first.label[1:] in message and f"cannot be combined with {row.second.label}" in message
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({**DILOCO, "compression": codec} for codec in ("topk", "threshold", "powersgd")),
+        *({"consistency": model, "compression": "topk"} for model in ("local", "async_local", "easgd:alpha=0.45")),
+        {"consistency": "async_local", "optimizer": "delayed_nesterov:lr=0.7,period=2", "compression": "powersgd"},
+        {**DILOCO, "pull_compression": "topk:ratio=0.1"},
+        {**DILOCO, "parameters": [{"match": "w", "push_compression": "topk"}]},
+        {**DILOCO, "parameters": [{"match": "w", "pull_compression": "topk"}]},
+    ],
+)
+def test_divergent_codec_is_rejected_unless_loading_a_stored_run(options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="training diverges"):
+        RunConfig.check(options)
+    RunConfig.check(options, allow_divergent=True).codecs()
+
+
+def test_divergent_choice_of_the_script_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"^parameter 'w': push_compression: .* training diverges"):
+        RunConfig.check(DILOCO).options_of("w", Options(push_compression="topk"))
+    config = RunConfig.check({"consistency": "local", "compression": "powersgd"})
+    with pytest.raises(ConfigError, match="training diverges"):
+        config.with_optimizer(NESTEROV)
+
+
+@pytest.mark.parametrize(
+    ("codec", "compresses_pulls"),
+    [("topk:ratio=0.1", False), ("topk:error_feedback=false", False), ("topk:ratio=0.25", True), ("int8", True)],
+)
+def test_diloco_compresses_pulls_only_if_stable(codec: str, compresses_pulls: bool) -> None:
+    expected = Codecs(codec, codec if compresses_pulls else "none")
+    assert RunConfig.check({**DILOCO, "compression": codec}).codecs() == expected
+
+
+def test_query_functions_report_conflicts() -> None:
+    config = RunConfig(optimizer=NESTEROV)
+    options, model, optimizer = config.model_dump(), config.model(), config.rule()
+    assert wrong_split(options | {"parts": 2, "workers": 2}, model) == wrong_sharing(options, model, Codecs()) == ""
+    assert "multiple" in wrong_split(options | {"parts": 2}, model)
+    assert "--clip-norm" in wrong_sharing(options | {"clip_norm": 1}, model, Codecs())
+    assert wrong_push("int8", optimizer, model) is None and wrong_pull("int8", optimizer) is None
+    assert wrong_push("dgc", optimizer, model) and wrong_pull("dgc", optimizer)
