@@ -2,6 +2,7 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
+    "ps.controller.core.controller": {"Order": "ps.controller.core.context:ShardCommand"},
     "ps.controller.rpc.failover": {"Replacing": "ps.controller.rpc.router:Hub"},
     "ps.controller.rpc.reconnect": {"Returning": "ps.controller.rpc.router:Hub"},
     "ps.controller.rpc.router": {

@@ -33,17 +33,6 @@ LAYERS = [
     "cli",
 ]
 HEIGHT = {name: height for height, layer in enumerate(LAYERS) for name in layer.split()}
-# Parts that talk back to the one that owns them know its type, never more.
-OWNED = {
-    (
-        "ps.controller.core.registration",
-        "ps.controller.core.controller",
-    ): "placing a batch posts to workers and marks them as registered",
-    (
-        "ps.controller.core.lbfgs.coordinator",
-        "ps.controller.core.controller",
-    ): "it posts to workers and shards, and names who is waited for",
-}
 
 
 def modules() -> dict[str, ast.Module]:
@@ -84,17 +73,8 @@ def test_a_folder_knows_only_what_lies_below_it(name: str) -> None:
 
 
 def test_no_two_files_know_each_other() -> None:
-    graph = {
-        name: {other for other in imported(name) if other not in (name, "ps") and (name, other) not in OWNED}
-        for name in MODULES
-        if name != "ps"
-    }
+    graph = {name: {other for other in imported(name) if other not in (name, "ps")} for name in MODULES if name != "ps"}
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
         pytest.fail(f"a circle: {' -> '.join(error.args[1])}")
-
-
-def test_each_exception_is_one() -> None:
-    for (part, owner), why in OWNED.items():
-        assert why and owner in imported(part) and part in imported(owner)

@@ -8,13 +8,13 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import numpy as np
 
 from ps.controller.core.actions import Send
 from ps.controller.core.checkpoint import Checkpoints
+from ps.controller.core.context import ControllerContext
 from ps.controller.core.data_leases import Leases
 from ps.controller.core.deadlock import Knots
 from ps.controller.core.lbfgs.coordinator import Minimiser
@@ -24,7 +24,6 @@ from ps.controller.core.registration import Batches, Settle
 from ps.controller.core.replica_roles import Seats
 from ps.intervals import Spans
 from ps.messages import (
-    TEXT_MAX,
     Barrier,
     BarrierOpen,
     BatchAsked,
@@ -54,7 +53,6 @@ from ps.messages import (
     Rate,
     Register,
     Rejected,
-    Rest,
     Seek,
     SetLr,
     Skipped,
@@ -69,14 +67,6 @@ from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worke
 
 TELL_S = 0.05  # at the end it is looked so often whether the last checkpoint is whole
 ASLEEP_S = 1.0  # a timer that comes so much too late says that nobody was there to hear
-
-
-class Order(NamedTuple):
-    """What all shards have been told to do."""
-
-    missing: set[int]  # that have not confirmed it
-    follow: list[Send]  # when all have
-    body: Any
 
 
 class Controller:
@@ -98,42 +88,35 @@ class Controller:
         parts: int = 1,
         all_meet: bool = False,
     ) -> None:
-        self.size, self.shards, self.config = workers, shards, config
+        self.size, self.config = workers, config
         self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
-        self.tells_rest = tells_rest  # shards commit by quorum: they must not count on workers that wait for others
         self.workers_max = workers_max or sys.maxsize
         least = workers if workers_max else 0
         self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", least)
         self.parts = Parts(self.members, parts, all_meet)
-        self.readers: list[PeerId] = []
-        self.batches = Batches(self, shards, settle, check_optimizer)
+        self.context = ControllerContext(self.members, shards, tells_rest)
+        self.readers = self.context.readers
+        self.batches = Batches(self.context, parts, settle, check_optimizer)
         self.committed: dict[int, int] = {}  # shard -> clock
         self.committed_by_all = 0
         self.leases = Leases()
-        self.minimiser = Minimiser(self)
+        self.minimiser = Minimiser(self.context)
         self.idle: set[int] = set()  # ranks that push nothing until they are lent something
         self.knots = Knots()
         self.barrier_opened = 0
         self._awaited = 0  # a rank that the next barrier waited for when somebody last looked
         self.epoch_ended = -1
         self.skipped: dict[int, int] = {}  # data epoch -> examples left out
-        self.stopped: Stop | None = None
-        self.culprit: PeerId | None = None  # the worker or server whose failure stopped the job
         self.began_at: float | None = None  # when the first clock of all was finished
         self.checkpoints: Checkpoints | None = None
-        self._orders = 0  # given to shards
-        self._unconfirmed: dict[int, Order] = {}
-        self._rests: dict[int, Rest] = {}  # the last of each worker
         self.places: dict[int, str] = {}  # shard -> where its present server listens, if another began
         self.seats = Seats()
-        self._send: list[Send] = []
-        self._now = 0.0
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
     def handle(self, sender: PeerId, message: Any, now: float) -> list[Send]:
         """One message of a worker, reader or shard."""
-        self._now = now
+        self.context.now = now
         rank = getattr(message, "worker", None) if hasattr(message, "incarnation") else None
         if rank is None:
             self._of_anyone(sender, message)
@@ -147,11 +130,11 @@ class Controller:
         else:
             reason = f"worker {rank}: expected its current incarnation, got {message.incarnation}; it was restarted"
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
-        return self._take()
+        return self.context.take_outgoing()
 
     def on_timer(self, now: float) -> list[Send]:
         """Looks for workers without progress, and for lost ones that did not come back."""
-        self._now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
+        self.context.now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
         if self.checkpoints is not None and self.stopped is None:
             self.checkpoints.on_timer(now)
             self._end()
@@ -162,8 +145,8 @@ class Controller:
                 self._lose(rank, f"no progress for {now - member.heard:.1f} s, last at clock {member.clock}")
             elif member.is_kept and now - member.heard > restart_s:
                 reason = f"worker {rank} was lost at clock {member.clock} and not back in {restart_s:g} s"
-                self.stop(reason, True, worker_peer(rank))
-        return self._take()
+                self.context.stop(reason, True, worker_peer(rank))
+        return self.context.take_outgoing()
 
     def next_timer(self) -> float:
         """When `on_timer` may have something to do."""
@@ -172,64 +155,70 @@ class Controller:
             return float("inf")
         if self.checkpoints is None or self.stopped is not None:
             return self.members.next_due()
-        soon = self._now + TELL_S if self._is_through else float("inf")  # a thread of its own ends the checkpoint
+        soon = (
+            self.context.now + TELL_S if self._is_through else float("inf")
+        )  # a thread of its own ends the checkpoint
         return min(self.members.next_due(), self.checkpoints.next_timer(), soon)
 
     def worker_lost(self, rank: int, why: str, now: float) -> list[Send]:
         """The runtime knows that a worker is gone (its process or thread ended without a word)."""
-        self._now = now
+        self.context.now = now
         self._lose(rank, why)
-        return self._take()
+        return self.context.take_outgoing()
 
     def follow(self, shard: int, now: float) -> tuple[int, list[Send]]:
         """Another server follows the one that leads this shard. Its seat."""
-        self._now = now
+        self.context.now = now
         seat = self.seats.follow(shard)
         self.post(server_peer(shard), Followed(shard, seat))
-        return seat, self._take()
+        return seat, self.context.take_outgoing()
 
     def follower_lost(self, shard: int, now: float) -> list[Send]:
         """First it may not lead any more, then nobody waits for it."""
-        self._now = now
+        self.context.now = now
         self.seats.leave(shard)
         self.post(server_peer(shard), Followed(shard, 0))
-        return self._take()
+        return self.context.take_outgoing()
 
     def lead(self, shard: int, now: float, place: str = "") -> tuple[list[Any], list[Send]]:
         """The follower of this shard leads it from now on. What it has to hear before anybody else, as its ledger does
         not have it; then what the others hear."""
-        self._now = now
+        self.context.now = now
         seat = self.seats.lead(shard)
         told: list[Any] = [batch.place for batch in self.batches.all]
         gone = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
         told += [Lost(WorkerId(rank), member.incarnation, member.is_kept) for rank, member in gone]
-        open_orders = [order.body for order in self._unconfirmed.values() if shard in order.missing]
-        told += [*self._rests.values(), *(body for body in open_orders if not isinstance(body, Rest))]
+        told += self.context.commands_to_resend(shard)
         if self.committed_by_all:
             told.append(CommittedByAll(self.committed_by_all))
         for peer in [*map(worker_peer, sorted(self.members)), *self.readers]:
             self.post(peer, Led(shard, seat, place))
         self.places[shard] = place
         self._cut_anew()
-        return told, self._take()
+        return told, self.context.take_outgoing()
 
     def server_lost(self, shard: int, why: str, now: float) -> list[Send]:
         """A server is gone, and with it the only copy of its slices."""
-        self._now = now
+        self.context.now = now
         ids = self.batches.map.of_shard(shard)
         held = ", ".join(self.batches.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
         what = f"with the only copy of {held}{more}" if held else "before it held any values"
-        self.stop(f"server {shard} was lost ({why}) {what}; start the run again", True, server_peer(shard))
-        return self._take()
+        self.context.stop(f"server {shard} was lost ({why}) {what}; start the run again", True, server_peer(shard))
+        return self.context.take_outgoing()
 
     def hurry(self, now: float) -> list[Send]:
         """The run is about to end: a last checkpoint, if the run has any."""
-        self._now = now
+        self.context.now = now
         self.minimiser.hurry()  # its clock may be hours long
         if self.checkpoints is not None:
             self.checkpoints.hurry(now)
-        return self._take()
+        return self.context.take_outgoing()
+
+    @property
+    def stopped(self) -> Stop | None:
+        """The reason that the job was stopped, or None while it runs."""
+        return self.context.stopped
 
     @property
     def live(self) -> list[int]:
@@ -246,11 +235,11 @@ class Controller:
                 self.batches.placed(shard, epoch)
             case Written():
                 if self.checkpoints is not None:  # not while the past is gone through
-                    self.checkpoints.written(message, self._now)
+                    self.checkpoints.written(message, self.context.now)
                     self._end()
             case Passed(_, cut):
                 if self.checkpoints is not None:
-                    self.checkpoints.passed(cut, self._now)
+                    self.checkpoints.passed(cut, self.context.now)
             case Committed(shard, clock):
                 self._committed(shard, clock)
             case Combined():
@@ -259,17 +248,13 @@ class Controller:
                 self.seats.has(shard, seat)
             case Copied(shard, seat):
                 if self.seats.following.get(shard) == seat:
-                    self._send += self.follower_lost(shard, self._now)
-            case Confirmed(shard, order) if order in self._unconfirmed:
-                given = self._unconfirmed[order]
-                given.missing.discard(shard)
-                if not given.missing:
-                    del self._unconfirmed[order]
-                    self._send.extend(given.follow)
-            case Confirmed() | Rejected():
-                pass  # a new server confirms old orders again; an answer to an answer would have no end
+                    self.context.outgoing += self.follower_lost(shard, self.context.now)
+            case Confirmed(shard, order):
+                self.context.on_confirmed(shard, order)
+            case Rejected():
+                pass  # replying to a rejection could start an endless exchange
             case Stop(reason, failed):
-                self.stop(reason, failed)
+                self.context.stop(reason, failed)
             case _:
                 self.post(sender, Rejected(0, f"controller: no use for a {type(message).__name__}", fenced=False))
 
@@ -287,13 +272,13 @@ class Controller:
             case Progress(_, _, clock):
                 member.clock = clock
                 if clock and self.began_at is None:
-                    self.began_at = self._now
+                    self.began_at = self.context.now
                     if self.checkpoints is not None:
-                        self.checkpoints.begin(self._now)
+                        self.checkpoints.begin(self.context.now)
                 if self.checkpoints is not None:
-                    self.checkpoints.on_clock(self._now)
+                    self.checkpoints.on_clock(self.context.now)
             case StateKept(rank, _, cut, clock) if self.checkpoints is not None:
-                self.checkpoints.kept(int(rank), cut, int(clock), self._now)
+                self.checkpoints.kept(int(rank), cut, int(clock), self.context.now)
             case Log():
                 member.logged.update(zip(message.names, message.values, strict=False))
                 member.logged_clock = message.clock
@@ -306,13 +291,15 @@ class Controller:
                 elif asked_again:
                     self.post(worker_peer(rank), self._who_is_behind(number))
                 else:
-                    self.rest([rank], True)
+                    self.context.set_idle([rank], True)
                 self._open_barriers()
             case EpochDone(rank, _, epoch):
                 self.members.been_through(int(rank), epoch)
                 self._end_epochs()
             case SetLr(rank, _, number, lr, at_clock):
-                self._order(lambda order: Rate(order, lr, at_clock), [Send(worker_peer(rank), LrSet(number))])
+                self.context.command_shards(
+                    lambda order: Rate(order, lr, at_clock), [Send(worker_peer(rank), LrSet(number))]
+                )
             case Skipped(_, _, epoch, examples):
                 self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
             case Lease():
@@ -323,13 +310,13 @@ class Controller:
                 self.minimiser.summed(message)
             case Blocked(rank, _, by, why) | BlockedOnReceive(rank, _, by, why):
                 if by < 0:
-                    self.knots.go_on(int(rank), self._now)
+                    self.knots.go_on(int(rank), self.context.now)
                 else:
-                    self.knots.wait(int(rank), int(by), why, self._now, isinstance(message, BlockedOnReceive))
+                    self.knots.wait(int(rank), int(by), why, self.context.now, isinstance(message, BlockedOnReceive))
                     self._cut_knot()
             case Missed(rank, _, by):
                 awaited = self.parts.awaited(int(rank), int(by))
-                self.post(worker_peer(rank), self.waiting_for(awaited, awaited))
+                self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
             case Done(rank, _, _, leaves=True):
                 if len(self.live) == 1 and self.members.states["done"]:  # the others are through
                     self._done(int(rank), member, "")
@@ -366,7 +353,7 @@ class Controller:
             self._tell_replaced(rank, sender)
             member = members.move(rank, "running")
             member.incarnation += 1
-            member.peer, member.heard, member.barrier = sender, self._now, 0
+            member.peer, member.heard, member.barrier = sender, self.context.now, 0
             if member.incarnation == 1:
                 member.first_barrier = self.barrier_opened
             passed = min(member.opening, self.barrier_opened - member.first_barrier)
@@ -374,7 +361,7 @@ class Controller:
             about = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
             self.post(worker_peer(rank), Enrolled(*about, self.barrier_opened, self.epoch_ended + 1, passed))
             self._tell_seats(worker_peer(rank))
-            self._send += self.parts.begin(rank, enroll.place)
+            self.context.outgoing += self.parts.begin(rank, enroll.place)
             self.batches.forget(rank)
             self._take_back(rank)
             self._cut_anew()
@@ -413,35 +400,14 @@ class Controller:
         if self._awaited < 0 and self.live:
             live = list(self.live)
             self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
-            self.rest(live, False, [Send(worker_peer(rank), BarrierOpen(reached)) for rank in live])
+            self.context.set_idle(live, False, [Send(worker_peer(rank), BarrierOpen(reached)) for rank in live])
             if self.checkpoints is not None:
                 self.checkpoints.met()
 
-    def rest(self, ranks: list[int], resting: bool, follow: list[Send] | None = None) -> None:
-        """Tells the shards who waits for others, or goes on; what follows is sent once all of them know."""
-        for rank in ranks if self.tells_rest else ():
-            last = rank == ranks[-1]
-            self._order(partial(Rest, worker=WorkerId(rank), resting=resting), (follow or []) if last else [])
-        if not self.tells_rest:
-            self._send.extend(follow or [])
-
-    def _order(self, make: Callable[[int], Any], follow: list[Send]) -> None:
-        self._orders += 1
-        body = make(self._orders)
-        self._unconfirmed[self._orders] = Order(set(range(self.shards)), follow, body)
-        if isinstance(body, Rest):
-            self._rests[int(body.worker)] = body
-        for shard in range(self.shards):
-            self.post(server_peer(shard), body)
-
     def _who_is_behind(self, barrier: int) -> Waiting:
-        return self.waiting_for(self.members.behind(self._awaited, lambda member: member.barrier < barrier), barrier)
-
-    def waiting_for(self, rank: int, number: int) -> Waiting:
-        """Whom a barrier or a batch waits for, as its workers hear it."""
-        member = self.members[rank]
-        silent_s = self._now - member.heard if member.incarnation else -1.0
-        return Waiting(number, -1, WorkerId(rank), member.clock, silent_s)
+        return self.context.waiting_for(
+            self.members.behind(self._awaited, lambda member: member.barrier < barrier), barrier
+        )
 
     def _end_epochs(self) -> None:
         """Project Adam's rule: an epoch ends when this share of the workers has been through it (OSDI 2014)."""
@@ -471,9 +437,9 @@ class Controller:
             self.leases.sets[message.data].let(rank, message.clock + 1)
         elif rank not in self.idle:
             self.idle.add(rank)
-            self.rest([rank], True)
+            self.context.set_idle([rank], True)
         holder = WorkerId(self.leases.holder(message.data))
-        note = self.waiting_for(holder, message.id)
+        note = self.context.waiting_for(holder, message.id)
         self.post(
             worker_peer(rank), Withheld(message.data, message.id, message.clock, holder, note.clock, note.silent_s)
         )
@@ -482,7 +448,7 @@ class Controller:
         for rank, answer in self.leases.answers():
             if rank in self.idle:
                 self.idle.discard(rank)
-                self.rest([rank], False, [Send(worker_peer(rank), answer)])
+                self.context.set_idle([rank], False, [Send(worker_peer(rank), answer)])
             else:
                 self.post(worker_peer(rank), answer)
 
@@ -494,7 +460,7 @@ class Controller:
 
     def _take_back(self, rank: int) -> None:
         self.idle.discard(rank)
-        self.knots.go_on(rank, self._now)
+        self.knots.go_on(rank, self.context.now)
         self.leases.give_back(rank)
         self._lend()
         self.minimiser.give_back(rank)
@@ -503,10 +469,12 @@ class Controller:
 
     def _done(self, rank: int, member: Member, error: str) -> None:
         self.members.move(rank, "done")
-        self._send += self.parts.end(rank, f"its training has ended at clock {member.clock}", is_lost=False)
+        self.context.outgoing += self.parts.end(rank, f"its training has ended at clock {member.clock}", is_lost=False)
         if error:
-            self._post_lost(rank, member, wait=False)
-            self.stop(f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank))
+            self.context.announce_loss(rank, wait=False)
+            self.context.stop(
+                f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank)
+            )
         self._after_loss(rank)
         self._end()
 
@@ -514,8 +482,8 @@ class Controller:
         """Where all workers are done the job is, once a checkpoint of their last clock is whole."""
         if not self._is_through or self.stopped is not None:
             return
-        if self.checkpoints is None or not self.checkpoints.outlasts(self._now):
-            self.stop("all workers are done", failed=False)
+        if self.checkpoints is None or not self.checkpoints.outlasts(self.context.now):
+            self.context.stop("all workers are done", failed=False)
 
     @property
     def _is_through(self) -> bool:
@@ -525,18 +493,16 @@ class Controller:
         member = self.members.get(rank)
         if member is None or member.state not in ("running", "expected"):
             return
-        member.heard = self._now
+        member.heard = self.context.now
         self.members.move(rank, "lost")
-        self._post_lost(rank, member, wait=member.is_kept)
+        self.context.announce_loss(rank, wait=member.is_kept)
         if not member.is_kept:
-            self._send += self.parts.end(rank, why, is_lost=True)
+            self.context.outgoing += self.parts.end(rank, why, is_lost=True)
         if not self.live:
-            self.stop(f"worker {rank} was lost ({why}), and no other is left", failed=True, culprit=worker_peer(rank))
+            self.context.stop(
+                f"worker {rank} was lost ({why}), and no other is left", failed=True, culprit=worker_peer(rank)
+            )
         self._after_loss(rank)
-
-    def _post_lost(self, rank: int, member: Member, wait: bool) -> None:
-        for shard in range(self.shards):
-            self.post(server_peer(shard), Lost(WorkerId(rank), member.incarnation, wait))
 
     def _after_loss(self, rank: int) -> None:
         self.batches.forget(rank)
@@ -546,27 +512,9 @@ class Controller:
         self._end_epochs()
         self._take_back(rank)
 
-    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
-        """Ends the job; what is said first holds."""
-        if self.stopped is None:
-            self.culprit = culprit
-            self.stopped = Stop(reason.encode(errors="replace")[:TEXT_MAX].decode(errors="ignore"), failed)
-            for rank, member in sorted(self.members.items()):
-                if member.state == "running":
-                    self.post(worker_peer(rank), self.stopped)
-                elif member.state == "lost":
-                    self._post_lost(rank, member, wait=False)  # nobody brings it back now
-            self.members.give_up_places()
-            for reader in self.readers:
-                self.post(reader, self.stopped)
-
     def post(self, to: PeerId, body: Any) -> None:
         """A message to a peer, among the actions of the event at hand."""
-        self._send.append(Send(to, body))
-
-    def _take(self) -> list[Send]:
-        sends, self._send = self._send, []
-        return sends
+        self.context.post(to, body)
 
     def clocks(self) -> dict[int, int]:
         """Of the running workers, as far as they have said; empty once the job ends."""

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from ps.config.auto import Decision
 from ps.controller.core.actions import Send
+from ps.controller.core.context import ControllerContext
 from ps.controller.core.registration_conflicts import Claim, Claims
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, empty_map, place
 from ps.messages import Place, Register, Registered, Rejected, Spec
 from ps.tables.initializers import first
 from ps.types import server_peer, worker_peer
-
-if TYPE_CHECKING:
-    from ps.controller.core.controller import Controller
 
 Settle = Callable[[list[Parameter], float], tuple[Decision, list[Parameter]]]  # of a batch, over a link of bytes/s
 
@@ -46,15 +43,15 @@ class Batches:
     check_optimizer raises ConfigError for one that a script cannot have."""
 
     def __init__(
-        self, controller: Controller, shards: int, settle: Settle | None, check_optimizer: Callable[[str], object]
+        self, context: ControllerContext, stages: int, settle: Settle | None, check_optimizer: Callable[[str], object]
     ) -> None:
-        self._controller, self._shards = controller, shards
+        self._context, self._shards, self._stages = context, context.shards, stages
         self._settle, self._check_optimizer = settle, check_optimizer
         self.keyspace = Keyspace()
-        self.map = empty_map(shards)
+        self.map = empty_map(self._shards)
         self.all: list[Batch] = []
         self.optimizer = ""  # the script's, where it has asked for one
-        self._confirmed = [0] * shards  # batches that each shard knows
+        self._confirmed = [0] * self._shards  # batches that each shard knows
         self.like = ""  # names the checkpoint that the run goes on from
         self._open: set[int] = set()  # batches that somebody waits for
         self._early: dict[int, set[int]] = {}  # batch -> ranks without it that have asked before it was there
@@ -87,14 +84,14 @@ class Batches:
             if number == len(self.all):
                 self._add(register)
         except ConfigError as error:
-            self._controller.post(worker_peer(rank), Rejected(register.incarnation, str(error), fenced=False))
+            self._context.post(worker_peer(rank), Rejected(register.incarnation, str(error), fenced=False))
             return
         claims = self.all[number].claims
         if self.all[number].is_resumed and (why := claims.wrong(Claim(register.specs, register.optimizer), self.like)):
-            self._controller.post(worker_peer(rank), Rejected(register.incarnation, why, fenced=False))
+            self._context.post(worker_peer(rank), Rejected(register.incarnation, why, fenced=False))
             return
         if claims.take(rank, Claim(register.specs, register.optimizer)):
-            self._controller.members[rank].registered = True
+            self._context.members[rank].registered = True
             self._wait_for(number, rank)
         if claims.differ:
             self._open.add(number)
@@ -107,8 +104,8 @@ class Batches:
         batch = self.all[number]
         for rank in sorted(self._early.pop(number, ())):
             batch.without.add(rank)
-            self._controller.members[rank].registered = True
-            self._controller.post(worker_peer(rank), batch.place)
+            self._context.members[rank].registered = True
+            self._context.post(worker_peer(rank), batch.place)
             self._wait_for(number, rank)
 
     def _add(self, register: Register) -> None:
@@ -119,7 +116,7 @@ class Batches:
             self._check_optimizer(register.optimizer)
         specs, link = register.specs, register.link
         known = next((spec.name for spec in specs if spec.name in self.keyspace.index_of), None)
-        if known is not None and self._controller.parts.parts > 1:
+        if known is not None and self._stages > 1:
             raise ConfigError(
                 f"register: parameter {known!r}: expected those of this part of the model alone, got one that another "
                 f"part has registered; see ps.torch.Pipeline, or start the run without --parts"
@@ -144,9 +141,9 @@ class Batches:
         placed = Place(number, settled, *where, self.optimizer)
         self.all.append(Batch(Claims(claim), placed, decision, set(range(self._shards))))
         for shard in range(self._shards):
-            self._controller.post(server_peer(shard), placed)
-        for reader in self._controller.readers:
-            self._controller.post(reader, placed)
+            self._context.post(server_peer(shard), placed)
+        for reader in self._context.readers:
+            self._context.post(reader, placed)
         self._tell_those_without(number)
 
     def placed(self, shard: int, epoch: int) -> None:
@@ -167,32 +164,30 @@ class Batches:
         if rank in self.all[number].waiting:
             self._tell_awaited(number, rank)
         elif (heard := self.all[number].heard) and self.all[number].claims.differ:  # whoever is right
-            absent = next((other for other in self._controller.live if other not in heard), rank)
-            self._controller.post(worker_peer(rank), self._controller.waiting_for(absent, number))
+            absent = next((other for other in self._context.members.live if other not in heard), rank)
+            self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
 
     def _ask_for_part(self, number: int, rank: int) -> None:
         """Parts register in turns: so it is known who has to, though nobody has yet."""
-        controller, parts = self._controller, self._controller.parts.parts
+        context, parts = self._context, self._stages
         part = number % parts
-        there, own = [one for one in controller.live if one % parts == part], rank - rank % parts + part
+        there, own = [one for one in context.members.live if one % parts == part], rank - rank % parts + part
         if there:
-            controller.post(worker_peer(rank), controller.waiting_for(own if own in there else there[0], number))
+            context.post(worker_peer(rank), context.waiting_for(own if own in there else there[0], number))
         else:
             self._end_without(number)
 
     def _end_without(self, number: int) -> None:
         """All that could have given this batch its values are gone."""
-        part = number % self._controller.parts.parts
-        self._controller.stop(
-            f"part {part} of the model: all workers that have it were lost before it had values", True
-        )
+        part = number % self._stages
+        self._context.stop(f"part {part} of the model: all workers that have it were lost before it had values", True)
 
     def _wait_for(self, number: int, rank: int) -> None:
         """The worker rests until the batch is ready."""
         batch = self.all[number]
         batch.waiting.add(rank)
         self._open.add(number)
-        self._controller.rest([rank], True)
+        self._context.set_idle([rank], True)
         self._go_on(number)
         if rank in batch.waiting and not batch.unconfirmed:
             self._tell_awaited(number, rank)
@@ -210,7 +205,7 @@ class Batches:
             if batch.initialiser < 0 and first in batch.waiting:
                 batch.initialiser = first
                 self._answer(number, first)
-            elif first < 0 and self._controller.live:
+            elif first < 0 and self._context.members.live:
                 self._end_without(number)
         elif self._awaited(number) < 0:
             for rank in sorted(batch.waiting):
@@ -220,27 +215,27 @@ class Batches:
 
     def _first(self, batch: Batch) -> int:
         """The lowest live rank that has these parameters; -1: nobody."""
-        return next((rank for rank in self._controller.live if rank not in batch.without), -1)
+        return next((rank for rank in self._context.members.live if rank not in batch.without), -1)
 
     def _awaited(self, number: int) -> int:
         """Whom the others wait for before they go on with this batch; -1: nobody."""
-        batch, controller = self.all[number], self._controller
+        batch, context = self.all[number], self._context
         if not batch.ready:
             return batch.initialiser if batch.initialiser >= 0 else self._first(batch)
         if not number:
-            self._absent = controller.members.behind(self._absent, lambda member: not member.registered)
+            self._absent = context.members.behind(self._absent, lambda member: not member.registered)
             return self._absent
         return -1
 
     def _tell_awaited(self, number: int, rank: int) -> None:
         if (awaited := self._awaited(number)) >= 0:
-            self._controller.post(worker_peer(rank), self._controller.waiting_for(awaited, number))
+            self._context.post(worker_peer(rank), self._context.waiting_for(awaited, number))
 
     def _answer(self, number: int, rank: int) -> None:
         batch = self.all[number]
         batch.waiting.discard(rank)
         where = (batch.place.epoch, batch.place.shard_E, *batch.decision, batch.claims.order_of(rank))
-        self._controller.rest([rank], False, [Send(worker_peer(rank), Registered(number, not batch.ready, *where))])
+        self._context.set_idle([rank], False, [Send(worker_peer(rank), Registered(number, not batch.ready, *where))])
 
     def forget(self, rank: int) -> None:
         """The worker is gone, or has started again: what it was to send, the lowest live rank sends."""
@@ -257,16 +252,16 @@ class Batches:
 
     def _judge(self, number: int) -> None:
         """Tells the odd ones out, as soon as it is known who they are. Where their batch was placed, the job ends."""
-        controller, claims = self._controller, self.all[number].claims
+        context, claims = self._context, self.all[number].claims
         heard = self.all[number].heard
-        winner = claims.winner(all(rank in heard for rank in controller.live))
+        winner = claims.winner(all(rank in heard for rank in context.members.live))
         if winner < 0:
             return
         losers = sorted(set().union(*claims.ranks[:winner], *claims.ranks[winner + 1 :]) - claims.ranks[winner])
         reasons = {rank: claims.against(rank, winner) for rank in losers}
         for rank, why in reasons.items():
-            incarnation = controller.members[rank].incarnation
-            controller.post(worker_peer(rank), Rejected(incarnation, why, fenced=False))
+            incarnation = context.members[rank].incarnation
+            context.post(worker_peer(rank), Rejected(incarnation, why, fenced=False))
         claims.drop_others()
         if winner:
-            controller.stop(reasons[losers[0]], failed=True)
+            context.stop(reasons[losers[0]], failed=True)

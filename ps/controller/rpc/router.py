@@ -116,7 +116,9 @@ class Hub:
                 self._is_left(line, why)
             case _ if line.state == "new":
                 got = type(frame).__name__
-                self.connections.refuse(line, Refusal("hello", "a Hello as the first frame", got, "say first who you are"))
+                self.connections.refuse(
+                    line, Refusal("hello", "a Hello as the first frame", got, "say first who you are")
+                )
             case _ if line.state != "over":  # what was under way when it ended is nobody's mistake
                 self.rejected += 1
         if line.state == "over":
@@ -162,8 +164,8 @@ class Hub:
     def server_lost(self, shard: int, why: str) -> None:
         """This server is gone, and the job with it."""
         if self._is_held:  # the core has ended already, but not in order after all
-            self.core.stopped = Stop(f"server {shard} was lost ({why}) before its values were let go", True)
-            self.core.culprit = server_peer(shard)
+            self.core.context.stopped = Stop(f"server {shard} was lost ({why}) before its values were let go", True)
+            self.core.context.culprit = server_peer(shard)
         elif self.outcome is None and self.core.stopped is not None:
             self._hurry()  # workers that finish their clock would wait for it
         with self._lasting.event("server_lost", shard, why):
@@ -173,7 +175,7 @@ class Hub:
         """The owner was asked to end: the job ends in order, though all workers may be lost, by the same signal."""
         with self._lasting.event("interrupt", reason):
             if self.outcome is None and self.core.stopped is not None and self._may_be_interrupted:
-                self.core.stopped, self.core.culprit = Stop(reason, False), None
+                self.core.context.stopped, self.core.context.culprit = Stop(reason, False), None
                 if self._grace is not None:
                     self._grace.cancel()
                     self._grace = None
@@ -224,7 +226,7 @@ class Hub:
             "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
             "events": [*self._failover.events, *filter(None, [self._lasting.failed])],
             "failed": core.stopped is not None and core.stopped.failed,
-            "culprit": core.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
+            "culprit": core.context.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
             "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,
             "minimises": core.minimiser.is_at_work,
             "metrics": dict(self._metrics),
@@ -379,7 +381,9 @@ class Hub:
         try:
             self.connections.route(event(self._lasting.now()))
         except Exception:  # a bug of ours must not become a hang of the user's
-            self.core.stopped = self.core.stopped or Stop(f"the controller failed:\n{traceback.format_exc()}", True)
+            self.core.context.stopped = self.core.stopped or Stop(
+                f"the controller failed:\n{traceback.format_exc()}", True
+            )
             self._hurry()
         if self._timer is not None:
             self._timer.cancel()

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
 
+from ps.controller.core.context import ControllerContext
 from ps.controller.core.lbfgs.solver import BEST, Descent, Talk, Wish
 from ps.controller.core.lbfgs.work_queue import Portions
 from ps.messages import MEMORY_MAX, POINT, Combine, Combined, Counted, Found, Portion, Rejected, Seek, Summed, Term
 from ps.types import server_peer, worker_peer
-
-if TYPE_CHECKING:
-    from ps.controller.core.controller import Controller
 
 SAME = ("examples", "rows", "steps", "memory", "tolerance")  # what all workers say alike
 CLOSE = 1e-3  # what machines that compute the same may differ by
@@ -21,8 +18,8 @@ PORTIONS = 20  # for each worker, where the script does not say how large they a
 class Minimiser:
     """One call at a time: that of the last clock. It goes on as long as any worker does."""
 
-    def __init__(self, controller: Controller) -> None:
-        self._controller = controller
+    def __init__(self, context: ControllerContext) -> None:
+        self._context = context
         self._call: Seek | None = None  # as it was asked first
         self._descent: Descent
         self._talk: Talk[None]
@@ -42,18 +39,18 @@ class Minimiser:
         rank = int(message.worker)
         if wrong := self._begin(message):
             text = f"worker {rank}: minimise: {wrong}"
-            self._controller.post(worker_peer(rank), Rejected(message.incarnation, text, fenced=False))
+            self._context.post(worker_peer(rank), Rejected(message.incarnation, text, fenced=False))
             return
         if message.number <= self._answered.get(rank, 0):
             return  # the answer is on its way
         self._open[rank] = message
         if message.waits and self._portions is not None:
             self._portions.give_back(rank)  # what it may have given up: it has nothing to compute
-        if self._controller.stopped is not None and not self._is_over:
+        if self._context.stopped is not None and not self._is_over:
             self._end("the run was stopped")
         self._deal()
         if rank in self._open and self._portions is not None and (other := self._portions.awaited(rank)) >= 0:
-            self._controller.post(worker_peer(rank), self._controller.waiting_for(other, message.number))
+            self._context.post(worker_peer(rank), self._context.waiting_for(other, message.number))
 
     def _begin(self, message: Seek) -> str:
         """The first question of a clock begins a call. What is wrong with one that does not fit, in words."""
@@ -67,7 +64,7 @@ class Minimiser:
             self._answered.clear()
             self._descent = Descent(message.examples, message.steps, message.memory, message.tolerance)
             self._talk, self._is_over = self._descent.talk(), False
-            self._rows = message.rows or -(-message.examples // (PORTIONS * max(len(self._controller.live), 1)))
+            self._rows = message.rows or -(-message.examples // (PORTIONS * max(len(self._context.members.live), 1)))
             self._tell(next(self._talk))
             return ""
         if message.clock < call.clock:
@@ -90,7 +87,7 @@ class Minimiser:
         ranks = self._portions.done(message.portion, math.inf if message.loss is None else message.loss)
         for rank in ranks:
             if rank != message.worker:  # it may not have begun
-                self._controller.post(worker_peer(rank), Counted(message.point, message.portion))
+                self._context.post(worker_peer(rank), Counted(message.point, message.portion))
         if self._portions.loss is not None:
             loss, self._portions = self._portions.loss, None
             self._go_on([loss])
@@ -125,7 +122,7 @@ class Minimiser:
                 answer = Portion(message.number, self._point, portion, *span, *self._place)
             del self._open[rank]
             self._answered[rank] = message.number
-            self._controller.post(worker_peer(rank), answer)
+            self._context.post(worker_peer(rank), answer)
 
     def _found(self, question: int) -> Found:
         (steps, loss), end = self._place, self._descent
@@ -144,7 +141,7 @@ class Minimiser:
         if message.number != self._number or self._wish is None:
             return
         self._dots[message.shard] = message.dots
-        if len(self._dots) < self._controller.shards:
+        if len(self._dots) < self._context.shards:
             return
         wish, self._wish = self._wish, None
         if wish.is_pass:
@@ -179,5 +176,5 @@ class Minimiser:
         assert self._call is not None
         point, portions = (self._point, -(-self._call.examples // self._rows)) if moves else (0, 0)
         order = Combine(self._number, point, portions, wish.terms, left, right, self._is_over)
-        for shard in range(self._controller.shards):
-            self._controller.post(server_peer(shard), order)
+        for shard in range(self._context.shards):
+            self._context.post(server_peer(shard), order)

@@ -291,7 +291,7 @@ def test_every_position_is_handed_out_and_done_once(
         if run.rng.random() < 0.1 and deaths < 20:
             deaths += 1
             over.discard(rank)
-            run.lending.control.stopped = None  # the last one was killed: here it starts again
+            run.lending.control.context.stopped = None  # the last one was killed: here it starts again
             run.die(rank)
         elif rank not in over and run.step(rank):
             over.add(rank)
