@@ -37,7 +37,7 @@ WARM_UP = 3  # steps that are not counted
 STEPS_MIN = 5  # that are
 CLOCKS = 5  # simulated
 HALVINGS = 30  # of an interval: to 1e-9 of it
-BARE = str(Path(__file__).with_name("bare.py"))
+BARE = str(Path(__file__).with_name("empty_workload.py"))
 
 
 class Watching(ControlServer):
