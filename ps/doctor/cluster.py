@@ -45,8 +45,7 @@ def cluster(address: str, say: Callable[[str], None], key: Key | None = None) ->
     try:
         status = fetch_status(address, WAIT_S, key)
     except OtherKey as error:
-        found, _, remedy = str(error).rpartition("; ")
-        yield problem("status", found, remedy)
+        yield problem("status", str(error).rstrip("."), "check --key or PS_KEY")
         return
     except ConfigError as error:  # it answers, but not as a controller does
         yield problem("status", str(error), "another program has this port: check the address")

@@ -12,8 +12,7 @@ def key_in_use(path: str | None) -> tuple[Key | None, Finding]:
     try:
         key = key_in(path)
     except ConfigError as error:
-        found, _, remedy = str(error).removeprefix("--key: ").rpartition("; ")
-        return None, problem("key", found, remedy)
+        return None, problem("key", str(error).removeprefix("--key: ").rstrip("."), "check --key or PS_KEY")
     if key is None:
         return None, ok("key", "none in use: a cluster without one is for loopback, or --insecure")
     return key, ok("key", f"{key.path} in use: peers prove that they have it, and what they say is encrypted")

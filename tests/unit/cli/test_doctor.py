@@ -122,4 +122,6 @@ def test_the_key_is_named(
         assert code == 0 and "warning  server 0: not there yet; " in out, out
     os.chmod(file, 0o640)
     code, out, _ = doctor(capsys)
-    assert code == 1 and out.endswith(f"chmod 600 {file}, and make a new key if somebody may have read it\n"), out
+    assert code == 1 and out.endswith(
+        f"chmod 600 {file}, and make a new key if somebody may have read it; check --key or PS_KEY\n"
+    ), out
