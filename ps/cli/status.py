@@ -31,7 +31,7 @@ def status(
     ),
     key: str = key_flag(),
     watch: bool = typer.Option(False, "--watch", help="Again every second, until the job is over."),
-    page: bool = typer.Option(False, "--page", help="Print the link of the page that shows the job (--http)."),
+    page: bool = typer.Option(False, "--dashboard", "--page", help="Print a link to the job's dashboard and exit."),
     as_json: bool = typer.Option(False, "--json", help="One JSON object (with --watch: a line each), for programs."),
 ) -> int:
     """Show what the cluster of a controller is doing.
@@ -63,7 +63,7 @@ def status(
 def _link(controller: str, seen: Mapping[str, Any], key: Key | None) -> str:
     """Raises: ConfigError where there is no page."""
     if not seen.get("http"):
-        raise ConfigError(f"--page: expected a controller with a page, got none at {controller}; start it with --http")
+        raise ConfigError(f"--dashboard: The controller at {controller} has no dashboard. Start it with --http.")
     host, port = split_address("http", seen["http"])
     if is_every_address(host):
         host = split_address("controller", controller)[0]
