@@ -23,6 +23,7 @@ from ps.cli import run
 from ps.cli.main import app
 from ps.compression import COMPRESSORS, Codec
 from ps.config import SPELLED, ParameterRule, RunConfig
+from ps.config.conflicts import CONFLICTS
 from ps.consistency import CONSISTENCY, Consistency
 from ps.metrics import METRICS
 from ps.optim import OPTIMIZERS, SCHEDULES, WRAPPERS, Optimizer, Schedule, Wrapper
@@ -243,6 +244,13 @@ def returned(function: Callable[..., Any]) -> Any:
     return typing.get_type_hints(function)["return"]
 
 
+def conflicts() -> str:
+    """Render the table of features that cannot be combined."""
+    rows = ((row.first.label, row.second.label, row.reason, row.remedy) for row in CONFLICTS)
+    text = table("Feature | Cannot be combined with | Reason | Remedy", rows)
+    return re.sub(r"--[a-z][a-z-]*|\w+\(\w+=\S+\)|[\w.]*\w[._]\w+", r"`\g<0>`", text)  # flags and identifiers
+
+
 PARTS: dict[str, Callable[[], str]] = {
     **{f"client_{theme}": partial(client, theme) for theme in CLIENT},
     "async_client": awaited,
@@ -255,6 +263,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "local_cluster": lambda: members(ps.LocalCluster),
     "run_options": run_options,
     "launch_flags": launch_flags,
+    "conflicts": conflicts,
     "rules": rules,
     "consistency": lambda: plugins(CONSISTENCY, Consistency),
     "optimizers": lambda: names("Optimizer | A commit", OPTIMIZERS),

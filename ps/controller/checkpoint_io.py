@@ -54,7 +54,7 @@ def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[s
         if config.resume == "must" or said:  # what was there is not to be passed over in silence
             what = said[0] if said else f"none in {config.checkpoint_dir}"
             raise ConfigError(f"resume: expected a whole checkpoint, got {what}; begin anew: --resume never")
-        return config.model_copy(update={"resume": "never"}), []
+        return config.model_copy(update={"resume": "never"}, allow_divergent=True), []
     _check_same(config, found)
     if records:
         raise ConfigError(
@@ -67,7 +67,9 @@ def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[s
 
 def _check_same(config: RunConfig, manifest: Manifest) -> None:
     """Rates, and how many take part, may differ. Raises: ConfigError for what may not."""
-    then = RunConfig.check({**manifest.config, "checkpoint_dir": None, "checkpoint_every": None, "resume": "never"})
+    then = RunConfig.check(
+        {**manifest.config, "checkpoint_dir": None, "checkpoint_every": None, "resume": "never"}, allow_divergent=True
+    )
     kinds = [(one.optimizer or "").partition(":")[0] for one in (then, config)]
     same = [(name, getattr(then, name), getattr(config, name)) for name in ("consistency", "parts")]
     for name, was, now in (*same, ("optimizer", *kinds)):

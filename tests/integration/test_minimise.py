@@ -41,11 +41,11 @@ def test_each_step_logs_its_loss() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"consistency": "ssp:staleness=1"}, "consistency: expected bsp, got ssp:staleness=1"),
-        ({"replicas": 2}, "replicas: expected 1, got 2; leave it out"),
-        ({"parts": 2}, "parts: expected 1, got 2; leave it out"),
-        ({"clip_norm": 1.0}, "clip_norm: expected None, got 1.0; leave it out"),
-        ({"compression": "onebit"}, "compression: expected none"),
+        ({"consistency": "ssp:staleness=1"}, "other than the built-in bsp .ssp:staleness=1"),
+        ({"replicas": 2}, "--replicas 2"),
+        ({"parts": 2}, "--pipeline-stages 2"),
+        ({"clip_norm": 1.0}, "--clip-norm 1.0"),
+        ({"compression": "onebit"}, "compression"),
     ],
 )
 def test_a_run_that_it_does_not_go_with_is_refused(options: dict[str, Any], words: str) -> None:
@@ -53,7 +53,7 @@ def test_a_run_that_it_does_not_go_with_is_refused(options: dict[str, Any], word
         client.register({f"w{client.rank * (client.config.parts > 1)}": np.zeros(2000, np.float32)})
         client.minimise(gradient, ROWS)
 
-    with pytest.raises(ps.ConfigError, match=f"minimise: {words}"):
+    with pytest.raises(ps.ConfigError, match=f"minimize: L-BFGS cannot be combined with .*{words}"):
         run(1, small, **options)
 
 
@@ -62,7 +62,7 @@ def test_a_table_is_refused() -> None:
         client.register({"words": ps.Table(4)})
         client.minimise(gradient, ROWS)
 
-    with pytest.raises(ps.ConfigError, match="minimise: expected arrays alone, got the table 'words'"):
+    with pytest.raises(ps.ConfigError, match=r"minimize: .* with embedding tables \('words'\)"):
         run(1, table, optimizer="sgd:lr=1")
 
 
@@ -138,7 +138,7 @@ def test_half_floats_are_refused() -> None:
         client.register({"w": np.zeros(3, np.float16)})
         client.minimise(gradient, ROWS)
 
-    with pytest.raises(ps.ConfigError, match="expected parameters of float32 or float64, got 'w' of fewer digits"):
+    with pytest.raises(ps.ConfigError, match=r"cannot be combined with 16-bit parameters \('w'\)"):
         run(1, wrong)
 
 

@@ -216,10 +216,10 @@ def test_rows_that_no_table_can_begin_with_are_refused(start: Any, wrong: str) -
 @pytest.mark.parametrize(
     ("options", "wrong"),
     [
-        ({"consistency": "local:every=4"}, "table 't': consistency: expected bsp, ssp, async or quorum, got local"),
-        ({"optimizer": "adam:lr=0.1"}, "table 't': optimizer: expected sgd, adagrad or add, got adam:lr=0.1"),
-        ({"optimizer": "sgd:lr=1,weight_decay=0.1"}, "table 't': weight_decay: expected 0, as it would change rows"),
-        ({"clip_norm": 1.0}, "table 't': clip_norm: expected none, got 1.0"),
+        ({"consistency": "local:every=4"}, "table 't': .* with local steps or accumulated pushes .local"),
+        ({"optimizer": "adam:lr=0.1"}, "table 't': .* with an optimizer without sparse updates .adam"),
+        ({"optimizer": "sgd:lr=1,weight_decay=0.1"}, "table 't': .* cannot be combined with weight decay"),
+        ({"clip_norm": 1.0}, "table 't': .* with gradient norm clipping .--clip-norm 1.0"),
     ],
 )
 def test_runs_in_which_it_would_come_out_otherwise_are_refused(options: dict[str, Any], wrong: str) -> None:

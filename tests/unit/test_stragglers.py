@@ -89,7 +89,7 @@ SLOWING = ["exponential:floor=1", "transient", "persistent", "speeds:of=1/0.5/4"
 @pytest.mark.parametrize("spec", HASTENING + [f"speeds:of=1/2+{spec}" for spec in HASTENING])
 def test_a_law_that_makes_steps_shorter_needs_a_time_to_make_shorter(spec: str) -> None:
     RunConfig.check({"stragglers": spec, "compute_s": 0.1})
-    with pytest.raises(ConfigError, match=r"^stragglers: expected compute_s beside .*, got none$") as raised:
+    with pytest.raises(ConfigError, match=r"^stragglers: .* Set a simulated step time with --compute-s\.$") as raised:
         RunConfig.check({"stragglers": spec})
     assert spec in str(raised.value) and "\n" not in str(raised.value)
 

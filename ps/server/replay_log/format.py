@@ -5,7 +5,8 @@
 
 An entry is PREFIX (bytes of its header, bytes of its buffers, crc32 of both, crc32 of the prefix itself), a MessagePack
 header (kind, seconds since the first entry, fields, [(codec, bytes, bytes of the shared buffer or -1), ...]) and the
-raw buffers of its frames. Fields are packed and checked as those of messages are (`ps.wire_fields`); nothing is unpickled.
+raw buffers of its frames. Fields are packed and checked as those of messages are (`ps.wire_fields`); nothing is
+unpickled.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Header:
                 f"the release that made it"
             )
         try:
-            config = RunConfig.check(said["config"])
+            config = RunConfig.check(said["config"], allow_divergent=True)
         except ConfigError as error:
             raise ConfigError(f"{path}: {error}") from None
         return cls(said["shard"], said["job"], config)

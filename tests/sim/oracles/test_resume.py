@@ -447,7 +447,7 @@ def test_what_is_another_run_is_refused_by_name(tmp_path: Path) -> None:
     refused("optimizer: expected sgd as in checkpoint .*, got adam", optimizer="adam:lr=0.1", **place)
     refused("record: expected a run from its beginning", optimizer="sgd:lr=0.1", record=tmp_path / "r", **place)
     refused(r"resume: expected auto, never, must or the number of a checkpoint, got 'yes'", **place, resume="yes")
-    refused(r"resume: expected checkpoint_dir beside must, got none", resume="must")
+    refused(r"resume: .*--resume must.* without a checkpoint directory", resume="must")
     refused(r"checkpoint_every: expected a time or a number of clocks, as 10min or 500clocks, got '10'",
             **place | {"checkpoint_every": "10"})  # fmt: skip
 

@@ -190,7 +190,7 @@ def test_cell_round_trips_through_json(tmp_path: Path) -> None:
         ("[8, 16]", "[]", "grid.width: "),
         ("train.py", "trian.py", "bsp, width=8: script: File not found"),
         ("compute_s = 0.1", 'stragglers = "persistent"', "stragglers: Set compute_s as well"),
-        ("compute_s = 0.1", 'stragglers = "pareto"', "stragglers: expected compute_s beside pareto, whose steps may "),
+        ("compute_s = 0.1", 'stragglers = "pareto"', "stragglers: A straggler model that can shorten steps"),
         ("[run]", '[[faults]]\nclock = 1\nkill = "worker:5"\n[run]', "faults: expected one of worker:0, "),
         ("[run]", "[links]\nhosts.h9 = {rate_mbit = 1}\n[run]", "links.hosts: expected h1 to h3, got 'h9'"),
         ("[run]", "[links]\nrate_mbit = 0\n[run]", "links.rate_mbit: expected greater than 0, got 0"),
