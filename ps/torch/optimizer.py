@@ -13,6 +13,8 @@ import torch
 
 from ps.client.client import Client
 from ps.compression.factors import Factors
+from ps.config.conflicts import check_conflicts
+from ps.config.features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PROCESS_GROUP, TORCH_SCALER
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.rows import Rows
@@ -97,12 +99,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if clip_norm is not None and not clip_norm > 0:
             raise ConfigError(f"clip_norm: expected a norm > 0 or None, got {clip_norm}")
         _check(plain_model(model))
-        if overlap:
-            _check_overlap(client, clip_norm=clip_norm, scaler=scaler, process_group=process_group)
+        features = {
+            TORCH_OVERLAP: overlap,
+            TORCH_CLIP_NORM: clip_norm is not None,
+            TORCH_SCALER: scaler is not None,
+            TORCH_PROCESS_GROUP: process_group is not None,
+        }
+        check_conflicts(features)
         own = [Mirror(name, parameter) for name, parameter in _parameters(model).items()]
         self._worker = member(client, process_group, own)
-        if client is not None and client.config.parts > 1:
-            _check_part(clip_norm=clip_norm, scaler=scaler, process_group=process_group)
+        if client is not None:
+            check_conflicts(features, client.config.settings())
         self._steps_here, self._can_write = self._worker.ask(
             lambda client: [client.config.model().cadence.carries == "delta", client.can_write]
         )
@@ -116,11 +123,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._join()
         self._tables = embeddings_of(model)
         if self._tables:
-            unscales = scaler is not None and scaler.is_enabled()
-            given = {"process_group": process_group, "overlap": overlap, "clip_norm": clip_norm, "scaler": unscales}
-            if client is None or any(given.values()):
-                name = next((name for name, value in given.items() if value), "process_group")
-                raise ConfigError(f"table {next(iter(self._tables))!r}: expected no {name}, got one; leave it out")
+            features |= {TABLES: True, TORCH_SCALER: scaler is not None and scaler.is_enabled()}
+            check_conflicts(features, prefix=f"table {next(iter(self._tables))!r}")
+            assert client is not None  # only ranks of a process group have no client
             self._tables = names_of(client).register_tables(client, self._tables)
         self._gradients = Gradients(self._trained, clip_norm, scaler)
         self._factors: LinearFactors | None = None
@@ -295,10 +300,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _step_supports_amp_scaling(self) -> bool:
         """What torch.amp.GradScaler asks before it steps. Raises: ConfigError where it would leave rows scaled."""
         if self._tables:
-            raise ConfigError(
-                f"table {next(iter(self._tables))!r}: expected gradients as they are, got a GradScaler, which does not "
-                "unscale those of tables; leave it out, and take bfloat16 for autocast"
-            )
+            check_conflicts({TABLES: True, TORCH_SCALER: True}, prefix=f"table {next(iter(self._tables))!r}")
         return False
 
     @contextmanager
@@ -454,34 +456,6 @@ def _parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
             f"parameter {lazy[0]!r}: expected values, got a lazy one; run one batch through the model first"
         )
     return parameters
-
-
-def _check_part(**others: object) -> None:
-    """Raises: ConfigError for what has to see the whole model."""
-    for name, given in others.items():
-        if given is not None:
-            raise ConfigError(
-                f"{name}: expected none in a run with parts, where each worker has some layers alone, got one; "
-                f"ps.torch.Pipeline has clip_grad_norm_, and bfloat16 needs no scaler"
-            )
-
-
-def _check_overlap(client: Client | None, **others: object) -> None:
-    """Raises: ConfigError for what needs all gradients before the first one leaves."""
-    for name, given in others.items():
-        if given is not None:
-            raise ConfigError(
-                f"overlap: expected no {name}, which needs all gradients before the first one leaves, got one; leave "
-                f"out one of them"
-            )
-    assert client is not None
-    if client.config.clip_norm is not None:
-        raise ConfigError("overlap: expected a run without clip_norm, which is of all gradients, got one with it")
-    if client.config.model().cadence.accumulates:
-        raise ConfigError(
-            f"overlap: expected a consistency model whose gradients leave with each step, got "
-            f"{client.config.consistency}; leave out overlap=True"
-        )
 
 
 def _check(model: torch.nn.Module) -> None:

@@ -175,12 +175,12 @@ def test_gradients_that_would_be_clipped_or_unscaled_without_their_rows_are_refu
     def train(client: ps.Client) -> None:
         scaler = torch.amp.GradScaler("cpu")
         for options in ({"clip_norm": 1.0}, {"scaler": scaler}):
-            with pytest.raises(ps.ConfigError, match=f"table 'users': expected no {next(iter(options))}"):
+            with pytest.raises(ps.ConfigError, match=f"table 'users': .* Remove (the )?{next(iter(options))}"):
                 wrapped(client, Factors(), **options)
         model = Factors()
         optimizer = wrapped(client, model, scaler=torch.amp.GradScaler("cpu", enabled=False))
         scaler.scale(model(torch.tensor([3])) + model.bias.sum()).backward()
-        with pytest.raises(ps.ConfigError, match="got a GradScaler"):
+        with pytest.raises(ps.ConfigError, match="cannot be combined with a GradScaler"):
             scaler.step(optimizer)
 
     with ps.LocalCluster(seed=1) as cluster:

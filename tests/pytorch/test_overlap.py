@@ -357,10 +357,10 @@ def test_what_comes_too_late_is_an_error(careless: Callable[..., None], words: s
 @pytest.mark.parametrize(
     ("wrapper", "cluster", "words"),
     [
-        ({"clip_norm": 1.0}, {}, "overlap: expected no clip_norm"),
-        ({"scaler": torch.amp.GradScaler("cpu")}, {}, "overlap: expected no scaler"),
-        ({}, {"clip_norm": 1.0}, "overlap: expected a run without clip_norm"),
-        ({}, {"consistency": "local:every=5"}, "overlap: expected a consistency model whose gradients leave"),
+        ({"clip_norm": 1.0}, {}, "overlap: .* with DistributedOptimizer.clip_norm"),
+        ({"scaler": torch.amp.GradScaler("cpu")}, {}, "overlap: .* with a GradScaler"),
+        ({}, {"clip_norm": 1.0}, "overlap: .* with gradient norm clipping"),
+        ({}, {"consistency": "local:every=5"}, "overlap: .* with accumulated pushes"),
     ],
 )
 def test_what_needs_all_gradients_first_is_refused(

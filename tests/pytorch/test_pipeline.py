@@ -254,7 +254,7 @@ def test_a_cut_that_cannot_be_is_refused(make: Any, text: str) -> None:
 
 @pytest.mark.parametrize(
     ("wrapper", "text"),
-    [({}, "those of this part of the model alone"), ({"clip_norm": 1.0}, "clip_norm: expected none in a run")],
+    [({}, "those of this part of the model alone"), ({"clip_norm": 1.0}, "clip_norm: .* with pipeline parallelism")],
 )
 def test_a_whole_model_on_each_part_is_refused(wrapper: dict[str, Any], text: str) -> None:
     def train(client: ps.Client) -> None:
