@@ -36,7 +36,7 @@ MARKED = re.compile(r"(?s)(<!-- from the code: (\w+) -->\n).*?(<!-- end -->)")
 # Members of ps.Client by theme. A new one that is in none of them is an error.
 CLIENT = {
     "training": "register pull push push_pull tick log should_stop",
-    "batch": "minimise",
+    "batch": "minimize minimise",
     "ahead": "pull_later push_pull_later fetches_next",
     "run": "rank size clock has_ticked seed lr config set_lr barrier stop close",
     "mail": "send receive part data_rank data_ranks",

@@ -26,7 +26,8 @@ REASON_BYTES_MAX = 8000
 
 @one_at_a_time(
     "register", "pull", "pull_later", "push", "step_to", "tick", "push_pull", "push_pull_later", "measure_link",
-    "step_by", "write", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive", "close",
+    "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
+    "close",
 )  # fmt: skip
 class Client(MinimisingCalls, MailCalls):
     """A worker's face. Every call takes `timeout=` seconds and names who is missing when it runs out."""

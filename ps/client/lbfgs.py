@@ -27,7 +27,7 @@ SAME = 1e-5  # two results of float32 that differ by less, relative to them
 
 @dataclass(frozen=True, slots=True)
 class Minimum:
-    """What `minimise` has come to. loss: the mean over all examples. passes: over the data. why: what ended it."""
+    """What `minimize` has come to. loss: the mean over all examples. passes: over the data. why: what ended it."""
 
     loss: float
     steps: int
@@ -40,7 +40,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
 
     _logged = -1  # the last step whose loss was
 
-    def minimise(
+    def minimize(
         self,
         gradient: Gradient,
         examples: int,
@@ -59,7 +59,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         a worker's share. timeout: for each wait. It takes one clock, and needs `bsp`. Raises: ConfigError;
         DeadlineError.
         """
-        self._registered("minimise")
+        self._registered("minimize")
         self._check_can_minimize()
         plan = _checked_plan(examples, portion, steps, memory, tolerance)
         values = self.pull(timeout=timeout)  # once they are here, all servers have committed all clocks before
@@ -78,6 +78,8 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         self.tick(timeout=timeout)
         self._log(end)
         return Minimum(math.nan if end.loss is None else end.loss, end.steps, end.passes, end.why)
+
+    minimise = minimize
 
     def _check_can_minimize(self) -> None:
         keyspace, codecs = self._worker.keyspace, self._worker.arrays.codecs
@@ -111,7 +113,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
             return loss, sums
         if part.loss is None:
             raise ConfigError(
-                f"minimise: gradient: expected finite numbers at the values that it begins with, got a loss of {loss} "
+                f"minimize: gradient: expected finite numbers at the values that it begins with, got a loss of {loss} "
                 f"for rows {part.start} to {part.stop - 1}, or a gradient with NaN or Inf"
             )
         return None, sums
@@ -128,8 +130,8 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         """What the script says of these rows, in the form that it should have."""
         given: Any = gradient(values, np.arange(start, stop))
         if not isinstance(given, tuple) or len(given) != 2:
-            raise ConfigError(f"minimise: gradient: expected (loss, gradients by name), got {type(given).__name__}")
-        return checked_number("minimise: gradient: loss", given[0]), self._checked_sums(given[1])
+            raise ConfigError(f"minimize: gradient: expected (loss, gradients by name), got {type(given).__name__}")
+        return checked_number("minimize: gradient: loss", given[0]), self._checked_sums(given[1])
 
     def _check_sum(self, gradient: Gradient, values: dict[str, Array]) -> None:
         """A mean would do its work with a wrong loss and end too early. The first two rows show it."""
@@ -139,7 +141,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         for what, (of_both, first, second) in pairs.items():
             if _is_mean(of_both, first, second):
                 raise ConfigError(
-                    f"minimise: gradient: {what}: expected the sum over the given rows, got their mean, or the same "
+                    f"minimize: gradient: {what}: expected the sum over the given rows, got their mean, or the same "
                     "whatever the rows are; multiply a mean by len(rows)"
                 )
 
@@ -150,15 +152,15 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
 
     def _checked_sums(self, grads: Any) -> dict[str, Array]:
         """Of every parameter that is trained, in its master dtype."""
-        given, sums = checked_mapping("minimise: gradient", grads), {}
+        given, sums = checked_mapping("minimize: gradient", grads), {}
         wanted = {parameter.name: parameter for parameter in self._worker.keyspace.parameters if parameter.trainable}
         if given.keys() != wanted.keys():
-            raise ConfigError(f"minimise: gradient: expected gradients of {sorted(wanted)}, got {sorted(given)}")
+            raise ConfigError(f"minimize: gradient: expected gradients of {sorted(wanted)}, got {sorted(given)}")
         for name, parameter in wanted.items():
             sums[name] = np.asarray(given[name], parameter.master)
             if sums[name].shape != parameter.shape:
                 got = f"{parameter.shape}, got {sums[name].shape}"
-                raise ConfigError(f"minimise: gradient of {name!r}: expected shape {got}")
+                raise ConfigError(f"minimize: gradient of {name!r}: expected shape {got}")
         return sums
 
 
@@ -171,14 +173,14 @@ def _is_mean(of_both: Array, first: Array, second: Array) -> bool:
 def _checked_plan(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> Plan:
     """Raises: ConfigError naming the argument."""
     rows = 0 if portion is None else _count("portion", portion, COUNT_MAX)
-    small = checked_number("minimise: tolerance", tolerance)
+    small = checked_number("minimize: tolerance", tolerance)
     if not 0 <= small < math.inf:
-        raise ConfigError(f"minimise: tolerance: expected a finite number >= 0, got {tolerance!r}")
+        raise ConfigError(f"minimize: tolerance: expected a finite number >= 0, got {tolerance!r}")
     counts = _count("steps", steps, COUNT_MAX), _count("memory", memory, MEMORY_MAX)
     return Plan(_count("examples", examples, COUNT_MAX), rows, *counts, small)
 
 
 def _count(name: str, value: Any, most: int) -> int:
     if not isinstance(value, int | np.integer) or not 1 <= value <= most:
-        raise ConfigError(f"minimise: {name}: expected an integer from 1 to {most}, got {value!r}")
+        raise ConfigError(f"minimize: {name}: expected an integer from 1 to {most}, got {value!r}")
     return int(value)

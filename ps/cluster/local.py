@@ -19,7 +19,7 @@ from ps.client.client import Client
 from ps.client.reader import Reader
 from ps.client.snapshot import Kept, Snapshot
 from ps.cluster.colocated import counted
-from ps.config import SPELLED, RunConfig
+from ps.config import ALIASES, SPELLED, RunConfig
 from ps.controller.checkpoint_io import goes_on
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.metrics import Snapshot as Measures
@@ -318,23 +318,35 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
 
 def options_from_environment() -> dict[str, Any]:
     """Run options given as PS_<NAME> variables, checked. Raises: ConfigError naming the variable."""
-    known = {f"PS_{name.upper()}": name for name in SPELLED}
+    known = {f"PS_{name.upper()}": name for name in (*SPELLED, *ALIASES)}
     options: dict[str, Any] = {}
     for variable, value in sorted(os.environ.items()):
         if variable in known:
             options[known[variable]] = value
-            try:
-                RunConfig.check(counted({known[variable]: value}))
-            except ConfigError as error:
-                raise ConfigError(f"environment variable {variable}: {error}") from None
         elif variable.startswith("PS_") and (meant := get_close_matches(variable, known, 1, cutoff=0.85)):
             if not (meant[0].startswith(variable) or variable.startswith(meant[0])):
                 raise ConfigError(f"environment variable {variable}: expected a run option, did you mean {meant[0]}?")
             # A word of its own, such as ps-lite's PS_RESEND.
             print(f"ps: {variable} is not used; if you mean the run option, set {meant[0]}", file=sys.stderr)
+    if message := _validation_error(options):
+        raise ConfigError(f"environment variable {_responsible_variables(options, message)}: {message}")
     if options.get("workers", "1") != "1":
         raise ConfigError(
             f"environment variable PS_WORKERS: expected 1, as this process is a cluster of its own, got "
             f"{options['workers']}; use ps.LocalCluster(workers={options['workers']})"
         )
     return options
+
+
+def _validation_error(options: Mapping[str, Any]) -> str:
+    try:
+        RunConfig.check(counted(options))
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def _responsible_variables(options: Mapping[str, Any], message: str) -> str:
+    """Return the variables that cause a validation error: those whose removal changes or fixes it."""
+    names = [name for name in options if _validation_error({k: v for k, v in options.items() if k != name}) != message]
+    return ", ".join(f"PS_{name.upper()}" for name in names or options)

@@ -29,6 +29,7 @@ from ps.plugins import describe
 from ps.stragglers import slowdowns
 
 SliceElements = Annotated[int, Field(ge=SLICE_ELEMENTS_MIN, le=SLICE_ELEMENTS_MAX)]
+ALIASES = {"pipeline_stages": "parts"}  # user-facing option name -> field that stores it
 NEAR = 3  # names that a pattern without effect is told
 
 
@@ -96,14 +97,19 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         Raises:
             ConfigError: An option is unknown or invalid, or two options conflict.
         """
-        known = set(cls.model_fields)
+        known = {*cls.model_fields, *ALIASES}
         for name in options:
             if name not in known:
                 raise ConfigError(f"{name}: expected one of {', '.join(sorted(known))}, got an unknown option")
+        aliases = {field: alias for alias, field in ALIASES.items() if alias in options}
+        for field, alias in aliases.items():
+            if field in options:
+                raise ConfigError(f"{alias}: `{field}` is another name for this option. Set only one of them.")
         try:
-            config = cls(**options)
+            config = cls(**{ALIASES.get(name, name): value for name, value in options.items()})
         except ValidationError as error:
-            raise ConfigError(describe(error)) from None
+            field, colon, details = describe(error).partition(":")
+            raise ConfigError(f"{aliases.get(field, field)}{colon}{details}") from None
         config.model(), config.rule(), config.rates(), config._select_codecs(allow_divergent)
         slowdowns(config.stragglers)
         every(config.checkpoint_every)

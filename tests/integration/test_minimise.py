@@ -23,7 +23,7 @@ def gradient(values: dict[str, Array], rows: Array) -> tuple[float, dict[str, Ar
 
 def train(client: ps.Client) -> tuple[Any, bytes]:
     client.register(by_name(np.zeros(SIZE)))
-    found = client.minimise(gradient, ROWS, steps=5, portion=20)
+    found = client.minimize(gradient, ROWS, steps=5, portion=20)
     return found, flat(client.pull()).tobytes()
 
 
@@ -51,7 +51,7 @@ def test_each_step_logs_its_loss() -> None:
 def test_a_run_that_it_does_not_go_with_is_refused(options: dict[str, Any], words: str) -> None:
     def small(client: ps.Client) -> None:
         client.register({f"w{client.rank * (client.config.parts > 1)}": np.zeros(2000, np.float32)})
-        client.minimise(gradient, ROWS)
+        client.minimize(gradient, ROWS)
 
     with pytest.raises(ps.ConfigError, match=f"minimize: L-BFGS cannot be combined with .*{words}"):
         run(1, small, **options)
@@ -60,7 +60,7 @@ def test_a_run_that_it_does_not_go_with_is_refused(options: dict[str, Any], word
 def test_a_table_is_refused() -> None:
     def table(client: ps.Client) -> None:
         client.register({"words": ps.Table(4)})
-        client.minimise(gradient, ROWS)
+        client.minimize(gradient, ROWS)
 
     with pytest.raises(ps.ConfigError, match=r"minimize: .* with embedding tables \('words'\)"):
         run(1, table, optimizer="sgd:lr=1")
@@ -83,9 +83,9 @@ def test_a_table_is_refused() -> None:
 def test_a_bad_argument_is_named(given: dict[str, Any], words: str) -> None:
     def wrong(client: ps.Client) -> None:
         client.register(by_name(np.zeros(SIZE)))
-        client.minimise(**{"gradient": gradient, "examples": ROWS, **given})
+        client.minimize(**{"gradient": gradient, "examples": ROWS, **given})
 
-    with pytest.raises(ps.ConfigError, match=f"minimise: {words}"):
+    with pytest.raises(ps.ConfigError, match=f"minimize: {words}"):
         run(1, wrong)
 
 
@@ -102,7 +102,7 @@ def test_a_mean_in_place_of_a_sum_is_named() -> None:
 
     def wrong(client: ps.Client, function: Any) -> None:
         client.register(by_name(np.zeros(SIZE)))
-        client.minimise(function, ROWS)
+        client.minimize(function, ROWS)
 
     for function, what in ((mean, "loss"), (mean_gradient, "gradient of 'w'")):
         with pytest.raises(ps.ConfigError, match=f"{what}: expected the sum over the given rows, got their mean"):
@@ -116,7 +116,7 @@ def test_a_gradient_that_points_upwards_is_not_called_a_minimum() -> None:
 
     def wrong(client: ps.Client) -> tuple[int, str]:
         client.register(by_name(np.zeros(SIZE)))
-        found = client.minimise(upwards, ROWS)
+        found = client.minimize(upwards, ROWS)
         return found.steps, found.why
 
     for steps, why in run(1, wrong):
@@ -127,7 +127,7 @@ def test_a_push_that_waits_for_its_tick_is_not_mixed_with_the_minimum() -> None:
     def wrong(client: ps.Client) -> None:
         client.register(by_name(np.zeros(SIZE)))
         client.push(by_name(np.ones(SIZE)))
-        client.minimise(gradient, ROWS)
+        client.minimize(gradient, ROWS)
 
     with pytest.raises(ps.ConfigError, match=r"expected a clock without a push, got one; call client.tick\(\) first"):
         run(1, wrong)
@@ -136,7 +136,7 @@ def test_a_push_that_waits_for_its_tick_is_not_mixed_with_the_minimum() -> None:
 def test_half_floats_are_refused() -> None:
     def wrong(client: ps.Client) -> None:
         client.register({"w": np.zeros(3, np.float16)})
-        client.minimise(gradient, ROWS)
+        client.minimize(gradient, ROWS)
 
     with pytest.raises(ps.ConfigError, match=r"cannot be combined with 16-bit parameters \('w'\)"):
         run(1, wrong)
@@ -145,7 +145,7 @@ def test_half_floats_are_refused() -> None:
 def test_workers_that_say_different_things_are_told() -> None:
     def wrong(client: ps.Client) -> None:
         client.register(by_name(np.zeros(SIZE)))
-        client.minimise(gradient, ROWS, memory=5 + client.rank)
+        client.minimize(gradient, ROWS, memory=5 + client.rank)
 
     with pytest.raises(ps.ConfigError, match=r"minimise: memory: expected \d like the other workers, got \d"):
         run(1, wrong)
@@ -158,7 +158,7 @@ def test_values_are_for_reading_only() -> None:
 
     def wrong(client: ps.Client) -> None:
         client.register(by_name(np.zeros(SIZE)))
-        client.minimise(writes, ROWS)
+        client.minimize(writes, ROWS)
 
     with pytest.raises(ValueError, match="read-only"):
         run(1, wrong)
@@ -175,7 +175,7 @@ def test_workers_with_data_of_their_own_are_told() -> None:
             error = x[rows] @ values["w"] - x[rows].sum(1)
             return float(error @ error) / 2, {"w": x[rows].T @ error}
 
-        client.minimise(gradient, len(x))
+        client.minimize(gradient, len(x))
 
     with pytest.raises(ps.ConfigError, match="expected that of the same data in the same order on every worker"):
         run(1, train, workers=3)

@@ -28,3 +28,11 @@ def test_parts_go_with_models_whose_workers_go_through_the_same_clocks(consisten
 def test_what_would_part_a_replica_is_refused(options: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=rf"^pipeline_stages: .*-stages 2\) cannot be combined with {text}"):
         RunConfig.check({"workers": 4, "parts": 2, **options})
+
+
+def test_pipeline_stages_is_stored_as_parts() -> None:
+    assert RunConfig.check({"workers": 4, "pipeline_stages": 2}) == RunConfig(workers=4, parts=2)
+    with pytest.raises(ConfigError, match=r"^pipeline_stages: expected greater than or equal to 1, got 0"):
+        RunConfig.check({"pipeline_stages": 0})
+    with pytest.raises(ConfigError, match="Set only one of them"):
+        RunConfig.check({"workers": 4, "pipeline_stages": 2, "parts": 4})
