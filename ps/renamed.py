@@ -2,6 +2,14 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
+    "ps.compression.bundles": {"SOME": "ps.messages.codec_ids:SOME"},
+    "ps.compression.overrides": {"NOTES": "ps.messages.codec_ids:NOTES", "WRITTEN": "ps.messages.codec_ids:WRITTEN"},
+    "ps.messages.fields": {
+        "FACTORS": "ps.messages.codec_ids:FACTORS",
+        "RAW": "ps.messages.codec_ids:RAW",
+        "SAME": "ps.messages.codec_ids:SAME",
+    },
+    "ps.tables.frame": {"ROWS": "ps.messages.codec_ids:ROWS"},
     "ps.controller.core.controller": {"Order": "ps.controller.core.context:ShardCommand"},
     "ps.controller.rpc.failover": {"Replacing": "ps.controller.rpc.router:Hub"},
     "ps.controller.rpc.reconnect": {"Returning": "ps.controller.rpc.router:Hub"},

@@ -15,9 +15,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.buffers import Pool
-from ps.compression.bundles import SOME
-from ps.compression.overrides import RULE, WRITTEN
-from ps.messages import FACTORS, RAW, SAME
+from ps.messages.codec_ids import TAKEN
 from ps.types import Array, Float32, UInt8
 
 
@@ -42,17 +40,6 @@ class Memory:
     def size(self) -> int:
         """Elements of the slice."""
         return self.rows * self.columns
-
-
-# Ids that no codec may have.
-TAKEN = {
-    RAW: "the raw slice",
-    FACTORS: "factors",
-    WRITTEN: "written values",
-    RULE: "rules of parameters",
-    SOME: "some of a bundle",
-    SAME: "nothing new",
-}
 
 
 @dataclass(frozen=True)

@@ -19,8 +19,6 @@ from ps.errors import FrameError
 from ps.keyspace import Keyspace, Slice
 from ps.types import Float, Int64, UInt8
 
-SOME = 254  # its codec id on the wire, beside those of ps.messages.fields
-
 
 def incomplete(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
     """The bundles of which these names are some members and not all: slice id -> places."""

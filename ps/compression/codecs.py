@@ -10,12 +10,10 @@ from typing import NamedTuple
 from ps import kernels
 from ps.compression import bundles, compressor, factors, overrides
 from ps.compression.base import Codec
-from ps.compression.bundles import SOME
 from ps.compression.none import Identity
 from ps.errors import FrameError
 from ps.keyspace import Slice
-from ps.messages import FACTORS, RAW, SAME
-from ps.tables.frame import ROWS
+from ps.messages.codec_ids import FACTORS, NOTES, RAW, ROWS, SAME, SOME
 from ps.tables.frame import check as check_rows
 from ps.types import Array, Float, Float32
 
@@ -75,7 +73,7 @@ class Codecs:
             bundles.check(item, frame.data)
         elif frame.codec == ROWS and item.table is not None and frame.shared is None:
             check_rows(item, frame.data)
-        elif frame.codec in overrides.NOTES and frame.shared is None:
+        elif frame.codec in NOTES and frame.shared is None:
             overrides.check(item, frame.codec, frame.data)
         elif frame.codec != FACTORS or item.dtype != "float32":
             checked(self.of_push(item), frame, item)

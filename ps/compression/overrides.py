@@ -16,12 +16,11 @@ import numpy as np
 
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Slice
+from ps.messages.codec_ids import RULE
 from ps.optim import optimizer
 from ps.optim.base import Optimizer
 from ps.types import Array, Float, Int64, UInt8
 
-RULE, WRITTEN = 253, 252  # their codec ids on the wire, beside those of ps.messages.fields and ps.compression.bundles
-NOTES = frozenset({RULE, WRITTEN})
 SPEC_BYTES_MAX = 4 << 10
 HEAD = struct.Struct("<dqI")  # of a rule in a frame: lr, owner, bytes of its spec, which follows
 

@@ -10,6 +10,7 @@ they are made of.
 
 from __future__ import annotations
 
+from ps.messages.codec_ids import FACTORS, RAW, SAME
 from ps.messages.data import (
     Ask,
     Gap,
@@ -32,11 +33,8 @@ from ps.messages.data import (
 )
 from ps.messages.fields import (
     BATCH_MAX,
-    FACTORS,
     IN_ORDER,
     RATE_MAX,
-    RAW,
-    SAME,
     TEXT_MAX,
     Array64,
     AtClock,

@@ -1,4 +1,4 @@
-"""What messages are made of: kinds of fields, codec ids, verdicts, one parameter."""
+"""What messages are made of: kinds of fields, verdicts, one parameter."""
 
 from __future__ import annotations
 
@@ -40,11 +40,6 @@ Real: TypeAlias = Annotated[float, REAL]
 Codecs: TypeAlias = Annotated[list[int], CODECS_K]
 
 RATE_MAX = 1e15  # positions of a data set per second
-RAW = 0  # codec ids in codec_K: the slice itself
-FACTORS = (
-    11  # rows of a product, see ps.compression.factors; of values, which products made them: ps.compression.factor_step
-)
-SAME = 255  # nothing new
 IN_ORDER: Int64 = np.empty(0, np.int64)
 
 

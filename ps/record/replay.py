@@ -14,13 +14,14 @@ import numpy as np
 
 from ps.buffers import Buffer
 from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.overrides import RULE, Rule, rules_frame, rules_of
+from ps.compression.overrides import Rule, rules_frame, rules_of
 from ps.config import RunConfig
 from ps.config.codec_rules import AUTO
 from ps.config.pipeline import replicas
 from ps.consistency import Cadence, Gather
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace, Slice
+from ps.messages.codec_ids import RULE
 from ps.optim import optimizer
 from ps.optim.base import Optimizer
 from ps.optim.wrapper import Wrapper

@@ -10,9 +10,10 @@ from ps import wire
 from ps.buffers import Empty, own_memory
 from ps.checkpoint.writer import Writer
 from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.overrides import NOTES, WRITTEN, clash
+from ps.compression.overrides import clash
 from ps.errors import ConfigError, Error, FrameError, PeerError
 from ps.messages import Copied, Follow, Followed, Had, Init, Probe, Pull, Push, Read, RecordedSpec, Rejected
+from ps.messages.codec_ids import NOTES, WRITTEN
 from ps.metrics import Metrics
 from ps.server.checkpoint.restore import Source
 from ps.server.checkpoint.save import Parts

@@ -12,9 +12,10 @@ from ps.errors import FrameError, PeerError
 from ps.kernels.rows import UInt64
 from ps.keyspace import Keyspace, Slice
 from ps.messages import Pull, Push, Read
+from ps.messages.codec_ids import ROWS
 from ps.metrics import Metrics
-from ps.tables.frame import ROWS, check_keys, unpacked_keys
 from ps.tables.frame import check as check_rows
+from ps.tables.frame import check_keys, unpacked_keys
 from ps.types import Array
 
 

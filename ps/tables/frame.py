@@ -13,7 +13,6 @@ from ps.kernels.rows import UInt64
 from ps.keyspace import Slice
 from ps.types import Array, Float32, UInt8
 
-ROWS = 251  # its codec id on the wire, beside those of ps.messages.fields, ps.compression.bundles and notes
 KEY_BYTES = 8
 FRAME_BYTES_MAX = 60 << 20  # a little less than a transport takes at once
 NO_KEYS = np.empty(0, np.uint64)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
-from ps.compression.overrides import NOTES
 from ps.consistency import Consistency
 from ps.errors import PeerError
 from ps.keyspace import Keyspace
@@ -35,6 +34,7 @@ from ps.messages import (
     Tick,
     Ticked,
 )
+from ps.messages.codec_ids import NOTES
 from ps.optim.base import Optimizer
 from ps.optim.schedules import Schedule
 from ps.server.core.actions import Action, Drop, Forget, Keep, Send, Store

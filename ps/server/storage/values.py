@@ -15,8 +15,9 @@ import numpy as np
 from ps.buffers import Buffer, Empty, Pool, own_memory
 from ps.compression import bundles
 from ps.compression.codecs import RAW, SAME, SOME, Codecs, Frame
-from ps.compression.overrides import NOTES, RULE, WRITTEN, rules_of, write
+from ps.compression.overrides import rules_of, write
 from ps.keyspace import Slice
+from ps.messages.codec_ids import NOTES, RULE, WRITTEN
 from ps.optim.base import Optimizer, Step
 from ps.server.core.log_records import Commit
 from ps.server.storage.factor_steps import Telling, all_have

@@ -8,7 +8,8 @@ from ps.buffers import Buffer, Pool, aligned
 from ps.compression.factors import Factors
 from ps.kernels.rows import UInt64
 from ps.keyspace import Keyspace
-from ps.tables.frame import NO_KEYS, ROWS
+from ps.messages.codec_ids import ROWS
+from ps.tables.frame import NO_KEYS
 from ps.tables.rows import Lookup, Merged
 from ps.types import Array
 from ps.worker.core.actions import Thin

@@ -9,9 +9,9 @@ from typing import Any
 
 from ps import wire
 from ps.buffers import Buffer
-from ps.compression.overrides import NOTES
 from ps.errors import ConfigError, FrameError, PeerError, StoppedError
 from ps.messages import BarrierOpen, Code, Enrolled, EpochEnd, Led, LrSet, Pull, Registered, Rejected, Stop, Waiting
+from ps.messages.codec_ids import NOTES
 from ps.metrics import Metrics
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 
 from ps.buffers import Buffer
-from ps.compression.overrides import RULE, WRITTEN, Rule, rules_frame, rules_of, write
+from ps.compression.overrides import Rule, rules_frame, rules_of, write
+from ps.messages.codec_ids import RULE, WRITTEN
 from ps.optim.sgd import Sgd
 from ps.types import Array, Float, UInt8
 from ps.worker.core.actions import Thin
