@@ -17,6 +17,7 @@ ROUNDING = 2.0**-52  # of the loss: what less would change is not seen
 DECREASE = 1e-4  # of what the slope promises (Armijo)
 TRIES = 12  # points along one direction
 SHORTER, SHORTEST = 0.5, 0.1  # what is left of a step that was too long, at most and at least
+GROWTH, LENGTH_MAX = 4.0, 1e10  # growth factor and limit of the step length where the loss is linear or concave
 
 T = TypeVar("T")
 
@@ -39,6 +40,7 @@ class Descent:
     def __init__(self, examples: int, steps: int, memory: int, tolerance: float) -> None:
         self._examples, self._most, self._tolerance = examples, steps, tolerance
         self._history = History(memory)
+        self._min_length = 0.0  # lower bound on the first step length of the next line search
         self.loss = math.inf  # at the best point; infinity until it is known
         self.steps = self.passes = 0
         self.why = ""
@@ -64,13 +66,18 @@ class Descent:
             self._history.clear()
             direction, slope = {GRADIENT: -1.0}, -(norm**2)
         length = 1.0 if self._history else min(1.0, 1 / norm)
+        length, self._min_length = max(length, self._min_length), 0.0
         for _ in range(TRIES):
             if -length * slope <= ROUNDING * abs(self.loss):
                 break  # nobody could see it
             steps = [Term(POINT, length * factor, vector) for vector, factor in direction.items()]
             loss = yield from self._pass((Term(POINT, 1.0, BEST), *steps))
             if loss <= self.loss + DECREASE * length * slope:
+                s, y = self._history.next
                 yield from self._take(loss)
+                # Without positive curvature the history cannot rescale the direction, and backtracking only shortens.
+                if self._history.dot(s, y) <= 0:
+                    self._min_length = min(GROWTH * length, LENGTH_MAX)
                 return
             part = -length * slope / (2 * (loss - self.loss - length * slope))  # of a parabola through what is known
             length *= min(max(part, SHORTEST), SHORTER)
