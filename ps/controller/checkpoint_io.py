@@ -107,6 +107,7 @@ def add_checkpoints(controller: Controller, config: RunConfig, at_once: bool) ->
         checkpoints.began_from = int(config.resume)
         manifest = series.open(checkpoints.began_from)
         _resume(controller, manifest)
+        checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _done(series.store, manifest)
 
 

@@ -97,6 +97,11 @@ class Checkpoints:
         self._cut = int(now * 1e6)
         self.begin(now)
 
+    def schedule_after(self, clock: int) -> None:
+        """If the interval is measured in clocks, schedule the next checkpoint for its first multiple after `clock`."""
+        if self._every.clocks:
+            self._due_clock = _round_up(clock + 1, self._every.clocks)
+
     def next_timer(self) -> float:
         """When `on_timer` has something to do."""
         return self._due_at
@@ -147,12 +152,12 @@ class Checkpoints:
         for rank, reached in clocks.items():
             latest[rank // self._parts] = max(latest.get(rank // self._parts, 0), reached)
         step = self._stretch  # workers keep their state between two exchanges alone
-        return {rank: -(-(latest[rank // self._parts] + self._ahead) // step) * step for rank in clocks}
+        return {rank: _round_up(latest[rank // self._parts] + self._ahead, step) for rank in clocks}
 
     def _cut_from(self, clock: int) -> int:
-        """The first clock from this one on that may be cut at."""
-        step = int(np.lcm(self._stretch, self._every.clocks)) if self._every.clocks else self._stretch
-        return -(-clock // step) * step
+        """Return the earliest cut at or after `clock`: the first exchange at or after the end of an interval."""
+        previous_exchange = _round_up(clock, self._stretch) - self._stretch
+        return _round_up(_round_up(previous_exchange + 1, self._every.clocks or 1), self._stretch)
 
     def _tell_shards(self, clock_W: list[int]) -> None:
         for shard in self._run.holders():
@@ -222,7 +227,10 @@ class Checkpoints:
         self._ahead = max(self._ahead // 2, 1)  # steps may take longer now
         self._finish(made)
         if self._every.clocks:
-            reached = made.clock or min(made.clocks.values(), default=0)
-            self._due_clock = (reached // self._every.clocks + 1) * self._every.clocks
+            self.schedule_after(made.clock or min(made.clocks.values(), default=0))
         else:
             self._due_at = self._now + self._every.seconds
+
+
+def _round_up(clock: int, step: int) -> int:
+    return -(-clock // step) * step
