@@ -15,6 +15,7 @@ from ps.client.reader import Reader
 from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
+from ps.controller.checkpoint_io import BackgroundFinalizer
 from ps.controller.in_process import ControllerRuntime
 from ps.controller.status import status
 from ps.messages import Stop
@@ -82,7 +83,8 @@ class Threads:
         self.failures: list[BaseException] = []
         self._lock = threading.Lock()  # the controller is called by its thread and by the owner's
         transport = self.network.open(CONTROLLER)
-        self.controller = ControllerRuntime(build_controller(config), self.job, transport.send_nowait)
+        self._finalizer = BackgroundFinalizer()
+        self.controller = ControllerRuntime(build_controller(config, self._finalizer), self.job, transport.send_nowait)
         self._transports: list[MemoryTransport] = [transport]
         self._servers: dict[int, Server] = {}
         self._ports: dict[int, WorkerPort] = {}
@@ -177,9 +179,7 @@ class Threads:
             end = time.monotonic() + CLOSE_S
             for thread in [*self._services, *self._workers]:
                 thread.join(max(0.0, end - time.monotonic()))
-            checkpoints = self.controller.core.checkpoints
-            if checkpoints is not None and checkpoints.finishing is not None:
-                checkpoints.finishing.join(max(0.0, end - time.monotonic()))
+            self._finalizer.join(max(0.0, end - time.monotonic()))
 
     # ---- threads ----------------------------------------------------------------------------------------------------
 

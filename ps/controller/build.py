@@ -8,13 +8,13 @@ from functools import partial
 from ps.config import RunConfig
 from ps.config.auto import AUTO, Decision, decide, decided
 from ps.consistency import Gather
-from ps.controller.checkpoint_io import add_checkpoints
+from ps.controller.checkpoint_io import BackgroundFinalizer, add_checkpoints
 from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 
 
-def build_controller(config: RunConfig, files_at_once: bool = False) -> Controller:
-    """The controller before anybody has joined. files_at_once: checkpoints are there before time goes on."""
+def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = None) -> Controller:
+    """The controller before anybody has joined."""
     decision = config.model().commit(config.workers)
     controller = Controller(
         config.workers,
@@ -31,7 +31,7 @@ def build_controller(config: RunConfig, files_at_once: bool = False) -> Controll
         parts=config.parts,
         all_meet=config.factors == "workers",
     )
-    add_checkpoints(controller, config, files_at_once)
+    add_checkpoints(controller, config, finalizer)
     return controller
 
 

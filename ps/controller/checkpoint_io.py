@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,24 @@ from ps.messages import Spec
 
 KEPT = 3  # checkpoints
 LEASED = "ps.data."  # begins the names under which workers keep what they have done of leased data sets
+
+
+class BackgroundFinalizer:
+    """A thread that writes manifests and prunes checkpoints, so that slow storage does not block the controller."""
+
+    def __init__(self) -> None:
+        self._thread: Thread | None = None
+
+    def start(self, finalize: Callable[[], None]) -> None:
+        """Run `finalize` in the background. The controller finalizes one checkpoint at a time."""
+        thread = Thread(target=finalize, name="ps manifest")
+        thread.start()
+        self._thread = thread
+
+    def join(self, timeout_s: float) -> None:
+        """Wait until the most recent checkpoint is finalized."""
+        if self._thread is not None:
+            self._thread.join(timeout_s)
 
 
 def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[str]]:
@@ -80,10 +98,10 @@ def _check_same(config: RunConfig, manifest: Manifest) -> None:
             )
 
 
-def add_checkpoints(controller: Controller, config: RunConfig, at_once: bool) -> None:
+def add_checkpoints(controller: Controller, config: RunConfig, finalizer: BackgroundFinalizer | None) -> None:
     """From now on the controller makes them as the run says, and goes on from the one that it names.
 
-    at_once: files are there before time goes on. Raises: ConfigError, OSError.
+    Without a finalizer, manifests are written synchronously. Raises: ConfigError, OSError.
     """
     if config.checkpoint_dir is None:
         return
@@ -92,11 +110,10 @@ def add_checkpoints(controller: Controller, config: RunConfig, at_once: bool) ->
     def finish(made: Made) -> None:
         manifest = None if made.why else _manifest(config, controller, made)
         end = partial(_finish, checkpoints, series, manifest, made)
-        if at_once:
+        if finalizer is None:
             end()
         else:
-            checkpoints.finishing = Thread(target=end, name="ps manifest")
-            checkpoints.finishing.start()
+            finalizer.start(end)
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
     often, stretch = every(config.checkpoint_every), config.model().cadence.stretch
@@ -168,6 +185,20 @@ def _described(batch: Batch) -> Mapping[str, Any]:
 
 def _finish(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, made: Made) -> None:
     """Makes a checkpoint of its parts; without a manifest they are let go."""
+    failed, next_number = made.why, 0
+    try:
+        failed = _commit(checkpoints, series, manifest, made)
+        next_number = series.next()
+    except ConfigError as error:
+        failed = str(error)
+    except OSError:  # a safe guess unless another job shares the directory
+        next_number = made.number + 1
+    finally:
+        checkpoints.on_finalized(next_number, failed)
+
+
+def _commit(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, made: Made) -> str:
+    """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
     failed = made.why
     try:
         if manifest is None:
@@ -178,10 +209,4 @@ def _finish(checkpoints: Checkpoints, series: Series, manifest: Manifest | None,
             series.prune(KEPT, checkpoints.began_from)
     except (OSError, ConfigError) as error:
         failed = failed or f"checkpoint {made.number}: {error}"
-    checkpoints.failed = failed and f"{failed}; the next one is tried"
-    try:
-        checkpoints.number = series.next()
-    except ConfigError as error:
-        checkpoints.failed = str(error)
-    except OSError:  # as good as any, unless another run is at the same place
-        checkpoints.number = made.number + 1
+    return failed and f"{failed}; the next one is tried"

@@ -68,7 +68,7 @@ class Simulator(Timeline):
         self._watch = watch
         self.under_way = 0  # messages and applies that have not arrived yet
         self._controller_timer = float("inf")
-        self.controller = ControllerRuntime(build_controller(config, files_at_once=True), JOB, self._sender(CONTROLLER))
+        self.controller = ControllerRuntime(build_controller(config), JOB, self._sender(CONTROLLER))
         self.processors = [Processor(self) for _ in range(config.servers)]
         self.servers: dict[int, Server] = {}
         self.copies = Copies(self, self.links, self.servers, JOB, partial(build_follower, config)) if copies else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from threading import Thread
 from typing import Protocol
 
 import numpy as np
@@ -82,7 +81,7 @@ class Checkpoints:
         self._now = 0.0
         self.last: Made | None = None  # that is whole
         self.failed = ""  # why the last one could not be made
-        self.finishing: Thread | None = None  # what `finish` has begun
+        self._is_finalizing = False
         self._through_at = float("inf")  # when all workers were
 
     # ---- when -------------------------------------------------------------------------------------------------------
@@ -199,7 +198,7 @@ class Checkpoints:
     def outlasts(self, now: float) -> bool:
         """All workers are through, and one that has their states is not whole yet."""
         self._through_at = min(self._through_at, now)
-        is_under_way = self._made is not None or (self.finishing is not None and self.finishing.is_alive())
+        is_under_way = self._made is not None or self._is_finalizing
         return is_under_way and now < self._through_at + LAST_S
 
     def gone(self, rank: int) -> None:
@@ -221,10 +220,21 @@ class Checkpoints:
             made.seconds = self._now - made.began
             self._leave(made)
 
+    def on_finalized(self, next_number: int, error: str) -> None:
+        """Record that the `finish` callback has completed its I/O. May be called from any thread.
+
+        Args:
+            next_number: Number of the next checkpoint, or 0 if no more can be written.
+            error: What went wrong, or empty on success.
+        """
+        self.failed, self._is_finalizing = error, False
+        self.number = next_number  # set last, because it allows the next checkpoint to start
+
     def _leave(self, made: Made, why: str = "") -> None:
         """Nothing more comes of its parts, and the next one is due. why: it has failed."""
         self._made, self.number, made.why = None, 0, why
         self._ahead = max(self._ahead // 2, 1)  # steps may take longer now
+        self._is_finalizing = True
         self._finish(made)
         if self._every.clocks:
             self.schedule_after(made.clock or min(made.clocks.values(), default=0))

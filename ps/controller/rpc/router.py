@@ -24,6 +24,7 @@ from ps.control.frames import (
 from ps.control.handshake import Goodbye, Hello, Refusal, Welcome, check
 from ps.control.resend_buffer import GOT_EVERY
 from ps.controller.build import build_controller
+from ps.controller.checkpoint_io import BackgroundFinalizer
 from ps.controller.core.actions import Send
 from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import Line, misplaced
@@ -64,7 +65,7 @@ class Hub:
         log: EventLog | None = None,
     ) -> None:
         self.config, self.job, self.hello_s, self._on_over = config, job, hello_s, on_over
-        self.core: Controller = build_controller(config)
+        self.core: Controller = build_controller(config, BackgroundFinalizer())
         self.outcome: tuple[str, bool] | None = None  # reason, failed; once the job is over
         self.rejected = 0  # frames that were none, or not the sender's to say
         self.logs = Logs()

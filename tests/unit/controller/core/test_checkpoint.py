@@ -177,6 +177,15 @@ def test_one_that_is_being_written_is_the_last() -> None:
     assert len(job.finished) == 1 and job.checkpoints.next_timer() == float("inf")
 
 
+def test_job_end_waits_until_checkpoint_is_finalized() -> None:
+    job = Job()
+    job.checkpoints.on_clock(1.0)
+    job.write(1, *ALL)
+    assert job.checkpoints.outlasts(2.0)
+    job.checkpoints.on_finalized(8, "")
+    assert not job.checkpoints.outlasts(2.0)
+
+
 def _cut(cut: int, *clocks: int) -> Any:
     class Same:
         def __eq__(self, other: object) -> bool:
