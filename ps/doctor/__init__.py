@@ -1,1 +1,1 @@
-"""`psctl doctor`: looks at this machine and at a cluster, a line for each thing that was looked at."""
+"""The diagnostics behind `psctl doctor`: checks of this machine and of its connectivity to a cluster."""

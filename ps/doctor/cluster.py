@@ -1,4 +1,4 @@
-"""A cluster as this machine sees it: its controller, its release, its clock, its servers."""
+"""Cluster checks from this machine: controller and server reachability, version match and clock skew."""
 
 from __future__ import annotations
 
@@ -15,108 +15,110 @@ from ps.transport.key import Key, OtherKey
 from ps.version import __version__
 
 SKEW_S_MAX = 1.0
-DIALS = 32  # at a time
+DIALS = 32
 SCHEME, SCHEME_HERE = "tcp://", "ipc://"
 
 CONTROLLER_REMEDIES: dict[Trouble, str] = {
     "unknown": "check the spelling of the host, or give its IP address",
-    "refused": "nobody listens there: has it been started, with this --port, and with a --host that others can reach?",
-    "silent": "is the machine on, and in this network? else a firewall drops it: open the port",
+    "refused": "check that the controller was started with this --port and with a --host that is reachable",
+    "silent": "check that the host is up and on this network, and that no firewall blocks the port",
 }
 SERVER_REMEDIES: dict[Trouble, str] = {
-    "unknown": "advertise a host that is known here: psctl server --advertise",
-    "refused": "nobody listens there: has it ended? else it must --listen where it says: psctl server --advertise",
-    "silent": "a firewall, or another network: open the port (psctl server --listen HOST:PORT fixes it)",
+    "unknown": "advertise a host name that resolves on this machine: psctl server --advertise",
+    "refused": "check that the server is running and that its --listen address matches --advertise",
+    "silent": "check routing and open the port in the firewall (pin it with psctl server --listen HOST:PORT)",
 }
 
 
-def cluster(address: str, say: Callable[[str], None], key: Key | None = None) -> Iterator[Finding]:
-    """From the controller to the servers; ends where nothing more can be found out."""
-    say(f"the controller at {address}")
-    reach = dial(*split_address("controller", address))
-    if reach.trouble:
-        yield problem("controller", str(reach), CONTROLLER_REMEDIES[reach.trouble])
+def cluster(address: str, on_progress: Callable[[str], None], key: Key | None = None) -> Iterator[Finding]:
+    """Check the controller at `address` and then its servers. Stop early if the controller is unusable."""
+    on_progress(f"the controller at {address}")
+    probe = dial(*split_address("controller", address))
+    if probe.trouble:
+        yield problem("controller", str(probe), CONTROLLER_REMEDIES[probe.trouble])
         return
-    yield ok("controller", str(reach))
-    say(f"the status of {address}")
+    yield ok("controller", str(probe))
+    on_progress(f"the status of {address}")
     from ps.control.admin_client import fetch_status
 
-    asked = time.time()
+    sent_at = time.time()
     try:
         status = fetch_status(address, WAIT_S, key)
     except OtherKey as error:
         yield problem("status", str(error).rstrip("."), "check --key or PS_KEY")
         return
-    except ConfigError as error:  # it answers, but not as a controller does
-        yield problem("status", str(error), "another program has this port: check the address")
+    except ConfigError as error:  # the reply did not come from a controller
+        yield problem("status", str(error), "another program is using this port: check the address")
         return
     except Error as error:
-        yield problem("status", str(error), "it listens but does not answer: another program, or it hangs")
+        yield problem("status", str(error), "check whether the controller is hung or another program uses the port")
         return
-    answered = time.time()
+    received_at = time.time()
     yield release(status)
-    yield skew(status, asked, answered)
-    yield from servers(status, reach.here, address, say)
+    yield skew(status, sent_at, received_at)
+    yield from servers(status, probe.here, address, on_progress)
 
 
 def release(status: Mapping[str, Any]) -> Finding:
-    """Whether the controller speaks as we do."""
+    """Check that the controller runs the same release and wire protocol version as this machine."""
     from ps.wire import WIRE_VERSION
 
-    theirs, wire = status.get("release"), status.get("wire_version")
-    found = f"controller {theirs} with wire version {wire}, here {__version__} with {WIRE_VERSION}"
+    version, wire = status.get("release"), status.get("wire_version")
+    detail = f"controller {version} with wire version {wire}, this machine {__version__} with {WIRE_VERSION}"
     remedy = "install the same release everywhere"
     if wire != WIRE_VERSION:
-        return problem("release", found, remedy)
-    return ok("release", found) if theirs == __version__ else warning("release", found, remedy)
+        return problem("release", detail, remedy)
+    return ok("release", detail) if version == __version__ else warning("release", detail, remedy)
 
 
-def skew(status: Mapping[str, Any], asked: float, answered: float) -> Finding:
-    """Between the controller's wall clock and ours, known to half of the time its answer took."""
-    theirs = status.get("unix_time")
-    if not isinstance(theirs, (int, float)):
-        return warning("clock skew", "the controller does not tell its time", "install the same release everywhere")
-    ahead_s, half_s = theirs - (asked + answered) / 2, (answered - asked) / 2
+def skew(status: Mapping[str, Any], sent_at: float, received_at: float) -> Finding:
+    """Check the offset of the controller's wall clock from the local one, accurate to half the round-trip time."""
+    remote_time = status.get("unix_time")
+    if not isinstance(remote_time, (int, float)):
+        return warning("clock skew", "the controller did not report its time", "install the same release everywhere")
+    ahead_s, half_rtt_s = remote_time - (sent_at + received_at) / 2, (received_at - sent_at) / 2
     side = "ahead of" if ahead_s > 0 else "behind"
-    found = f"the controller is {abs(ahead_s):.3f} s {side} this machine, +-{half_s:.3f} s"
-    if abs(ahead_s) - half_s <= SKEW_S_MAX:
-        return ok("clock skew", found)
-    remedy = "times in logs will not fit together: timedatectl set-ntp true on both"
-    return warning("clock skew", f"{found}, expected at most {SKEW_S_MAX:g} s", remedy)
+    detail = f"the controller is {abs(ahead_s):.3f} s {side} this machine, +-{half_rtt_s:.3f} s"
+    if abs(ahead_s) - half_rtt_s <= SKEW_S_MAX:
+        return ok("clock skew", detail)
+    remedy = "log timestamps will not line up: run timedatectl set-ntp true on both machines"
+    return warning("clock skew", f"{detail}, expected at most {SKEW_S_MAX:g} s", remedy)
 
 
 def servers(
-    status: Mapping[str, Any], controller_is_here: bool, controller: str, say: Callable[[str], None]
+    status: Mapping[str, Any], controller_is_local: bool, controller: str, on_progress: Callable[[str], None]
 ) -> Iterator[Finding]:
-    """Dials the data address of each that runs."""
-    there = [one for one in status["servers"] if one["state"] in ("running", "lost")]
-    for one in status["servers"]:
-        if one["state"] == "expected":
+    """Probe each running server's data address, and report servers that are missing or lost."""
+    joined = [server for server in status["servers"] if server["state"] in ("running", "lost")]
+    for server in status["servers"]:
+        if server["state"] == "expected":
             yield warning(
-                f"server {one['shard']}", "not there yet", f"start it: psctl server --controller {controller}"
+                f"server {server['shard']}", "has not joined yet", f"start it: psctl server --controller {controller}"
             )
     with ThreadPoolExecutor(DIALS) as pool:
-        dialled = [pool.submit(_server, one, controller_is_here) for one in there]
-        for one, found in zip(there, dialled, strict=True):
-            say(f"server {one['shard']} at {one['address']}")
-            yield found.result()
+        futures = [pool.submit(_check_server, server, controller_is_local) for server in joined]
+        for server, future in zip(joined, futures, strict=True):
+            on_progress(f"server {server['shard']} at {server['address']}")
+            yield future.result()
 
 
-def _server(one: Mapping[str, Any], controller_is_here: bool) -> Finding:
-    what = f"server {one['shard']}"
-    if one["state"] == "lost":
-        return problem(what, f"lost, was at {one['address']}", "its values are gone: look at its log, then run again")
-    if one["address"].startswith(SCHEME_HERE):
-        found = f"is at {one['address']}, for processes of its own machine only"
-        remedy = "--servers colocated of psctl run is for one machine: look from there"
-        return ok(what, found) if controller_is_here else problem(what, found, remedy)
-    host, port = split_address(what, one["address"].removeprefix(SCHEME))
-    if is_loopback(host) and not controller_is_here:
-        found = f"is at {one['address']}, which on every other machine means that machine itself"
-        return problem(what, found, "advertise another host: psctl server --advertise")
-    return server_finding(what, dial(host, port))
+def _check_server(server: Mapping[str, Any], controller_is_local: bool) -> Finding:
+    subject = f"server {server['shard']}"
+    if server["state"] == "lost":
+        return problem(
+            subject, f"lost, was at {server['address']}", "its parameters are lost: check its log and rerun the job"
+        )
+    if server["address"].startswith(SCHEME_HERE):
+        detail = f"listens on {server['address']}, which is reachable only from its own machine"
+        remedy = "psctl run --servers colocated uses a single machine: run psctl doctor there"
+        return ok(subject, detail) if controller_is_local else problem(subject, detail, remedy)
+    host, port = split_address(subject, server["address"].removeprefix(SCHEME))
+    if is_loopback(host) and not controller_is_local:
+        detail = f"advertises the loopback address {server['address']}, which other machines cannot reach"
+        return problem(subject, detail, "advertise another host: psctl server --advertise")
+    return server_finding(subject, dial(host, port))
 
 
-def server_finding(what: str, reach: Reach) -> Finding:
-    """What dialling it has shown."""
-    return problem(what, str(reach), SERVER_REMEDIES[reach.trouble]) if reach.trouble else ok(what, str(reach))
+def server_finding(subject: str, probe: Reach) -> Finding:
+    """Convert the result of a server's TCP probe into a finding."""
+    return problem(subject, str(probe), SERVER_REMEDIES[probe.trouble]) if probe.trouble else ok(subject, str(probe))

@@ -1,4 +1,4 @@
-"""What a check says: one line, with a remedy unless all is well."""
+"""The result type of `psctl doctor` checks."""
 
 from __future__ import annotations
 
@@ -8,14 +8,21 @@ from typing import Literal
 
 from ps.errors import Error
 
-WAIT_S = 3.0  # no check waits longer for an answer
+WAIT_S = 3.0  # network timeout for every check
 Level = Literal["ok", "warning", "problem"]
 Check = Callable[[], Iterable["Finding"]]
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """what: was looked at; found: there; remedy: what to do, empty only when it is ok."""
+    """The result of one diagnostic check. The field names are the keys of `psctl doctor --json`.
+
+    Attributes:
+        level: The severity.
+        what: The subject of the check, such as "memory".
+        found: The observed state.
+        remedy: How to fix it. Empty only if the level is "ok".
+    """
 
     level: Level
     what: str
@@ -27,23 +34,25 @@ class Finding:
         return " ".join(f"{self.level:<7}  {self.what}: {self.found}{remedy}".splitlines())
 
 
-def ok(what: str, found: str) -> Finding:
-    return Finding("ok", what, found)
+def ok(subject: str, detail: str) -> Finding:
+    return Finding("ok", subject, detail)
 
 
-def warning(what: str, found: str, remedy: str) -> Finding:
-    return Finding("warning", what, found, remedy)
+def warning(subject: str, detail: str, remedy: str) -> Finding:
+    return Finding("warning", subject, detail, remedy)
 
 
-def problem(what: str, found: str, remedy: str) -> Finding:
-    return Finding("problem", what, found, remedy)
+def problem(subject: str, detail: str, remedy: str) -> Finding:
+    return Finding("problem", subject, detail, remedy)
 
 
-def look(what: str, check: Check) -> Iterator[Finding]:
-    """The findings of a check; a check that cannot be made is a problem too."""
+def look(subject: str, check: Check) -> Iterator[Finding]:
+    """Run a check and yield its findings, reporting import, OS and ps errors as problems."""
     try:
         yield from check()
     except ImportError as error:
-        yield problem(what, f"not checked: {error}", "install what is missing: pip install --upgrade paramserver")
+        yield problem(
+            subject, f"not checked: {error}", "install the missing package: pip install --upgrade paramserver"
+        )
     except (Error, OSError) as error:
-        yield problem(what, f"failed: {error}", "repair that, then run psctl doctor again")
+        yield problem(subject, f"failed: {error}", "fix this error, then run psctl doctor again")

@@ -1,4 +1,4 @@
-"""The key of the cluster, if there is one."""
+"""Validation of the cluster's authentication key file."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from ps.transport.key import Key, key_in
 
 
 def key_in_use(path: str | None) -> tuple[Key | None, Finding]:
-    """The key in this file, and what is to be said of it. Raises: ImportError when it cannot be read here."""
+    """Load the key file, if any, and return the key with a finding. Raise ImportError if a dependency is missing."""
     try:
         key = key_in(path)
     except ConfigError as error:
         return None, problem("key", str(error).removeprefix("--key: ").rstrip("."), "check --key or PS_KEY")
     if key is None:
-        return None, ok("key", "none in use: a cluster without one is for loopback, or --insecure")
-    return key, ok("key", f"{key.path} in use: peers prove that they have it, and what they say is encrypted")
+        return None, ok("key", "none in use: clusters are limited to loopback unless started with --insecure")
+    return key, ok("key", f"{key.path} in use: peers are authenticated and traffic is encrypted")

@@ -1,4 +1,4 @@
-"""The software of this machine: Python, the packages that a cluster needs, the arithmetic."""
+"""Checks of the Python version, the required packages and the native kernels."""
 
 from __future__ import annotations
 
@@ -14,53 +14,53 @@ import ps
 from ps.doctor.finding import Finding, ok, problem, warning
 
 PYTHON = (3, 11)
-TRIED_ELEMENTS = 1 << 18  # of the step that is timed
-LIBZMQ = "4.3"  # tells when a handshake has succeeded
-# The oldest that will do; those of pyproject.toml, which a test compares.
+TRIED_ELEMENTS = 1 << 18  # size of the timed Adam step
+LIBZMQ = "4.3"  # the first version that reports successful handshakes
+# Minimum versions. A test keeps them in sync with pyproject.toml.
 OLDEST = {"numpy": "1.26", "pyzmq": "25", "grpcio": "1.60", "protobuf": "4.21", "msgpack": "1.0"}
 
 
 def python() -> Iterator[Finding]:
-    """The interpreter and this package."""
-    found = f"{platform.python_version()} at {sys.executable}, ps {ps.__version__}"
-    wanted = ".".join(map(str, PYTHON))
+    """Check the Python version and report the ps version."""
+    detail = f"{platform.python_version()} at {sys.executable}, ps {ps.__version__}"
+    min_version = ".".join(map(str, PYTHON))
     if sys.version_info >= PYTHON:
-        yield ok("Python", found)
+        yield ok("Python", detail)
     else:
-        yield problem("Python", found, f"install Python {wanted} or newer")
+        yield problem("Python", detail, f"install Python {min_version} or newer")
 
 
 def packages() -> Iterator[Finding]:
-    """Each package in the version that is installed, and the libzmq that pyzmq brings."""
-    for name, oldest in OLDEST.items():
+    """Check the installed version of each required package and of the libzmq bundled with pyzmq."""
+    for name, min_version in OLDEST.items():
         try:
             version = metadata.version(name)
         except metadata.PackageNotFoundError:
-            yield problem(name, "not installed", f"pip install '{name}>={oldest}'")
+            yield problem(name, "not installed", f"pip install '{name}>={min_version}'")
         else:
-            yield package(name, version, oldest)
+            yield package(name, version, min_version)
     import zmq
 
     yield package("libzmq", zmq.zmq_version(), LIBZMQ)
 
 
-def package(name: str, version: str, oldest: str) -> Finding:
-    """Whether this version is new enough."""
-    if numbers(version) >= numbers(oldest):
+def package(name: str, version: str, min_version: str) -> Finding:
+    """Check that a package's version is at least `min_version`."""
+    if numbers(version) >= numbers(min_version):
         return ok(name, version)
-    wheel = "pyzmq, built against a newer libzmq" if name == "libzmq" else f"'{name}>={oldest}'"
-    return problem(name, f"{version}, expected {oldest} or newer", f"pip install --upgrade {wheel}")
+    wheel = "pyzmq, built against a newer libzmq" if name == "libzmq" else f"'{name}>={min_version}'"
+    return problem(name, f"{version}, expected {min_version} or newer", f"pip install --upgrade {wheel}")
 
 
 def numbers(version: str) -> tuple[int, ...]:
-    """`1.60.0rc1` -> (1, 60, 0): what comes before a letter."""
-    found = re.match(r"\d+(\.\d+)*", version)
-    return tuple(int(part) for part in found[0].split(".")) if found else ()
+    """Parse the leading numeric components of a version: `1.60.0rc1` -> (1, 60, 0)."""
+    match = re.match(r"\d+(\.\d+)*", version)
+    return tuple(int(part) for part in match[0].split(".")) if match else ()
 
 
 def kernels() -> Iterator[Finding]:
-    """Who computes on this machine, and how fast: native code or its NumPy twins."""
-    import numpy as np  # late: it may be what is broken
+    """Report whether native kernels or the NumPy fallback are in use, and time an Adam step."""
+    import numpy as np  # imported lazily because NumPy itself may be broken
 
     from ps.kernels import adam
     from ps.kernels.dispatch import IN_USE, TWIN
@@ -68,18 +68,18 @@ def kernels() -> Iterator[Finding]:
     w, grad, mean, mean_square = (np.ones(TRIED_ELEMENTS, np.float32) for _ in range(4))
     seconds = []
     for _ in range(5):
-        began = time.perf_counter()
+        start = time.perf_counter()
         adam(w, grad, mean, mean_square, w, 0.1, 0.0, False, 0.9, 0.999, 1e-8, 0.1, 0.001)
-        seconds.append(time.perf_counter() - began)
-    speed = f"a step of Adam takes {1e9 * min(seconds) / TRIED_ELEMENTS:.2f} ns per parameter"
+        seconds.append(time.perf_counter() - start)
+    speed = f"an Adam step takes {1e9 * min(seconds) / TRIED_ELEMENTS:.2f} ns per parameter"
     yield computing(IN_USE, IN_USE == TWIN, os.environ.get("PS_KERNELS"), speed)
 
 
-def computing(name: str, twin: bool, asked: str | None, speed: str) -> Finding:
-    """asked: what PS_KERNELS says."""
-    if not twin:
+def computing(name: str, is_fallback: bool, requested: str | None, speed: str) -> Finding:
+    """Return the finding for the active kernel backend. `requested` is the value of PS_KERNELS."""
+    if not is_fallback:
         return ok("kernels", f"native ({name}): {speed}")
-    found = f"NumPy twins: same results, {speed}, native ones a fifth of that; codecs gain more"
-    build = "install a C++20 compiler and Python's headers (g++ python3-dev), then this package once more"
-    remedy = f"PS_KERNELS={asked} asks for them: unset it" if asked else build
-    return warning("kernels", found, remedy)
+    detail = f"NumPy fallback: {speed}; native kernels give the same results about 5x faster (more for codecs)"
+    build = "install a C++20 compiler and Python's headers (g++ python3-dev), then reinstall this package"
+    remedy = f"PS_KERNELS={requested} selects the fallback: unset it" if requested else build
+    return warning("kernels", detail, remedy)

@@ -1,4 +1,4 @@
-"""All checks, in the order in which they are told."""
+"""The entry point that runs all `psctl doctor` checks in order."""
 
 from __future__ import annotations
 
@@ -23,22 +23,30 @@ MACHINE: dict[str, Check] = {
 }
 
 
-def examine(controller: str | None, port: int, key_file: str | None, say: Callable[[str], None]) -> Iterator[Finding]:
-    """This machine, and the cluster of the controller at "host:port" if one is given.
+def examine(
+    controller: str | None, port: int, key_file: str | None, on_progress: Callable[[str], None]
+) -> Iterator[Finding]:
+    """Check this machine and, optionally, a cluster, yielding findings as they are produced.
 
-    port: where a controller listens that is not told otherwise. key_file: of the cluster. say: what is being looked at.
+    Args:
+        controller: The controller's "host:port", or None to check only this machine.
+        port: The default controller port, checked for availability if `controller` is None.
+        key_file: Path of the cluster key, if any.
+        on_progress: Called with the subject of each check before it runs.
     """
-    for what, check in MACHINE.items():
-        say(what)
-        yield from look(what, check)
+    for subject, check in MACHINE.items():
+        on_progress(subject)
+        yield from look(subject, check)
     if controller is None:
         yield port_free(port)
-    yield from look("key", lambda: _keyed(controller, key_file, say))
+    yield from look("key", lambda: _check_key_and_cluster(controller, key_file, on_progress))
 
 
-def _keyed(controller: str | None, key_file: str | None, say: Callable[[str], None]) -> Iterator[Finding]:
-    """The key, and the cluster unless that key is none."""
-    key, found = key_in_use(key_file)
-    yield found
-    if controller is not None and found.level == "ok":
-        yield from look("cluster", lambda: cluster(controller, say, key))
+def _check_key_and_cluster(
+    controller: str | None, key_file: str | None, on_progress: Callable[[str], None]
+) -> Iterator[Finding]:
+    """Check the key file and then, unless it is invalid, the cluster."""
+    key, finding = key_in_use(key_file)
+    yield finding
+    if controller is not None and finding.level == "ok":
+        yield from look("cluster", lambda: cluster(controller, on_progress, key))

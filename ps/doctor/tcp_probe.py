@@ -1,4 +1,4 @@
-"""Dialling a host and port over TCP: which addresses were tried, how long it took, what went wrong."""
+"""A TCP connectivity probe that reports the addresses tried, the latency and the kind of failure."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from ps.control.addresses import joined
 from ps.doctor.finding import WAIT_S
 
 T = TypeVar("T")
-Trouble = Literal["", "unknown", "refused", "silent"]  # no such name; nobody listens; no answer
+Trouble = Literal["", "unknown", "refused", "silent"]  # success; DNS failure; connection refused; no response
 
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """tried: the addresses, as "ip:port". here: the address belongs to this machine."""
+    """The result of a TCP probe. `tried` lists "ip:port" addresses; `is_local` means that the peer is this machine."""
 
     tried: tuple[str, ...]
     took_s: float
@@ -36,52 +36,52 @@ class Reach:
 
 
 def dial(host: str, port: int, wait_s: float = WAIT_S) -> Reach:
-    """Connects and hangs up; all addresses of the host together get `wait_s` seconds."""
-    began = time.monotonic()
+    """Open and close a TCP connection, trying each of the host's addresses within a total of `wait_s` seconds."""
+    start = time.monotonic()
     tried: list[str] = []
-    why: OSError = OSError(errno.EADDRNOTAVAIL, "has no address")
+    last_error: OSError = OSError(errno.EADDRNOTAVAIL, "has no address")
     try:
         infos = within(wait_s, lambda: socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        for family, kind, protocol, _, place in dict.fromkeys(infos):
-            tried.append(joined(str(place[0]), port))
-            with socket.socket(family, kind, protocol) as way:
-                way.settimeout(max(0.001, began + wait_s - time.monotonic()))
+        for family, kind, protocol, _, address in dict.fromkeys(infos):
+            tried.append(joined(str(address[0]), port))
+            with socket.socket(family, kind, protocol) as connection:
+                connection.settimeout(max(0.001, start + wait_s - time.monotonic()))
                 try:
-                    way.connect(place)
+                    connection.connect(address)
                 except OSError as error:
-                    why = error
+                    last_error = error
                     continue
-                here = way.getsockname()[0] == way.getpeername()[0]
-                return Reach(tuple(tried), time.monotonic() - began, here=here)
+                is_local = connection.getsockname()[0] == connection.getpeername()[0]
+                return Reach(tuple(tried), time.monotonic() - start, here=is_local)
     except OSError as error:
-        why = error
-    return Reach(tuple(tried), time.monotonic() - began, trouble_of(why), words_of(why))
+        last_error = error
+    return Reach(tuple(tried), time.monotonic() - start, trouble_of(last_error), words_of(last_error))
 
 
 def trouble_of(error: OSError) -> Trouble:
-    """What kind it is, so that a remedy can be named."""
+    """Classify a connection error so that a matching remedy can be suggested."""
     if isinstance(error, socket.gaierror):
         return "unknown"
     return "refused" if isinstance(error, ConnectionRefusedError) else "silent"
 
 
 def words_of(error: OSError) -> str:
-    """`Connection refused`."""
+    """Return a short description of a connection error, such as `Connection refused`."""
     return "no answer" if isinstance(error, TimeoutError) else error.strerror or os.strerror(error.errno or 0)
 
 
 def within(seconds: float, work: Callable[[], T]) -> T:
-    """Does what has no deadline of its own. Raises: TimeoutError; the thread is then left behind."""
-    done: Future[T] = Future()
+    """Run a blocking call in a thread. After `seconds`, raise TimeoutError and abandon the thread."""
+    future: Future[T] = Future()
 
     def run() -> None:
         try:
-            done.set_result(work())
+            future.set_result(work())
         except BaseException as error:
-            done.set_exception(error)
+            future.set_exception(error)
 
     Thread(target=run, daemon=True).start()
     try:
-        return done.result(seconds)
+        return future.result(seconds)
     except FutureTimeout:
         raise TimeoutError("no answer") from None

@@ -1,1 +1,1 @@
-"""What a run will take, before it is run: profiles of a script, experiments without payload, recommendations."""
+"""Performance prediction: profile a training script, simulate its timing at scale, and recommend settings."""

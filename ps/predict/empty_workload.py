@@ -1,4 +1,4 @@
-"""Steps with nothing in them, for what messages cost by themselves; `ps.predict.measure` runs it as a script."""
+"""A one-element training loop that `ps.predict.measure` runs to measure the fixed cost per message."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ import ps
 
 
 def main() -> None:
-    """Until it is told to stop."""
-    one = {"w": np.zeros(1, np.float32)}
+    """Pull, push and tick until the job stops."""
+    params = {"w": np.zeros(1, np.float32)}
     with ps.connect() as client, suppress(ps.StoppedError):
-        client.register(one)
+        client.register(params)
         while not client.should_stop:
             client.pull()
-            client.push(one)
+            client.push(params)
             client.tick()
 
 

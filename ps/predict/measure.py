@@ -1,9 +1,8 @@
-"""`psctl profile`: three short runs on this machine, and what a step costs by what they say of themselves.
+"""`psctl profile`: fit the simulator's cost model to three short traced runs on this machine.
 
-All under `bsp`, with one server, traced. Steps with nothing in them, by one worker; those of the script, by one worker;
-and by two, of which only the step is kept, as a check. A step is what the worker computes, what it encodes, and the
-rest: until pushes have gone and values are there. What the rest consists of follows from the simulator, which knows how
-many messages a step takes, and from the processor time of the server.
+All runs use `bsp` and one server: an empty workload on one worker, the script on one worker, and the script on two
+workers. The last run only validates the fit. A step consists of compute, encoding and communication. Communication is
+split further using the simulator's message counts and the server's CPU time.
 """
 
 from __future__ import annotations
@@ -30,46 +29,46 @@ from ps.predict.profile import Check, Codec, Cost, Costs, Measured, Tensor
 from ps.sim.network import Network
 from ps.sim.scale import Profile, simulate
 
-RUN_S = 4.0  # of each run, from the end of its first clock; more where steps are so long that too few have ended
+RUN_S = 4.0  # run length after the first clock; extended up to MAX_RUN_S if too few steps have finished
 LONGEST_S = 20.0
-BEGIN_S = 30.0  # from the start of processes to the end of the first clock
-WARM_UP = 3  # steps that are not counted
-STEPS_MIN = 5  # that are
+BEGIN_S = 30.0  # from process start to the end of the first clock
+WARM_UP = 3  # initial steps to discard
+STEPS_MIN = 5  # steps required after the warm-up
 CLOCKS = 5  # simulated
-HALVINGS = 30  # of an interval: to 1e-9 of it
+HALVINGS = 30  # shrinks the search interval to 1e-9 of its size
 BARE = str(Path(__file__).with_name("empty_workload.py"))
 
 
 class Watching(ControlServer):
-    """A controller that keeps what peers have told of themselves, and ends the run in time."""
+    """A controller that records the peers' metrics history and stops the run once there is enough data."""
 
     def __init__(self, config: RunConfig) -> None:
         super().__init__(config, hold=True)
-        self.told: dict[str, list[dict[str, Any]]] = {}  # peer -> what it has measured, each time that it told
-        self._made_at = time.monotonic()
+        self.told: dict[str, list[dict[str, Any]]] = {}  # peer -> successive metrics snapshots
+        self._created_at = time.monotonic()
 
     def status(self) -> dict[str, Any]:
-        """As ever."""
-        found = super().status()
-        for peer, plain in found["metrics"].items():
-            told = self.told.setdefault(peer, [])
-            if not told or told[-1] != plain:
-                told.append(plain)
-        if found["stopped"] is None and (why := self._why_over(found)) is not None:
-            self.stop(why, failed=found["began_at"] is None)
-        return found
+        """Return the job status, recording new snapshots and stopping the run if it is long enough."""
+        status = super().status()
+        for peer, data in status["metrics"].items():
+            history = self.told.setdefault(peer, [])
+            if not history or history[-1] != data:
+                history.append(data)
+        if status["stopped"] is None and (reason := self._stop_reason(status)) is not None:
+            self.stop(reason, failed=status["began_at"] is None)
+        return status
 
-    def _why_over(self, found: Mapping[str, Any]) -> str | None:
-        """Why the run has gone on for long enough; None: it has not."""
-        now, began = time.monotonic(), found["began_at"]
-        if began is None:
-            return f"no step ended in {BEGIN_S:g} s" if now > self._made_at + BEGIN_S else None
-        enough = min(worker["clock"] for worker in found["workers"]) > WARM_UP + STEPS_MIN
-        return "it has been measured" if now > began + (RUN_S if enough else LONGEST_S) else None
+    def _stop_reason(self, status: Mapping[str, Any]) -> str | None:
+        """Return the reason to stop the profiling run, or None to continue."""
+        now, started_at = time.monotonic(), status["began_at"]
+        if started_at is None:
+            return f"no step finished within {BEGIN_S:g} s" if now > self._created_at + BEGIN_S else None
+        enough = min(worker["clock"] for worker in status["workers"]) > WARM_UP + STEPS_MIN
+        return "profiling finished" if now > started_at + (RUN_S if enough else LONGEST_S) else None
 
 
 class Step(NamedTuple):
-    """What a worker did in one step: seconds of all of it, of computing, of encoding; bytes."""
+    """One worker step: its total, compute and encoding time in seconds, and the bytes pushed and pulled."""
 
     seconds: float
     compute_s: float
@@ -79,15 +78,21 @@ class Step(NamedTuple):
 
     @property
     def rest_s(self) -> float:
-        """Until pushes have gone and values are there, without encoding."""
+        """The communication time in seconds: the step time minus compute and encoding."""
         return self.seconds - self.compute_s - self.encode_s
 
 
 @dataclass(frozen=True)
 class Sample:
-    """One run. steps: of all workers; server_s: processor time of the server per clock, each time that it told.
+    """The measurements of one profiling run.
 
-    optimizer: the one that the script has brought, if it has; push_share, pull_share: as in a profile.
+    Attributes:
+        parameters: The registered parameters.
+        steps: The steps of all workers.
+        server_s: Server CPU seconds per clock, one value per reporting interval.
+        push_share: Bytes pushed per step, as a fraction of the model size.
+        pull_share: Bytes pulled per step, as a fraction of the model size.
+        optimizer: The server optimizer that the script registered, or "".
     """
 
     parameters: list[Parameter]
@@ -99,28 +104,28 @@ class Sample:
 
     @property
     def nbytes(self) -> int:
-        """Of all values."""
+        """The total size of the parameters in bytes."""
         keyspace = Keyspace()
         keyspace.extend(list(self.parameters))
-        return sum(one.nbytes for one in keyspace.slices)
+        return sum(slice_.nbytes for slice_ in keyspace.slices)
 
     @property
     def rest_S(self) -> list[float]:
-        """Of each step."""
+        """The communication time of each step, in seconds."""
         return [step.rest_s for step in self.steps]
 
     def profile(self, compute_s: float = 0.0) -> Profile:
-        """Of the simulator: every step computes so long."""
+        """Return a simulator workload with these parameters and a constant compute time per step."""
         return Profile(
-            {one.name: one.shape for one in self.parameters},
+            {param.name: param.shape for param in self.parameters},
             lambda rank, random: compute_s,
             self.push_share,
             self.pull_share,
-            {one.name: one.dtype for one in self.parameters},
+            {param.name: param.dtype for param in self.parameters},
         )
 
     def predicted_s(self, network: Network, compute_s: float = 0.0, workers: int = 1) -> float:
-        """Seconds of a step by the simulator."""
+        """Return the simulated step time in seconds with one server."""
         config = RunConfig(servers=1, workers=workers)
         return simulate(config, self.profile(compute_s), network, CLOCKS).clock_s
 
@@ -128,136 +133,155 @@ class Sample:
 def measure(
     script: str, args: Sequence[str], options: Mapping[str, Any], bare: Sample | None = None, with_check: bool = True
 ) -> Measured:
-    """A profile of the script, by runs of some seconds each. options: of `psctl run`, without servers and workers.
+    """Profile a training script by running it for a few seconds.
 
-    bare: steps with nothing in them, from an earlier call of `observe_bare`. with_check: whether two workers run, too.
+    Args:
+        script: Path of the training script.
+        args: The script's command-line arguments.
+        options: `psctl run` options, other than the numbers of servers and workers.
+        bare: An earlier measurement of the empty workload to reuse.
+        with_check: Whether to validate the fit with an additional two-worker run.
 
-    Raises: ConfigError naming what is wrong, or when a run fails or ends too early.
+    Raises:
+        ConfigError: An argument is invalid, or a run failed or ended too early.
     """
     check_script("SCRIPT", script)
     look_beside(script)
     config = RunConfig.check({**options, "consistency": "bsp"})
-    one = observe(script, args, options, 1)
+    single = observe(script, args, options, 1)
     bare = observe_bare() if bare is None else bare
-    costs = fitted(bare, one)
+    costs = fitted(bare, single)
     check = None
     if with_check:
-        two = observe(script, args, options, 2)
-        predicted_s = one.predicted_s(costs.on(Network()), median(step.compute_s for step in two.steps), workers=2)
-        check = Check(measured_s=median(step.seconds for step in two.steps), predicted_s=predicted_s)
+        pair = observe(script, args, options, 2)
+        predicted_s = single.predicted_s(costs.on(Network()), median(step.compute_s for step in pair.steps), workers=2)
+        check = Check(measured_s=median(step.seconds for step in pair.steps), predicted_s=predicted_s)
     return Measured(
         script=" ".join([script, *args]),
         codec=Codec.of(config),
-        parameters=[Tensor(name=each.name, shape=list(each.shape), dtype=each.dtype) for each in one.parameters],
-        compute_s=sorted(step.compute_s for step in one.steps),
-        optimizer=one.optimizer,
-        steps_itself=bool(one.optimizer),  # as ps.torch and ps.jax bring one; others give gradients
-        push_share=one.push_share,
-        pull_share=one.pull_share,
+        parameters=[Tensor(name=param.name, shape=list(param.shape), dtype=param.dtype) for param in single.parameters],
+        compute_s=sorted(step.compute_s for step in single.steps),
+        optimizer=single.optimizer,
+        steps_itself=bool(single.optimizer),  # ps.torch and ps.jax register one; other scripts only push gradients
+        push_share=single.push_share,
+        pull_share=single.pull_share,
         costs=costs,
         check=check,
     )
 
 
 def fitted(bare: Sample, one: Sample) -> Costs:
-    """The costs with which the simulator takes as long for these steps as they took.
+    """Fit the costs with which the simulator reproduces the measured step times.
 
-    A message costs what steps with nothing in them cost, at the server its processor time, at most half; what bytes
-    cost the server is the processor time that is left; what remains of the step is that of taking in values.
+    Per-message costs come from the empty workload: the server's is its CPU time, capped at half the communication time,
+    and the worker's is the rest. The script's remaining server CPU time gives the per-byte apply cost, and its
+    remaining step time is attributed to decoding.
+
+    Args:
+        bare: A run of the empty workload.
+        one: A one-worker run of the script.
     """
-    messages = bare.predicted_s(Network(server_message_s=1.0))  # that the server takes in a step
+    messages = bare.predicted_s(Network(server_message_s=1.0))  # messages that the server handles per step
     bare_s = median(bare.rest_S)
     server = Cost.of([min(seconds, bare_s / 2) / messages for seconds in bare.server_s])
     encode = Cost.of([step.encode_s / (one.nbytes * one.push_share) for step in one.steps])
     messages_s = one.predicted_s(Network(server_message_s=server.median))
     apply = Cost.of([(min(s, median(one.rest_S)) - messages_s) / one.nbytes for s in one.server_s])
     known = Costs(server_message_s=server, encode_s_per_byte=encode, apply_s_per_byte=apply)
-    known = known.model_copy(update={"worker_message_s": _rest_of(bare, known, "worker_message_s")})
-    return known.model_copy(update={"decode_s_per_byte": _rest_of(one, known, "decode_s_per_byte")})
+    known = known.model_copy(update={"worker_message_s": _solve_cost(bare, known, "worker_message_s")})
+    return known.model_copy(update={"decode_s_per_byte": _solve_cost(one, known, "decode_s_per_byte")})
 
 
-def _rest_of(sample: Sample, known: Costs, name: str) -> Cost:
-    """The cost of this name with which steps take as long as they took, the others being known: by bisection, as what
-    overlaps depends on it. A step grows with it by itself or more."""
+def _solve_cost(sample: Sample, known: Costs, name: str) -> Cost:
+    """Solve for the cost `name` that reproduces the measured step times, given the other costs.
+
+    Bisection is needed because overlap makes the step time nonlinear in the cost. The step time grows at least as fast
+    as the cost, so it bounds the search.
+    """
     encode_s, network = median(step.encode_s for step in sample.steps), known.on(Network())
 
-    def solved(rest_s: float) -> float:
+    def solve(rest_s: float) -> float:
         low, high = 0.0, rest_s + encode_s
         for _ in range(HALVINGS):
             middle = (low + high) / 2
-            tried: dict[str, Any] = {name: middle}
-            step_s = sample.predicted_s(replace(network, **tried))
+            candidate: dict[str, Any] = {name: middle}
+            step_s = sample.predicted_s(replace(network, **candidate))
             low, high = (middle, high) if step_s < rest_s + encode_s else (low, middle)
         return high
 
     low, mid, high = np.percentile(sample.rest_S, (5, 50, 95)).tolist()
-    return Cost(low=solved(low), median=solved(mid), high=solved(high))
+    return Cost(low=solve(low), median=solve(mid), high=solve(high))
 
 
 def observe_bare() -> Sample:
-    """Steps with nothing in them: they are the same for every script."""
+    """Measure the empty workload. The result can be reused for any script."""
     return observe(BARE, (), {}, 1)
 
 
-# ---- one run --------------------------------------------------------------------------------------------------------
+# ---- Single runs ----
 
 
 def observe(script: str, args: Sequence[str], options: Mapping[str, Any], workers: int) -> Sample:
-    """Runs the script for some seconds with one server. Raises: ConfigError."""
-    made: list[Watching] = []
+    """Run the script for a few seconds with one server. Raise ConfigError if it fails or ends too early."""
+    controllers: list[Watching] = []
 
     def control(config: RunConfig) -> Watching:
-        made.append(Watching(config))
-        return made[-1]
+        controllers.append(Watching(config))
+        return controllers[-1]
 
     config = {**options, "consistency": "bsp", "servers": 1, "workers": workers, "trace": True}
     with tempfile.TemporaryDirectory() as folder:
-        asked = RunOptions(script, tuple(args), config, log_dir=folder, log_to="jsonl", quiet=True)
-        code = run_cluster(asked, make_control=control)
+        run_options = RunOptions(script, tuple(args), config, log_dir=folder, log_to="jsonl", quiet=True)
+        code = run_cluster(run_options, make_control=control)
     if code:
-        raise ConfigError(f"{script}: expected a run of some steps, got one that ended with exit code {code}")
-    told, server = made[0].told, [Snapshot.from_dict(plain) for plain in made[0].told.get("server:0", [])]
-    spans = [Snapshot.from_dict(every[-1]).spans for peer, every in told.items() if peer.startswith("worker:")]
-    steps = [step for own in spans for step in list(steps_of(own))[WARM_UP:]]
+        raise ConfigError(f"{script}: The profiling run failed with exit code {code}.")
+    history, server = (
+        controllers[0].told,
+        [Snapshot.from_dict(data) for data in controllers[0].told.get("server:0", [])],
+    )
+    spans = [
+        Snapshot.from_dict(snapshots[-1]).spans for peer, snapshots in history.items() if peer.startswith("worker:")
+    ]
+    steps = [step for worker_spans in spans for step in list(steps_of(worker_spans))[WARM_UP:]]
     if len(steps) < STEPS_MIN:
-        raise ConfigError(f"{script}: expected {WARM_UP + STEPS_MIN} steps or more to measure, got {len(steps)}")
-    parameters = made[0].parameters()
+        raise ConfigError(f"{script}: Too few steps to profile. Run at least {WARM_UP + STEPS_MIN} steps.")
+    parameters = controllers[0].parameters()
     server_s = list(server_seconds(server))
     if not server_s:
-        raise ConfigError(f"{script}: expected a run of {RUN_S:g} s to measure, got a shorter one; give it more to do")
+        raise ConfigError(f"{script}: The run was too short to profile. Make it train for at least {RUN_S:g} s.")
     sample = Sample(parameters, steps, server_s)
     shares = shares_of(script, steps, sample.nbytes)
-    return replace(sample, push_share=shares[0], pull_share=shares[1], optimizer=made[0].script_optimizer())
+    return replace(sample, push_share=shares[0], pull_share=shares[1], optimizer=controllers[0].script_optimizer())
 
 
 def shares_of(script: str, steps: Sequence[Step], nbytes: int) -> tuple[float, float]:
-    """Of so many bytes of values those that are pushed and pulled in a step. Raises: ConfigError when none are."""
+    """Return the mean bytes pushed and pulled per step as fractions of `nbytes`. Raise ConfigError if either is 0."""
     pushed, pulled = sum(step.pushed for step in steps), sum(step.pulled for step in steps)
-    for way, total in (("push", pushed), ("pull", pulled)):
+    for direction, total in (("push", pushed), ("pull", pulled)):
         if not total:
-            raise ConfigError(f"{script}: expected steps that push and pull, got none that {way}")
+            raise ConfigError(f"{script}: Profiling needs steps that push and pull, but no {direction} was recorded.")
     return pushed / nbytes / len(steps), pulled / nbytes / len(steps)
 
 
 def steps_of(spans: Sequence[Span]) -> Iterator[Step]:
-    """Each step of one worker. What is asked for in a step is its own, also where it comes later."""
-    inside = [span for span in spans if span.name in ("blocked", "push", "encode", "pull")]
+    """Yield one worker's steps from its spans. A span belongs to the step in which it starts."""
+    operations = [span for span in spans if span.name in ("blocked", "push", "encode", "pull")]
     for step in (span for span in spans if span.name == "step"):
-        mine = [span for span in inside if step.start <= span.start < step.end]
-        if mine and min(span.start for span in inside) < step.start:  # else its first spans are gone already
-            waits = [(span.start, span.end) for span in mine if span.name in ("blocked", "push")]
-            encode_s = sum(span.end - span.start for span in mine if span.name == "encode")
-            seconds, both = step.end - step.start, (_bytes(mine, "encode"), _bytes(mine, "pull"))
-            yield Step(seconds, seconds - _covered(waits), encode_s, *both)
+        in_step = [span for span in operations if step.start <= span.start < step.end]
+        if in_step and min(span.start for span in operations) < step.start:  # otherwise early spans were dropped
+            waits = [(span.start, span.end) for span in in_step if span.name in ("blocked", "push")]
+            encode_s = sum(span.end - span.start for span in in_step if span.name == "encode")
+            seconds, nbytes = step.end - step.start, (_total_bytes(in_step, "encode"), _total_bytes(in_step, "pull"))
+            yield Step(seconds, seconds - _union_length(waits), encode_s, *nbytes)
 
 
-def _bytes(spans: Sequence[Span], name: str) -> int:
-    """Of all spans of this name."""
+def _total_bytes(spans: Sequence[Span], name: str) -> int:
+    """Return the total bytes of the spans called `name`."""
     return sum(int(dict(span.labels)["bytes"]) for span in spans if span.name == name)
 
 
-def _covered(spans: Sequence[tuple[float, float]]) -> float:
-    """Seconds within any of these."""
+def _union_length(spans: Sequence[tuple[float, float]]) -> float:
+    """Return the length of the union of the intervals, in seconds."""
     total, end = 0.0, float("-inf")
     for start, stop in sorted(spans):
         total += max(stop - max(start, end), 0.0)
@@ -266,7 +290,7 @@ def _covered(spans: Sequence[tuple[float, float]]) -> float:
 
 
 def server_seconds(told: Sequence[Snapshot]) -> Iterator[float]:
-    """Processor seconds per clock, between two times that a server has told of itself: in each it steps every slice."""
+    """Yield a server's CPU seconds per clock between successive snapshots. One clock updates every slice once."""
     cpu, slices = series("cpu"), series("slices")
     for before, after in pairwise(told[1:]):
         if applies := after.total("applies") - before.total("applies"):

@@ -1,4 +1,4 @@
-"""What one step of a script is made of, measured once: a file that simulations without payload read."""
+"""The profile file: the measured costs of a script's training step, used for timing-only simulation."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ Share = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 
 
 class Part(BaseModel):
-    """A table of the file. A key that it does not know is an error."""
+    """Base class for the objects in a profile file. Unknown keys are rejected."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
 class Tensor(Part):
-    """A parameter."""
+    """The name, shape and dtype of a parameter."""
 
     name: str
     shape: list[Annotated[int, Field(ge=0)]]
@@ -41,7 +41,7 @@ class Tensor(Part):
 
 
 class Cost(Part):
-    """Seconds, or seconds per byte. low, high: 5th and 95th percentile."""
+    """A cost in seconds or seconds per byte: its median, 5th percentile (`low`) and 95th percentile (`high`)."""
 
     median: NonNegative
     low: NonNegative
@@ -49,7 +49,7 @@ class Cost(Part):
 
     @classmethod
     def of(cls, values: Sequence[float]) -> Cost:
-        """Of one or more measured values; those below zero, of differences, count as zero."""
+        """Summarize one or more measurements. Negative values, which subtraction can produce, count as zero."""
         low, median, high = np.percentile(np.maximum(values, 0.0), (5, 50, 95)).tolist()
         return cls(median=median, low=low, high=high)
 
@@ -58,7 +58,7 @@ FREE = Cost(median=0.0, low=0.0, high=0.0)
 
 
 class Costs(Part):
-    """What work costs: fields of `ps.sim.network.Network`; see there what each stands for."""
+    """Per-byte and per-message processing costs. `ps.sim.network.Network` documents each field."""
 
     encode_s_per_byte: Cost = FREE
     decode_s_per_byte: Cost = FREE
@@ -67,7 +67,7 @@ class Costs(Part):
     server_message_s: Cost = FREE
 
     def on(self, network: Network) -> Network:
-        """The network, and on it the medians."""
+        """Return a copy of `network` that uses the median of each cost."""
         return replace(
             network,
             encode_s_per_byte=self.encode_s_per_byte.median,
@@ -79,19 +79,19 @@ class Costs(Part):
 
 
 class Check(Part):
-    """A step of two workers with one server, which no figure was taken from: as it was, and as it is predicted."""
+    """The measured and predicted step time of a two-worker validation run that was not used to fit the costs."""
 
     measured_s: NonNegative
     predicted_s: NonNegative
 
     @property
     def error(self) -> float:
-        """How far the prediction is off, as a part of what was measured."""
+        """The prediction error relative to the measured step time."""
         return abs(self.predicted_s / self.measured_s - 1) if self.measured_s else 0.0
 
 
 class Codec(Part):
-    """The three options of the run that say how pushes and pulls travel."""
+    """The compression options under which a profile was measured."""
 
     compression: str = "none"
     push_compression: str | None = None
@@ -99,24 +99,30 @@ class Codec(Part):
 
     @classmethod
     def of(cls, config: RunConfig) -> Codec:
-        """Of a run."""
-        named = config.compression or config.codecs().push
+        """Extract the compression options from a run configuration."""
+        compression = config.compression or config.codecs().push
         return cls(
-            compression=named, push_compression=config.push_compression, pull_compression=config.pull_compression
+            compression=compression, push_compression=config.push_compression, pull_compression=config.pull_compression
         )
 
     def __str__(self) -> str:
-        both = ((self.push_compression, "push"), (self.pull_compression, "pull"))
-        return ", ".join([self.compression, *(f"{way} {spec}" for spec, way in both if spec is not None)])
+        overrides = ((self.push_compression, "push"), (self.pull_compression, "pull"))
+        return ", ".join(
+            [self.compression, *(f"{direction} {spec}" for spec, direction in overrides if spec is not None)]
+        )
 
 
 class Measured(Part):
-    """A profile. compute_s: seconds that each measured step computed, the fastest first: one that was slow is as rare
-    in what is predicted as it was.
+    """The performance profile of a training script, as written by `psctl profile`.
 
-    push_share, pull_share: of the bytes of the values those that travel in a step. optimizer: what the script brings
-    for the servers; empty: nothing. steps_itself: under `local`; else it gives gradients only. check: None where it was
-    not measured.
+    Attributes:
+        compute_s: The compute time of every measured step, sorted. Simulations sample from it, so slow steps keep their
+            measured frequency.
+        push_share: Bytes pushed per step, as a fraction of the model size.
+        pull_share: Bytes pulled per step, as a fraction of the model size.
+        optimizer: The server optimizer that the script registers, or "".
+        steps_itself: Whether the script runs its own optimizer under `local`, instead of only pushing gradients.
+        check: The validation run, or None if it was skipped.
     """
 
     version: Literal[3] = 3
@@ -133,53 +139,57 @@ class Measured(Part):
 
     @property
     def mean_compute_s(self) -> float:
-        """Of a step."""
+        """The mean compute time per step, in seconds."""
         return fmean(self.compute_s)
 
     @property
     def nbytes(self) -> int:
-        """Of all values."""
-        return sum(one.nbytes for one in self.keyspace.slices)
+        """The total size of the parameters in bytes."""
+        return sum(slice_.nbytes for slice_ in self.keyspace.slices)
 
     @property
     def keyspace(self) -> Keyspace:
-        """The parameters, cut into slices."""
-        made = Keyspace()
-        made.extend([Parameter(one.name, tuple(one.shape), one.dtype) for one in self.parameters])
-        return made
+        """A keyspace that partitions the profiled parameters into slices."""
+        keyspace = Keyspace()
+        keyspace.extend([Parameter(param.name, tuple(param.shape), param.dtype) for param in self.parameters])
+        return keyspace
 
     def completed(self, config: RunConfig) -> RunConfig:
-        """The run with the optimizer that the script brings to it: none where workers step by themselves.
+        """Return `config` with the script's server optimizer, unless workers run the optimizer locally.
 
-        Raises: ConfigError when it does not go with the rest.
+        Raises:
+            ConfigError: The optimizer conflicts with `config`.
         """
         if not self.optimizer or config.model().cadence.carries == "delta":
             return config
         return config.with_optimizer(self.optimizer)
 
     def steps(self, config: RunConfig) -> Profile:
-        """The steps of this run: `compute_s` where it names one, else drawn from those measured; slowed as it says."""
+        """Return the simulator workload for `config`, including its stragglers.
+
+        Compute times are `config.compute_s` if set, and are otherwise sampled from the measured steps.
+        """
         return Profile(
-            {one.name: tuple(one.shape) for one in self.parameters},
+            {param.name: tuple(param.shape) for param in self.parameters},
             self._compute(config),
             self.push_share,
             self.pull_share,
-            {one.name: one.dtype for one in self.parameters},
+            {param.name: param.dtype for param in self.parameters},
         )
 
     def _compute(self, config: RunConfig) -> Callable[[int, Random], float]:
         slow, clocks = slowdowns(config.stragglers, config.seed or 0), [0] * config.workers
 
         def compute(rank: int, random: Random) -> float:
-            drawn = random.choice(self.compute_s) if config.compute_s is None else config.compute_s
+            base_s = random.choice(self.compute_s) if config.compute_s is None else config.compute_s
             clocks[rank] += 1
-            return drawn * slow.of(rank, config.workers, clocks[rank] - 1)
+            return base_s * slow.of(rank, config.workers, clocks[rank] - 1)
 
         return compute
 
 
 def write_profile(profile: Measured, path: Path) -> None:
-    """Raises: ConfigError when the file cannot be written."""
+    """Write a profile as JSON. Raise ConfigError if the file cannot be written."""
     try:
         path.write_text(json.dumps(profile.model_dump(), indent=1) + "\n")
     except OSError as error:
@@ -187,24 +197,24 @@ def write_profile(profile: Measured, path: Path) -> None:
 
 
 def read_profile(path: Path) -> Measured:
-    """Raises: ConfigError naming the file and the field, or what else is wrong with it."""
+    """Read and validate a profile. Raise ConfigError, naming the file and any invalid field, on failure."""
     try:
-        plain = json.loads(path.read_bytes())
-        if not isinstance(plain, dict):
-            raise ConfigError(f"{path}: expected a profile made by psctl profile, got JSON that is no object")
-        if plain.get("version") != VERSION:
+        data = json.loads(path.read_bytes())
+        if not isinstance(data, dict):
+            raise ConfigError(f"{path}: The file is not a JSON object. Create a profile with psctl profile.")
+        if data.get("version") != VERSION:
             raise ConfigError(
-                f"{path}: version: expected {VERSION}, got {plain.get('version')!r}; make it again with psctl profile"
+                f"{path}: version: expected {VERSION}, got {data.get('version')!r}. Regenerate it with psctl profile."
             )
-        found = Measured.model_validate(plain)
+        profile = Measured.model_validate(data)
     except ValidationError as error:
         raise ConfigError(f"{path}: {describe(error)}") from None
     except OSError as error:
-        raise ConfigError(f"{path}: expected a profile made by psctl profile, got {error.strerror or error}") from None
+        raise ConfigError(f"{path}: Cannot read the profile: {error.strerror or error}") from None
     except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: expected JSON made by psctl profile, got none: {error}") from None
+        raise ConfigError(f"{path}: The profile is not valid JSON: {error}") from None
     try:
-        found.keyspace  # noqa: B018  its parameters make sense together
+        profile.keyspace  # noqa: B018  validates the parameters
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
-    return found
+    return profile

@@ -1,4 +1,4 @@
-"""Which setting to run on so many hosts: a few are simulated by a script's profile, beside torch's ring all-reduce."""
+"""`psctl recommend`: rank candidate configurations by simulated step time and compare them with PyTorch DDP."""
 
 from __future__ import annotations
 
@@ -26,26 +26,26 @@ from ps.sim.network import Host, Network
 
 MODELS = ("bsp", "ssp:staleness=3", "async", "local:every=20")
 COMPRESSIONS = ("none", "onebit", "int8")
-CLOCKS = 40  # two rounds of local
-ERROR_MIN = 0.15  # of a prediction, as measured on hosts with links: experiments/predicted.py
+CLOCKS = 40  # two rounds of local:every=20
+ERROR_MIN = 0.15  # relative prediction error measured on rate-limited hosts by experiments/predicted.py
 BEST = 3
 PROBE_BYTES = 64 << 20
 PROBE_S = 10.0
-WARNING = (
-    "This predicts seconds per step, not steps to a quality: compressed, stale and local steps may need more of them."
-)
+WARNING = "This predicts step time, not convergence: compression, staleness and local steps may require more steps."
 LOCAL = (
-    "local: workers step by themselves and meet every 20 clocks; the servers' optimizer takes what they have moved for "
-    "a gradient, and sgd:lr=1 averages."
+    "local: workers run their own optimizer and synchronize every 20 clocks. The server optimizer treats their "
+    "parameter change as a pseudo-gradient; sgd:lr=1 gives plain averaging."
 )
 AVERAGE = "sgd:lr=1"
 
 
 @dataclass(frozen=True)
 class Setting:
-    """What a run would be. servers: how many, on the first hosts; or colocated, one beside each worker.
+    """A candidate run configuration.
 
-    local_lr: at which workers step under `local` whose script gives gradients only; 0: it steps by itself.
+    Attributes:
+        servers: A number of servers, placed on the first hosts, or "colocated" for one per worker host.
+        local_lr: The workers' learning rate under `local` if the script only pushes gradients; otherwise 0.
     """
 
     consistency: str
@@ -58,22 +58,22 @@ class Setting:
 
     @property
     def is_local(self) -> bool:
-        """Its workers step by themselves."""
+        """Whether workers take local optimizer steps between synchronizations."""
         return self.consistency.startswith("local:")
 
     def options(self, hosts: int, optimizer: str | None) -> dict[str, Any]:
-        """Of the run, one worker per host."""
+        """Return the run options for this candidate with one worker per host."""
         servers = hosts if self.servers == COLOCATED else int(self.servers)
         model = f"{self.consistency},local_lr={self.local_lr:g}" if self.local_lr else self.consistency
-        made = {"servers": servers, "workers": hosts, "consistency": model, "compression": self.compression}
+        options = {"servers": servers, "workers": hosts, "consistency": model, "compression": self.compression}
         if self.is_local and (optimizer is None or self.local_lr):
             optimizer = AVERAGE
-        return made if optimizer is None else {**made, "optimizer": optimizer}
+        return options if optimizer is None else {**options, "optimizer": optimizer}
 
 
 @dataclass(frozen=True)
 class Rated:
-    """A setting, what a step of it takes, and the bytes that the fullest server needs."""
+    """A candidate configuration with its predicted performance and the memory of its largest server in bytes."""
 
     setting: Setting
     predicted: Predicted
@@ -82,28 +82,31 @@ class Rated:
 
 @dataclass(frozen=True)
 class Advice:
-    """rated: all settings that make sense, the fastest first. error: of a prediction, as a part of it."""
+    """The valid candidates, fastest first, with DDP's step time and the relative prediction error."""
 
     rated: Sequence[Rated]
-    ddp_s: float  # of a step
+    ddp_s: float
     error: float
 
     @property
     def use_ddp(self) -> bool:
-        """It wins by more than the prediction may be off."""
+        """Whether DDP beats the best candidate by more than the prediction error."""
         return self.ddp_s < self.rated[0].predicted.clock_s * (1 - self.error)
 
 
 def settings(servers: Sequence[str], local_lr: float | None = 0.0) -> list[Setting]:
-    """All that are looked at. local_lr: see `local_rate`."""
-    made = [Setting(model, codec, each) for model in MODELS for codec in COMPRESSIONS for each in servers]
+    """List the candidate configurations. Those with local steps use `local_lr`, or are omitted if it is None."""
+    candidates = [Setting(model, codec, count) for model in MODELS for codec in COMPRESSIONS for count in servers]
     if not local_lr:
-        return [one for one in made if local_lr is not None or not one.is_local]
-    return [replace(one, local_lr=local_lr) if one.is_local else one for one in made]
+        return [candidate for candidate in candidates if local_lr is not None or not candidate.is_local]
+    return [replace(candidate, local_lr=local_lr) if candidate.is_local else candidate for candidate in candidates]
 
 
 def local_rate(profile: Measured, optimizer: str | None) -> float | None:
-    """Of local steps that stand for this optimizer of the servers; 0: the script steps. None: there is none."""
+    """Return the local learning rate that is equivalent to the server optimizer.
+
+    Return 0 if the script runs its own optimizer, and None if there is no equivalent (anything but plain SGD).
+    """
     if profile.steps_itself:
         return 0.0
     rule = make_optimizer(optimizer or Consistency.OPTIMIZER)
@@ -111,55 +114,64 @@ def local_rate(profile: Measured, optimizer: str | None) -> float | None:
 
 
 def check_servers(servers: Sequence[str], hosts: int) -> None:
-    """Raises: ConfigError for a number of servers that makes no sense."""
-    for each in servers:
-        if each != COLOCATED and not (each.isdecimal() and 1 <= int(each) <= hosts):
-            raise ConfigError(f"--servers: expected {COLOCATED}, or 1 to {hosts}, one on a host, got {each!r}")
+    """Raise ConfigError unless each entry is "colocated" or a server count from 1 to `hosts`."""
+    for count in servers:
+        if count != COLOCATED and not (count.isdecimal() and 1 <= int(count) <= hosts):
+            raise ConfigError(f"--servers: expected {COLOCATED}, or 1 to {hosts} (at most one per host), got {count!r}")
 
 
 def advise(
     profiles: Mapping[str, Measured], hosts: int, link: Link, servers: Sequence[str], optimizer: str | None = None
 ) -> Advice:
-    """profiles: by compression. The compute of `none` counts for all, as a codec has no part in it; another that is
-    missing leaves its settings out. hosts: each has one worker.
+    """Simulate every candidate configuration and rank them by step time.
 
-    Raises: ConfigError when nothing is left.
+    Args:
+        profiles: Profiles by codec. Codecs without one are skipped. "none" is required and supplies the compute times
+            for all, since they do not depend on the codec.
+        hosts: The number of hosts, each with one worker.
+        link: The network link of each host.
+        servers: The server counts to try, or "colocated".
+        optimizer: The server optimizer. Defaults to the script's.
+
+    Raises:
+        ConfigError: No candidate supports the optimizer.
     """
-    plain, rated = profiles["none"], []
-    for one in settings(servers, local_rate(plain, optimizer)):
-        if one.compression in profiles:
-            profile = profiles[one.compression].model_copy(update={"compute_s": plain.compute_s})
+    uncompressed, rated = profiles["none"], []
+    for candidate in settings(servers, local_rate(uncompressed, optimizer)):
+        if candidate.compression in profiles:
+            profile = profiles[candidate.compression].model_copy(update={"compute_s": uncompressed.compute_s})
             try:
-                config = profile.completed(RunConfig.check(one.options(hosts, optimizer)))
+                config = profile.completed(RunConfig.check(candidate.options(hosts, optimizer)))
             except ConfigError:
-                continue  # this optimizer does not go with it
-            predicted = predict(str(one), config, profile, network(config, link), CLOCKS)
-            rated.append(Rated(one, predicted, server_bytes(config, profile)))
+                continue  # incompatible with the optimizer
+            predicted = predict(str(candidate), config, profile, network(config, link), CLOCKS)
+            rated.append(Rated(candidate, predicted, server_bytes(config, profile)))
     if not rated:
-        raise ConfigError(f"--optimizer: expected one that a setting can run with, got {optimizer!r}")
+        raise ConfigError(f"--optimizer: None of the candidate configurations supports {optimizer!r}.")
     rated.sort(key=lambda item: item.predicted.clock_s)
-    error = ERROR_MIN if plain.check is None else max(ERROR_MIN, plain.check.error)
-    return Advice(rated, ddp_s(plain, hosts, link), error)
+    error = ERROR_MIN if uncompressed.check is None else max(ERROR_MIN, uncompressed.check.error)
+    return Advice(rated, ddp_s(uncompressed, hosts, link), error)
 
 
 def network(config: RunConfig, link: Link) -> Network:
-    """One host per worker; server i is beside worker i."""
+    """Build a simulated network with one host per worker, where server i shares the host of worker i."""
     hosts = {f"h{rank + 1}": Host(link.bytes_per_s, link.delay_s) for rank in range(config.workers)}
-    where = {f"worker:{rank}": f"h{rank + 1}" for rank in range(config.workers)}
-    return Network(hosts=hosts, place={**where, **{f"server:{i}": f"h{i + 1}" for i in range(config.servers)}})
+    placement = {f"worker:{rank}": f"h{rank + 1}" for rank in range(config.workers)}
+    return Network(hosts=hosts, place={**placement, **{f"server:{i}": f"h{i + 1}" for i in range(config.servers)}})
 
 
 def server_bytes(config: RunConfig, profile: Measured) -> int:
-    """What the fullest server needs, by the memory bill."""
+    """Return the estimated memory of the largest server, in bytes."""
     slices = profile.keyspace.slices
-    bill = bill_of(config, slices, place(slices, empty_map(config.servers)).shard_S.tolist())
-    return max(held + replies for held, replies in zip(bill.servers, bill.replies, strict=True))
+    estimate = bill_of(config, slices, place(slices, empty_map(config.servers)).shard_S.tolist())
+    return max(stored + replies for stored, replies in zip(estimate.servers, estimate.replies, strict=True))
 
 
 def ddp_s(profile: Measured, hosts: int, link: Link) -> float:
-    """A step of DDP without overlap: 2 (N - 1) / N * B / bandwidth + 2 (N - 1) * latency + the slowest compute.
+    """Estimate the step time of DDP without overlapping compute and communication.
 
-    Ring all-reduce: each host sends and takes 2 (N - 1) / N of the bytes, in 2 (N - 1) turns.
+    Ring all-reduce of B bytes on N hosts takes 2 (N - 1) / N * B / bandwidth + 2 (N - 1) * latency. The slowest
+    worker's compute time is added to that.
     """
     n = hosts
     wire_s = 2 * (n - 1) / n * profile.nbytes / link.bytes_per_s
@@ -167,66 +179,69 @@ def ddp_s(profile: Measured, hosts: int, link: Link) -> float:
 
 
 def slowest_s(profile: Measured, workers: int) -> float:
-    """Expected seconds of the slowest of so many steps."""
+    """Return the expected maximum compute time, in seconds, among `workers` independently sampled steps."""
     ordered, n = sorted(profile.compute_s), len(profile.compute_s)
     return sum(s * (((i + 1) / n) ** workers - (i / n) ** workers) for i, s in enumerate(ordered))
 
 
-# ---- the link -------------------------------------------------------------------------------------------------------
+# ---- Bandwidth probe ----
 
 
 def loopback_mbit() -> float:
-    """10^6 bits per second of one TCP connection of this machine with itself. Raises: ConfigError."""
-    taken = 0
+    """Measure the throughput of one loopback TCP connection in Mbit/s. Raise ConfigError on failure."""
+    received = 0
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
         server.settimeout(PROBE_S)
         sender = Thread(target=_send, args=(server.getsockname(),), daemon=True)
-        began = time.perf_counter()
+        start = time.perf_counter()
         sender.start()
         try:
-            with closing(server.accept()[0]) as line:
-                line.settimeout(PROBE_S)
-                while part := line.recv(1 << 20):
-                    taken += len(part)
+            with closing(server.accept()[0]) as connection:
+                connection.settimeout(PROBE_S)
+                while chunk := connection.recv(1 << 20):
+                    received += len(chunk)
         except OSError as error:
-            raise ConfigError(f"--rate-mbit: expected it given, as 127.0.0.1 cannot be measured: {error}") from None
-    return 8 * taken / (time.perf_counter() - began) / 1e6
+            raise ConfigError(f"--rate-mbit: Set this option, because the loopback probe failed: {error}") from None
+    return 8 * received / (time.perf_counter() - start) / 1e6
 
 
 def _send(address: tuple[str, int]) -> None:
-    with closing(socket.create_connection(address, PROBE_S)) as line:
-        line.settimeout(PROBE_S)
-        line.sendall(bytes(PROBE_BYTES))
+    with closing(socket.create_connection(address, PROBE_S)) as connection:
+        connection.settimeout(PROBE_S)
+        connection.sendall(bytes(PROBE_BYTES))
 
 
-# ---- in words -------------------------------------------------------------------------------------------------------
+# ---- Output ----
 
 
 def in_lines(advice: Advice, hosts: int, script: Sequence[str], optimizer: str | None) -> list[str]:
-    """The advice for a person: commands that are ready, but for addresses in capitals."""
-    best, off = advice.rated[0].predicted.clock_s, f"{100 * advice.error:.0f} %"
-    ddp = f"DDP's ring all-reduce, without overlap: {1e3 * advice.ddp_s:.4g} ms a step"
+    """Format the recommendation as lines of text, with commands in which ADDRESS and HOST are placeholders."""
+    best, margin = advice.rated[0].predicted.clock_s, f"{100 * advice.error:.0f} %"
+    ddp = f"DDP's ring all-reduce, without overlap: {1e3 * advice.ddp_s:.4g} ms per step"
     lines = [WARNING]
     if advice.use_ddp:
-        lines.append(f"use DDP: {ddp}; the best setting here takes {1e3 * best:.4g} ms, more than {off} longer")
-    for place_, item in enumerate(advice.rated[:BEST], 1):
-        one = item.predicted
-        figures = f"{one.step_bytes:,.0f} bytes per worker and step, {item.server_bytes / 1e6:,.1f} MB per server"
-        lines.append(f"{place_}. {item.setting}: {1e3 * one.clock_s:.4g} ms a step, {figures}")
-        given = flags({**item.setting.options(hosts, optimizer), "servers": item.setting.servers})
-        lines += [f"   psctl run {given} {shlex.join(script)}", f"   psctl controller --host ADDRESS {given}"]
+        lines.append(f"use DDP: {ddp}; the best setting here takes {1e3 * best:.4g} ms, more than {margin} longer")
+    for position, item in enumerate(advice.rated[:BEST], 1):
+        prediction = item.predicted
+        resources = (
+            f"{prediction.step_bytes:,.0f} bytes per worker and step, {item.server_bytes / 1e6:,.1f} MB per server"
+        )
+        lines.append(f"{position}. {item.setting}: {1e3 * prediction.clock_s:.4g} ms per step, {resources}")
+        run_flags = flags({**item.setting.options(hosts, optimizer), "servers": item.setting.servers})
+        lines += [f"   psctl run {run_flags} {shlex.join(script)}", f"   psctl controller --host ADDRESS {run_flags}"]
     if any(item.setting.is_local for item in advice.rated[:BEST]):
         lines.append(LOCAL)
     if not advice.use_ddp:
-        lines.append(f"{ddp}: not faster by more than a prediction may be off, {off}")
+        lines.append(f"{ddp}: no advantage beyond the prediction error of {margin}")
     return [
         *lines,
-        "psctl run is for this machine. On several, with PS_KEY set: the controller, servers on as many of the hosts",
-        "(colocated: on all), a worker on each: psctl server --controller ADDRESS:7070 --listen HOST:0",
-        f"                                       psctl worker --controller ADDRESS:7070 {shlex.join(script)}",
+        "psctl run uses one machine. For several, set PS_KEY and start the controller, the servers (colocated: one",
+        "on every host) and one worker per host:",
+        "   psctl server --controller ADDRESS:7070 --listen HOST:0",
+        f"   psctl worker --controller ADDRESS:7070 {shlex.join(script)}",
     ]
 
 
 def flags(options: Mapping[str, Any]) -> str:
-    """As they are typed."""
+    """Format options as shell-quoted command-line flags."""
     return shlex.join([part for name, value in options.items() for part in (f"--{name}", str(value))])

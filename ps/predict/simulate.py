@@ -1,4 +1,4 @@
-"""An experiment without payload: what a clock of each arm takes, by a profile of its script."""
+"""Timing-only simulation of an experiment: predict each arm's step time from a profile, without training."""
 
 from __future__ import annotations
 
@@ -20,16 +20,19 @@ from ps.predict.profile import Codec, Measured
 from ps.sim.network import Network
 from ps.sim.scale import Outcome, keyspace_of, simulate
 
-WORKERS_MAX = 64  # with payload: beyond, one process and one core are not enough
+WORKERS_MAX = 64  # limit for simulations that really train, which run on a single core
 CLOCKS = 100
 
 
 @dataclass(frozen=True)
 class Predicted:
-    """Of one arm. Clocks are those of every worker; commits those of a slice, on average.
+    """The predicted performance of one arm.
 
-    step_bytes: on the wire both ways, of one worker in one clock, headers too. waited_for: the worker that others were
-    kept waiting for the longest, None where nobody was.
+    Attributes:
+        clock_s: Mean seconds per clock over all workers.
+        commits_per_s: Mean commit rate per slice.
+        step_bytes: Bytes that one worker sends and receives per clock, including headers.
+        waited_for: The rank that blocked other workers the longest, or None if no worker waited.
     """
 
     arm: str
@@ -43,7 +46,7 @@ class Predicted:
 
 
 def predict(arm: str, config: RunConfig, profile: Measured, network: Network, clocks: int) -> Predicted:
-    """Simulates so many clocks of every worker. network: links alone; what work costs is the profile's."""
+    """Simulate `clocks` clocks per worker, with links from `network` and processing costs from `profile`."""
     steps = profile.steps(config)
     outcome = simulate(config, steps, profile.costs.on(network), clocks, config.seed or 0)
     clock_CW = np.diff(outcome.end_CW, axis=0)
@@ -54,14 +57,14 @@ def predict(arm: str, config: RunConfig, profile: Measured, network: Network, cl
         clock_s=float(clock_CW.mean()),
         clock_p95_s=float(np.percentile(clock_CW, 95)),
         commits_per_s=commits / len(keyspace_of(config, steps).slices) / seconds if seconds else float("inf"),
-        step_bytes=(outcome.bytes / config.workers - profile.nbytes * profile.pull_share) / clocks,  # without the start
+        step_bytes=(outcome.bytes / config.workers - profile.nbytes * profile.pull_share) / clocks,  # minus first pull
         staleness=sum(age * count for age, count in stale.items()) / commits if commits else 0.0,
         staleness_max=max(stale, default=0),
-        waited_for=_waited_for(outcome),
+        waited_for=_main_straggler(outcome),
     )
 
 
-def _waited_for(outcome: Outcome) -> int | None:
+def _main_straggler(outcome: Outcome) -> int | None:
     seconds: defaultdict[int, float] = defaultdict(float)
     for (worker, other), waited_s in outcome.waited_s.items():
         if other != worker and other >= 0:
@@ -72,72 +75,73 @@ def _waited_for(outcome: Outcome) -> int | None:
 def predict_experiment(
     experiment: Experiment, folder: Path, profiles: Iterable[Measured], clocks: int
 ) -> list[Predicted]:
-    """Each arm of an experiment, with its first seed; what it would tune is as in the first try.
+    """Predict each arm of an experiment, using its first seed and first tuning candidate.
 
-    Raises: ConfigError naming the arm that nothing can be said of.
+    Raises:
+        ConfigError: An arm has no matching profile or cannot be simulated.
     """
-    known = {str(profile.codec): profile for profile in profiles}
-    found = [cell for cell in untuned_cells(experiment, folder) if cell.seed == experiment.seeds[0]]
-    used = [_profile_of(cell, known) for cell in found]
+    by_codec = {str(profile.codec): profile for profile in profiles}
+    cells = [cell for cell in untuned_cells(experiment, folder) if cell.seed == experiment.seeds[0]]
+    cell_profiles = [_profile_for(cell, by_codec) for cell in cells]
     return [
-        predict(cell.arm, _completed(cell, profile), profile, network_of(cell) or Network(), clocks)
-        for cell, profile in zip(found, used, strict=True)
+        predict(cell.arm, _config_for(cell, profile), profile, network_of(cell) or Network(), clocks)
+        for cell, profile in zip(cells, cell_profiles, strict=True)
     ]
 
 
-def _completed(cell: Cell, profile: Measured) -> RunConfig:
+def _config_for(cell: Cell, profile: Measured) -> RunConfig:
     try:
         return profile.completed(cell.config)
     except ConfigError as error:
         raise ConfigError(f"{cell.arm}: {error}") from None
 
 
-def _profile_of(cell: Cell, known: Mapping[str, Measured]) -> Measured:
+def _profile_for(cell: Cell, by_codec: Mapping[str, Measured]) -> Measured:
     if cell.launch == "ranks":
-        raise ConfigError(f"{cell.arm}: launch: expected a cluster of ours to predict, got ranks, which are none")
+        raise ConfigError(f"{cell.arm}: launch: Only ps clusters can be predicted, not launch = 'ranks'.")
     codec = str(Codec.of(cell.config))
-    if codec not in known:
+    if codec not in by_codec:
         raise ConfigError(
-            f"{cell.arm}: expected a profile with its compression, {codec}, got {'; '.join(known)}; make one with "
-            "psctl profile --compression ..., and give each with a --profile of its own"
+            f"{cell.arm}: No profile matches compression {codec} (profiled codecs: {'; '.join(by_codec)}). Create one "
+            "with psctl profile --compression ... and pass it as an additional --profile."
         )
-    return known[codec]
+    return by_codec[codec]
 
 
 def check_workers(experiment: Experiment, folder: Path) -> None:
-    """Raises: ConfigError for an arm that has too many workers to be simulated with payload."""
+    """Raise ConfigError if an arm has too many workers for a simulation that runs the real training script."""
     for cell in untuned_cells(experiment, folder):
         if (workers := cell.config.workers) > WORKERS_MAX:
             raise ConfigError(
-                f"{cell.arm}: workers: expected at most {WORKERS_MAX} with payload, got {workers}; without payload "
-                "there may be more: give --profile FILE, made by psctl profile"
+                f"{cell.arm}: workers: expected at most {WORKERS_MAX} to simulate training, got {workers}. For a "
+                "timing-only simulation of more workers, pass --profile FILE from psctl profile."
             )
 
 
 def table(found: Sequence[Predicted]) -> Table:
-    """For a person."""
-    head = ("arm", "s per clock", "95 %", "commits/s", "bytes per step", "staleness", "most", "waited for")
+    """Format predictions as a table with one row per arm."""
+    head = ("arm", "s per clock", "p95", "commits/s", "bytes per step", "staleness", "max staleness", "waited for")
     rows = [
         (
-            one.arm,
-            *(f"{value:.4g}" for value in (one.clock_s, one.clock_p95_s, one.commits_per_s)),
-            f"{one.step_bytes:,.0f}",
-            f"{one.staleness:.2f}",
-            str(one.staleness_max),
-            "–" if one.waited_for is None else f"worker {one.waited_for}",
+            prediction.arm,
+            *(f"{value:.4g}" for value in (prediction.clock_s, prediction.clock_p95_s, prediction.commits_per_s)),
+            f"{prediction.step_bytes:,.0f}",
+            f"{prediction.staleness:.2f}",
+            str(prediction.staleness_max),
+            "–" if prediction.waited_for is None else f"worker {prediction.waited_for}",
         )
-        for one in found
+        for prediction in found
     ]
     return Table("Predicted", head, tuple(rows))
 
 
 def write_csv(found: Sequence[Predicted], path: Path) -> None:
-    """The same with full precision. Raises: ConfigError when it cannot be written."""
-    names = [one.name for one in fields(Predicted)]
+    """Write predictions as CSV with full precision. Raise ConfigError if the file cannot be written."""
+    names = [field.name for field in fields(Predicted)]
     try:
         with path.open("w", newline="") as file:
             rows = csv.writer(file)
             rows.writerow(names)
-            rows.writerows([getattr(one, name) for name in names] for one in found)
+            rows.writerows([getattr(prediction, name) for name in names] for prediction in found)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror or error}") from None

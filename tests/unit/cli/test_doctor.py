@@ -18,7 +18,7 @@ from ps.transport.key import make_key, read_key
 from tests.unit.control.peers import Cluster
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-KEYLESS = "ok       key: none in use: a cluster without one is for loopback, or --insecure\n"
+KEYLESS = "ok       key: none in use: clusters are limited to loopback unless started with --insecure\n"
 
 
 def doctor(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
@@ -71,7 +71,7 @@ def test_the_controller_is_named_by_flag_or_variable(
         assert re.match(first, doctor(capsys, "--controller", cluster.server.address)[1])
         monkeypatch.setenv("PS_CONTROLLER", cluster.server.address)
         code, out, _ = doctor(capsys)
-        assert code == 0 and re.match(first, out) and "warning  server 0: not there yet; " in out
+        assert code == 0 and re.match(first, out) and "warning  server 0: has not joined yet; " in out
     code, out, _ = doctor(capsys)
     assert code == 1 and out.startswith(
         f"{KEYLESS}problem  controller: tried {cluster.server.address}: Connection refused"
@@ -119,7 +119,7 @@ def test_the_key_is_named(
         assert "expected one without a key, got one with a key; give the same --key FILE" in out
         monkeypatch.setenv("PS_KEY", file)
         code, out, _ = doctor(capsys)
-        assert code == 0 and "warning  server 0: not there yet; " in out, out
+        assert code == 0 and "warning  server 0: has not joined yet; " in out, out
     os.chmod(file, 0o640)
     code, out, _ = doctor(capsys)
     assert code == 1 and out.endswith(

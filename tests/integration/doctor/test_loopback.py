@@ -1,0 +1,38 @@
+"""Tests for the loopback self-tests of `psctl doctor`."""
+
+from __future__ import annotations
+
+import re
+import socket
+
+import pytest
+
+from ps.doctor import loopback
+
+
+def test_both_planes_work_over_loopback() -> None:
+    (data,), (control,) = loopback.data_plane(), loopback.control_plane()
+    assert re.fullmatch(r"\d+ us for a round trip over ZeroMQ on 127.0.0.1(, expected .*)?", data.found)
+    assert control.level == "ok" and "answered over gRPC in" in control.found
+
+
+def test_shared_memory_availability_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    (shared,) = loopback.neighbours()
+    assert (shared.level, shared.found) == ("ok", "available for zero-copy transfers between local processes")
+    monkeypatch.setattr("ps.transport.shm_region.NAME", "something-else")  # the reader rejects this name
+    (hidden,) = loopback.neighbours()
+    assert hidden.level == "warning" and "falling back to sockets" in hidden.found
+    monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
+    (old,) = loopback.neighbours()
+    assert old.level == "warning" and "expected a Python that was built on Linux 5.3 or newer" in old.found
+
+
+def test_pings_have_a_deadline() -> None:
+    assert loopback.ping_us(10_000_000, wait_s=0.05) is None
+
+
+def test_port_in_use_produces_warning() -> None:
+    with socket.create_server((loopback.HOST, 0)) as taken:
+        port = taken.getsockname()[1]
+        assert str(loopback.port_free(port)).startswith(f"warning  port {port}: taken on 127.0.0.1 (Address already in")
+    assert loopback.port_free(port).level == "ok"
