@@ -1,10 +1,10 @@
-"""What compression costs in accuracy and saves in bytes, on real data: the tables of docs/results/compression.md.
+"""Measure the accuracy cost and traffic savings of compression, for the tables in docs/results/compression.md.
 
-    python experiments/compression.py --data ../shared/data            # all tables, about 20 minutes on two cores
-    python experiments/compression.py --data ../shared/data --only a9a
+    python experiments/compression.py --data FOLDER            # all tables, about 20 minutes on two cores
+    python experiments/compression.py --data FOLDER --only a9a
 
-Four workers, two servers, BSP in one process, virtual time: a figure repeats to the bit. Payload bytes are those of
-gradients and values at the sockets of all workers, headers apart. Final loss: mean of the last epoch's steps.
+Simulates four workers and two servers under BSP, so results are bitwise reproducible. Byte counts are the gradient and
+parameter payloads of all workers, excluding headers. The final loss is the mean over the last epoch.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
-from mnist_data import mnist as images_of  # type: ignore[import-not-found]  # beside this script
+from mnist_data import mnist as load_mnist  # type: ignore[import-not-found]  # sibling module
 from sklearn.datasets import load_svmlight_file
 
 import ps
 
 SEEDS = (1, 2, 3)
 Array = np.ndarray[Any, Any]
-Values = dict[str, Array]
+Params = dict[str, Array]
 
 
 class Task(NamedTuple):
-    """A model on a data set; the learning rate is that of the dense run, for every arm."""
+    """A model and dataset. Every arm uses the learning rate of the uncompressed run."""
 
-    initial: Callable[[int], Values]
-    gradients: Callable[[Values, Array, Array], tuple[float, Values]]
-    accuracy: Callable[[Values], float]
+    initial: Callable[[int], Params]
+    gradients: Callable[[Params, Array, Array], tuple[float, Params]]
+    accuracy: Callable[[Params], float]
     train: tuple[Array, Array]
     lr: float
     batch: int
@@ -39,7 +39,7 @@ class Task(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """One run."""
+    """The final accuracy, loss and byte counts of one run."""
 
     accuracy: float
     loss: float
@@ -48,15 +48,14 @@ class Outcome(NamedTuple):
 
 
 def main() -> None:
-    """Prints the tables that are asked for."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, required=True, help="the folder that holds mnist/ and a9a/")
-    parser.add_argument("--only", choices=["mnist", "a9a"], help="one table")
+    parser.add_argument("--only", choices=["mnist", "a9a"], help="print only this table")
     options = parser.parse_args()
     if options.only != "a9a":
-        table("MNIST, MLP 784-128-10", mnist(options.data), MNIST_ARMS)
+        print_table("MNIST, MLP 784-128-10", mnist(options.data), MNIST_ARMS)
     if options.only != "mnist":
-        table("a9a, logistic regression, bag of words", a9a(options.data), A9A_ARMS)
+        print_table("a9a, logistic regression, bag of words", a9a(options.data), A9A_ARMS)
 
 
 MNIST_ARMS: dict[str, dict[str, str]] = {
@@ -86,32 +85,34 @@ A9A_ARMS: dict[str, dict[str, str]] = {
 }
 
 
-def table(title: str, task: Task, arms: dict[str, dict[str, str]]) -> None:
-    """Runs every arm with every seed, and prints a line as soon as its runs are over."""
+def print_table(title: str, task: Task, arms: dict[str, dict[str, str]]) -> None:
+    """Run every arm with every seed, printing each table row as soon as it is ready."""
     print(f"\n{title}: lr {task.lr:g}, batch {task.batch} x 4 workers, {task.epochs} epochs, seeds {SEEDS}\n")
-    print("| arm | accuracy, % | final loss | against dense | bytes pushed | bytes pulled |\n|---|---|---|---|---|---|")
+    print(
+        "| arm | accuracy, % | final loss | loss vs. dense | bytes pushed | bytes pulled |\n|---|---|---|---|---|---|"
+    )
     dense: list[Outcome] = []
     for name, options in arms.items():
         runs = [run(task, options, seed) for seed in SEEDS]
         dense = dense or runs
-        change = [one.loss / base.loss - 1 for one, base in zip(runs, dense, strict=True)]
+        change = [result.loss / base.loss - 1 for result, base in zip(runs, dense, strict=True)]
         cells = [
-            " ".join(f"{100 * one.accuracy:.2f}" for one in runs),
-            " ".join(f"{one.loss:.4f}" for one in runs),
-            " ".join(f"{100 * part:+.1f} %" for part in change),
-            ratio([one.pushed for one in dense], [one.pushed for one in runs]),
-            ratio([one.pulled for one in dense], [one.pulled for one in runs]),
+            " ".join(f"{100 * result.accuracy:.2f}" for result in runs),
+            " ".join(f"{result.loss:.4f}" for result in runs),
+            " ".join(f"{100 * relative:+.1f} %" for relative in change),
+            format_bytes([result.pushed for result in dense], [result.pushed for result in runs]),
+            format_bytes([result.pulled for result in dense], [result.pulled for result in runs]),
         ]
         print(f"| {name} | {' | '.join(cells)} |", flush=True)
 
 
-def ratio(dense: list[int], these: list[int]) -> str:
-    """Bytes of the first run, and how many times less than dense."""
-    return f"{these[0]:,} (1/{median(a / b for a, b in zip(dense, these, strict=True)):.1f})"
+def format_bytes(dense: list[int], compressed: list[int]) -> str:
+    """Format the first run's bytes with the median compression ratio."""
+    return f"{compressed[0]:,} (1/{median(a / b for a, b in zip(dense, compressed, strict=True)):.1f})"
 
 
 def run(task: Task, options: dict[str, str], seed: int) -> Outcome:
-    """One run of four workers."""
+    """Train the task on four simulated workers."""
 
     def train(client: ps.Client) -> float:
         client.register(task.initial(seed))
@@ -124,71 +125,76 @@ def run(task: Task, options: dict[str, str], seed: int) -> Outcome:
         client.barrier()
         return float(np.mean(losses[-len(losses) // task.epochs :]))
 
-    both: dict[str, Any] = {"consistency": "bsp", "optimizer": f"sgd:lr={task.lr}", "seed": seed, **options}
-    with ps.LocalCluster(servers=2, workers=4, **both) as cluster:
+    config: dict[str, Any] = {"consistency": "bsp", "optimizer": f"sgd:lr={task.lr}", "seed": seed, **options}
+    with ps.LocalCluster(servers=2, workers=4, **config) as cluster:
         losses = cluster.run(train)
         workers = [snapshot for peer, snapshot in cluster.metrics() if peer.startswith("worker")]
-        pushed = sum(one.counters["push_bytes", (("direction", "sent"),)] for one in workers)
-        pulled = sum(one.counters["pull_bytes", (("direction", "received"),)] for one in workers)
+        pushed = sum(worker.counters["push_bytes", (("direction", "sent"),)] for worker in workers)
+        pulled = sum(worker.counters["pull_bytes", (("direction", "received"),)] for worker in workers)
         return Outcome(task.accuracy(cluster.pull()), float(np.mean(losses)), int(pushed), int(pulled))
 
 
-# ---- tasks ----------------------------------------------------------------------------------------------------------
+# ---- Tasks ----
 
 
 def mnist(folder: Path) -> Task:
-    """A network with one hidden layer of ReLUs."""
+    """Build the MNIST task: an MLP with one hidden ReLU layer."""
 
-    x, y, images, labels = images_of(folder / "mnist")
+    x, y, images, labels = load_mnist(folder / "mnist")
     x, images = ((pixels - np.float32(0.1307)) / np.float32(0.3081) for pixels in (x, images))
 
-    def initial(seed: int) -> Values:
+    def initial(seed: int) -> Params:
         rng = np.random.default_rng(seed)
         w1, w2 = rng.standard_normal((784, 128)) * np.sqrt(2 / 784), rng.standard_normal((128, 10)) * np.sqrt(2 / 128)
         zeros = {"b1": np.zeros(128, np.float32), "b2": np.zeros(10, np.float32)}
         return {"w1": w1.astype(np.float32), "w2": w2.astype(np.float32), **zeros}
 
-    def gradients(p: Values, x: Array, y: Array) -> tuple[float, Values]:
+    def gradients(p: Params, x: Array, y: Array) -> tuple[float, Params]:
         hidden = np.maximum(x @ p["w1"] + p["b1"], 0)
-        scores = hidden @ p["w2"] + p["b2"]
-        share = np.exp(scores - scores.max(axis=1, keepdims=True))
-        share /= share.sum(axis=1, keepdims=True)
-        loss = -np.log(share[np.arange(len(y)), y] + 1e-12).mean()
-        share[np.arange(len(y)), y] -= 1
-        back = share / np.float32(len(y))
-        below = (back @ p["w2"].T) * (hidden > 0)
-        return float(loss), {"w2": hidden.T @ back, "b2": back.sum(0), "w1": x.T @ below, "b1": below.sum(0)}
+        logits = hidden @ p["w2"] + p["b2"]
+        probs = np.exp(logits - logits.max(axis=1, keepdims=True))
+        probs /= probs.sum(axis=1, keepdims=True)
+        loss = -np.log(probs[np.arange(len(y)), y] + 1e-12).mean()
+        probs[np.arange(len(y)), y] -= 1
+        grad_logits = probs / np.float32(len(y))
+        grad_hidden = (grad_logits @ p["w2"].T) * (hidden > 0)
+        return float(loss), {
+            "w2": hidden.T @ grad_logits,
+            "b2": grad_logits.sum(0),
+            "w1": x.T @ grad_hidden,
+            "b1": grad_hidden.sum(0),
+        }
 
-    def accuracy(p: Values) -> float:
-        scores = np.maximum(images @ p["w1"] + p["b1"], 0) @ p["w2"] + p["b2"]
-        return float((scores.argmax(axis=1) == labels).mean())
+    def accuracy(p: Params) -> float:
+        logits = np.maximum(images @ p["w1"] + p["b1"], 0) @ p["w2"] + p["b2"]
+        return float((logits.argmax(axis=1) == labels).mean())
 
     return Task(initial, gradients, accuracy, (x, y), lr=0.3, batch=100, epochs=5)
 
 
 def a9a(folder: Path) -> Task:
-    """Logistic regression on 123 binary features of very uneven frequency."""
+    """Build the a9a task: logistic regression on 123 binary features with very uneven frequencies."""
 
-    def part(name: str) -> tuple[Array, Array]:
+    def load_split(name: str) -> tuple[Array, Array]:
         path = str(folder / "a9a" / name)
         x, y = load_svmlight_file(path, n_features=123, dtype=np.float32, zero_based=False)
         return x.toarray(), (y > 0).astype(np.float32)
 
-    def initial(seed: int) -> Values:
+    def initial(seed: int) -> Params:
         return {"w": np.zeros(123, np.float32), "b": np.zeros(1, np.float32)}
 
-    def gradients(p: Values, x: Array, y: Array) -> tuple[float, Values]:
+    def gradients(p: Params, x: Array, y: Array) -> tuple[float, Params]:
         score = x @ p["w"] + p["b"]
         loss = np.logaddexp(0, score) - y * score
-        back = (1 / (1 + np.exp(-score)) - y) / np.float32(len(y))
-        return float(loss.mean()), {"w": x.T @ back, "b": back.sum(keepdims=True)}
+        grad_logits = (1 / (1 + np.exp(-score)) - y) / np.float32(len(y))
+        return float(loss.mean()), {"w": x.T @ grad_logits, "b": grad_logits.sum(keepdims=True)}
 
-    images, labels = part("a9a.t")
+    features, labels = load_split("a9a.t")
 
-    def accuracy(p: Values) -> float:
-        return float(((images @ p["w"] + p["b"] > 0) == labels).mean())
+    def accuracy(p: Params) -> float:
+        return float(((features @ p["w"] + p["b"] > 0) == labels).mean())
 
-    return Task(initial, gradients, accuracy, part("a9a"), lr=0.5, batch=32, epochs=5)
+    return Task(initial, gradients, accuracy, load_split("a9a"), lr=0.5, batch=32, epochs=5)
 
 
 if __name__ == "__main__":

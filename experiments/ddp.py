@@ -1,8 +1,8 @@
-"""The network of mnist.py in PyTorch under torch's own ways to train together: what the experiment files compare with.
+"""PyTorch DDP baselines that train the same network as mnist.py.
 
-Run by `psctl sweep` as an arm with `launch = "ranks"`: RANK, WORLD_SIZE and the like are torch's, PS_RUN_LOG is where
-its measurements go. A step is made to compute as long as that of the other arms, forward and backward together:
---compute-s, --stragglers.
+`psctl sweep` runs this script for arms with `launch = "ranks"`. It reads the usual torch.distributed variables and
+appends metrics to PS_RUN_LOG. --compute-s and --stragglers pad the forward and backward pass to the same duration as in
+the other arms.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from looks import Figures, Looks  # type: ignore[import-not-found]  # beside this script
+from background_eval import BackgroundEvaluator, Metrics  # type: ignore[import-not-found]  # sibling module
 from mnist_data import mnist  # type: ignore[import-not-found]
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook, powerSGD_hook
@@ -31,12 +31,12 @@ import ps
 from ps.stragglers import slowdowns
 
 VALIDATION = 5000
-LOCAL_STEPS = 20  # of post-local SGD, after WARM_UP
+LOCAL_STEPS = 20  # averaging period of post-local SGD, after WARM_UP steps
 WARM_UP = 50
 
 
 def wrap(model: nn.Module, args: argparse.Namespace) -> tuple[Any, Any]:
-    """The model as its arm trains it, and the optimizer."""
+    """Wrap the model in the selected DDP variant and return it with its optimizer."""
     ddp: Any = DistributedDataParallel(model)
     sgd: Any = torch.optim.SGD(ddp.parameters(), lr=args.lr)
     if args.arm == "fp16":
@@ -45,8 +45,8 @@ def wrap(model: nn.Module, args: argparse.Namespace) -> tuple[Any, Any]:
         state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=1, start_powerSGD_iter=2)
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     elif args.arm == "post_local":
-        alone, _ = dist.new_subgroups(1)  # between averages nobody is asked
-        hook = post_localSGD_hook.PostLocalSGDState(None, alone, start_localSGD_iter=WARM_UP)
+        subgroup, _ = dist.new_subgroups(1)  # no communication between averaging rounds
+        hook = post_localSGD_hook.PostLocalSGDState(None, subgroup, start_localSGD_iter=WARM_UP)
         ddp.register_comm_hook(hook, post_localSGD_hook.post_localSGD_hook)
         from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 
@@ -55,25 +55,23 @@ def wrap(model: nn.Module, args: argparse.Namespace) -> tuple[Any, Any]:
 
 
 def accuracy(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
-    """The share that is right."""
     with torch.no_grad():
         return float((model(x).argmax(1) == y).float().mean())
 
 
-def backward_s(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
-    """Seconds of a backward pass alone, without others: the median of 3 after a first one. Leaves no gradient."""
-    took = []
+def time_backward(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
+    """Time a local backward pass (median of three after a warm-up) and clear the gradients."""
+    durations = []
     for _ in range(4):
         loss = cross_entropy(model(x), y)
-        at = time.monotonic()
+        step_start = time.monotonic()
         loss.backward()
-        took.append(time.monotonic() - at)
+        durations.append(time.monotonic() - step_start)
         model.zero_grad()
-    return median(took[1:])
+    return median(durations[1:])
 
 
-def arguments() -> argparse.Namespace:
-    """Of the command line."""
+def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--data", type=Path, default=Path(os.environ.get("PS_DATA", "../shared/data")))
@@ -82,15 +80,15 @@ def arguments() -> argparse.Namespace:
     add("--batch", type=int, default=32)
     add("--lr", type=float, default=0.3)
     add("--clocks", type=int, default=10**9)
-    add("--every", type=float, default=0.5, help="seconds between two looks, >= 0.5")
+    add("--every", type=float, default=0.5, help="seconds between evaluations, >= 0.5")
     add("--compute-s", type=float, default=0.0)
     add("--stragglers", default=None)
     return parser.parse_args()
 
 
 def main() -> None:
-    """One rank, until the clocks are over, or a stop rule of the experiment ends it."""
-    args = arguments()
+    """Train one rank until it reaches --clocks or the sweep terminates it."""
+    args = parse_args()
     rank, size, seed = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), int(os.environ["PS_SEED"])
     torch.set_num_threads(1)
     torch.manual_seed(seed)
@@ -98,47 +96,47 @@ def main() -> None:
     dist.init_process_group("gloo")
     model = nn.Sequential(nn.Linear(784, args.hidden), nn.ReLU(), nn.Linear(args.hidden, 10))
     ddp, optimizer = wrap(model, args)
-    slow, every = slowdowns(args.stragglers, seed), 8 if args.arm == "accumulate" else 1
+    slow, accumulation = slowdowns(args.stragglers, seed), 8 if args.arm == "accumulate" else 1
     steps = ps.data.steps_per_epoch(len(y) - VALIDATION, size, args.batch)
-    own_s = backward_s(model, x[: args.batch], y[: args.batch])
+    backward_s = time_backward(model, x[: args.batch], y[: args.batch])
     dist.barrier()
-    began, looks = time.monotonic(), Looks(args.every)
+    start, evaluator = time.monotonic(), BackgroundEvaluator(args.every)
 
-    def look(model: nn.Module) -> Figures:
+    def evaluate(model: nn.Module) -> Metrics:
         validation = accuracy(model, x[-VALIDATION:], y[-VALIDATION:])
         return {"val_accuracy": validation, "accuracy": accuracy(model, test_x, test_y)}
 
-    def tell(clock: int, found: Figures) -> None:
+    def log_metrics(clock: int, metrics: Metrics) -> None:
         with Path(os.environ["PS_RUN_LOG"]).open("a") as log:
-            for name, value in found.items():
-                row = {"time": time.monotonic() - began, "rank": rank, "clock": clock, "name": name, "value": value}
+            for name, value in metrics.items():
+                row = {"time": time.monotonic() - start, "rank": rank, "clock": clock, "name": name, "value": value}
                 print(json.dumps(row), file=log)
 
     for clock in range(args.clocks):
         if clock % steps == 0:
-            parts = ps.data.indices(len(y) - VALIDATION, seed, clock // steps, rank, size, args.batch)
-        at = time.monotonic()
+            batches = ps.data.indices(len(y) - VALIDATION, seed, clock // steps, rank, size, args.batch)
+        step_start = time.monotonic()
         if rank == 0:
-            if (found := looks.ready(at - began)) is not None:
-                tell(clock, found)
-            if looks.is_due(at - began):
-                looks.begin(at - began, partial(look, deepcopy(model)))
-        mine = torch.from_numpy(parts[clock % steps])
-        exchanges = (clock + 1) % every == 0
-        ddp.require_backward_grad_sync = exchanges
-        loss = cross_entropy(ddp(x[mine]), y[mine]) / every
-        # before backward, whose exchange then comes when all but its own computing is over
-        time.sleep(max(args.compute_s * slow.of(rank, size, clock) - (time.monotonic() - at) - own_s, 0.0))
+            if (metrics := evaluator.poll(step_start - start)) is not None:
+                log_metrics(clock, metrics)
+            if evaluator.is_due(step_start - start):
+                evaluator.submit(step_start - start, partial(evaluate, deepcopy(model)))
+        batch = torch.from_numpy(batches[clock % steps])
+        should_sync = (clock + 1) % accumulation == 0
+        ddp.require_backward_grad_sync = should_sync
+        loss = cross_entropy(ddp(x[batch]), y[batch]) / accumulation
+        # Sleep before backward, so that the all-reduce overlaps only with real computation.
+        time.sleep(max(args.compute_s * slow.of(rank, size, clock) - (time.monotonic() - step_start) - backward_s, 0.0))
         loss.backward()
-        if exchanges:
+        if should_sync:
             optimizer.step()
             optimizer.zero_grad()
-        if rank == 0 and clock == 0:  # seconds count from the first row: from the end of the first step, as in our arms
-            tell(1, {"loss": loss.item() * every})
+        if rank == 0 and clock == 0:  # the first row sets the time origin: the end of step one, as in the ps arms
+            log_metrics(1, {"loss": loss.item() * accumulation})
     if rank == 0:
-        tell(args.clocks, look(model))
+        log_metrics(args.clocks, evaluate(model))
     dist.barrier()
-    os._exit(0)  # gloo's threads may wait for ever for ranks that have ended
+    os._exit(0)  # gloo threads can hang waiting for ranks that have exited
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Steps of one linear layer, whose gradient is pushed as an array or as factors. Logs the seconds of a step."""
+"""Log the step time for one linear layer whose gradient is pushed densely or as sufficient factors."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ import ps
 
 
 def main() -> None:
-    """The first two steps bring more than the later ones, and are not counted."""
+    """Log the median step time, excluding the first two steps, which transfer extra data."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("gradient", choices=["array", "factors"])
-    parser.add_argument("--side", type=int, default=4096, help="inputs and outputs, %(default)s")
-    parser.add_argument("--batch", type=int, default=32, help="examples of each worker, %(default)s")
-    parser.add_argument("--steps", type=int, default=5, help="that are counted, %(default)s")
+    parser.add_argument("--side", type=int, default=4096, help="input and output width (default %(default)s)")
+    parser.add_argument("--batch", type=int, default=32, help="batch size per worker (default %(default)s)")
+    parser.add_argument("--steps", type=int, default=5, help="steps to time (default %(default)s)")
     args = parser.parse_args()
     with ps.connect() as client:
-        values = client.register({"w": np.zeros((args.side, args.side), np.float32)})
+        params = client.register({"w": np.zeros((args.side, args.side), np.float32)})
         client.measure_link()
-        rng, steps = np.random.default_rng(client.rank), []
+        rng, durations = np.random.default_rng(client.rank), []
         u, v = (rng.standard_normal((args.batch, args.side)).astype(np.float32) for _ in range(2))
-        one = ps.Factors(u / args.batch, v)
-        grad: Any = one if args.gradient == "factors" else one.product()
+        factors = ps.Factors(u / args.batch, v)
+        grad: Any = factors if args.gradient == "factors" else factors.product()
         for _ in range(2 + args.steps):
-            began = client.now
-            client.push_pull({"w": grad}, out=values)
-            steps.append(client.now - began)
-        client.log(step_s=statistics.median(steps[2:]))
+            start = client.now
+            client.push_pull({"w": grad}, out=params)
+            durations.append(client.now - start)
+        client.log(step_s=statistics.median(durations[2:]))
 
 
 if __name__ == "__main__":

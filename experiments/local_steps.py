@@ -1,13 +1,14 @@
-"""What local steps save in bytes and cost in loss, synchronous and not: the tables of docs/results/local_steps.md.
+"""Measure traffic and loss of synchronous and asynchronous local steps, for docs/results/local_steps.md.
 
-    python experiments/local_steps.py --data ../shared/data                    # all tables, minutes on two cores
-    python experiments/local_steps.py --data ../shared/data --only async
+    python experiments/local_steps.py --data FOLDER                    # all tables, minutes on two cores
+    python experiments/local_steps.py --data FOLDER --only async
 
-Letters of Shakespeare, the next from the eight before: embedding, one hidden layer, 26 k parameters. Four workers, one
-server, virtual time: a figure repeats to the bit. Every arm is tuned on the same grid with the first seed: inner rate,
-and where local steps have an outer optimizer, its momentum. Loss: of the servers' values on the test part, nats per
-letter; settings are chosen by it, too, with the first seed, which makes that seed's losses a little too good. Bytes:
-payload of pushes at the sockets of all workers, headers apart.
+The model predicts the next character of Tiny Shakespeare from the previous eight, using an embedding and one hidden
+layer (26k parameters). Four workers and one server are simulated, so results are bitwise reproducible.
+
+Every arm is tuned with the first seed on the same grid of inner learning rates and, if applicable, outer momentum.
+The loss is the test loss of the server's parameters in nats per character. Tuning also uses the test loss, so the first
+seed's results are slightly optimistic. Byte counts are the push payloads of all workers, excluding headers.
 """
 
 from __future__ import annotations
@@ -31,46 +32,45 @@ from ps.optim import optimizer, schedule
 from ps.optim.base import Step
 
 CONTEXT, WIDTH, HIDDEN, BATCH = 8, 16, 128, 32
-WORKERS, SLOW_AND_FAST = 4, (1, 1, 2, 4)  # steps per virtual second of each worker
+WORKERS, MIXED_SPEEDS = 4, (1, 1, 2, 4)  # steps per virtual second of each worker
 DECAYS = (0.9, 0.5)  # momentum of outer optimizers
 Array = np.ndarray[Any, Any]
-Values = dict[str, Array]
+Params = dict[str, Array]
 
 
 class Arm(NamedTuple):
-    """One way to train. outer: the servers' optimizer; of `bsp`: adamw at the inner rate."""
+    """A training configuration. `outer` is the server optimizer; if empty, the server runs AdamW at `inner_lr`."""
 
     consistency: str
     outer: str
-    rate: float
-    split: str = "alike"  # each worker's examples: alike, by place, by class
+    inner_lr: float
+    split: str = "iid"  # data partitioning: "iid", "by position" or "by class"
     speeds: tuple[int, ...] = (1,) * WORKERS
-    share: float = 1.0  # of `steps` times its speed, what each worker does
+    step_scale: float = 1.0  # multiplier on each worker's step count
 
 
 class Outcome(NamedTuple):
-    """One run."""
+    """The test loss, bytes pushed and duration of one run."""
 
     loss: float
     pushed: int
     seconds: float  # virtual
 
 
-Measured = dict[str, tuple[Arm, list[Outcome]]]
-Runs = Callable[[Sequence[tuple[Arm, int]]], Iterable[Outcome]]  # of arms with a seed each
+TunedResults = dict[str, tuple[Arm, list[Outcome]]]
+Runs = Callable[[Sequence[tuple[Arm, int]]], Iterable[Outcome]]  # runs (arm, seed) pairs
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Prints the tables that are asked for."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, required=True, help="the folder that holds tinyshakespeare/")
-    parser.add_argument("--only", choices=["bytes", "async", "streaming"], help="one part")
-    parser.add_argument("--steps", type=int, default=2000, help="of each worker, 2000")
+    parser.add_argument("--only", choices=["bytes", "async", "streaming"], help="print only these tables")
+    parser.add_argument("--steps", type=int, default=2000, help="steps per worker (default %(default)s)")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
     parser.add_argument("--rates", type=float, nargs="+", default=[0.0005, 0.0025, 0.01, 0.02])
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args(arguments)
-    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # of the processes to come: products repeat for a fixed number only
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # inherited by the pool; a fixed count keeps results reproducible
     with ProcessPoolExecutor(options.processes, get_context("spawn")) as pool:
 
         def runs(jobs: Sequence[tuple[Arm, int]]) -> Iterable[Outcome]:
@@ -85,41 +85,41 @@ def main(arguments: Sequence[str] | None = None) -> None:
             streaming_table(runs, options.rates, options.seeds)
 
 
-# ---- tables ---------------------------------------------------------------------------------------------------------
+# ---- Tables ----
 
 
 def bytes_tables(runs: Runs, rates: Sequence[float], seeds: Sequence[int], steps: int) -> None:
-    """DiLoCo with ever fewer exchanges beside synchronous training; then each with examples that are not alike."""
+    """Compare DiLoCo at increasing synchronization intervals with synchronous training, on IID and non-IID data."""
     grid = {"synchronous": [Arm("bsp", "", rate) for rate in rates]}
     for every in (1, 10, 50, 200, 500):
         rounds = f"DiLoCo, H = {every}, {steps / every:g} rounds"
         grid[rounds] = [diloco(f"local:every={every}", "nesterov", d, r) for d in DECAYS for r in rates]
-    alike = tuned(runs, grid, seeds)
-    show("The same examples for all", alike, alike["synchronous"][1])
-    for split in ("by place", "by class"):
-        again = {name: [arm._replace(split=split)] for name, (arm, _) in alike.items() if "H = 1," not in name}
-        apart = tuned(runs, again, seeds)
-        show(f"Each worker its own part, {split}; options as above", apart, apart["synchronous"][1])
+    iid = tune(runs, grid, seeds)
+    print_table("IID data", iid, iid["synchronous"][1])
+    for split in ("by position", "by class"):
+        repartitioned = {name: [arm._replace(split=split)] for name, (arm, _) in iid.items() if "H = 1," not in name}
+        non_iid = tune(runs, repartitioned, seeds)
+        print_table(f"Non-IID data, partitioned {split}; options as above", non_iid, non_iid["synchronous"][1])
 
 
 def async_tables(runs: Runs, rates: Sequence[float], seeds: Sequence[int]) -> None:
-    """One worker of double, one of fourfold speed, H = 50: with equal steps in all, then with equal time."""
+    """Compare outer optimizers on heterogeneous workers (H = 50), at equal total steps and at equal time."""
     for decay in DECAYS:
-        grid = {"synchronous": [diloco("local:every=50", "nesterov", decay, r, SLOW_AND_FAST) for r in rates]}
+        grid = {"synchronous": [diloco("local:every=50", "nesterov", decay, r, MIXED_SPEEDS) for r in rates]}
         kinds = {"Nesterov per arrival, rate a": "plain", "rate a / live": "nesterov", "delayed": "delayed_nesterov"}
-        share = WORKERS / sum(SLOW_AND_FAST)
+        step_scale = WORKERS / sum(MIXED_SPEEDS)
         for name, kind in kinds.items():
-            grid[name] = [diloco("async_local:every=50", kind, decay, r, SLOW_AND_FAST, share) for r in rates]
-        found = tuned(runs, grid, seeds)
-        sync = found["synchronous"][1]
-        show(f"Speeds 1 : 1 : 2 : 4, outer momentum {decay}, equal steps in all", found, sync)
-        longer = {name: [arm._replace(share=1.0)] for name, (arm, _) in found.items() if name != "synchronous"}
-        both = {"synchronous": found["synchronous"], **tuned(runs, longer, seeds)}
-        show(f"Speeds 1 : 1 : 2 : 4, outer momentum {decay}, equal time; options as above", both, sync)
+            grid[name] = [diloco("async_local:every=50", kind, decay, r, MIXED_SPEEDS, step_scale) for r in rates]
+        results = tune(runs, grid, seeds)
+        sync = results["synchronous"][1]
+        print_table(f"Speeds 1 : 1 : 2 : 4, outer momentum {decay}, equal total steps", results, sync)
+        longer = {name: [arm._replace(step_scale=1.0)] for name, (arm, _) in results.items() if name != "synchronous"}
+        both = {"synchronous": results["synchronous"], **tune(runs, longer, seeds)}
+        print_table(f"Speeds 1 : 1 : 2 : 4, outer momentum {decay}, equal time; options as above", both, sync)
 
 
 def streaming_table(runs: Runs, rates: Sequence[float], seeds: Sequence[int]) -> None:
-    """One fragment beside four, which are the four slices of these values, and beside steps during the exchange."""
+    """Compare streaming DiLoCo with one and four fragments (one per slice), with and without overlap."""
     grid = {}
     for name, options in (
         ("one fragment", ""),
@@ -128,46 +128,52 @@ def streaming_table(runs: Runs, rates: Sequence[float], seeds: Sequence[int]) ->
         ("one fragment, overlap 5", ",overlap=5"),
     ):
         grid[name] = [diloco(f"local:every=100{options}", "nesterov", d, r) for d in DECAYS for r in rates]
-    found = tuned(runs, grid, seeds)
-    show("Fragments, H = 100, compared with one", found, found["one fragment"][1])
+    results = tune(runs, grid, seeds)
+    print_table("Streaming DiLoCo, H = 100, relative to one fragment", results, results["one fragment"][1])
 
 
 def diloco(
-    model: str, kind: str, decay: float, rate: float, speeds: tuple[int, ...] = (1,) * WORKERS, share: float = 1.0
+    model: str, kind: str, decay: float, rate: float, speeds: tuple[int, ...] = (1,) * WORKERS, step_scale: float = 1.0
 ) -> Arm:
-    """An outer step of a = 0.7; `plain`: Nesterov that takes all of a at each arrival, as the model divides by live."""
+    """Build a DiLoCo arm with outer learning rate a = 0.7.
+
+    `async_local` divides the rate by the number of live workers. The "plain" kind cancels that division, so each
+    arriving update gets the full rate.
+    """
     outer = {
         "nesterov": f"nesterov:lr=0.7,decay={decay}",
         "plain": f"nesterov:lr={0.7 * WORKERS:g},decay={decay}",
         "delayed_nesterov": f"delayed_nesterov:lr=0.7,decay={decay},period={WORKERS}",
     }
-    return Arm(model, outer[kind], rate, speeds=speeds, share=share)
+    return Arm(model, outer[kind], rate, speeds=speeds, step_scale=step_scale)
 
 
-def tuned(runs: Runs, grid: dict[str, list[Arm]], seeds: Sequence[int]) -> Measured:
-    """The best arm of each line by the test loss of the first seed, and its outcomes with all seeds, that one too: no
-    data is held out to choose by. A line with more arms had more to choose from."""
+def tune(runs: Runs, grid: dict[str, list[Arm]], seeds: Sequence[int]) -> TunedResults:
+    """Select each row's best arm by the first seed's test loss, and return its outcomes for all seeds.
+
+    There is no validation set, so rows with more candidates have a slight advantage.
+    """
     first = iter(runs([(arm, seeds[0]) for arms in grid.values() for arm in arms]))
-    tried = {name: [(arm, next(first)) for arm in arms] for name, arms in grid.items()}
-    best = {name: min(pairs, key=lambda pair: _worst_last(pair[1].loss)) for name, pairs in tried.items()}
+    trials = {name: [(arm, next(first)) for arm in arms] for name, arms in grid.items()}
+    best = {name: min(pairs, key=lambda pair: _worst_last(pair[1].loss)) for name, pairs in trials.items()}
     jobs = [(arm, seed) for arm, _ in best.values() for seed in seeds[1:]]
-    more = iter(runs(jobs) if jobs else ())
-    return {name: (arm, [one, *(next(more) for _ in seeds[1:])]) for name, (arm, one) in best.items()}
+    remaining = iter(runs(jobs) if jobs else ())
+    return {name: (arm, [outcome, *(next(remaining) for _ in seeds[1:])]) for name, (arm, outcome) in best.items()}
 
 
 def _worst_last(loss: float) -> float:
     return loss if math.isfinite(loss) else math.inf
 
 
-def show(title: str, measured: Measured, base: list[Outcome]) -> None:
-    """One table. base: what losses and bytes are compared with."""
-    print(f"\n{title}\n\n| arm | inner rate, outer | test loss | against synchronous | bytes pushed | virtual s |")
+def print_table(title: str, measured: TunedResults, base: list[Outcome]) -> None:
+    """Print a table with losses and bytes relative to the `base` outcomes."""
+    print(f"\n{title}\n\n| arm | inner rate, outer | test loss | vs. baseline | bytes pushed | virtual s |")
     print("|---|---|---|---|---|---|")
     for name, (arm, outcomes) in measured.items():
-        change = mean(one.loss / other.loss - 1 for one, other in zip(outcomes, base, strict=True))
+        change = mean(outcome.loss / other.loss - 1 for outcome, other in zip(outcomes, base, strict=True))
         cells = [
-            f"{arm.rate:g}" + (f", `{arm.outer}`" if arm.outer else ""),
-            " ".join(f"{one.loss:.3f}" for one in outcomes),
+            f"{arm.inner_lr:g}" + (f", `{arm.outer}`" if arm.outer else ""),
+            " ".join(f"{outcome.loss:.3f}" for outcome in outcomes),
             f"{100 * change:+.1f} %",
             f"{outcomes[0].pushed:,} (1/{base[0].pushed / outcomes[0].pushed:.3g})",
             f"{outcomes[0].seconds:,.0f}",
@@ -175,73 +181,73 @@ def show(title: str, measured: Measured, base: list[Outcome]) -> None:
         print(f"| {name} | {' | '.join(cells)} |", flush=True)
 
 
-# ---- one run --------------------------------------------------------------------------------------------------------
+# ---- Single runs ----
 
 
 def run(folder: Path, steps: int, arm: Arm, seed: int) -> Outcome:
-    """Trains four workers in virtual time. Where workers step themselves each has Adam's moments for itself."""
-    text = Text.of(folder)
+    """Train four simulated workers. With local steps, each worker keeps its own Adam state."""
+    text = CharTask.load(folder)
 
     def train(client: ps.Client) -> None:
-        values, dice = text.initial(seed), np.random.default_rng([seed, client.rank])
-        client.register(values)
-        places, speed = text.part(arm.split, client.rank), arm.speeds[client.rank]
-        count = round(steps * arm.share * (speed if arm.consistency.startswith("async") else 1))
-        adam, rates = optimizer(f"adamw:lr={arm.rate}"), schedule(f"cosine:clocks={count}")
-        moments = {name: [np.zeros(value.size, np.float32) for _ in adam.state] for name, value in values.items()}
+        params, rng = text.initial(seed), np.random.default_rng([seed, client.rank])
+        client.register(params)
+        positions, speed = text.data_shard(arm.split, client.rank), arm.speeds[client.rank]
+        count = round(steps * arm.step_scale * (speed if arm.consistency.startswith("async") else 1))
+        adam, rates = optimizer(f"adamw:lr={arm.inner_lr}"), schedule(f"cosine:clocks={count}")
+        moments = {name: [np.zeros(value.size, np.float32) for _ in adam.state] for name, value in params.items()}
         for number in range(count):
-            values = client.pull()
-            grads = text.gradients(values, dice.choice(places, BATCH))
+            params = client.pull()
+            grads = text.gradients(params, rng.choice(positions, BATCH))
             if arm.outer:
-                step = Step(arm.rate * rates.factor(number), number=number + 1)
-                for name, value in values.items():
+                step = Step(arm.inner_lr * rates.factor(number), number=number + 1)
+                for name, value in params.items():
                     flat = value.reshape(-1)
                     adam.update(flat, np.ascontiguousarray(grads[name]).reshape(-1), moments[name], flat, step)
-                client.step_to(values)
+                client.step_to(params)
             else:
                 client.push(grads)
             client.spend(1 / speed)
             client.tick()
         client.barrier()
 
-    outer: dict[str, Any] = {"optimizer": arm.outer or f"adamw:lr={arm.rate}", "consistency": arm.consistency}
+    outer: dict[str, Any] = {"optimizer": arm.outer or f"adamw:lr={arm.inner_lr}", "consistency": arm.consistency}
     outer |= {} if arm.outer else {"schedule": f"cosine:clocks={steps}"}
     with ps.LocalCluster(servers=1, workers=WORKERS, seed=seed, timeout_s=1e6, **outer) as cluster:
         cluster.run(train)
         workers = [snapshot for peer, snapshot in cluster.metrics() if peer.startswith("worker")]
-        pushed = sum(one.counters["push_bytes", (("direction", "sent"),)] for one in workers)
+        pushed = sum(worker.counters["push_bytes", (("direction", "sent"),)] for worker in workers)
         return Outcome(text.loss(cluster.pull()), int(pushed), cluster.status()["virtual_seconds"])
 
 
-class Text:
-    """The letters as numbers, nine tenths of them to train on; a place is where CONTEXT letters begin."""
+class CharTask:
+    """The tokenized text (90% training, 10% test) and the model. A position is the start of a context window."""
 
     def __init__(self, folder: Path) -> None:
         text = read_text(folder / "tinyshakespeare" / "input.txt")
         raw = np.frombuffer(text.encode("utf-32-le"), np.uint32)
-        self.letters, numbers = np.unique(raw, return_inverse=True)
-        self.train, self.test = np.split(numbers.astype(np.int64), [len(raw) * 9 // 10])
-        by_place = np.arange(len(self.train) - CONTEXT)
-        by_class = np.argsort(self.train[CONTEXT:], kind="stable")  # by the letter to be found
-        self.parts = {
-            "alike": [by_place] * WORKERS,
-            "by place": np.array_split(by_place, WORKERS),
+        self.vocab, tokens = np.unique(raw, return_inverse=True)
+        self.train, self.test = np.split(tokens.astype(np.int64), [len(raw) * 9 // 10])
+        by_position = np.arange(len(self.train) - CONTEXT)
+        by_class = np.argsort(self.train[CONTEXT:], kind="stable")  # sorted by target character
+        self.partitions = {
+            "iid": [by_position] * WORKERS,
+            "by position": np.array_split(by_position, WORKERS),
             "by class": np.array_split(by_class, WORKERS),
         }
 
     @staticmethod
     @cache
-    def of(folder: Path) -> Text:
-        """Read once per process."""
-        return Text(folder)
+    def load(folder: Path) -> CharTask:
+        """Load the dataset, once per process."""
+        return CharTask(folder)
 
-    def part(self, split: str, rank: int) -> Array:
-        """The places that a worker draws its examples from."""
-        return self.parts[split][rank]
+    def data_shard(self, split: str, rank: int) -> Array:
+        """Return the positions from which a worker samples its examples."""
+        return self.partitions[split][rank]
 
-    def initial(self, seed: int) -> Values:
-        """float32 values by name."""
-        rng, count = np.random.default_rng(seed), len(self.letters)
+    def initial(self, seed: int) -> Params:
+        """Return randomly initialized float32 parameters."""
+        rng, count = np.random.default_rng(seed), len(self.vocab)
         scales = {
             "letter": ((count, WIDTH), 1.0),
             "w1": ((CONTEXT * WIDTH, HIDDEN), (CONTEXT * WIDTH) ** -0.5),
@@ -253,32 +259,38 @@ class Text:
             name: (scale * rng.standard_normal(shape)).astype(np.float32) for name, (shape, scale) in scales.items()
         }
 
-    def _forward(self, p: Values, text: Array, places: Array) -> tuple[Array, Array, Array, Array]:
-        """Letters before, inputs and outputs of the hidden layer, scores less their maximum."""
-        before = text[places[:, None] + np.arange(CONTEXT)]
-        x = p["letter"][before].reshape(len(places), -1)
+    def _forward(self, p: Params, text: Array, positions: Array) -> tuple[Array, Array, Array, Array]:
+        """Return the context tokens, the hidden layer's input and output, and the logits minus their maximum."""
+        context = text[positions[:, None] + np.arange(CONTEXT)]
+        x = p["letter"][context].reshape(len(positions), -1)
         hidden = np.tanh(x @ p["w1"] + p["b1"])
-        scores = hidden @ p["w2"] + p["b2"]
-        return before, x, hidden, scores - scores.max(axis=1, keepdims=True)
+        logits = hidden @ p["w2"] + p["b2"]
+        return context, x, hidden, logits - logits.max(axis=1, keepdims=True)
 
-    def gradients(self, p: Values, places: Array) -> Values:
-        """Of the mean loss at these places of the training part."""
-        before, x, hidden, scores = self._forward(p, self.train, places)
-        back = np.exp(scores)
-        back /= back.sum(axis=1, keepdims=True)
-        back[np.arange(len(places)), self.train[places + CONTEXT]] -= 1
-        back /= np.float32(len(places))
-        below = (back @ p["w2"].T) * (1 - hidden**2)
-        letter = np.zeros_like(p["letter"])
-        np.add.at(letter, before.reshape(-1), (below @ p["w1"].T).reshape(-1, WIDTH))
-        return {"letter": letter, "w1": x.T @ below, "b1": below.sum(0), "w2": hidden.T @ back, "b2": back.sum(0)}
+    def gradients(self, p: Params, positions: Array) -> Params:
+        """Return the gradients of the mean loss at the given training positions."""
+        context, x, hidden, logits = self._forward(p, self.train, positions)
+        grad_logits = np.exp(logits)
+        grad_logits /= grad_logits.sum(axis=1, keepdims=True)
+        grad_logits[np.arange(len(positions)), self.train[positions + CONTEXT]] -= 1
+        grad_logits /= np.float32(len(positions))
+        grad_hidden = (grad_logits @ p["w2"].T) * (1 - hidden**2)
+        grad_embedding = np.zeros_like(p["letter"])
+        np.add.at(grad_embedding, context.reshape(-1), (grad_hidden @ p["w1"].T).reshape(-1, WIDTH))
+        return {
+            "letter": grad_embedding,
+            "w1": x.T @ grad_hidden,
+            "b1": grad_hidden.sum(0),
+            "w2": hidden.T @ grad_logits,
+            "b2": grad_logits.sum(0),
+        }
 
-    def loss(self, p: Values) -> float:
-        """Nats per letter of the test part."""
-        places = np.arange(len(self.test) - CONTEXT)
-        *_, scores = self._forward(p, self.test, places)
-        right = scores[np.arange(len(places)), self.test[places + CONTEXT]]
-        return float((np.log(np.exp(scores).sum(axis=1)) - right).mean())
+    def loss(self, p: Params) -> float:
+        """Return the test loss in nats per character."""
+        positions = np.arange(len(self.test) - CONTEXT)
+        *_, logits = self._forward(p, self.test, positions)
+        target_logits = logits[np.arange(len(positions)), self.test[positions + CONTEXT]]
+        return float((np.log(np.exp(logits).sum(axis=1)) - target_logits).mean())
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The images of MNIST, read once per process: in virtual time all workers are in one."""
+"""A cached MNIST loader. Simulated workers share one process, so they also share the loaded arrays."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ Array = np.ndarray[Any, Any]
 
 @cache
 def mnist(folder: Path) -> tuple[Array, Array, Array, Array]:
-    """Images as rows of float32 in [0, 1] and labels, to train on; and those to test."""
-    parts = []
-    for part in ("train", "t10k"):
-        images, labels = (read_idx(folder / f"{part}-{what}-ubyte") for what in ("images-idx3", "labels-idx1"))
-        parts += [images.reshape(len(labels), 784) / np.float32(255), labels.astype(np.int64)]
-    return parts[0], parts[1], parts[2], parts[3]
+    """Return training images and labels, then test images and labels. Images are float32 rows in [0, 1]."""
+    arrays = []
+    for split in ("train", "t10k"):
+        images, labels = (read_idx(folder / f"{split}-{kind}-ubyte") for kind in ("images-idx3", "labels-idx1"))
+        arrays += [images.reshape(len(labels), 784) / np.float32(255), labels.astype(np.int64)]
+    return arrays[0], arrays[1], arrays[2], arrays[3]

@@ -1,9 +1,9 @@
-"""How far predictions are off: declared compute on hosts with links, measured and predicted, as a table of Markdown.
+"""Compare predicted and measured step times of a synthetic workload on rate-limited hosts.
 
-    python experiments/predicted.py --hosts 2 4 --rates 100 1000 --out predicted    # root and netlab on PATH
+    python experiments/predicted.py --hosts 2 4 --rates 100 1000 --out predicted    # requires root and netlab
 
-Each host has a worker and a server. Both ways use the same experiment files: `psctl sweep` measures on netlab,
-`psctl simulate --profile` predicts, by profiles that are measured here first.
+Each host runs one worker and one server. The script profiles the workload, measures it on netlab like `psctl sweep`,
+predicts the same experiment like `psctl simulate --profile`, and prints a Markdown table.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import argparse
 from collections.abc import Iterable
 from statistics import mean, median
 
-from on_hosts import arguments, profiles, run  # type: ignore[import-not-found]  # beside this script
+from netlab_sweep import measure_profiles, parse_args, run  # type: ignore[import-not-found]  # sibling module
 
 from ps.experiments.results import Results
 from ps.experiments.tables import Row, Table, markdown
@@ -21,7 +21,7 @@ from ps.predict.profile import Measured
 from ps.predict.simulate import predict_experiment
 
 COMPRESSIONS = ("none", "onebit")
-MORE = """
+EXTRA_TOML = """
 trace = true
 
 [grid]
@@ -31,37 +31,36 @@ compression = ["none", "onebit"]
 
 
 def step_s(results: Results, arm: str) -> tuple[float, float]:
-    """Median and mean seconds of a step, over all workers and seeds of an arm; NaN where it has failed."""
-    found = [
+    """Return an arm's median and mean step time over all workers and seeds, or NaN if it failed."""
+    durations = [
         span.end - span.start
         for run in results.final(arm)
         for peer, snapshot in run.peers.items()
         if run.problem is None and peer.startswith("worker:")
         for span in [span for span in snapshot.spans if span.name == "step"][WARM_UP:]
     ]
-    return (median(found), mean(found)) if found else (float("nan"), float("nan"))
+    return (median(durations), mean(durations)) if durations else (float("nan"), float("nan"))
 
 
-def rows(args: argparse.Namespace, hosts: int, rate: float, known: Iterable[Measured]) -> list[Row]:
-    """Measures and predicts all arms on so many hosts, with links of so many Mbit/s."""
-    results: Results = run(args, "predicted", hosts, rate, MORE)
-    found: list[Row] = []
-    for one in predict_experiment(results.experiment, args.out, known, args.clocks):
-        real = step_s(results, one.arm)
-        off = [f"{100 * (one.clock_s / real_s - 1):+.1f} %" for real_s in real]
-        figures = (*(f"{1e3 * real_s:.1f}" for real_s in real), f"{1e3 * one.clock_s:.1f}", *off)
-        found.append((str(hosts), f"{rate:g}", one.arm, *figures))
-        print(*found[-1], sep=" | ", flush=True)
-    return found
+def compare(args: argparse.Namespace, hosts: int, rate: float, profiles: Iterable[Measured]) -> list[Row]:
+    """Measure and predict every arm on `hosts` hosts with links of `rate` Mbit/s, and return the table rows."""
+    results: Results = run(args, "predicted", hosts, rate, EXTRA_TOML)
+    rows: list[Row] = []
+    for prediction in predict_experiment(results.experiment, args.out, profiles, args.clocks):
+        real = step_s(results, prediction.arm)
+        errors = [f"{100 * (prediction.clock_s / real_s - 1):+.1f} %" for real_s in real]
+        columns = (*(f"{1e3 * real_s:.1f}" for real_s in real), f"{1e3 * prediction.clock_s:.1f}", *errors)
+        rows.append((str(hosts), f"{rate:g}", prediction.arm, *columns))
+        print(*rows[-1], sep=" | ", flush=True)
+    return rows
 
 
 def main() -> None:
-    """Profiles first, then row by row; the whole table last."""
-    args = arguments(__doc__, "predicted", hosts=[2, 3, 4, 6], compute_s=0.05, clocks=100)
-    known = profiles(args, COMPRESSIONS).values()
-    found = [row for hosts in args.hosts for rate in args.rates for row in rows(args, hosts, rate, known)]
-    head = ("hosts", "Mbit/s", "arm", "median ms", "mean ms", "predicted ms", "of the median", "of the mean")
-    print(markdown(Table("Predicted", head, tuple(found))))
+    args = parse_args(__doc__, "predicted", hosts=[2, 3, 4, 6], compute_s=0.05, clocks=100)
+    profiles = measure_profiles(args, COMPRESSIONS).values()
+    rows = [row for hosts in args.hosts for rate in args.rates for row in compare(args, hosts, rate, profiles)]
+    head = ("hosts", "Mbit/s", "arm", "median ms", "mean ms", "predicted ms", "error vs. median", "error vs. mean")
+    print(markdown(Table("Predicted", head, tuple(rows))))
 
 
 if __name__ == "__main__":

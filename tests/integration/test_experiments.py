@@ -1,4 +1,4 @@
-"""The experiments that no other test runs: in their smallest size, so that none can rot."""
+"""Small-scale smoke tests for the scripts in experiments/ that no other test covers."""
 
 from __future__ import annotations
 
@@ -13,51 +13,51 @@ import pytest
 import ps
 from experiments import local_steps
 
-PARAMETER_BYTES = 4 * (5 * 16 + 128 * 128 + 128 + 128 * 5 + 5)  # of the network, for five letters
+PARAMETER_BYTES = 4 * (5 * 16 + 128 * 128 + 128 + 128 * 5 + 5)  # model size for a five-character vocabulary
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A data set of 3000 letters, five different ones."""
-    letters = np.random.default_rng(1).choice(list("abcd\n"), 3000)
+    """Create a dataset of 3000 characters from a five-character vocabulary."""
+    characters = np.random.default_rng(1).choice(list("abcd\n"), 3000)
     (tmp_path / "tinyshakespeare").mkdir()
-    (tmp_path / "tinyshakespeare" / "input.txt").write_text("".join(letters))
+    (tmp_path / "tinyshakespeare" / "input.txt").write_text("".join(characters))
     return tmp_path
 
 
-def test_local_steps_push_one_hth_of_the_bytes(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_local_steps_divide_traffic_by_sync_interval(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     smallest = ["--steps", "20", "--seeds", "1", "--rates", "0.01", "--processes", "1"]
     local_steps.main(["--data", str(folder), *smallest])
     rows = re.findall(
         r"^\| (\S[^|]*?) \|.*\| ([\d,]+) \(1/\S+\) \| ([\d,]+) \|$", capsys.readouterr().out, re.MULTILINE
     )
-    alike = {name: int(pushed.replace(",", "")) for name, pushed, _ in rows[:6]}
-    whole = 4 * PARAMETER_BYTES  # one push of four workers
-    assert list(alike.values()) == [20 * whole, 20 * whole, 2 * whole, whole, whole, whole]
-    turns = [int(pushed.replace(",", "")) for name, pushed, _ in rows if "fragment" in name]
-    assert turns == [whole] * 4, "whoever's turn it is, all is pushed once"
+    iid = {name: int(pushed.replace(",", "")) for name, pushed, _ in rows[:6]}
+    full_push = 4 * PARAMETER_BYTES  # one push by each of four workers
+    assert list(iid.values()) == [20 * full_push, 20 * full_push, 2 * full_push, full_push, full_push, full_push]
+    streamed = [int(pushed.replace(",", "")) for name, pushed, _ in rows if "fragment" in name]
+    assert streamed == [full_push] * 4, "every fragment must be pushed exactly once"
     seconds = [int(virtual) for name, _, virtual in rows if name == "delayed"]
-    assert seconds == [10, 20, 10, 20], "equal steps take half of the time, twice as many as long, per outer momentum"
+    assert seconds == [10, 20, 10, 20], "for each momentum, the equal-steps run takes half as long"
 
 
-def test_the_gradients_of_the_network_are_its_differences(folder: Path) -> None:
-    text = local_steps.Text.of(folder)
-    text.train, places = text.test, np.arange(len(text.test) - local_steps.CONTEXT)
+def test_gradients_match_finite_differences(folder: Path) -> None:
+    text = local_steps.CharTask.load(folder)
+    text.train, positions = text.test, np.arange(len(text.test) - local_steps.CONTEXT)
     values = {name: value.astype(np.float64) for name, value in text.initial(1).items()}
-    grads = text.gradients(values, places)
+    grads = text.gradients(values, positions)
     for name, value in values.items():
         flat, step = value.reshape(-1), 1e-5
-        for place in (0, flat.size // 2, flat.size - 1):
-            before = flat[place]
+        for index in (0, flat.size // 2, flat.size - 1):
+            original = flat[index]
             losses = []
-            for moved in (before + step, before - step):
-                flat[place] = moved
+            for perturbed in (original + step, original - step):
+                flat[index] = perturbed
                 losses.append(text.loss(values))
-            flat[place] = before
-            assert (losses[0] - losses[1]) / (2 * step) == pytest.approx(grads[name].reshape(-1)[place], abs=1e-7), name
+            flat[index] = original
+            assert (losses[0] - losses[1]) / (2 * step) == pytest.approx(grads[name].reshape(-1)[index], abs=1e-7), name
 
 
-def test_a_worker_reads_its_data_before_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mnist_loads_data_before_connecting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(Path(local_steps.__file__).parent))
     script, order = importlib.import_module("mnist"), []
 
