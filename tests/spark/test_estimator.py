@@ -25,8 +25,8 @@ def session() -> Iterator[Any]:
     """Two executors; they find this folder as the driver does."""
     from pyspark.sql import SparkSession
 
-    checkout = str(Path(__file__).parents[2])
-    os.environ |= {"SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable, "PYTHONPATH": checkout}
+    python_path = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
+    os.environ |= {"SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable, "PYTHONPATH": python_path}
     builder = SparkSession.builder.master("local-cluster[2,1,1024]").config("spark.executor.memory", "1g")
     made = builder.config("spark.ui.enabled", "false").config("spark.driver.host", "127.0.0.1").getOrCreate()
     made.sparkContext.setLogLevel("OFF")
@@ -69,3 +69,12 @@ def test_mistakes_are_named(session: Any, capfd: pytest.CaptureFixture[str]) -> 
     with pytest.raises(PeerError, match="fit: expected the run to end in order, got exit code 1"):
         ps.spark.Estimator(train=rows.fail, predict=rows.predict, columns=["x"], workers=1).fit(frame)
     assert capfd.readouterr().err.rstrip().endswith("ValueError: of a wrong sort")
+
+
+def test_model_saved_by_release_loads_and_predicts(session: Any) -> None:
+    """The stored model refers to `tests.spark.rows:predict` by name."""
+    from pyspark.ml import PipelineModel
+
+    model = PipelineModel.load(str(Path(__file__).parents[1] / "released" / "5cbee20" / "spark_model"))
+    frame = session.createDataFrame([(1.0, 0.0), (0.0, 1.0), (2.0, 0.5)], ["x0", "x1"])
+    np.testing.assert_allclose([row.prediction for row in model.transform(frame).collect()], [2, -3, 2.5], atol=1e-8)
