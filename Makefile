@@ -42,7 +42,7 @@ oldest: $(NATIVE) $(OLDEST)  ## a part of the suite with the oldest packages tha
 test-rdma: export PS_FABRIC ?= verbs;ofi_rxm
 test-rdma: export FI_UNIVERSE_SIZE ?= 16
 test-rdma: $(NATIVE) $(TOOLS)  ## the tests of RDMA over this machine's card; without one they run in `make test`
-	$(PY) -m pytest -q tests/unit/transport/test_fabric.py tests/conformance/test_transports.py \
+	$(PY) -m pytest -q tests/integration/transport/test_fabric.py tests/conformance/test_transports.py \
 	  tests/integration/processes/test_models.py -k fabric $(ARGS)
 
 soak: $(NATIVE) $(TOOLS)  ## the whole suite, the long tests too, with many more random examples

@@ -1,29 +1,35 @@
-"""native/fabric.cpp: reads of other hosts' memory by libfabric; there only where it was found when ps was built."""
+"""Stubs for native/fabric.cpp, which performs RDMA reads. It is built only if libfabric is installed."""
 
 class Fabric:
-    """One card, with a thread of its own. Errors are RuntimeError."""
+    """A libfabric endpoint on one NIC, with its own progress thread. Failures raise RuntimeError."""
 
-    name: bytes  # for `connect`
+    name: bytes  # the endpoint address that peers pass to `connect`
 
     def __init__(self, provider: str) -> None: ...
     def connect(self, name: bytes) -> int:
-        """A peer, for `read`."""
+        """Add the peer with this endpoint address and return its handle for `read`."""
 
     def add(self, address: int, size: int) -> None:
-        """From now on others may read these bytes, and reads may fill them."""
+        """Register local memory as a source for remote reads and a destination for local ones."""
 
     def place(self, address: int) -> tuple[int, int]:
-        """The key that others need for what lies there, and its address for them."""
+        """Return the remote key and remote address with which peers can read this registered local address."""
 
     def read(self, id: int, peer: int, parts: list[tuple[int, int, int, int]], word: tuple[int, int]) -> None:
-        """Begins a read. parts: local address, size, remote address and key of each. word: address and key of 8 bytes
-        that are read last, and say "given up" unless they are 0."""
+        """Start an asynchronous read.
+
+        Args:
+            id: Identifies the read in the result of `done`.
+            peer: A handle from `connect`.
+            parts: (local address, size, remote address, key) of each buffer.
+            word: (address, key) of the peer's 8-byte revocation flag. It is read last; if nonzero, the read fails.
+        """
 
     def fileno(self) -> int:
-        """Readable when there is something in `done`."""
+        """Return a descriptor that is readable when `done` has results."""
 
     def done(self) -> list[tuple[int, str]]:
-        """Reads that are over: id, and what was wrong."""
+        """Return and clear the completed reads, as (id, error message or "")."""
 
     def close(self) -> None:
-        """Ends the thread. Nobody can read here any more."""
+        """Stop the progress thread and end remote access to local memory."""

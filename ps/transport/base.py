@@ -1,4 +1,4 @@
-"""What every transport is: it moves messages between named peers and knows nothing of clocks or gradients."""
+"""The transport interface: delivery of opaque messages between named peers."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from ps.types import Array, PeerId
 
 
 class Unreachable(PeerError):
-    """The peer is not there (any more); what was sent to it and not yet received is lost."""
+    """The peer does not exist or has disconnected. Messages that it has not yet received are lost."""
 
 
 @dataclass(slots=True)
 class Message:
-    """One header (MessagePack bytes) and raw buffers.
+    """A header and its payload buffers. Sending a message transfers its ownership to the transport.
 
-    Buffers are C-contiguous arrays that nobody writes while the message is held. Sending hands the message over. The
-    transport calls `sent()` when all of it has left this peer, as far as it can tell. It, or who receives the message
-    where buffers are shared, calls `release()` when they are needed no longer, and that may be much later.
-
-    priority: where messages wait for a slow link the lowest goes first. So nothing overtakes those with 0.
+    Attributes:
+        header: MessagePack bytes.
+        buffers: C-contiguous arrays, which must not be modified until the message is released.
+        on_release: Called when the buffers are no longer needed. If they are shared rather than copied, this happens
+            when the receiver releases them, possibly long after sending.
+        on_sent: Called when the whole message has left this peer, as far as the transport can tell.
+        priority: Messages queued for a slow link are sent lowest value first, so 0 is never overtaken.
     """
 
     header: bytes
@@ -33,42 +35,44 @@ class Message:
 
     @property
     def nbytes(self) -> int:
-        """Header and payload bytes, what bounds and counters count."""
+        """The size of the header plus the payload in bytes, as counted by queue limits and metrics."""
         return len(self.header) + sum([buffer.nbytes for buffer in self.buffers])
 
     def sent(self) -> None:
-        """It is not here any more. The second call does nothing."""
-        done, self.on_sent = self.on_sent, None
-        if done is not None:
-            done()
+        """Mark the message as sent and run `on_sent`. Idempotent."""
+        callback, self.on_sent = self.on_sent, None
+        if callback is not None:
+            callback()
 
     def release(self) -> None:
-        """Lets go of the buffers, and of what has not left. The second call does nothing."""
+        """Drop the buffers and run `on_release`, after `on_sent` if that has not run yet. Idempotent."""
         self.sent()
-        done, self.on_release, self.buffers = self.on_release, None, ()
-        if done is not None:
-            done()
+        callback, self.on_release, self.buffers = self.on_release, None, ()
+        if callback is not None:
+            callback()
 
 
 class Transport(Protocol):
-    """One peer's way to all others. Sends may come from any thread, `recv` from one thread at a time.
+    """One peer's endpoint for exchanging messages with all other peers.
 
-    Messages of one sender to one receiver arrive in order, each at most once; one of a lower `priority` may overtake.
+    Any thread may send, but only one thread at a time may call `recv`. Messages from one sender to one receiver arrive
+    at most once and in order, except that a message may overtake those with a higher `priority` value.
     """
 
     @property
     def address(self) -> PeerId: ...
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        """Hands the message over; never waits.
+        """Queue a message for a peer without blocking. If this raises, the caller still owns the message.
 
-        Raises: OutboxFull when more than the byte bound of this pair is not yet received (one message of any size is
-        always taken when nothing else is under way); Unreachable when there is no such peer. In both cases the
-        message stays the caller's.
+        Raises:
+            OutboxFull: The bytes in flight to this peer would exceed the limit. A message of any size is accepted when
+                nothing else is in flight.
+            Unreachable: The peer does not exist or has disconnected.
         """
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
-        """The next message and its sender; None after `timeout` seconds or once the transport is closed."""
+        """Return the next (sender, message), or None after `timeout` seconds or once the transport is closed."""
 
     def close(self) -> None:
-        """Ends this peer: waiting `recv` calls return, what is queued here is released, later sends to it raise."""
+        """Close the transport, waking any blocked `recv` and releasing queued messages. Later sends to it fail."""

@@ -1,4 +1,4 @@
-"""What `ZmqTransport` keeps of each peer, and of each message whose buffers libzmq still reads."""
+"""Per-peer and per-message bookkeeping for `ZmqTransport`."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from ps.types import Array, PeerId
 
 @dataclass(eq=False)
 class Way:
-    """A way to one peer: its socket, and what of it is not yet sent."""
+    """The socket, liveness state and send queue for one peer."""
 
     to: PeerId
     socket: zmq.Socket[bytes]
-    prefix: tuple[bytes, ...]  # the routing id, where the socket serves many peers
+    prefix: tuple[bytes, ...]  # the peer's routing id on a shared ROUTER socket; otherwise empty
     endpoint: str = ""
     monitor: zmq.Socket[bytes] | None = None
-    looked_at: float = 0.0  # when its monitor was last read
-    down_since: float = float("inf")  # infinity: it is connected
+    looked_at: float = 0.0  # when the monitor was last polled
+    down_since: float = float("inf")  # infinity while connected
     has_been_up: bool = False
-    queued_bytes: int = 0  # of buffers that libzmq still reads
+    queued_bytes: int = 0  # size of the messages whose buffers libzmq still holds
     allowance: Allowance = field(default_factory=Allowance)
-    backlog: Backlog = field(default_factory=Backlog)  # those that libzmq has not got yet, as nothing overtakes there
+    backlog: Backlog = field(default_factory=Backlog)  # held back for prioritization, because libzmq's queue is FIFO
 
 
 @dataclass(eq=False)
 class Flight:
-    """A message whose buffers libzmq still reads."""
+    """A message sent without copying, whose buffers libzmq has not finished reading."""
 
     message: Message
     way: Way
     nbytes: int
-    left: int  # buffers
+    left: int  # buffers that libzmq still holds
     views: list[weakref.ref[Array]] = field(default_factory=list)

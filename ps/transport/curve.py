@@ -1,7 +1,7 @@
-"""CURVE on sockets of libzmq: who dials proves that it has the cluster's key, and everything is encrypted.
+"""CURVE encryption and authentication of ZeroMQ connections with the cluster key.
 
-A server asks the `Door` about each dialer's public key (ZAP, RFC 27). It is answered in the thread that receives, so no
-second one competes for the interpreter's lock; a handshake then waits at most for the message that is being handled.
+libzmq asks the `Authenticator` to approve each client's public key (ZAP, RFC 27). The receiving thread answers these
+requests, so no extra thread competes for the GIL; a handshake waits at most until the current message is handled.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from zmq.utils import z85
 
 from ps.transport.key import Key
 
-PLACE = "inproc://zeromq.zap.01"  # where libzmq asks, one for each context
-OVERHEAD_BYTES = 64  # more than a sealed frame is longer than what is in it
+PLACE = "inproc://zeromq.zap.01"  # libzmq's fixed per-context endpoint for authentication requests
+OVERHEAD_BYTES = 64  # upper bound on the bytes that encryption adds to a frame
 DOMAIN = b"ps"
-HANDSHAKE_S = 5  # who has not proved in so long that it has the key is cut off, with all that it has sent
+HANDSHAKE_S = 5  # a client that has not authenticated by then is disconnected and its data discarded
 NOBLOCK, POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 
 
 def lock(socket: zmq.Socket[bytes], key: Key) -> None:
-    """Before it is bound: only who has the key gets in, and nobody where there is no `Door`."""
+    """Require the cluster key on a socket before binding it. Without an `Authenticator`, all clients are rejected."""
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.servers.secret)
     socket.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_S * 1000)
@@ -30,30 +30,30 @@ def lock(socket: zmq.Socket[bytes], key: Key) -> None:
 
 
 def unlock(socket: zmq.Socket[bytes], key: Key) -> None:
-    """Before it dials a server that is locked."""
+    """Set a client socket's CURVE credentials before it connects to a server that requires the cluster key."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, key.servers.public)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, key.dialers.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.dialers.secret)
 
 
 class Door:
-    """Tells libzmq who may come in. For one thread at a time; made before anybody can dial."""
+    """ZAP handler that admits only clients with the cluster key. Create it before binding; it is not thread-safe."""
 
     def __init__(self, context: zmq.Context[Any], key: Key) -> None:
-        self._admitted = z85.decode(key.dialers.public)
+        self._client_public_key = z85.decode(key.dialers.public)
         self._socket: zmq.Socket[bytes] = context.socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
         self._socket.bind(PLACE)
         self.fd: int = self._socket.FD
 
     def answer(self) -> None:
-        """Answers all that was asked; never waits."""
+        """Answer all pending authentication requests without blocking."""
         while int(self._socket.getsockopt(zmq.EVENTS)) & POLLIN:
             version, request, _, _, _, mechanism, *credentials = self._socket.recv_multipart(NOBLOCK)
-            admitted = mechanism == b"CURVE" and credentials == [self._admitted]
+            admitted = mechanism == b"CURVE" and credentials == [self._client_public_key]
             status = (b"200", b"") if admitted else (b"400", b"another key")
             self._socket.send_multipart([version, request, *status, b"", b""], NOBLOCK)
 
     def close(self) -> None:
-        """Nobody comes in any more."""
+        """Close the handler, after which all new clients are rejected."""
         self._socket.close()

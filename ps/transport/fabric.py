@@ -1,12 +1,12 @@
-"""Large buffers of other hosts, read by their cards where they lie (RDMA).
+"""Zero-copy transfer of large buffers between hosts with RDMA reads.
 
-As between neighbours (`lending`) a message carries places, here with the key that lets a card read there. Who receives
-it reads the bytes into a buffer of its own, and then says up to which number it has read: the last word holds for all
-before it, so none that is lost matters. Messages behind one that is being read wait for it.
+As in `shm_buffers`, a message carries a descriptor with buffer locations instead of the data; here, each location
+includes an RDMA key. The receiver reads the data into its own buffers and acknowledges a sequence number.
+Acknowledgments are cumulative, so losing one is harmless. Later messages wait for the read, which preserves order.
 
-Nobody sees from here whether a process on another host has ended. Who cannot be reached for long is given up: a word
-beside the buffers says so, and then they are used again. Whoever reads a buffer reads that word last, and takes the
-message only if it still is 0.
+A sender cannot observe the exit of a remote process. If a receiver stays unreachable, the sender sets a revocation flag
+in its own memory and then reuses the buffers. A receiver reads this flag after the data and accepts the message only if
+the flag is still 0.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from ps.types import Array, PeerId
 log = logging.getLogger("ps")
 
 PROVIDERS = "verbs;ofi_rxm", "efa", "cxi"
-PROVIDER = "PS_FABRIC"  # variable: one provider, for processes of this host, too
-NAME_BYTES = 64  # of a card, for others
-READ_S = 10.0  # a message whose buffers take longer is lost
-ERRORS_MAX = 3  # after so many lost messages, one behind the other, the next ones travel whole
-ASK_S = 1.0  # who says nothing of what it was lent is asked so often
-GONE_S = 10.0  # and given up when it cannot be reached for so long
-WORD = struct.Struct("<QQ")  # behind the note: address and key of the word
-PLACE = struct.Struct("<IQQQ")  # which buffer of the message, its address, its key, its bytes
+PROVIDER = "PS_FABRIC"  # environment variable that forces a provider, even for peers on this host
+NAME_BYTES = 64  # maximum length of a libfabric endpoint address
+READ_S = 10.0  # a message whose read takes longer is dropped
+ERRORS_MAX = 3  # consecutive failed reads before falling back to the socket
+ASK_S = 1.0  # interval between requests for an overdue acknowledgment
+GONE_S = 10.0  # an unreachable peer's buffers are revoked after this much silence
+WORD = struct.Struct("<QQ")  # follows the descriptor header: address and key of the revocation flag
+PLACE = struct.Struct("<IQQQ")  # buffer index in the message, address, key, size in bytes
 
 
 class Reading:
-    """A message whose buffers are on their way."""
+    """A received message whose buffers are being fetched by RDMA."""
 
-    def __init__(self, far: Far, number: int, message: Message) -> None:
-        self.far, self.number, self.message = far, number, message
+    def __init__(self, peer: Far, number: int, message: Message) -> None:
+        self.far, self.number, self.message = peer, number, message
         self.buffers: list[Buffer] = []
         self.is_over, self.error = False, ""
         self.began = time.monotonic()
@@ -55,27 +55,27 @@ class Reading:
 
 
 class Card:
-    """Lets others read our region, and reads theirs."""
+    """An RDMA NIC that exposes this process's shared region to peers and reads from theirs."""
 
     def __init__(self, region: Region) -> None:
-        """Raises: ConfigError where there is no card, or nothing to use it with."""
+        """Open the first usable provider, or raise ConfigError if libfabric or an RDMA device is missing."""
         try:
             from ps.transport import _fabric
         except ImportError:
             raise ConfigError(
-                "transport: fabric: expected libfabric, here and when ps was built, got none; apt-get install "
-                "libfabric-dev, then make native"
+                "transport: fabric requires libfabric at build time and at run time. Run `apt-get install "
+                "libfabric-dev` and then `make native`, or use `--transport auto`."
             ) from None
-        chosen = os.environ.get(PROVIDER, "")
-        self.is_alone = bool(chosen)  # for all peers
+        forced_provider = os.environ.get(PROVIDER, "")
+        self.is_alone = bool(forced_provider)  # use RDMA even for peers on this host
         self._region, self._pool = region, Pool(region.empty)
-        self._pieces: set[int] = set()  # that others may read
-        self._is_broken = False  # it takes no more memory
-        self._readings: dict[int, Reading] = {}
+        self._registered_segments: set[int] = set()  # segments of the region that are registered with the NIC
+        self._registration_failed = False  # memory registration has failed
+        self._pending_reads: dict[int, Reading] = {}
         self._last_id = 0
-        self._lines: dict[PeerId, deque[Reading | Message]] = {}  # what came from whom, in order
+        self._receive_queues: dict[PeerId, deque[Reading | Message]] = {}  # per sender, in arrival order
         errors = []
-        for provider in (chosen,) if chosen else PROVIDERS:
+        for provider in (forced_provider,) if forced_provider else PROVIDERS:
             try:
                 self._fabric = _fabric.Fabric(provider)
                 break
@@ -83,31 +83,34 @@ class Card:
                 errors.append(f"{provider}: {error}")
         else:
             raise ConfigError(
-                f"transport: fabric: expected a card that libfabric can use, got none ({'; '.join(errors)}); look at "
-                f"fi_info; transport=auto goes without"
+                f"transport: No RDMA device found ({'; '.join(errors)}). Check `fi_info`, or use `--transport auto`."
             )
         self.name: bytes = self._fabric.name
         self.fd: int = self._fabric.fileno()
 
     def connect(self, token: bytes, name: bytes) -> Far | None:
-        """The process with this card; None: ours does not reach it."""
+        """Return a peer for the libfabric address `name`, or None if this NIC cannot reach it."""
         try:
             return Far(self, self._region, token, self._fabric.connect(name))
         except RuntimeError:
             return None
 
-    def place(self, array_at: int) -> tuple[int, int]:
-        """Key and address of a place in our region. Raises: RuntimeError where the card takes no more memory."""
-        piece = array_at // PIECE_BYTES
-        if piece not in self._pieces:
-            start = piece * PIECE_BYTES
+    def place(self, offset: int) -> tuple[int, int]:
+        """Return the RDMA (key, address) of an offset in the region, registering its segment if needed.
+
+        Raises:
+            RuntimeError: The NIC cannot register more memory.
+        """
+        segment = offset // PIECE_BYTES
+        if segment not in self._registered_segments:
+            start = segment * PIECE_BYTES
             self._fabric.add(self._region.address + start, min(PIECE_BYTES, self._region.size - start))
-            self._pieces.add(piece)
-        return self._fabric.place(self._region.address + array_at)
+            self._registered_segments.add(segment)
+        return self._fabric.place(self._region.address + offset)
 
     def takes(self, message: Message) -> bool:
-        """Others can read the large buffers of this message."""
-        if self._is_broken or not large_in(self._region, message):
+        """Return whether peers can read all large buffers of a message by RDMA, registering memory as needed."""
+        if self._registration_failed or not large_in(self._region, message):
             return False
         try:
             for buffer in message.buffers:
@@ -117,198 +120,203 @@ class Card:
                 if start >= 0:
                     self.place(start)
         except RuntimeError as error:
-            self._is_broken = True
-            log.warning("RDMA: expected more memory that a card may read, got %s; look at ulimit -l", error)
+            self._registration_failed = True
+            log.warning("RDMA memory registration failed (%s); using sockets instead. Check `ulimit -l`.", error)
             return False
         return True
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def read(self, sender: PeerId, reading: Reading, places: list[tuple[int, ...]], word: tuple[int, int]) -> None:
-        """Begins to fetch the buffers of a message."""
-        parts, buffers = [], list(reading.message.buffers)
+    def read(
+        self, sender: PeerId, pending: Reading, locations: list[tuple[int, ...]], revocation_flag: tuple[int, int]
+    ) -> None:
+        """Start fetching a message's buffers. `poll_completed` delivers the result."""
+        transfers, buffers = [], list(pending.message.buffers)
         try:
-            for index, address, key, nbytes in places:
+            for index, address, key, nbytes in locations:
                 buffer = self._pool.take("uint8", nbytes)
                 start = self._region.place_of(buffer.array)
                 if start < 0:
-                    raise RuntimeError("no room in the region")
-                reading.buffers.append(buffer)
+                    raise RuntimeError("the shared memory region is full")
+                pending.buffers.append(buffer)
                 buffers.insert(index, buffer.array)
                 self.place(start)
-                parts.append((self._region.address + start, nbytes, address, key))
-            reading.message = Message(reading.message.header, buffers)
+                transfers.append((self._region.address + start, nbytes, address, key))
+            pending.message = Message(pending.message.header, buffers)
             self._last_id += 1
-            self._fabric.read(self._last_id, reading.far.address, parts, word)
-            self._readings[self._last_id] = reading
+            self._fabric.read(self._last_id, pending.far.address, transfers, revocation_flag)
+            self._pending_reads[self._last_id] = pending
         except RuntimeError as error:
-            reading.is_over, reading.error = True, str(error)
-        self._lines.setdefault(sender, deque()).append(reading)
+            pending.is_over, pending.error = True, str(error)
+        self._receive_queues.setdefault(sender, deque()).append(pending)
 
     def waits(self, sender: PeerId, message: Message) -> bool:
-        """The message comes behind one that is being read, and is kept until then."""
-        if sender not in self._lines:
+        """Queue a message if an earlier one from its sender is still being read, and return whether it was queued."""
+        if sender not in self._receive_queues:
             return False
-        self._lines[sender].append(message)
+        self._receive_queues[sender].append(message)
         return True
 
     def arrived(self) -> Iterator[tuple[PeerId, Message | None, Far | None]]:
-        """Messages that can be received now, and processes that want to know how far they are read."""
+        """Yield (sender, message, peer to acknowledge) for each message that is no longer waiting for a read.
+
+        The message is None if its read failed. The peer is None if the message needed no read.
+        """
         for number, error in self._fabric.done():
-            reading = self._readings.pop(number)
-            reading.is_over, reading.error = True, error
-            if reading.is_given_up:
-                self._pool.release(reading.buffers)
+            pending = self._pending_reads.pop(number)
+            pending.is_over, pending.error = True, error
+            if pending.is_given_up:
+                self._pool.release(pending.buffers)
         now = time.monotonic()
-        for sender, line in list(self._lines.items()):
-            while line:
-                first = line[0]
+        for sender, queue in list(self._receive_queues.items()):
+            while queue:
+                first = queue[0]
                 if isinstance(first, Message):
                     yield sender, first, None
                 elif not first.is_over and now - first.began < READ_S:
                     break
                 else:
-                    yield sender, self._finished(sender, first), first.far
-                line.popleft()
-            if not line:
-                del self._lines[sender]
+                    yield sender, self._finish_read(sender, first), first.far
+                queue.popleft()
+            if not queue:
+                del self._receive_queues[sender]
 
-    def _finished(self, sender: PeerId, reading: Reading) -> Message | None:
-        """The message; None: it is lost."""
-        far = reading.far
-        far.reading.discard(reading.number)
-        if reading.is_over and not reading.error:
-            far.errors = 0
-            reading.message.on_release = partial(self._pool.release, reading.buffers)
-            return reading.message
-        far.errors += 1
-        why = reading.error or f"nothing for {READ_S:g} s"
-        log.warning("%s: expected to read its memory by RDMA, got %s: a message is lost", sender, why)
-        if reading.is_over:
-            self._pool.release(reading.buffers)
+    def _finish_read(self, sender: PeerId, pending: Reading) -> Message | None:
+        """Finish a completed or timed-out read and return its message, or None if the read failed."""
+        peer = pending.far
+        peer.reading.discard(pending.number)
+        if pending.is_over and not pending.error:
+            peer.errors = 0
+            pending.message.on_release = partial(self._pool.release, pending.buffers)
+            return pending.message
+        peer.errors += 1
+        reason = pending.error or f"timed out after {READ_S:g} s"
+        log.warning("RDMA read from %s failed (%s). The message was dropped.", sender, reason)
+        if pending.is_over:
+            self._pool.release(pending.buffers)
         else:
-            reading.is_given_up = True  # the card may still write there
+            pending.is_given_up = True  # the NIC may still write to the buffers, so they cannot be reused yet
         return None
 
     def close(self) -> None:
-        """Nobody reads here any more."""
+        """Close the endpoint, which ends remote access to this process's memory."""
         self._fabric.close()
 
 
 class Far:
-    """A process on another host whose card reaches ours; as `lending.Neighbour`."""
+    """A process that exchanges buffers with this one by RDMA; the remote counterpart of `ShmPeer`."""
 
     KIND = FAR
 
-    def __init__(self, card: Card, region: Region, token: bytes, address: int) -> None:
+    def __init__(self, device: Card, region: Region, token: bytes, address: int) -> None:
         self.token, self.address = token, address
-        self.reading: set[int] = set()  # numbers of what we read there
-        self.errors = 0  # lost, one behind the other
-        self._last_taken = 0
-        self._card, self._region, self._reads = card, region, False
-        self._word_at = region.take(8)
-        self._lent: dict[int, Message] = {}
-        self._last_lent = time.monotonic_ns() // 1000  # above all that an earlier one for this process has had
-        self._heard_at = self._asked_at = time.monotonic()
+        self.reading: set[int] = set()  # sequence numbers of the reads in progress
+        self.errors = 0  # consecutive failed reads
+        self._last_received = 0
+        self._device, self._region, self._is_reader = device, region, False
+        self._flag_offset = region.take(8)
+        self._outstanding: dict[int, Message] = {}
+        self._last_sent = time.monotonic_ns() // 1000  # exceeds any number used on an earlier connection to this peer
+        self._acked_at = self._probed_at = time.monotonic()
         self.unseen_bytes = 0
 
-    # ---- what it reads here -----------------------------------------------------------------------------------------
+    # ---- sending ----
 
     def has_table(self, _: int) -> None:
-        """It has said that it reads here."""
-        if self._word_at >= 0 and not self._reads:
-            self._region.words(self._word_at, 1)[0] = 0
-            self._reads = True
+        """Enable zero-copy sends once the peer has confirmed that it can read this process's memory."""
+        if self._flag_offset >= 0 and not self._is_reader:
+            self._region.words(self._flag_offset, 1)[0] = 0
+            self._is_reader = True
 
     @property
     def is_reader(self) -> bool:
-        """It can read here."""
-        return self._reads
+        """Whether the peer can currently read this process's memory."""
+        return self._is_reader
 
     def reads(self, message: Message) -> bool:
-        """See `Neighbour`."""
-        return self._reads and self._card.takes(message)
+        """Return whether the peer can fetch this message's large buffers by RDMA."""
+        return self._is_reader and self._device.takes(message)
 
     def lend(self, message: Message, send: Callable[[Message], object]) -> None:
-        """See `Neighbour`."""
-        number = self._last_lent + 1
-        key, address = self._card.place(self._word_at)
+        """Send the locations of a message's large buffers, and retain the message until it is acknowledged."""
+        number = self._last_sent + 1
+        key, address = self._device.place(self._flag_offset)
 
-        def place(index: int, buffer: Array) -> bytes:
-            key, address = self._card.place(self._region.place_of(buffer))
+        def pack_location(index: int, buffer: Array) -> bytes:
+            key, address = self._device.place(self._region.place_of(buffer))
             return PLACE.pack(index, address, key, buffer.nbytes)
 
         head = NOTE.pack(self._region.token, self.token, number) + WORD.pack(address, key)
-        placed = with_places(message, head, place)
-        if not self._lent:
-            self._heard_at = time.monotonic()
-        self._last_lent, self._lent[number] = number, message
+        descriptor_message = with_places(message, head, pack_location)
+        if not self._outstanding:
+            self._acked_at = time.monotonic()
+        self._last_sent, self._outstanding[number] = number, message
         self.unseen_bytes += message.nbytes
         try:
-            send(placed)
+            send(descriptor_message)
         except (OutboxFull, Unreachable):
-            self.unseen_bytes -= self._lent.pop(number).nbytes
+            self.unseen_bytes -= self._outstanding.pop(number).nbytes
             raise
         message.sent()
 
     def nudge(self, send: Callable[[Message], object]) -> None:
-        """See `Neighbour`."""
-        if (now := time.monotonic()) - self._asked_at >= ASK_S:
-            self._asked_at, self._last_lent = now, self._last_lent + 1
-            note = NOTE.pack(self._region.token, self.token, self._last_lent)
-            send(Message(b"", [np.frombuffer(note, np.uint8)]))
+        """Request an acknowledgment with an empty descriptor, at most once per `PROBE_INTERVAL_S`."""
+        if (now := time.monotonic()) - self._probed_at >= ASK_S:
+            self._probed_at, self._last_sent = now, self._last_sent + 1
+            descriptor = NOTE.pack(self._region.token, self.token, self._last_sent)
+            send(Message(b"", [np.frombuffer(descriptor, np.uint8)]))
 
     @property
     def lends(self) -> bool:
-        """It has not read everything yet."""
-        return bool(self._lent)
+        """Whether any message sent to the peer is unacknowledged."""
+        return bool(self._outstanding)
 
     @property
     def is_silent(self) -> bool:
-        """It should be asked what it has read."""
-        return self.lends and time.monotonic() - max(self._heard_at, self._asked_at) >= ASK_S
+        """Whether an acknowledgment is overdue, so that the peer should be probed."""
+        return self.lends and time.monotonic() - max(self._acked_at, self._probed_at) >= ASK_S
 
     @property
     def is_gone(self) -> bool:
-        """It has said nothing for so long that it is given up, if it cannot be reached either."""
-        return time.monotonic() - self._heard_at >= GONE_S
+        """Whether the peer has been silent long enough to revoke its buffers if it is also unreachable."""
+        return time.monotonic() - self._acked_at >= GONE_S
 
     def has_read(self, number: int) -> None:
-        """It has read all up to this number; 0: and wants whole messages from now on."""
-        self._heard_at = time.monotonic()
-        self._reads &= number > 0
-        for one in [one for one in self._lent if one <= number or not number]:
-            message = self._lent.pop(one)
+        """Release all messages up to an acknowledged sequence number. 0 releases all and disables RDMA sends."""
+        self._acked_at = time.monotonic()
+        self._is_reader &= number > 0
+        for acked in [acked for acked in self._outstanding if acked <= number or not number]:
+            message = self._outstanding.pop(acked)
             self.unseen_bytes -= message.nbytes
             message.release()
 
     def end(self) -> None:
-        """It is given up, or this side closes."""
-        if self._reads:
-            self._region.words(self._word_at, 1)[0] = 1  # before anything is written
+        """Revoke and release all outstanding buffers, because the peer is lost or this transport is closing."""
+        if self._is_reader:
+            self._region.words(self._flag_offset, 1)[0] = 1  # set the flag before any buffer can be reused
         self.has_read(0)
 
-    # ---- what we read there -----------------------------------------------------------------------------------------
+    # ---- receiving ----
 
     def take(self, sender: PeerId, message: Message) -> bool:
-        """Begins to read a message. True: it wants to know now how far we are."""
-        note, *buffers = message.buffers
-        _, _, number = NOTE.unpack_from(note.data)
-        if number <= self._last_taken:
+        """Start reading the buffers that a message describes. Return True if it is a probe to acknowledge now."""
+        descriptor, *buffers = message.buffers
+        _, _, number = NOTE.unpack_from(descriptor.data)
+        if number <= self._last_received:
             return False
-        self._last_taken = number
-        places = note.data[NOTE.size + WORD.size :]
-        if len(note) < NOTE.size + WORD.size or len(places) % PLACE.size:
+        self._last_received = number
+        locations = descriptor.data[NOTE.size + WORD.size :]
+        if len(descriptor) < NOTE.size + WORD.size or len(locations) % PLACE.size:
             return True
-        address, key = WORD.unpack_from(note.data, NOTE.size)
+        address, key = WORD.unpack_from(descriptor.data, NOTE.size)
         self.reading.add(number)
-        found: list[tuple[Any, ...]] = list(PLACE.iter_unpack(places))
-        self._card.read(sender, Reading(self, number, Message(message.header, buffers)), found, (address, key))
+        entries: list[tuple[Any, ...]] = list(PLACE.iter_unpack(locations))
+        self._device.read(sender, Reading(self, number, Message(message.header, buffers)), entries, (address, key))
         return False
 
     @property
     def read_up_to(self) -> int:
-        """What `has_read` of the other side is to hear."""
+        """The cumulative acknowledgment to send to the peer, or 0 to make it fall back to the socket."""
         if self.errors >= ERRORS_MAX and not self.reading:
             return 0
-        return min(self.reading, default=self._last_taken + 1) - 1
+        return min(self.reading, default=self._last_received + 1) - 1

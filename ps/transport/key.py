@@ -1,7 +1,7 @@
-"""The key of a cluster: one file on every host. Who has it belongs to the cluster.
+"""The cluster key: a secret file, copied to every host, that grants access to the cluster.
 
-It holds an EC private key and its own certificate. The control plane shows and demands that certificate (mutual TLS);
-the pairs of the data plane (CURVE) are derived from the private key.
+The file holds an EC private key and its self-signed certificate. The control plane uses the certificate for mutual TLS,
+and the data plane derives its CURVE key pairs from the private key.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from dataclasses import dataclass, field
 
 from ps.errors import ConfigError
 
-NAME = "ps"  # whom the certificate is made out to
+NAME = "ps"  # subject name of the certificate
 FILE_BYTES_MAX = 64 << 10
 VARIABLE = "PS_KEY"
 MODE = 0o600
-REMEDY = "make one with psctl key FILE and copy it to every host"
+REMEDY = "Create a key with `psctl key FILE` and copy it to every host."
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----\n?", re.DOTALL)
 
 
 class OtherKey(ConfigError):
-    """The two ends of a connection have different keys, or one of them has none."""
+    """The two ends of a connection have different cluster keys, or only one has a key."""
 
 
 @dataclass(frozen=True)
 class CurvePair:
-    """Keys of one side of the data plane, as libzmq spells them (Z85)."""
+    """A Z85-encoded CURVE key pair for one side of a data-plane connection."""
 
     public: bytes
     secret: bytes = field(repr=False)
@@ -39,13 +39,20 @@ class CurvePair:
 
 @dataclass(frozen=True)
 class Key:
-    """What was read from a key file.
+    """A loaded cluster key.
 
-    Every server has the pair `servers`, everybody who dials one has `dialers`: whoever could be given a pair of its
-    own has the file, from which all are made.
+    All servers share one CURVE pair and all clients another. Per-peer pairs would add no security, because every peer
+    has the file from which they would be derived.
+
+    Attributes:
+        path: Absolute path of the key file, for passing to child processes.
+        private_pem: The private key in PEM format.
+        certificate_pem: The self-signed certificate in PEM format.
+        servers: The CURVE pair of listening sockets.
+        dialers: The CURVE pair of connecting sockets.
     """
 
-    path: str  # absolute: for the processes that this one starts
+    path: str
     private_pem: bytes = field(repr=False)
     certificate_pem: bytes = field(repr=False)
     servers: CurvePair
@@ -53,35 +60,38 @@ class Key:
 
     @property
     def certificate(self) -> bytes:
-        """As it travels (DER)."""
+        """The certificate in DER format, as sent in a TLS handshake."""
         return base64.b64decode(b"".join(self.certificate_pem.split(b"-----")[2].split()))
 
 
 def make_key(path: str) -> None:
-    """Writes a new key to a new file that only its owner may read. Raises: ConfigError naming the file."""
+    """Generate a cluster key and write it to a new file that only its owner can read.
+
+    Raises:
+        ConfigError: The file already exists or cannot be written.
+    """
     content = _new_pem()
     try:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
     except FileExistsError:
         raise ConfigError(
-            f"{path}: expected a name that is free, got a file that exists; choose another name: a key is not "
-            "overwritten, as whoever has a copy of it could not join any more"
+            f"{path} already exists. Choose another path: overwriting a key would lock out every host that has a copy."
         ) from None
     except OSError as error:
-        raise ConfigError(f"{path}: expected a place for a new file, got {error.strerror}; choose another") from None
+        raise ConfigError(f"Cannot create key file {path}: {error.strerror}. Choose another path.") from None
     try:
         with os.fdopen(fd, "wb") as file:
-            os.fchmod(fd, MODE)  # whatever the umask
+            os.fchmod(fd, MODE)  # override the umask
             file.write(content)
     except BaseException as error:
         os.unlink(path)
         if not isinstance(error, OSError):
             raise
-        raise ConfigError(f"{path}: expected room for a file of {len(content)} bytes, got {error.strerror}") from None
+        raise ConfigError(f"Cannot write key file {path} ({len(content)} bytes): {error.strerror}.") from None
 
 
 def hidden(content: bytes) -> str:
-    """The path of a file without a name, which is gone with this process; its other processes may read it."""
+    """Store `content` in an anonymous file and return a path that child processes can read until this one exits."""
     try:
         fd = os.memfd_create("ps key")
     except (AttributeError, OSError):  # some Python builds and sandboxes lack memfd_create
@@ -94,14 +104,19 @@ def hidden(content: bytes) -> str:
 
 
 def hidden_key() -> str:
-    """The path of a new key for a run that needs none afterwards."""
+    """Generate a temporary cluster key that exists only while this process runs, and return its path."""
     return hidden(_new_pem())
 
 
 def read_key(path: str, what: str = "--key") -> Key:
-    """The key in a file. what: the flag or variable that names it.
+    """Load and validate a cluster key file.
 
-    Raises: ConfigError naming the file when there is none, when others may read it, or when it holds something else.
+    Args:
+        path: The key file.
+        what: The flag or environment variable that supplied the path, for error messages.
+
+    Raises:
+        ConfigError: The file is unreadable, accessible to other users, or not a valid key.
     """
     content = _read(path, what)
     private_pem, certificate_pem, secret = _parse(content, f"{what}: {path}")
@@ -110,58 +125,65 @@ def read_key(path: str, what: str = "--key") -> Key:
 
 
 def key_in(path: str | None, what: str = "--key") -> Key | None:
-    """As `read_key`, where no file is no key."""
+    """Load a cluster key with `read_key`, or return None if `path` is None."""
     return None if path is None else read_key(path, what)
 
 
 def key_of_environment(path: str | None = None) -> Key | None:
-    """The key in this file, else in that of PS_KEY; None without either. Raises: as `read_key`."""
+    """Load the cluster key from `path`, or else from the file named by PS_KEY. Return None if neither is set.
+
+    Raises:
+        ConfigError: The file is unreadable, accessible to other users, or not a valid key.
+    """
     if path is not None:
         return read_key(path, "key")
     return key_in(os.environ.get(VARIABLE) or None, f"environment variable {VARIABLE}")
 
 
-def _read(path: str, what: str) -> bytes:
+def _read(path: str, source: str) -> bytes:
     try:
-        # O_NONBLOCK: a pipe without a writer is refused below, not waited for.
+        # O_NONBLOCK keeps `open` from hanging on a FIFO without a writer, which is rejected below.
         with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
-            state = os.fstat(file.fileno())
-            if not stat.S_ISREG(state.st_mode):
-                raise ConfigError(f"{what}: {path}: expected a key file, got something that is no file; {REMEDY}")
-            # Where root gives a file to a service that is another user, its group may read it: a mounted Secret.
-            given = state.st_uid == 0 != os.geteuid()
-            if (mode := stat.S_IMODE(state.st_mode)) & (0o037 if given else 0o077):
+            file_stat = os.fstat(file.fileno())
+            if not stat.S_ISREG(file_stat.st_mode):
+                raise ConfigError(f"{source}: {path} is not a regular file. {REMEDY}")
+            # A non-root service may read a root-owned key through its group, as with a Kubernetes Secret.
+            is_provisioned = file_stat.st_uid == 0 != os.geteuid()
+            if (mode := stat.S_IMODE(file_stat.st_mode)) & (0o037 if is_provisioned else 0o077):
                 raise ConfigError(
-                    f"{what}: {path}: expected a file that only its owner may read, got mode {mode:04o}; "
-                    f"chmod {MODE:o} {path}, and make a new key if somebody may have read it"
+                    f"{source}: {path} is accessible to other users (mode {mode:04o}). "
+                    f"Run `chmod {MODE:o} {path}`, and replace the key if it may have been exposed."
                 )
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
-        raise ConfigError(f"{what}: {path}: expected a key file, got {error.strerror or error}; {REMEDY}") from None
+        raise ConfigError(f"{source}: Cannot read key file {path}: {error.strerror or error}. {REMEDY}") from None
 
 
-def _parse(content: bytes, what: str) -> tuple[bytes, bytes, bytes]:
-    """Private key and certificate as PEM, and the private number. Raises: ConfigError."""
-    from cryptography import x509  # late: who has no key does not pay for it
+def _parse(content: bytes, source: str) -> tuple[bytes, bytes, bytes]:
+    """Return a key file's private key PEM, certificate PEM and private scalar, or raise ConfigError."""
+    from cryptography import x509  # imported lazily, so that runs without a key start faster
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
     blocks = {block[1]: block[0] for block in _BLOCK.finditer(content)}
     private_pem, certificate_pem = blocks.get(b"PRIVATE KEY", b""), blocks.get(b"CERTIFICATE", b"")
-    expected = "expected a private key and its certificate, as psctl key makes them"
+    invalid = f"{source} is not a valid key file"
     if not private_pem or not certificate_pem:
-        found = b", ".join(blocks).decode() or "no PEM"
-        raise ConfigError(f"{what}: {expected}, got {len(content)} bytes with {found}; {REMEDY}")
+        block_names = b", ".join(blocks).decode() or "no PEM"
+        raise ConfigError(
+            f"{invalid}: expected a private key and its certificate, "
+            f"got {len(content)} bytes with {block_names}. {REMEDY}"
+        )
     try:
         private = load_pem_private_key(private_pem, None)
         certified = x509.load_pem_x509_certificate(certificate_pem).public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # its text could quote the file
-        raise ConfigError(f"{what}: {expected}, got damaged PEM ({type(error).__name__}); {REMEDY}") from None
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # omit its text, which could quote the secret
+        raise ConfigError(f"{invalid}: the PEM data cannot be parsed ({type(error).__name__}). {REMEDY}") from None
     if not isinstance(private, ec.EllipticCurvePrivateKey) or not isinstance(private.curve, ec.SECP256R1):
-        raise ConfigError(f"{what}: {expected}, got a private key of another kind; {REMEDY}")
+        raise ConfigError(f"{invalid}: the private key is not an EC P-256 key. {REMEDY}")
     if private.public_key() != certified:
-        raise ConfigError(f"{what}: {expected}, got the certificate of another key; {REMEDY}")
+        raise ConfigError(f"{invalid}: the certificate belongs to another key. {REMEDY}")
     return private_pem, certificate_pem, private.private_numbers().private_value.to_bytes(32, "big")
 
 
@@ -181,7 +203,7 @@ def _new_pem() -> bytes:
         .issuer_name(name)
         .public_key(private.public_key())
         .serial_number(x509.random_serial_number())
-        # A key is thrown away by making another one, not by a date; and clocks of hosts may be wrong.
+        # The certificate never expires: keys are retired by replacing them, and host clocks may be wrong.
         .not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
         .not_valid_after(datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), critical=False)
@@ -201,6 +223,6 @@ def _curve_pair(secret: bytes, purpose: bytes) -> CurvePair:
 
 
 def hkdf_sha256(secret: bytes, purpose: bytes) -> bytes:
-    """32 bytes for one purpose. Source: RFC 5869, without salt, one block of output."""
+    """Derive a 32-byte key for `purpose` from `secret` with HKDF-SHA256 (RFC 5869, no salt, one output block)."""
     extracted = hmac.digest(bytes(hashlib.sha256().digest_size), secret, "sha256")
     return hmac.digest(extracted, purpose + b"\x01", "sha256")

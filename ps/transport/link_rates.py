@@ -1,8 +1,8 @@
-"""Network cards that hosts have by agreement alone: processes of one machine that share a file keep to their rates.
+"""Emulated NICs, whose bandwidth the processes on one machine share through a memory-mapped file.
 
-Each direction of a card is busy until some time of `time.monotonic`, which all processes of a machine read alike. Who
-sends takes the sender's way out and the receiver's way in, in one step: each is through at max(ready, busy) + bytes /
-rate. So nothing is through before the rate of every card on its way allows, however late anybody looks.
+The file records until when each direction of each NIC is busy, in `time.monotonic`, which is machine-wide. A sender
+atomically reserves its own outbound link and the receiver's inbound link; each finishes at max(ready, busy) + bytes /
+rate. A transfer therefore never exceeds the bandwidth of either NIC, even if a process is scheduled late.
 """
 
 from __future__ import annotations
@@ -19,64 +19,66 @@ OUT, IN = 0, 1
 
 
 class Host(BaseModel):
-    """A machine with one full-duplex network card."""
+    """An emulated host with one full-duplex NIC."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    rate: float | None = None  # bytes per second, each way; None: no time passes
-    delay_s: float = 0.0  # one way, from here to the middle of the network: a path has those of both ends
+    rate: float | None = None  # bandwidth per direction in bytes per second; None: unlimited
+    delay_s: float = 0.0  # one-way latency to the switch; a path's latency is the sum over both hosts
 
 
 class Layout(BaseModel):
-    """Which hosts there are, and who is on which. Peers that are on none reach all at once."""
+    """The emulated hosts and the placement of peers on them. Traffic of unplaced peers is not shaped."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     hosts: dict[str, Host]
-    place: dict[str, str]  # "worker:0" -> name of a host
+    place: dict[str, str]  # peer id, such as "worker:0" -> host name
 
     def write(self, path: Path) -> None:
-        """For `Cards` of all processes: as JSON, and beside it the table of times, all of them past."""
+        """Write the topology as JSON, and next to it a reservation table with every NIC idle."""
         table_of(path).write_bytes(np.zeros((len(self.hosts), 2)).tobytes())
         path.write_text(self.model_dump_json())
 
 
 class Cards:
-    """The cards of a layout, as one process sees them. Raises: OSError, ValueError where `write` has not been."""
+    """One process's handle on the shared NIC reservation table.
+
+    Construction raises OSError or ValueError unless `Topology.write` has created the files.
+    """
 
     def __init__(self, path: Path) -> None:
         self.layout = Layout.model_validate_json(path.read_text())
         self._file = table_of(path).open("r+b")
-        self._busy = np.memmap(self._file, np.float64, "r+", shape=(len(self.layout.hosts), 2))
+        self._busy_until = np.memmap(self._file, np.float64, "r+", shape=(len(self.layout.hosts), 2))
         self._row = {host: row for row, host in enumerate(self.layout.hosts)}
 
     def host_of(self, peer: PeerId) -> str | None:
-        """None: it is on none."""
+        """Return the name of a peer's emulated host, or None if it has none."""
         return self.layout.place.get(peer)
 
     def rate(self, sender: str, to: str) -> float:
-        """Bytes per second from one host to another, when nobody else sends."""
+        """Return the uncontended bandwidth between two hosts in bytes per second."""
         return min(self._rate(sender), self._rate(to))
 
     def delay_s(self, sender: str, to: str) -> float:
-        """Seconds from one host to another, beside the time in cards."""
+        """Return the one-way latency between two hosts in seconds, excluding transmission time."""
         return self.layout.hosts[sender].delay_s + self.layout.hosts[to].delay_s
 
     def reserve(self, sender: str, to: str, nbytes: float, ready: float) -> float:
-        """Takes both cards for so many bytes, which can leave at the time `ready`; when the slower one is through."""
-        through = ready
+        """Reserve both NICs for `nbytes` from time `ready` on, and return the time when the slower one finishes."""
+        finish_time = ready
         fcntl.flock(self._file, fcntl.LOCK_EX)
         try:
-            for host, way in ((sender, OUT), (to, IN)):
-                at = self._row[host], way
-                self._busy[at] = max(float(self._busy[at]), ready) + nbytes / self._rate(host)
-                through = max(through, float(self._busy[at]))
+            for host, direction in ((sender, OUT), (to, IN)):
+                cell = self._row[host], direction
+                self._busy_until[cell] = max(float(self._busy_until[cell]), ready) + nbytes / self._rate(host)
+                finish_time = max(finish_time, float(self._busy_until[cell]))
         finally:
             fcntl.flock(self._file, fcntl.LOCK_UN)
-        return through
+        return finish_time
 
     def close(self) -> None:
-        """Lets go of the file."""
         self._file.close()
 
     def _rate(self, host: str) -> float:
@@ -85,5 +87,5 @@ class Cards:
 
 
 def table_of(path: Path) -> Path:
-    """Where the times are, float64 by host and direction (OUT, IN)."""
+    """Return the path of the reservation table: float64 busy-until times by host and direction (OUT, IN)."""
     return path.with_suffix(".busy")

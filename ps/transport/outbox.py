@@ -1,4 +1,4 @@
-"""What is to leave: small messages to one peer travel together; what a full transport has refused waits in order."""
+"""Outgoing message queue that batches small messages per peer and retries those rejected by a full transport."""
 
 from __future__ import annotations
 
@@ -16,33 +16,35 @@ from ps.types import Array, PeerId
 
 
 class Copied(Protocol):
-    """How far somebody else has what this peer knows: in records given, and had."""
+    """Replication progress: the number of log records submitted to a follower, and the number it has acknowledged."""
 
     given: int
     had: int
 
 
 class Outbox:
-    """Sends without waiting; only a lower priority overtakes, see `Message`. What is for a peer that is gone is let go.
+    """Non-blocking sender that preserves per-peer order, subject to `Message.priority`.
 
-    A lost peer is silence here: deadlines and the controller name it. copied: no message leaves before all is had that
-    was given when it was handed over, so that nobody knows what could still be lost.
+    Messages to unreachable peers are dropped silently; deadlines and the controller report such failures. With
+    replication (see `wait_for`), a message is held until the follower has acknowledged all earlier log records, so that
+    no peer observes state that a failover could lose.
     """
 
     def __init__(self, send: Callable[[PeerId, Message], None], metrics: Metrics, job: bytes) -> None:
         self._send, self._job = send, job
         self._header_bytes = metrics.counter("header_bytes", direction="sent")
         self._posted: dict[PeerId, list[Any]] = {}
-        self._waiting: dict[PeerId, Backlog] = {}
-        self._copied: Copied | None = None
-        self._held: deque[tuple[int, Callable[[], None], Message]] = deque()  # until so much is had; what happens then
+        self._backlogs: dict[PeerId, Backlog] = {}
+        self._replication: Copied | None = None
+        # (acknowledged record count to wait for, action to run then, message to release if it is discarded)
+        self._held: deque[tuple[int, Callable[[], None], Message]] = deque()
 
     def __bool__(self) -> bool:
-        """Somebody reads slowly: `retry` should be called soon."""
-        return bool(self._waiting or self._held)
+        """Return whether messages are waiting, in which case `retry` should be called soon."""
+        return bool(self._backlogs or self._held)
 
     def post(self, to: PeerId, body: Any) -> None:
-        """A message without payload: leaves with `flush`, or ahead of the next that has one."""
+        """Queue a message without payload until `flush`, or until the next `send` to the same peer."""
         self._posted.setdefault(to, []).append(body)
 
     def send(
@@ -54,77 +56,82 @@ class Outbox:
         sent: Callable[[], None] | None = None,
         priority: int = 0,
     ) -> None:
-        """A message with payload leaves now, and what was posted to the same peer ahead of it, under one header.
+        """Send a message with payload, preceded in the same header by all messages posted to that peer.
 
-        release, sent, priority: see `Message`.
+        `release`, `sent` and `priority` become the `on_release`, `on_sent` and `priority` of the `Message`.
         """
         header = wire.encode(self._job, *self._posted.pop(to, ()), body)
-        self._hand_over(to, Message(header, buffers, release, sent, priority), True)
+        self._submit(to, Message(header, buffers, release, sent, priority), True)
 
     def flush(self) -> None:
-        """Sends what was posted."""
+        """Send all posted messages, as one batch per peer."""
         if self._posted:
             posted, self._posted = self._posted, {}
             for to, bodies in posted.items():
-                self._hand_over(to, Message(wire.encode(self._job, *bodies)), True)
+                self._submit(to, Message(wire.encode(self._job, *bodies)), True)
 
     def hand_over(self, to: PeerId, message: Message, *, keep: bool = True) -> None:
-        """Sends, or keeps it for `retry`. keep=False: lets go of it instead, as who reads nothing must cost nothing."""
+        """Send an already encoded message, or queue it for `retry` if the transport is full.
+
+        With keep=False it is dropped instead, so that a peer that never reads cannot consume memory.
+        """
         self.flush()
-        self._hand_over(to, message, keep)
+        self._submit(to, message, keep)
 
-    def in_turn(self, do: Callable[[], None]) -> None:
-        """Calls it when a message would leave that is handed over now; never if that is lost."""
-        self._let(do, Message(b""))
+    def in_turn(self, action: Callable[[], None]) -> None:
+        """Run `action` once the current log records are replicated, in order with held messages. `clear` cancels it."""
+        self._run_when_replicated(action, Message(b""))
 
-    def _hand_over(self, to: PeerId, message: Message, keep: bool) -> None:
-        if self._copied is None and not self._held:
-            self._leave(to, message, keep)
+    def _submit(self, to: PeerId, message: Message, keep: bool) -> None:
+        if self._replication is None and not self._held:
+            self._send_or_queue(to, message, keep)
         else:
-            self._let(partial(self._leave, to, message, keep), message)
+            self._run_when_replicated(partial(self._send_or_queue, to, message, keep), message)
 
-    def _let(self, do: Callable[[], None], message: Message) -> None:
-        if self._held or (self._copied is not None and self._copied.given > self._copied.had):
-            self._held.append((0 if self._copied is None else self._copied.given, do, message))
+    def _run_when_replicated(self, action: Callable[[], None], message: Message) -> None:
+        if self._held or (self._replication is not None and self._replication.given > self._replication.had):
+            self._held.append((0 if self._replication is None else self._replication.given, action, message))
         else:
-            do()
+            action()
 
-    def _leave(self, to: PeerId, message: Message, keep: bool) -> None:
+    def _send_or_queue(self, to: PeerId, message: Message, keep: bool) -> None:
         self._header_bytes.n += len(message.header)
-        if to not in self._waiting and self._is_taken(to, message):
+        if to not in self._backlogs and self._try_send(to, message):
             return
         if keep:
-            self._waiting.setdefault(to, Backlog()).put(message)
+            self._backlogs.setdefault(to, Backlog()).put(message)
         else:
             message.release()
 
     def retry(self) -> None:
-        """Sends what waits, as far as there is room now."""
-        while self._held and (self._copied is None or self._held[0][0] <= self._copied.had):
+        """Send waiting messages as far as replication progress and transport capacity allow."""
+        while self._held and (self._replication is None or self._held[0][0] <= self._replication.had):
             self._held.popleft()[1]()
-        if not self._waiting:
+        if not self._backlogs:
             return
-        for to, backlog in list(self._waiting.items()):
-            while backlog and self._is_taken(to, backlog.first):
+        for to, backlog in list(self._backlogs.items()):
+            while backlog and self._try_send(to, backlog.first):
                 backlog.pop()
             if not backlog:
-                del self._waiting[to]
+                del self._backlogs[to]
 
-    def wait_for(self, copied: Copied | None) -> None:
-        """From now on, for what waits already, too; None: for nobody."""
-        self._copied = copied
-        given = 0 if copied is None else copied.given
-        self._held = deque((given, do, message) for _, do, message in self._held)
+    def wait_for(self, replication: Copied | None) -> None:
+        """Make held and future messages wait for this follower's acknowledgments. None disables the wait."""
+        self._replication = replication
+        submitted = 0 if replication is None else replication.given
+        self._held = deque((submitted, action, message) for _, action, message in self._held)
 
     def clear(self) -> None:
-        """Its process is gone, and what has not left with it."""
+        """Discard all unsent messages, as a crash of this process would."""
         self._posted.clear()
-        for message in [one[2] for one in self._held] + [one for waits in self._waiting.values() for one in waits]:
+        held = [message for _, _, message in self._held]
+        for message in held + [queued for backlog in self._backlogs.values() for queued in backlog]:
             message.release()
         self._held.clear()
-        self._waiting.clear()
+        self._backlogs.clear()
 
-    def _is_taken(self, to: PeerId, message: Message) -> bool:
+    def _try_send(self, to: PeerId, message: Message) -> bool:
+        """Try to send a message. Return False if it must be retried, and True if it was sent or dropped."""
         try:
             self._send(to, message)
         except OutboxFull:

@@ -1,8 +1,10 @@
-"""How a message lies in frames of a socket: all that is small in the first, each large buffer in one of its own.
+"""Packing of a message into ZeroMQ frames: one for the header and small buffers, and one per large buffer.
 
-The first frame: u24 count of buffers | u8 kind | u32 length of each | small buffers, each from a multiple of 16 on |
-header. Messages of all kinds but PLAIN are for the transport itself.
-Every frame costs both ends ten microseconds or more, a copy of a small buffer less.
+Each frame costs both ends at least ten microseconds, which is more than copying a small buffer. The first frame is:
+
+    u24 buffer count | u8 kind | u32 length per buffer | small buffers, each 16-byte aligned | header
+
+Kinds other than PLAIN are handled by the transport itself.
 """
 
 from __future__ import annotations
@@ -17,15 +19,18 @@ from ps.transport.base import Message
 from ps.types import Array
 from ps.wire import BUFFERS_MAX
 
-LARGE_BYTES = 256 << 10  # buffers from here on are read where they lie; smaller ones are cheaper to copy than to track
-ALIGNED = 16  # where small buffers begin, so that they can be read as any dtype
-PLAIN, PLACED, OFFER, FAR, READ = range(5)  # kinds; all but the first are of `Neighbours`
+LARGE_BYTES = 256 << 10  # minimum size for a zero-copy frame; smaller buffers are cheaper to copy than to track
+ALIGNED = 16  # alignment of small buffers, sufficient for any dtype
+# Message kinds: ordinary, shared-memory descriptor, zero-copy handshake, RDMA descriptor, RDMA acknowledgment.
+PLAIN, PLACED, OFFER, FAR, READ = range(5)
 PADDING = [bytes(-length % ALIGNED) for length in range(ALIGNED)]
 
 
 def packed(header: bytes, buffers: Sequence[Array], kind: int = PLAIN) -> list[bytes | Array]:
-    """The frames of a message: bytes where copying costs less, else arrays of them in objects of their own, whose end
-    tells that nobody reads them any more."""
+    """Return a message's frames: `bytes` for those to copy, and arrays for those to send without copying.
+
+    Each array is a new view, so its finalization signals that libzmq has finished reading it.
+    """
     assert len(buffers) <= BUFFERS_MAX, len(buffers)
     lengths = [buffer.nbytes for buffer in buffers]
     table = struct.pack(f"<{len(buffers) + 1}I", len(buffers) + (kind << 24), *lengths)
@@ -44,7 +49,7 @@ def packed(header: bytes, buffers: Sequence[Array], kind: int = PLAIN) -> list[b
 
 
 def sent_bytes(message: Message) -> int:
-    """What a message takes on a connection: its frames, with what ZeroMQ writes ahead of each (ZMTP 3.1, framing)."""
+    """Return a message's size on the wire in bytes, including ZeroMQ's frame headers (ZMTP 3.1)."""
     small = [buffer.nbytes for buffer in message.buffers if buffer.nbytes < LARGE_BYTES]
     large = [buffer.nbytes for buffer in message.buffers if buffer.nbytes >= LARGE_BYTES]
     first = _aligned(4 + 4 * len(message.buffers)) + sum(map(_aligned, small)) + len(message.header)
@@ -52,37 +57,37 @@ def sent_bytes(message: Message) -> int:
 
 
 def kind_of(first: bytes | memoryview) -> int:
-    """What the message that begins with this frame is."""
+    """Return the message kind stored in a message's first frame."""
     return first[3] if len(first) > 3 else PLAIN
 
 
 def unpacked(first: bytes | memoryview, large: Sequence[Array], kind: int = PLAIN) -> Message:
-    """The message in these frames. What makes no sense becomes a header, for its reader to refuse."""
+    """Rebuild a message from its frames. Malformed input is returned as a bare header for the decoder to reject."""
     try:
         count = struct.unpack_from("<I", first)[0] - (kind << 24)
         lengths = struct.unpack_from(f"<{count}I", first, 4) if 0 <= count <= BUFFERS_MAX else None
-    except struct.error:  # a table that is not there
+    except struct.error:  # truncated length table
         lengths = None
     if lengths is None:
         return Message(bytes(first))
-    at, end, whole = _aligned(4 + 4 * count), len(first), np.frombuffer(first, np.uint8)
-    following = iter(large)
+    offset, end, first_bytes = _aligned(4 + 4 * count), len(first), np.frombuffer(first, np.uint8)
+    remaining_large = iter(large)
     buffers: list[Array] = []
     for length in lengths:
         if length < LARGE_BYTES:
-            if at + length > end:
+            if offset + length > end:
                 return Message(bytes(first))
-            buffers.append(whole[at : at + length])
-            at = _aligned(at + length)
+            buffers.append(first_bytes[offset : offset + length])
+            offset = _aligned(offset + length)
         else:
-            buffer = next(following, None)
+            buffer = next(remaining_large, None)
             if buffer is None or buffer.nbytes != length:
                 return Message(bytes(first))
             buffers.append(buffer)
-    if at > end or next(following, None) is not None:
+    if offset > end or next(remaining_large, None) is not None:
         return Message(bytes(first))
-    return Message(bytes(first[at:]), buffers)
+    return Message(bytes(first[offset:]), buffers)
 
 
-def _aligned(at: int) -> int:
-    return at + -at % ALIGNED
+def _aligned(offset: int) -> int:
+    return offset + -offset % ALIGNED

@@ -1,4 +1,4 @@
-"""What leaves first: slices that are needed sooner overtake those that wait for a link, and little leaves too early."""
+"""Send prioritization: on a congested link, the slices that are needed first overtake the others."""
 
 from __future__ import annotations
 
@@ -9,61 +9,71 @@ from collections.abc import Iterator
 from ps.transport.base import Message
 from ps.wire import PART_BYTES
 
-SLICES = 1 << 32  # more than a run has
-AHEAD_S = 0.02  # so long a connection has work before somebody has to bring more: a busy interpreter needs some of it
+SLICES = 1 << 32  # upper bound on slice ids
+AHEAD_S = 0.02  # seconds of data to keep queued in the socket, so that GIL contention does not idle the link
 
 
 def priority_of(series: int, slice_id: int) -> int:
-    """That of a message whose first slice this is: slices go in the order in which they were registered, as a forward
-    pass needs them. series: from 1; a later one overtakes no earlier one, so that each slice keeps its order."""
+    """Return the send priority of a message; lower values are sent first.
+
+    Args:
+        series: Number of the push or pull, from 1. A later one never overtakes an earlier one, which keeps the messages
+            of each slice in order.
+        slice_id: The message's first slice. Ids follow registration order, in which a forward pass needs them.
+    """
     return series * SLICES + slice_id
 
 
 class Backlog:
-    """Messages that wait: the lowest priority first, equal ones in the order in which they came."""
+    """Priority queue of unsent messages: lowest priority value first, and FIFO among equal values."""
 
     def __init__(self) -> None:
-        self._heap: list[tuple[int, int, int, Message]] = []  # priority, place, bytes
-        self._came = 0
+        self._heap: list[tuple[int, int, int, Message]] = []  # priority, arrival number, bytes, message
+        self._arrivals = 0
         self.nbytes = 0
 
     def __len__(self) -> int:
         return len(self._heap)
 
     def __iter__(self) -> Iterator[Message]:
-        """All of them, in no order."""
+        """Iterate over the queued messages in arbitrary order."""
         return (message for *_, message in self._heap)
 
     def put(self, message: Message) -> None:
-        """One more."""
-        self._came += 1
-        nbytes = message.nbytes  # it may be released before it is taken out
+        self._arrivals += 1
+        nbytes = message.nbytes  # saved now, because the message may be released while it is queued
         self.nbytes += nbytes
-        heapq.heappush(self._heap, (message.priority, self._came, nbytes, message))
+        heapq.heappush(self._heap, (message.priority, self._arrivals, nbytes, message))
 
     @property
     def first(self) -> Message:
-        """Who goes next."""
+        """The next message to send."""
         return self._heap[0][3]
 
     def pop(self) -> Message:
-        """The first one, which waits no longer."""
+        """Remove and return the next message to send."""
         _, _, nbytes, message = heapq.heappop(self._heap)
         self.nbytes -= nbytes
         return message
 
 
 class Allowance:
-    """How much a connection is given at once: what it has lately taken in AHEAD_S, and a message in any case."""
+    """Adaptive limit on the bytes handed to a socket, after which they can no longer be reordered.
+
+    The limit is the amount that the connection has recently sent per `WINDOW_S`, but always at least one message.
+    """
 
     def __init__(self) -> None:
-        self._taken, self._at = 0.0, 0.0  # bytes, older ones count less; when that was
+        self._recent_bytes, self._updated_at = (
+            0.0,
+            0.0,
+        )  # exponentially decayed byte count and the time of its last update
 
     def took(self, nbytes: int, now: float) -> None:
-        """So many bytes have left."""
-        self._taken = self._taken * math.exp((self._at - now) / AHEAD_S) + nbytes
-        self._at = now
+        """Record that the connection finished sending `nbytes` at time `now`."""
+        self._recent_bytes = self._recent_bytes * math.exp((self._updated_at - now) / AHEAD_S) + nbytes
+        self._updated_at = now
 
     def allows(self, queued_bytes: int, nbytes: int) -> bool:
-        """A message may go, behind so many bytes that have not left."""
-        return not queued_bytes or queued_bytes + nbytes <= max(self._taken, PART_BYTES)
+        """Return whether a message of `nbytes` fits in the window while `queued_bytes` are still unsent."""
+        return not queued_bytes or queued_bytes + nbytes <= max(self._recent_bytes, PART_BYTES)

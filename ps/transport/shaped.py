@@ -1,10 +1,12 @@
-"""A transport over links of declared speed: messages are held until their bytes would have been there.
+"""Network emulation: a transport wrapper that delays messages according to a configured bandwidth and latency.
 
-Messages to one host's peer wait in a lane of their own, by priority. Lanes take turns: each reserves the cards for what
-they carry in `TURN_S`, and again once that is through. So connections that share a card share it about equally, as TCP
-has it, a small message waits for one turn of each other lane and not for their messages, and a card is never taken for
-bytes that still wait behind others of the same lane. A message is passed on when its last byte is through and the delay
-has passed. Then the real transport carries it, in the time that it takes.
+Each destination peer has a flow with its own priority queue. Flows take turns: each reserves both NICs for `TURN_S`
+worth of bytes, and reserves again when those are transmitted. As a result, flows share a NIC about equally, as TCP
+connections do; a small message waits for one turn of each other flow rather than for whole messages; and a NIC is never
+reserved for bytes that are still queued behind others in their flow.
+
+Once a message's last byte is transmitted and the latency has elapsed, it goes to the real transport, which adds its own
+transfer time.
 """
 
 from __future__ import annotations
@@ -23,110 +25,114 @@ from ps.transport.packing import sent_bytes
 from ps.transport.priorities import Backlog
 from ps.types import PeerId
 
-TURN_S = 0.005  # of the slower card: what a lane takes at once
-UNSENT_MAX = 1000  # messages to one peer that are held, as libzmq has it
-RETRY_S = 0.005  # what a slow reader had no room for is tried again so often
-FLUSH_S = 1.0  # closing waits so long for what is still held
+TURN_S = 0.005  # length of one reservation on the slower NIC
+UNSENT_MAX = 1000  # queued messages per peer; matches the ZeroMQ transport's limit
+RETRY_S = 0.005  # retry interval while the inner transport is full
+FLUSH_S = 1.0  # how long `close` waits for queued messages
 
 
 @dataclass(eq=False, slots=True)
 class Lane:
-    """What is on its way to one peer."""
+    """The queue and transmission state of emulated traffic to one peer."""
 
     to: PeerId
     host: str
     turn_bytes: float
     delay_s: float
     waiting: Backlog = field(default_factory=Backlog)
-    moving: tuple[Message, float] | None = None  # with bytes that no turn was taken for
+    moving: tuple[Message, float] | None = None  # the message in transmission and its unreserved bytes
     is_idle: bool = True
-    held: int = 0  # messages
+    held: int = 0  # messages not yet passed to the inner transport
     held_bytes: int = 0
 
 
 class Turns:
-    """Decides when what is there; the caller passes the time, and looks again at `next`."""
+    """Event queue that computes message arrival times. The caller supplies the time and polls again at `next_due`."""
 
-    def __init__(self, cards: Cards, host: str) -> None:
-        self._cards, self._host = cards, host
-        self._events: list[tuple[float, int, Lane, Message | None]] = []  # None: a turn of the lane
+    def __init__(self, nics: Cards, host: str) -> None:
+        self._nics, self._host = nics, host
+        # a message's arrival, or None for the flow's next turn
+        self._events: list[tuple[float, int, Lane, Message | None]] = []
         self._order = 0
 
     @property
     def next(self) -> float:
-        """When `take` may have something to do; infinity: when something was put."""
+        """The time of the next event, or infinity if all flows are idle."""
         return self._events[0][0] if self._events else float("inf")
 
     def lane(self, to: PeerId, host: str) -> Lane:
-        """A new one."""
-        turn_bytes = TURN_S * self._cards.rate(self._host, host)
-        return Lane(to, host, turn_bytes, self._cards.delay_s(self._host, host))
+        """Create a flow to peer `to` on the emulated host `host`."""
+        turn_bytes = TURN_S * self._nics.rate(self._host, host)
+        return Lane(to, host, turn_bytes, self._nics.delay_s(self._host, host))
 
-    def put(self, lane: Lane, message: Message, now: float) -> None:
-        """One more message of a lane."""
-        lane.waiting.put(message)
-        if lane.is_idle:
-            lane.is_idle = False
-            self._at(now, lane, None)
+    def put(self, flow: Lane, message: Message, now: float) -> None:
+        """Queue a message on a flow, and start the flow if it is idle."""
+        flow.waiting.put(message)
+        if flow.is_idle:
+            flow.is_idle = False
+            self._schedule(now, flow, None)
 
     def take(self, now: float) -> list[tuple[PeerId, Message]]:
-        """Those that are there now, in order."""
-        there = []
+        """Process the events due by `now` and return the (destination, message) pairs that have arrived, in order."""
+        arrived = []
         while self._events and self._events[0][0] <= now:
-            due, _, lane, message = heapq.heappop(self._events)
+            due, _, flow, message = heapq.heappop(self._events)
             if message is None:
-                self._turn(lane, due)
+                self._take_turn(flow, due)
             else:
-                there.append((lane.to, message))
-        return there
+                arrived.append((flow.to, message))
+        return arrived
 
     def drop(self) -> None:
-        """Releases all that is not there."""
+        """Release all messages that have not arrived."""
         events, self._events = self._events, []
-        for _, _, lane, message in events:
-            moving = [] if lane.moving is None else [lane.moving[0]]
-            for one in [message] if message is not None else [*moving, *lane.waiting]:
-                one.release()
+        for _, _, flow, message in events:
+            current = [] if flow.moving is None else [flow.moving[0]]
+            for dropped in [message] if message is not None else [*current, *flow.waiting]:
+                dropped.release()
 
-    def _turn(self, lane: Lane, ready: float) -> None:
-        """ready: when the last turn was through, or the message put: a late look costs the lane nothing."""
-        if lane.moving is None:
-            if not lane.waiting:
-                lane.is_idle = True
+    def _take_turn(self, flow: Lane, ready: float) -> None:
+        """Reserve the NICs for a flow's next turn.
+
+        `ready` is the turn's scheduled time rather than the current time, so polling late costs no bandwidth.
+        """
+        if flow.moving is None:
+            if not flow.waiting:
+                flow.is_idle = True
                 return
-            message = lane.waiting.pop()
-            lane.moving = message, sent_bytes(message)
-        message, left = lane.moving
-        nbytes = min(left, lane.turn_bytes)
-        through = self._cards.reserve(self._host, lane.host, nbytes, ready)
-        if nbytes < left:
-            lane.moving = message, left - nbytes
+            message = flow.waiting.pop()
+            flow.moving = message, sent_bytes(message)
+        message, remaining = flow.moving
+        nbytes = min(remaining, flow.turn_bytes)
+        finish_time = self._nics.reserve(self._host, flow.host, nbytes, ready)
+        if nbytes < remaining:
+            flow.moving = message, remaining - nbytes
         else:
-            lane.moving = None
-            self._at(through + lane.delay_s, lane, message)
-        self._at(through, lane, None)
+            flow.moving = None
+            self._schedule(finish_time + flow.delay_s, flow, message)
+        self._schedule(finish_time, flow, None)
 
-    def _at(self, due: float, lane: Lane, message: Message | None) -> None:
+    def _schedule(self, due: float, flow: Lane, message: Message | None) -> None:
         self._order += 1
-        heapq.heappush(self._events, (due, self._order, lane, message))
+        heapq.heappush(self._events, (due, self._order, flow, message))
 
 
 class ShapedTransport:
-    """One peer on `host`. A thread of its own holds what goes to peers on other hosts, and passes it on to `inner`.
+    """Transport wrapper whose background thread delays messages to peers on other emulated hosts.
 
-    queued_bytes_max: that are held for each peer; with `UNSENT_MAX`, the bounds of a transport over a slow link.
+    Like a real transport on a slow link, it queues at most `queued_bytes_max` bytes and `UNSENT_MAX` messages per peer.
     """
 
-    def __init__(self, inner: Transport, cards: Cards, host: str, queued_bytes_max: int) -> None:
-        self._inner, self._cards, self._host = inner, cards, host
+    def __init__(self, inner: Transport, nics: Cards, host: str, queued_bytes_max: int) -> None:
+        self._inner, self._nics, self._host = inner, nics, host
         self._queued_bytes_max = queued_bytes_max
-        self._turns = Turns(cards, host)
-        self._lanes: dict[PeerId, Lane] = {}
-        self._gone: dict[PeerId, Unreachable] = {}  # what became of the last message; the next sender is told
-        self._outbox = Outbox(self._pass_on, Metrics(), b"")  # what the reader has no room for; its counts are nobody's
-        self._changed = threading.Condition()  # guards all but the outbox, which is the thread's
-        self._ends_at = float("inf")
-        self._broken: Exception | None = None  # what has ended the thread: every sender is told
+        self._scheduler = Turns(nics, host)
+        self._flows: dict[PeerId, Lane] = {}
+        self._delivery_errors: dict[PeerId, Unreachable] = {}  # delivery failures, raised by the next send to that peer
+        self._outbox = Outbox(self._forward, Metrics(), b"")  # retries while `inner` is full; its metrics are discarded
+        self._changed = threading.Condition()  # guards everything except the outbox, which the thread owns
+        self._close_deadline = float("inf")
+        self._thread_error: Exception | None = None  # the error that stopped the thread, raised by all later sends
         self._thread: threading.Thread | None = None
 
     @property
@@ -134,96 +140,95 @@ class ShapedTransport:
         return self._inner.address
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        """See `Transport`. That a held message has found nobody is raised by a later send."""
-        host = self._cards.host_of(to)
+        """Queue a message for delayed delivery. A delivery failure is raised by a later send to the same peer."""
+        host = self._nics.host_of(to)
         if host is None or host == self._host:
             self._inner.send_nowait(to, message)
             return
         nbytes = message.nbytes
         with self._changed:
-            if self._ends_at < float("inf"):
-                raise Unreachable(f"{self.address}: expected to be open when it sends, got closed; open it again")
-            if self._broken is not None:
-                raise self._broken
-            if (gone := self._gone.pop(to, None)) is not None:
-                raise gone
-            lane = self._lanes.get(to)
-            if lane is None:
-                lane = self._lanes[to] = self._turns.lane(to, host)
-            if lane.held >= UNSENT_MAX or (lane.held and lane.held_bytes + nbytes > self._queued_bytes_max):
+            if self._close_deadline < float("inf"):
+                raise Unreachable(f"{self.address} cannot send because its transport is closed.")
+            if self._thread_error is not None:
+                raise self._thread_error
+            if (failure := self._delivery_errors.pop(to, None)) is not None:
+                raise failure
+            flow = self._flows.get(to)
+            if flow is None:
+                flow = self._flows[to] = self._scheduler.lane(to, host)
+            if flow.held >= UNSENT_MAX or (flow.held and flow.held_bytes + nbytes > self._queued_bytes_max):
                 raise OutboxFull(
-                    f"{to}: expected at most {UNSENT_MAX} messages and {self._queued_bytes_max} bytes held for its "
-                    f"link, got {lane.held} of {lane.held_bytes} and one of {nbytes}; retry once some have left"
+                    f"Send queue to {to} is full (limit: {UNSENT_MAX} messages, {self._queued_bytes_max} bytes): "
+                    f"cannot add {nbytes} bytes to {flow.held} messages of {flow.held_bytes} bytes. Retry later."
                 )
-            lane.held += 1
-            lane.held_bytes += nbytes
-            before = self._turns.next
-            self._turns.put(lane, message, time.monotonic())
-            if self._turns.next < before:
+            flow.held += 1
+            flow.held_bytes += nbytes
+            previous_due = self._scheduler.next
+            self._scheduler.put(flow, message, time.monotonic())
+            if self._scheduler.next < previous_due:
                 self._changed.notify()
             if self._thread is None:
-                self._thread = threading.Thread(target=self._carry, name="ps links", daemon=True)
+                self._thread = threading.Thread(target=self._delivery_loop, name="ps links", daemon=True)
                 self._thread.start()
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
-        """See `Transport`."""
         return self._inner.recv(timeout)
 
     def close(self) -> None:
-        """See `Transport`. Waits at most FLUSH_S for what is held, and for `inner`."""
+        """Wait up to `FLUSH_S` for queued messages, then close the inner transport."""
         with self._changed:
-            if self._ends_at < float("inf"):
+            if self._close_deadline < float("inf"):
                 return
-            self._ends_at = time.monotonic() + FLUSH_S
+            self._close_deadline = time.monotonic() + FLUSH_S
             self._changed.notify()
         if self._thread is not None:
             self._thread.join(2 * FLUSH_S)
         self._inner.close()
-        self._outbox.retry()  # to a closed transport: releases them
-        self._turns.drop()
-        self._cards.close()
+        self._outbox.retry()  # sending to the closed transport releases the messages
+        self._scheduler.drop()
+        self._nics.close()
 
-    # ---- the thread -------------------------------------------------------------------------------------------------
+    # ---- delivery thread ----
 
-    def _carry(self) -> None:
+    def _delivery_loop(self) -> None:
         try:
-            while (there := self._wait()) is not None:
+            while (arrived := self._wait()) is not None:
                 self._outbox.retry()
-                for to, message in there:
+                for to, message in arrived:
                     self._outbox.hand_over(to, message)
-        except Exception as error:  # of `inner`, which would have been the sender's
+        except Exception as error:  # without shaping, `inner` would have raised this in the sender
             with self._changed:
-                self._broken = error
+                self._thread_error = error
 
     def _wait(self) -> list[tuple[PeerId, Message]] | None:
-        """What is there now; nothing when the outbox is to be tried again; None when it is over."""
+        """Block until messages are due and return them. Return [] to retry the outbox, or None on shutdown."""
         with self._changed:
-            while (now := time.monotonic()) < self._ends_at:
-                if there := self._turns.take(now):
-                    return there
-                if self._ends_at < float("inf") and self._turns.next == float("inf") and not self._outbox:
+            while (now := time.monotonic()) < self._close_deadline:
+                if arrived := self._scheduler.take(now):
+                    return arrived
+                if self._close_deadline < float("inf") and self._scheduler.next == float("inf") and not self._outbox:
                     return None
-                until = min(self._turns.next, self._ends_at)
+                until = min(self._scheduler.next, self._close_deadline)
                 if self._outbox:
                     self._changed.wait(min(until - now, RETRY_S))
                     return []
                 self._changed.wait(until - now if until < float("inf") else None)
         return None
 
-    def _pass_on(self, to: PeerId, message: Message) -> None:
+    def _forward(self, to: PeerId, message: Message) -> None:
         nbytes = message.nbytes
-        gone: Unreachable | None = None
+        failure: Unreachable | None = None
         try:
             self._inner.send_nowait(to, message)
         except Unreachable as error:
-            gone = error
+            failure = error
         with self._changed:
-            lane = self._lanes[to]
-            lane.held -= 1
-            lane.held_bytes -= nbytes
-            if gone is None:
-                self._gone.pop(to, None)
+            flow = self._flows[to]
+            flow.held -= 1
+            flow.held_bytes -= nbytes
+            if failure is None:
+                self._delivery_errors.pop(to, None)
             else:
-                self._gone[to] = gone
-        if gone is not None:
-            raise gone
+                self._delivery_errors[to] = failure
+        if failure is not None:
+            raise failure

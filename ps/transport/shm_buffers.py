@@ -1,13 +1,14 @@
-"""What two processes on one host read of each other: buffers stay where they are, messages carry their places.
+"""Zero-copy buffer exchange between two processes on one host.
 
-Messages with places are numbered for each pair. Who receives one writes into a table of its own region which numbers it
-holds, and the sender reads it there when it wants to know. So no message says that a buffer is free, none that is lost
-keeps one away for good, and nobody writes to what somebody else reads:
+Large buffers stay in the sender's shared region, and the message carries a descriptor with their locations and a
+per-pair sequence number. The receiver records the numbers that it still holds in an acknowledgment table in its own
+region, which the sender polls. There are no release messages, so a lost message cannot leak a buffer, and a buffer is
+never reused while it is being read:
 
-- A number has a word of the table, which no other gets as long as it is held.
-- A number that was passed over never came: who sees a later one writes that it does not hold those before.
-- A number that is not above the last comes too late: its buffers may be in use again. The message counts as lost.
-- Numbers belong to processes, not to names: a message for one that has ended is not taken by its successor.
+- Each sequence number maps to a table slot, which is not reused while that message is held.
+- On seeing a gap in the numbers, the receiver marks the skipped messages as released.
+- A message that arrives after a higher number is dropped, because its buffers may have been reused.
+- Numbers belong to a process rather than a peer id, so a restarted peer ignores messages for its predecessor.
 """
 
 from __future__ import annotations
@@ -26,168 +27,181 @@ from ps.transport.packing import PLACED
 from ps.transport.shm_region import PLACED_BYTES, TOKEN_BYTES, Region
 from ps.types import Array
 
-HELD_MAX = 1024  # messages that one process may hold of another's; what goes beyond is sent whole
-CLOSED = HELD_MAX  # the word behind theirs: 1 once nobody reads messages any more
-WORDS = HELD_MAX + 1  # of a table
+HELD_MAX = 1024  # zero-copy messages that a receiver may hold per sender; further messages are copied
+CLOSED = HELD_MAX  # index of the slot that is set to 1 when the receiver closes
+WORDS = HELD_MAX + 1  # 64-bit slots per acknowledgment table
 NUDGE_S = 0.1
-NOTE = struct.Struct(f"<{TOKEN_BYTES}s{TOKEN_BYTES}sQ")  # tokens of sender and receiver, number; behind it the places:
-PLACE = struct.Struct("<IQQ")  # which buffer of the message, where it begins, its bytes
+NOTE = struct.Struct(f"<{TOKEN_BYTES}s{TOKEN_BYTES}sQ")  # sender token, receiver token, sequence number
+PLACE = struct.Struct("<IQQ")  # follows the header once per large buffer: index in the message, offset, bytes
 
 
 class Neighbour:
-    """Another process whose region is mapped here. A number's word is twice the number, and 1 more while it is held.
+    """Another process on this host whose shared region is mapped into this process.
 
-    Only the release of received messages may come from any thread; all else is for who has the transport's lock.
+    The table slot of message n contains 2n + 1 while the receiver holds it, and 2n after its release. Received messages
+    may be released from any thread; all other calls require the transport's lock.
     """
 
-    KIND = PLACED  # of messages with places in our region
+    KIND = PLACED  # message kind of this class's descriptors
 
-    def __init__(self, ours: Region, token: bytes, theirs: Array, table: int) -> None:
+    def __init__(self, region: Region, token: bytes, peer_memory: Array, table: int) -> None:
         self.token = token
-        self.table = table  # place of the one that we write for it
-        self._region, self._theirs = ours, theirs
-        self._taken = ours.words(table, WORDS)
-        self._last_taken = 0
-        self._words: memoryview | None = None  # its table for us
-        self._lent: dict[int, tuple[int, Message]] = {}  # by word: number, and what is read here
-        self._unseen: dict[int, int] = {}  # bytes by number: it has not received them yet
-        self._last_lent = 0
-        self._nudge_at, self._is_over = 0.0, False
+        self.table = table  # offset of the local table that acknowledges this peer's messages
+        self._region, self._peer_memory = region, peer_memory
+        self._local_acks = region.words(table, WORDS)
+        self._last_received = 0
+        self._peer_acks: memoryview | None = None  # the peer's table, which acknowledges our messages
+        self._outstanding: dict[int, tuple[int, Message]] = {}  # slot -> (sequence number, message)
+        self._undelivered: dict[int, int] = {}  # sequence number -> bytes, until the peer has received the message
+        self._last_sent = 0
+        self._next_probe_at, self._is_disconnected = 0.0, False
         self._pid = os.getpid()
 
-    # ---- what it reads here -----------------------------------------------------------------------------------------
+    # ---- sending ----
 
-    def has_table(self, place: int) -> None:
-        """It has said where it writes what it holds: from now on it can be lent to."""
-        if self._words is None and not self._is_over and 0 < place <= len(self._theirs) - 8 * WORDS:
-            self._words = self._theirs[place : place + 8 * WORDS].data.cast("Q")
+    def has_table(self, offset: int) -> None:
+        """Enable zero-copy sends, given the offset of the peer's acknowledgment table in its region."""
+        if self._peer_acks is None and not self._is_disconnected and 0 < offset <= len(self._peer_memory) - 8 * WORDS:
+            self._peer_acks = self._peer_memory[offset : offset + 8 * WORDS].data.cast("Q")
 
     @property
     def is_closed(self) -> bool:
-        """It has said that it reads no more messages."""
-        words = self._words
-        return words is not None and bool(words[CLOSED])
+        """Whether the peer has closed its transport."""
+        acks = self._peer_acks
+        return acks is not None and bool(acks[CLOSED])
 
     @property
     def is_reader(self) -> bool:
-        """It can read here, and still does."""
-        return self._words is not None and not self.is_closed
+        """Whether the peer has mapped this process's region and is still receiving."""
+        return self._peer_acks is not None and not self.is_closed
 
     def reads(self, message: Message) -> bool:
-        """Large buffers of this message can be read in place: there are some, and all lie in our region."""
+        """Return whether a message can be sent zero-copy: its large buffers are in the region and a slot is free."""
         if not self.is_reader or not large_in(self._region, message):
             return False
-        if len(self._lent) == HELD_MAX:
+        if len(self._outstanding) == HELD_MAX:
             self.look()
-        return len(self._lent) < HELD_MAX
+        return len(self._outstanding) < HELD_MAX
 
     @property
     def lends(self) -> bool:
-        """It may still read something of ours."""
-        return bool(self._lent)
+        """Whether the peer may still be reading any of this process's buffers."""
+        return bool(self._outstanding)
 
     @property
     def unseen_bytes(self) -> int:
-        """Of what it has not received yet."""
-        if self._unseen:
+        """The total size of the zero-copy messages that the peer has not received yet."""
+        if self._undelivered:
             self.look()
-        return sum(self._unseen.values())
+        return sum(self._undelivered.values())
 
     def lend(self, message: Message, send: Callable[[Message], object]) -> None:
-        """Sends a message with places instead of its large buffers. Raises: what `send` does; then nothing has left."""
-        number = self._last_lent + 1
-        while number % HELD_MAX in self._lent:
+        """Send the locations of a message's large buffers, and retain the message until the peer releases it.
+
+        If `send` raises OutboxFull or Unreachable, nothing was sent and the caller still owns the message.
+        """
+        number = self._last_sent + 1
+        while number % HELD_MAX in self._outstanding:
             number += 1
         head, region = NOTE.pack(self._region.token, self.token, number), self._region
-        placed = with_places(message, head, lambda index, one: PLACE.pack(index, region.place_of(one), one.nbytes))
-        # First: whatever interrupts this after it has left, its buffers are not free.
-        self._last_lent, self._lent[number % HELD_MAX], self._unseen[number] = number, (number, message), message.nbytes
+        descriptor_message = with_places(
+            message, head, lambda index, buffer: PLACE.pack(index, region.place_of(buffer), buffer.nbytes)
+        )
+        # Record the message first, so that an interrupt right after sending cannot free buffers in use.
+        self._last_sent, self._outstanding[number % HELD_MAX], self._undelivered[number] = (
+            number,
+            (number, message),
+            message.nbytes,
+        )
         try:
-            send(placed)
+            send(descriptor_message)
         except (OutboxFull, Unreachable):
-            del self._lent[number % HELD_MAX], self._unseen[number]
+            del self._outstanding[number % HELD_MAX], self._undelivered[number]
             raise
         message.sent()
 
     def nudge(self, send: Callable[[Message], object]) -> None:
-        """Tells it of one more number, in case that all before was lost. Does nothing when called again too soon."""
-        if (now := time.monotonic()) >= self._nudge_at:
-            self._nudge_at, self._last_lent = now + NUDGE_S, self._last_lent + 1
-            note = NOTE.pack(self._region.token, self.token, self._last_lent)
-            send(Message(b"", [np.frombuffer(note, np.uint8)]))
+        """Send an empty descriptor, which makes the peer release any earlier messages that were lost. Rate-limited."""
+        if (now := time.monotonic()) >= self._next_probe_at:
+            self._next_probe_at, self._last_sent = now + NUDGE_S, self._last_sent + 1
+            descriptor = NOTE.pack(self._region.token, self.token, self._last_sent)
+            send(Message(b"", [np.frombuffer(descriptor, np.uint8)]))
 
     def look(self) -> None:
-        """Lets go of what it holds no longer."""
-        words = self._words
-        if not self._lent or words is None:
+        """Poll the peer's acknowledgment table and release the messages that it no longer holds."""
+        acks = self._peer_acks
+        if not self._outstanding or acks is None:
             return
-        is_closed = words[CLOSED]
-        for place, (number, _) in list(self._lent.items()):
-            word = words[place]
-            if word >= 2 * number or is_closed:
-                self._unseen.pop(number, None)
-                if word != 2 * number + 1:
-                    self._lent.pop(place)[1].release()
+        is_closed = acks[CLOSED]
+        for slot, (number, _) in list(self._outstanding.items()):
+            ack = acks[slot]
+            if ack >= 2 * number or is_closed:
+                self._undelivered.pop(number, None)
+                if ack != 2 * number + 1:
+                    self._outstanding.pop(slot)[1].release()
 
     def end(self) -> None:
-        """Nothing is lent any more: the other process has ended, or this side closes."""
-        self._taken[CLOSED] = 1
-        self._words, self._is_over = None, True
-        self._unseen.clear()
-        while self._lent:
-            self._lent.popitem()[1][1].release()
+        """Release all outstanding messages, because the peer has exited or this transport is closing."""
+        self._local_acks[CLOSED] = 1
+        self._peer_acks, self._is_disconnected = None, True
+        self._undelivered.clear()
+        while self._outstanding:
+            self._outstanding.popitem()[1][1].release()
 
-    # ---- what we read there -----------------------------------------------------------------------------------------
+    # ---- receiving ----
 
     @property
     def holds_nothing(self) -> bool:
-        """All that was received of it is released."""
-        return not any(word & 1 for word in self._taken[:HELD_MAX])
+        """Whether every message received from this peer has been released."""
+        return not any(ack & 1 for ack in self._local_acks[:HELD_MAX])
 
     def take(self, message: Message) -> Message | None:
-        """The message that it has lent as this one; None: a nudge, or one that comes too late."""
-        note, *buffers = message.buffers
-        _, _, number = NOTE.unpack_from(note.data)
-        if number <= self._last_taken:
+        """Resolve a descriptor into a message backed by the peer's memory. Return None for a probe or a late one."""
+        descriptor, *buffers = message.buffers
+        _, _, number = NOTE.unpack_from(descriptor.data)
+        if number <= self._last_received:
             return None
-        for passed in range(max(self._last_taken + 1, number - HELD_MAX + 1), number):
-            if not self._taken[passed % HELD_MAX] & 1:  # else it was passed over because that word is in use
-                self._taken[passed % HELD_MAX] = 2 * passed
-        places = list(PLACE.iter_unpack(note.data[NOTE.size : len(note) - (len(note) - NOTE.size) % PLACE.size]))
-        self._last_taken = number
-        if not places:
-            if not self._taken[number % HELD_MAX] & 1:
-                self._taken[number % HELD_MAX] = 2 * number
+        for skipped in range(max(self._last_received + 1, number - HELD_MAX + 1), number):
+            # otherwise the sender skipped this number because its slot is in use
+            if not self._local_acks[skipped % HELD_MAX] & 1:
+                self._local_acks[skipped % HELD_MAX] = 2 * skipped
+        locations = list(
+            PLACE.iter_unpack(descriptor.data[NOTE.size : len(descriptor) - (len(descriptor) - NOTE.size) % PLACE.size])
+        )
+        self._last_received = number
+        if not locations:
+            if not self._local_acks[number % HELD_MAX] & 1:
+                self._local_acks[number % HELD_MAX] = 2 * number
             return None
-        self._taken[number % HELD_MAX] = 2 * number + 1
-        for index, place, nbytes in places:
-            buffers.insert(index, self._theirs[place : place + nbytes])
-        return Message(message.header, buffers, partial(self._let_go, number))
+        self._local_acks[number % HELD_MAX] = 2 * number + 1
+        for index, offset, nbytes in locations:
+            buffers.insert(index, self._peer_memory[offset : offset + nbytes])
+        return Message(message.header, buffers, partial(self._acknowledge, number))
 
-    def _let_go(self, number: int) -> None:
-        if os.getpid() == self._pid:  # a forked child has messages of its parent, and no say in them
-            self._taken[number % HELD_MAX] = 2 * number
+    def _acknowledge(self, number: int) -> None:
+        if os.getpid() == self._pid:  # a forked child must not release its parent's messages
+            self._local_acks[number % HELD_MAX] = 2 * number
 
 
-def with_places(message: Message, head: bytes, place: Callable[[int, Array], bytes]) -> Message:
-    """What travels of it: a note in front, which begins with `head` and has the place of each large buffer."""
-    note, small = [head], list[Array]()
+def with_places(message: Message, head: bytes, pack_location: Callable[[int, Array], bytes]) -> Message:
+    """Return a message in which a leading descriptor, `head` plus their locations, replaces the large buffers."""
+    descriptor, small = [head], list[Array]()
     for index, buffer in enumerate(message.buffers):
         if buffer.nbytes < PLACED_BYTES:
             small.append(buffer)
         else:
-            note.append(place(index, buffer))
-    return Message(message.header, [np.frombuffer(b"".join(note), np.uint8), *small])
+            descriptor.append(pack_location(index, buffer))
+    return Message(message.header, [np.frombuffer(b"".join(descriptor), np.uint8), *small])
 
 
 def large_in(region: Region, message: Message) -> bool:
-    """A message has large buffers, and all lie in this region."""
+    """Return whether a message has large buffers and all of them are in `region`."""
     large = [buffer for buffer in message.buffers if buffer.nbytes >= PLACED_BYTES]
     return bool(large) and all(region.place_of(buffer) >= 0 for buffer in large)
 
 
 def ends_of(message: Message) -> tuple[bytes, bytes] | None:
-    """The tokens of sender and receiver; None where it cannot be a message that `Neighbour.lend` has made."""
+    """Return the sender and receiver tokens from a message's descriptor, or None if it has no valid descriptor."""
     if not message.buffers or len(message.buffers[0]) < NOTE.size:
         return None
     sender, receiver, _ = NOTE.unpack_from(message.buffers[0].data)

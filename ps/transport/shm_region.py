@@ -1,4 +1,4 @@
-"""Memory of this process that others of the same user on this host can read where it lies."""
+"""Allocator for shared memory that the same user's other processes on this host can map read-only."""
 
 from __future__ import annotations
 
@@ -19,32 +19,33 @@ from ps.types import Array
 CAN_SHARE = hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")
 NAME = "ps-region"
 TOKEN_BYTES = 16
-PLACED_BYTES = 32 << 10  # arrays from here on are worth reading where they lie; smaller ones are cheaper to copy
-PIECE_BYTES = 64 << 20  # what a card is told of at once: no array up to this size lies in two
-ALIGNED = 64  # a line of the caches
-SIZE_MAX = 1 << 38  # of addresses, not of memory: a process has room for some 500 such regions
-F_SEAL_FUTURE_WRITE = 0x10  # nobody else can write here; Python 3.11 has no name for it
+PLACED_BYTES = 32 << 10  # minimum size for zero-copy transfer; smaller arrays are cheaper to copy
+PIECE_BYTES = 64 << 20  # unit of RDMA registration; an array up to this size never spans two segments
+ALIGNED = 64  # one cache line
+SIZE_MAX = 1 << 38  # bytes of address space, not of memory; a process can map about 500 such regions
+F_SEAL_FUTURE_WRITE = 0x10  # blocks writes from other processes; missing from Python 3.11's fcntl
 
 
 class Region:
-    """A file without a name, of the size of the machine's memory: a page exists once it is touched, and then it stays.
+    """A thread-safe allocator over a sparse anonymous file as large as physical memory.
 
-    Its first bytes are its token, by which others know that they have found it. Safe to use from any thread.
+    Pages are committed on first use and never returned. The file starts with a random token, which lets peers verify
+    that they mapped the right region.
     """
 
     def __init__(self) -> None:
-        """Raises: OSError where there are no such files, or the process may not have so many addresses."""
+        """Create and map the region. Raises OSError if memfd is unsupported or address space is limited."""
         if not CAN_SHARE:
-            raise OSError("expected a Python that was built on Linux 5.3 or newer")
+            raise OSError("Shared memory requires a Python that was built on Linux 5.3 or newer")
         self.size = min(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), SIZE_MAX)
         self.token = secrets.token_bytes(TOKEN_BYTES)
         self.fd = os.memfd_create(NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(self.fd, self.size)
-            whole = mmap.mmap(self.fd, self.size)
-            whole.madvise(mmap.MADV_DONTDUMP)  # a core file would be as large as the machine's memory
-            self._bytes = memoryview(whole)
-            seals = fcntl.F_SEAL_SHRINK | F_SEAL_FUTURE_WRITE  # cut short, it would end its readers by SIGBUS
+            mapping = mmap.mmap(self.fd, self.size)
+            mapping.madvise(mmap.MADV_DONTDUMP)  # a core file would be as large as the machine's memory
+            self._bytes = memoryview(mapping)
+            seals = fcntl.F_SEAL_SHRINK | F_SEAL_FUTURE_WRITE  # truncation would kill readers with SIGBUS
             fcntl.fcntl(self.fd, fcntl.F_ADD_SEALS, seals)
         except BaseException:
             os.close(self.fd)
@@ -52,22 +53,24 @@ class Region:
         self._bytes[:TOKEN_BYTES] = self.token
         self.address = _address(np.frombuffer(self._bytes, np.uint8))
         self._next, self._is_closed = ALIGNED, False
-        self._free: dict[int, list[int]] = {}  # by size: where such blocks begin
-        self._lock = threading.RLock()  # the garbage collector may give back a block amid any of this
+        self._free: dict[int, list[int]] = {}  # block size -> offsets of free blocks
+        self._lock = threading.RLock()  # reentrant, because garbage collection may free a block while it is held
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
-        """As `own_memory`; large arrays lie in the region, while it has room. Their place is free again once no view of
-        them is left."""
+        """Allocate an uninitialized array, in the region if it is large and fits, and otherwise in private memory.
+
+        The block is freed when the last view of the array is garbage-collected.
+        """
         nbytes = size * np.dtype(dtype).itemsize
         start = self.take(nbytes) if nbytes >= PLACED_BYTES else -1
         if start < 0:
             return own_memory(size, dtype)
-        block = np.frombuffer(self._bytes[start : start + nbytes], np.uint8)  # all views refer to it
+        block = np.frombuffer(self._bytes[start : start + nbytes], np.uint8)  # the base of every later view
         weakref.finalize(block, self.give_back, start, nbytes).atexit = False
         return block.view(dtype)
 
     def take(self, nbytes: int) -> int:
-        """Where so many bytes begin that nobody else has; -1: there are none left."""
+        """Allocate `nbytes` and return their offset, or -1 if the region is full."""
         nbytes += -nbytes % ALIGNED
         with self._lock:
             if free := self._free.get(nbytes):
@@ -81,43 +84,46 @@ class Region:
         return start
 
     def give_back(self, start: int, nbytes: int) -> None:
-        """Nobody uses these bytes any more, as far as this process knows: after `close` others may still read them."""
+        """Free a block for reuse. Does nothing after `close`, because peers may still be reading the block."""
         with self._lock:
             if not self._is_closed:
                 self._free.setdefault(nbytes + -nbytes % ALIGNED, []).append(start)
 
     def words(self, start: int, count: int) -> memoryview:
-        """Integers of 8 bytes from there on. Each is read and written whole."""
+        """Return a view of `count` 64-bit integers at offset `start`. Each is read and written atomically."""
         return self._bytes[start : start + 8 * count].cast("Q")
 
     def place_of(self, array: Array) -> int:
-        """Where this array begins in the region; -1: it lies elsewhere, or not in one piece."""
+        """Return an array's offset in the region, or -1 if it is outside the region or not contiguous."""
         start = _address(array) - self.address
         return start if 0 <= start < self.size and array.flags.c_contiguous else -1
 
     def close(self) -> None:
-        """Nobody finds it any more, and nothing in it is used again: those who have found it keep what they read."""
+        """Prevent new mappings and stop recycling blocks. Existing mappings remain valid."""
         with self._lock:
             self._is_closed = True
         os.close(self.fd)
 
 
 def mapped(pid: int, fd: int, token: bytes) -> Array | None:
-    """The region of another process, to be read only; None where this process cannot have it: the other one is on
-    another host, in another container, or somebody else's."""
+    """Map another process's region read-only.
+
+    Returns None if it is inaccessible, such as when the process belongs to another host, container or user.
+    """
     path = f"/proc/{pid}/fd/{fd}"
     with suppress(OSError, ValueError):
-        if not os.readlink(path).startswith(f"/memfd:{NAME}"):  # to open another file could wait, or do something
+        # opening any other file could block or have side effects
+        if not os.readlink(path).startswith(f"/memfd:{NAME}"):
             return None
-        own = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        local_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            if not fcntl.fcntl(own, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
+            if not fcntl.fcntl(local_fd, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK:
                 return None
-            whole = mmap.mmap(own, os.fstat(own).st_size, access=mmap.ACCESS_READ)
-            whole.madvise(mmap.MADV_DONTDUMP)
-            region = np.frombuffer(whole, np.uint8)
+            mapping = mmap.mmap(local_fd, os.fstat(local_fd).st_size, access=mmap.ACCESS_READ)
+            mapping.madvise(mmap.MADV_DONTDUMP)
+            region = np.frombuffer(mapping, np.uint8)
         finally:
-            os.close(own)
+            os.close(local_fd)
         if region[:TOKEN_BYTES].tobytes() == token:
             return region
     return None

@@ -1,4 +1,4 @@
-"""What wakes a thread that waits at descriptors."""
+"""An eventfd for waking a thread that is blocked in `poll`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 
 
 class Bell:
-    """Wakes a `poll` from any thread. Its descriptor lives as long as anybody may ring."""
+    """Wakes a `poll` from any thread. The descriptor closes only on garbage collection, so late calls are safe."""
 
     def __init__(self) -> None:
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -16,7 +16,7 @@ class Bell:
         os.eventfd_write(self.fd, 1)
 
     def hush(self) -> None:
-        """The next `poll` waits again."""
+        """Clear the signal, so that the next `poll` blocks again."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)
 

@@ -1,14 +1,14 @@
-"""The transport between processes: ZeroMQ over tcp or ipc.
+"""Inter-process transport based on ZeroMQ over TCP or IPC.
 
-A server binds one ROUTER, everybody else dials it with a DEALER. Workers only dial out, but for those that send each
-other something. libzmq's thread does the network without Python; beside it only pyzmq's own, which frees buffers, and
-no queue of ours. Large buffers are not copied: libzmq reads them where they are, and a message is released once it has.
-What arrives stays in libzmq's memory until it is released.
+A server binds one ROUTER socket, and its clients connect with DEALER sockets. Workers listen only if they exchange
+messages with each other. Network I/O runs on libzmq's thread without the GIL; the only other thread is pyzmq's, which
+frees buffers. Large buffers are sent without copying, and their message is released once libzmq has read them. Received
+data stays in libzmq's memory until it is released.
 
-A routing id is the job id and the address, so that nobody who does not know the job can take a peer's place.
+A routing id is the job id followed by the peer's address, so a process cannot displace a peer without the job id.
 
-With a key both ends of tcp prove that they have it before a message is read (`curve`). An ipc place has no file whose
-mode could guard it; there the kernel tells which user dials, key or not.
+With a cluster key, both ends of a TCP connection authenticate before any message is read (see `curve`). IPC endpoints
+have no file permissions, so they always filter by the user id that the kernel reports.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import Any
 
 import numpy as np
 import zmq
-import zmq.utils.garbage  # its thread frees what is sent without a copy; imported first, so that it ends last
+import zmq.utils.garbage  # its thread frees zero-copy buffers; imported early so that it shuts down last
 from zmq.utils.monitor import recv_monitor_message
 
 from ps.buffers import own_memory
@@ -42,25 +42,30 @@ from ps.transport.shm_buffers import Neighbour, ends_of
 from ps.transport.shm_peers import HAS_READ, NO_OFFER, Neighbours
 from ps.transport.shm_region import PLACED_BYTES
 from ps.transport.sockets import FLUSH_S, UNREAD_MAX, end_monitor, is_readable, monitor_of, new_socket, option_of
-from ps.transport.sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # programs know it from here
+from ps.transport.sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # re-exported for compatibility
 from ps.transport.wakeup import Bell
 from ps.types import Array, PeerId
 
-CONNECT_S = 2.0  # a peer that has been away for so long is unreachable; until then its messages wait
-LOOK_S = 0.1  # connections are looked after so often
-SILENT_S = 30  # who dials gives up a connection that has taken nothing for so long, and dials again
-CARD_S = 1.0  # a card, and those who read by theirs, are looked after so often
+CONNECT_S = 2.0  # a peer disconnected for longer is unreachable; until then, its messages are queued
+LOOK_S = 0.1  # minimum interval between connection status checks
+SILENT_S = 30  # a client reconnects if its connection has accepted no data for this long
+CARD_S = 1.0  # maximum interval between checks of RDMA reads and peers
 CLOSING_S = 0.001
-SIZES = {OFFER: len(NO_OFFER), READ: HAS_READ.size}  # of what transports say to each other
+SIZES = {OFFER: len(NO_OFFER), READ: HAS_READ.size}  # header sizes of transport control messages
 STRANGER = "stranger:"
 LOCAL = "ipc://"
-NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # enums take a microsecond each
+NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # plain ints, because each enum operation costs a microsecond
 
 
 class ZmqTransport:
-    """One peer. `listen` makes it reachable; `endpoint_of` tells where a peer listens, None: nobody knows.
+    """A ZeroMQ transport endpoint. It connects to peers on demand, and accepts connections after `listen`.
 
-    key: of the cluster; both ends have it, or neither.
+    Args:
+        address: This peer's id.
+        job: The job id, which prefixes routing ids.
+        endpoint_of: Returns the endpoint on which a peer listens, or None if it is unknown.
+        queued_bytes_max: Limit on the unsent bytes per peer.
+        key: The cluster key. Both ends must have the same key, or neither may have one.
     """
 
     def __init__(
@@ -72,224 +77,250 @@ class ZmqTransport:
         queued_bytes_max: int = 256 << 20,
         key: Key | None = None,
     ) -> None:
-        self.address, self.job, self._endpoint_of = address, job, endpoint_of  # the first two hold for new ways
+        # Changes to `address` and `job` apply only to new connections.
+        self.address, self.job, self._endpoint_of = address, job, endpoint_of
         self.queued_bytes_max, self._key = queued_bytes_max, key
-        self._neighbours: Neighbours | None = None
-        self._first_offer: bytes | None = None  # for whom this process dials; None: it does not share
-        self._card: Card | None = None
+        self._zero_copy: Neighbours | None = None
+        self._first_offer: bytes | None = None  # sent on each outgoing connection; None if zero-copy is disabled
+        self._rdma: Card | None = None
         self._context = zmq.Context(io_threads=1)
         self._router: zmq.Socket[bytes] | None = None
-        self._door: Door | None = None
-        self._ways: dict[PeerId, Way] = {}
-        self._sockets: dict[int, zmq.Socket[bytes]] = {}  # to receive from, by the descriptor that tells of news
-        self._stirred: list[zmq.Socket[bytes]] = []  # may have a message that their descriptors tell nothing of
-        self._at: dict[zmq.Socket[bytes], PeerId] = {}  # dialled sockets: who is there
-        self._lock = threading.Lock()  # sockets are for one thread at a time
-        self._is_due = False  # a connection has taken something while messages wait for it
-        self._landed = threading.RLock()  # guards the counts of what is under way; the garbage collector may end a view
-        self._flights: set[Flight] = set()
-        self._backlogged: dict[PeerId, Way] = {}  # ways with messages that wait
-        self._handed: deque[tuple[PeerId, Message]] = deque()  # from other threads of this process
-        self._bell = Bell()
+        self._authenticator: Door | None = None
+        self._connections: dict[PeerId, Way] = {}
+        self._sockets: dict[int, zmq.Socket[bytes]] = {}  # sockets to receive from, by notification descriptor
+        # may have messages that their edge-triggered descriptors will not signal
+        self._maybe_readable: list[zmq.Socket[bytes]] = []
+        self._peer_by_socket: dict[zmq.Socket[bytes], PeerId] = {}  # the peer behind each DEALER socket
+        self._lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
+        self._drain_pending = False  # a send completed on a connection that has a backlog
+        # Guards in-flight accounting. Reentrant, because garbage collection can run a completion callback.
+        self._in_flight_lock = threading.RLock()
+        self._in_flight: set[Flight] = set()
+        self._backlogged: dict[PeerId, Way] = {}  # connections with a nonempty backlog
+        self._ready: deque[tuple[PeerId, Message]] = deque()  # returned by `recv` before it reads any socket
+        self._waker = Bell()
         self._poll = select.poll()
-        self._poll.register(self._bell.fd, select.POLLIN)
-        self._waits = False
-        self._awake = self._closed = False
+        self._poll.register(self._waker.fd, select.POLLIN)
+        self._is_polling = False
+        self._wake_requested = self._closed = False
 
     def share(self, has_card: bool = False) -> None:
-        """From now on other processes of this host read large buffers where they lie, if they can and share, too.
+        """Enable zero-copy transfer of large buffers with peers on this host that also enable it.
 
-        has_card: those of other hosts, too. Raises: ConfigError, see `Card`.
+        Args:
+            use_rdma: Also use RDMA with peers on other hosts.
+
+        Raises:
+            ConfigError: RDMA was requested but is unavailable.
         """
         self._first_offer = NO_OFFER
         with suppress(OSError):
-            self._neighbours = Neighbours(has_card)
-            self._first_offer = self._neighbours.offer()
-            self._card = self._neighbours.card
-            if self._card is not None:
-                self._poll.register(self._card.fd, select.POLLIN)
+            self._zero_copy = Neighbours(has_card)
+            self._first_offer = self._zero_copy.offer()
+            self._rdma = self._zero_copy.card
+            if self._rdma is not None:
+                self._poll.register(self._rdma.fd, select.POLLIN)
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
-        """As `own_memory`. What lies in such an array need not be copied to be shared."""
-        return own_memory(size, dtype) if self._neighbours is None else self._neighbours.region.empty(size, dtype)
+        """Allocate an uninitialized array, in shared memory if possible, so that it can be sent without copying."""
+        return own_memory(size, dtype) if self._zero_copy is None else self._zero_copy.region.empty(size, dtype)
 
     @property
     def neighbours(self) -> int:
-        """Processes that read large buffers of this one where they lie."""
-        return 0 if self._neighbours is None else self._neighbours.readers
+        """The number of peers that read this process's large buffers through shared memory or RDMA."""
+        return 0 if self._zero_copy is None else self._zero_copy.readers
 
     def is_read_by(self, peer: PeerId) -> bool:
-        """It is known to read large buffers of this process where they lie."""
-        return self._neighbours is not None and self._neighbours.at(peer) is not None
+        """Return whether `peer` has confirmed that it reads our large buffers through shared memory or RDMA."""
+        return self._zero_copy is not None and self._zero_copy.at(peer) is not None
 
     @property
     def is_closed(self) -> bool:
-        """True after `close`."""
         return self._closed
 
     def listen(self, endpoint: str) -> str:
-        """Makes this peer reachable at "tcp://host:port" (port 0: a free one) or "ipc://..."; returns where.
+        """Bind to "tcp://host:port" or "ipc://..." and return the bound endpoint. Port 0 selects a free port.
 
-        Raises: ConfigError when the place is taken or is none.
+        Raises:
+            ConfigError: The endpoint is invalid or already in use.
         """
         socket = new_socket(self._context, zmq.ROUTER, self._key is not None)
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
-        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # who starts again takes its old place
+        socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a restarted peer takes over its routing id
         if endpoint.startswith(LOCAL):
-            socket.setsockopt(zmq.IPC_FILTER_UID, os.getuid())  # anybody can read its name in /proc/net/unix
+            socket.setsockopt(zmq.IPC_FILTER_UID, os.getuid())  # any user can find the name in /proc/net/unix
         elif self._key is not None:
             lock(socket, self._key)
-            if self._door is None:
-                self._door = Door(self._context, self._key)
-                self._poll.register(self._door.fd, select.POLLIN)
+            if self._authenticator is None:
+                self._authenticator = Door(self._context, self._key)
+                self._poll.register(self._authenticator.fd, select.POLLIN)
         try:
             socket.bind(f"{endpoint[:-1]}*" if endpoint.endswith(":0") else endpoint)
         except zmq.ZMQError as error:
             socket.close(0)
             raise ConfigError(
-                f"listen: expected a free address of this machine, got {endpoint!r} ({error}); choose another"
+                f"listen: Cannot bind to {endpoint!r}: {error}. Choose a free port and an address of this machine."
             ) from None
         self._router = socket
-        self._receive_from(socket)
-        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", socket.getsockopt_string(zmq.LAST_ENDPOINT))  # an IPv4 place
+        self._register_socket(socket)
+        # unmap an IPv4 address
+        return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", socket.getsockopt_string(zmq.LAST_ENDPOINT))
 
     # ---- sending ----------------------------------------------------------------------------------------------------
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        """See `Transport`."""
         try:
-            is_copied = self._send_now(to, message)
+            is_copied = self._send_or_queue(to, message)
         finally:
-            self._catch_up()
+            self._drain_if_pending()
         if is_copied:
             message.release()
 
-    def _send_now(self, to: PeerId, message: Message) -> bool:
-        """True: nobody reads its buffers any more. Raises: as `send_nowait`."""
+    def _send_or_queue(self, to: PeerId, message: Message) -> bool:
+        """Send a message or add it to the backlog. Return True if it was copied and can be released immediately."""
         nbytes = message.nbytes
         with self._lock:
-            way = self._way(to)
-            self._check_connection(way)
-            other = None if self._neighbours is None else self._neighbours.at(to)
-            queued_bytes = way.queued_bytes + way.backlog.nbytes + (0 if other is None else other.unseen_bytes)
+            connection = self._get_connection(to)
+            self._check_connection(connection)
+            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.at(to)
+            queued_bytes = (
+                connection.queued_bytes
+                + connection.backlog.nbytes
+                + (0 if zero_copy_peer is None else zero_copy_peer.unseen_bytes)
+            )
             if queued_bytes and queued_bytes + nbytes > self.queued_bytes_max:
-                if other is not None:
-                    other.nudge(partial(self._leave, way, kind=other.KIND))
-                    self._take_in(way.socket)
+                if zero_copy_peer is not None:
+                    zero_copy_peer.nudge(partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
+                    self._read_rdma_acks(connection.socket)
                 raise OutboxFull(
-                    f"{to}: expected at most {self.queued_bytes_max} bytes not yet sent, got {queued_bytes} and a "
-                    f"message of {nbytes}; retry once it has read some"
+                    f"Send queue to {to} is full: {queued_bytes} queued + {nbytes} new bytes exceed the limit of "
+                    f"{self.queued_bytes_max}. Retry later."
                 )
-            with self._landed:  # else the last message that is under way could land unseen
-                if message.priority and (way.backlog or not way.allowance.allows(way.queued_bytes, nbytes)):
-                    way.backlog.put(message)
-                    self._backlogged[to] = way
+            with (
+                self._in_flight_lock
+            ):  # otherwise the last in-flight send could complete without seeing the new backlog
+                if message.priority and (
+                    connection.backlog or not connection.allowance.allows(connection.queued_bytes, nbytes)
+                ):
+                    connection.backlog.put(message)
+                    self._backlogged[to] = connection
                     return False
-            return self._pass_on(way, other, message)
+            return self._transmit(connection, zero_copy_peer, message)
 
-    def _pass_on(self, way: Way, other: Neighbour | Far | None, message: Message) -> bool:
-        """Lets the peer read a message where it lies, or hands it to libzmq. True: its buffers are free."""
-        if other is not None and message.nbytes >= PLACED_BYTES and other.reads(message):
-            other.lend(message, partial(self._leave, way, kind=other.KIND))
+    def _transmit(self, connection: Way, zero_copy_peer: Neighbour | Far | None, message: Message) -> bool:
+        """Send by shared memory or RDMA if possible, otherwise by socket. Return True if the message was copied."""
+        if zero_copy_peer is not None and message.nbytes >= PLACED_BYTES and zero_copy_peer.reads(message):
+            zero_copy_peer.lend(message, partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
             return False
-        return self._leave(way, message)
+        return self._send_on_socket(connection, message)
 
-    def _catch_up(self) -> None:
-        """Does what came up while the lock was taken; whoever had it calls this, too. The garbage collector may end a
-        view, and lead here, while this very thread has one of the two locks: then it is done later."""
-        while self._is_due and not (self._lock.locked() or self._landed._is_owned()):  # type: ignore[attr-defined]
+    def _drain_if_pending(self) -> None:
+        """Drain the backlogs if a send has completed and the locks are free.
+
+        Garbage collection can call this while the current thread holds either lock. The work is then deferred, so the
+        lock holder must call this again afterward.
+        """
+        while self._drain_pending and not (self._lock.locked() or self._in_flight_lock._is_owned()):  # type: ignore[attr-defined]
             with self._lock:
-                self._is_due = False
-                self._go_on()
+                self._drain_pending = False
+                self._drain_backlogs()
 
-    def _go_on(self) -> None:
-        """Passes on what waits, as far as connections have taken what was before."""
-        for to, way in list(self._backlogged.items()):
-            other = None if self._neighbours is None else self._neighbours.at(to)
-            while way.backlog and way.allowance.allows(way.queued_bytes, way.backlog.first.nbytes):
+    def _drain_backlogs(self) -> None:
+        """Send backlogged messages as far as each connection's send window allows."""
+        for to, connection in list(self._backlogged.items()):
+            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.at(to)
+            while connection.backlog and connection.allowance.allows(
+                connection.queued_bytes, connection.backlog.first.nbytes
+            ):
                 try:
-                    is_copied = self._pass_on(way, other, way.backlog.first)
-                except OutboxFull:  # it reads nothing: tried again when something happens
+                    is_copied = self._transmit(connection, zero_copy_peer, connection.backlog.first)
+                except OutboxFull:  # the peer is not reading; retry on the next event
                     break
                 except Unreachable:
                     is_copied = True
-                message = way.backlog.pop()
+                message = connection.backlog.pop()
                 if is_copied:
                     message.release()
-            if not way.backlog:
+            if not connection.backlog:
                 del self._backlogged[to]
-                self._forget(way)
+                self._forget_if_idle(connection)
 
-    def _take_in(self, socket: zmq.Socket[bytes]) -> None:
-        """Hears what a peer on another host has read, though nobody calls `recv`."""
-        if self._card is not None:
-            if socket not in self._stirred:
-                self._stirred.append(socket)  # more may be left than is taken here
-            while len(self._handed) < UNREAD_MAX and (item := self._take(socket)) is not None:
+    def _read_rdma_acks(self, socket: zmq.Socket[bytes]) -> None:
+        """Process RDMA acknowledgments outside `recv`, and queue any ordinary messages that precede them."""
+        if self._rdma is not None:
+            if socket not in self._maybe_readable:
+                self._maybe_readable.append(socket)  # the loop below may leave messages unread
+            while len(self._ready) < UNREAD_MAX and (item := self._read_socket(socket)) is not None:
                 if item[1] is not None:
-                    self._handed.append((item[0], item[1]))
-            if self._handed:
-                self._bell.ring()
+                    self._ready.append((item[0], item[1]))
+            if self._ready:
+                self._waker.ring()
 
-    def _leave(self, way: Way, message: Message, kind: int = PLAIN) -> bool:
-        """Hands the message to libzmq. True: nobody reads its buffers any more."""
+    def _send_on_socket(self, connection: Way, message: Message, kind: int = PLAIN) -> bool:
+        """Pass a message to libzmq. Return True if it was copied and can be released immediately."""
         nbytes = message.nbytes
-        frames: list[bytes | Array] = [*way.prefix, *packed(message.header, message.buffers, kind)]
-        flight = self._flight(way, message, frames, nbytes)
-        if way.socket not in self._stirred:
-            self._stirred.append(way.socket)
+        frames: list[bytes | Array] = [*connection.prefix, *packed(message.header, message.buffers, kind)]
+        tracked = self._track_send(connection, message, frames, nbytes)
+        if connection.socket not in self._maybe_readable:
+            self._maybe_readable.append(connection.socket)
         try:
-            self._send(way, frames)
+            self._send_frames(connection, frames)
         except BaseException:
-            if flight is not None:  # the message stays the caller's
-                with self._landed:
-                    if flight in self._flights:
-                        self._flights.discard(flight)
-                        way.queued_bytes -= nbytes
+            if tracked is not None:  # the caller still owns the message
+                with self._in_flight_lock:
+                    if tracked in self._in_flight:
+                        self._in_flight.discard(tracked)
+                        connection.queued_bytes -= nbytes
             raise
         finally:
-            if self._waits and is_readable(way.socket):
-                self._bell.ring()  # this thread took the event that the waiting one is to see
-        if flight is None:
-            self._forget(way)
-        return flight is None
+            if self._is_polling and is_readable(connection.socket):
+                self._waker.ring()  # this thread consumed the event that `recv` is waiting for
+        if tracked is None:
+            self._forget_if_idle(connection)
+        return tracked is None
 
-    def _flight(self, way: Way, message: Message, frames: list[bytes | Array], nbytes: int) -> Flight | None:
-        """None where all frames are copied."""
-        read = [frame for frame in frames if not isinstance(frame, bytes)]
-        if not read:
+    def _track_send(self, connection: Way, message: Message, frames: list[bytes | Array], nbytes: int) -> Flight | None:
+        """Arrange to release a message when libzmq is done with its frames. Return None if all frames are copied."""
+        uncopied = [frame for frame in frames if not isinstance(frame, bytes)]
+        if not uncopied:
             return None
-        flight = Flight(message, way, nbytes, len(read))
+        tracked = Flight(message, connection, nbytes, len(uncopied))
 
-        def landed(_: object) -> None:  # called where the last reference to a view goes: often in pyzmq's thread
-            with self._landed:
-                flight.left -= 1
-                last = flight.left == 0 and flight in self._flights
+        def on_frame_sent(_: object) -> None:  # runs on the thread that drops the last reference, often pyzmq's
+            with self._in_flight_lock:
+                tracked.left -= 1
+                last = tracked.left == 0 and tracked in self._in_flight
                 if last:
-                    self._flights.discard(flight)
-                    way.queued_bytes -= nbytes
-                    way.allowance.took(nbytes, time.monotonic())
-                    self._forget(way)
+                    self._in_flight.discard(tracked)
+                    connection.queued_bytes -= nbytes
+                    connection.allowance.took(nbytes, time.monotonic())
+                    self._forget_if_idle(connection)
             if last:
                 message.release()
-                self._is_due |= bool(way.backlog)
-                self._catch_up()
+                self._drain_pending |= bool(connection.backlog)
+                self._drain_if_pending()
 
-        flight.views = [weakref.ref(frame, landed) for frame in read]
-        del read  # who reads them has to be the last to hold them
-        with self._landed:
-            self._flights.add(flight)
-            way.queued_bytes += nbytes
-        return flight
+        tracked.views = [weakref.ref(frame, on_frame_sent) for frame in uncopied]
+        del uncopied  # libzmq must hold the last reference
+        with self._in_flight_lock:
+            self._in_flight.add(tracked)
+            connection.queued_bytes += nbytes
+        return tracked
 
-    def _forget(self, way: Way) -> None:
-        """Nothing is kept of whom this peer only answers: strangers come and go."""
-        if way.prefix and not (way.queued_bytes or way.backlog) and self._ways.get(way.to) is way:
-            self._ways.pop(way.to, None)
+    def _forget_if_idle(self, connection: Way) -> None:
+        """Drop the state of an idle inbound connection, so that transient clients do not accumulate."""
+        if (
+            connection.prefix
+            and not (connection.queued_bytes or connection.backlog)
+            and self._connections.get(connection.to) is connection
+        ):
+            self._connections.pop(connection.to, None)
 
-    def _send(self, way: Way, frames: list[bytes | Array]) -> None:
-        """Hands the frames to libzmq and lets go of them: arrays are read where they are, and its reference has to be
-        the last one. Only the first frame can be refused: a message is whole or not at all."""
+    def _send_frames(self, connection: Way, frames: list[bytes | Array]) -> None:
+        """Send frames, emptying the list so that libzmq holds the last reference to each array.
+
+        Only the first frame can be rejected, so a message is sent completely or not at all.
+        """
         flags = NOBLOCK
         frames.reverse()
         while frames:
@@ -298,60 +329,62 @@ class ZmqTransport:
                 if frames:
                     flags |= SNDMORE
                 if isinstance(frame, bytes):
-                    way.socket.send(frame, flags)
+                    connection.socket.send(frame, flags)
                 else:
-                    way.socket.send(frame.data, flags, copy=False)
+                    connection.socket.send(frame.data, flags, copy=False)
             except zmq.Again:
-                raise OutboxFull(
-                    f"{way.to}: expected room in its outbox, got none; retry once it has read some"
-                ) from None
+                raise OutboxFull(f"Send queue to {connection.to} is full. Retry later.") from None
             except zmq.ZMQError as error:
-                raise Unreachable(f"{way.to}: expected a peer that is connected, got none ({error})") from None
+                raise Unreachable(f"{connection.to} is not connected: {error}.") from None
             flags = 0
             del frame
 
-    def _check_connection(self, way: Way) -> None:
-        """Raises: Unreachable when nobody has been there for longer than a connection takes."""
+    def _check_connection(self, connection: Way) -> None:
+        """Process connection events, and raise Unreachable if the peer has been disconnected for too long."""
         now = time.monotonic()
-        if way.monitor is None or now - way.looked_at < LOOK_S:
+        if connection.monitor is None or now - connection.looked_at < LOOK_S:
             return
-        way.looked_at = now
-        while way.monitor.poll(0):
-            up = recv_monitor_message(way.monitor)["event"] == zmq.Event.HANDSHAKE_SUCCEEDED
-            way.down_since = float("inf") if up else min(way.down_since, now)
-            if up and way.has_been_up:
-                self._begin(way)
-            way.has_been_up |= up
-        if now - way.down_since > CONNECT_S:
-            way.looked_at = 0.0  # the next one is told, too
-            peer = "a peer" if self._key is None else "a peer with the same key"
-            raise Unreachable(f"{way.to}: expected {peer} at {way.endpoint}, got no answer for {CONNECT_S:g} s")
+        connection.looked_at = now
+        while connection.monitor.poll(0):
+            up = recv_monitor_message(connection.monitor)["event"] == zmq.Event.HANDSHAKE_SUCCEEDED
+            connection.down_since = float("inf") if up else min(connection.down_since, now)
+            if up and connection.has_been_up:
+                self._start_handshake(connection)
+            connection.has_been_up |= up
+        if now - connection.down_since > CONNECT_S:
+            connection.looked_at = 0.0  # make the next send fail as well
+            hint = "" if self._key is None else " and uses the same key"
+            raise Unreachable(
+                f"{connection.to} has not responded at {connection.endpoint} for {CONNECT_S:g} s. "
+                f"Check that it is running{hint}."
+            )
 
-    def _way(self, to: PeerId) -> Way:
-        """Raises: Unreachable when nobody knows where the peer is."""
+    def _get_connection(self, to: PeerId) -> Way:
+        """Return the connection to a peer, creating it if needed. Raises Unreachable if there is no route."""
         if self._closed:
-            raise Unreachable(f"{self.address}: expected to be open when it sends, got closed; open it again")
-        way = self._ways.get(to)
+            raise Unreachable(f"{self.address} cannot send because its transport is closed.")
+        connection = self._connections.get(to)
         endpoint = self._endpoint_of(to)
-        if way is not None and (endpoint is None or endpoint == way.endpoint):
-            return way
+        if connection is not None and (endpoint is None or endpoint == connection.endpoint):
+            return connection
         if endpoint is None:
             if self._router is None:
-                raise Unreachable(f"{to}: expected a peer whose address is known, got none; ask where it is")
-            way = Way(to, self._router, (self._routing_id(to),))
+                raise Unreachable(f"{to} is unreachable: its endpoint is unknown.")
+            connection = Way(to, self._router, (self._routing_id(to),))
         else:
-            if way is not None:  # it listens elsewhere now
-                self._drop(way)
-            way = self._dial(to, endpoint)
-        self._ways[to] = way
-        return way
+            if connection is not None:  # the peer has moved to another endpoint
+                self._close_connection(connection)
+            connection = self._dial(to, endpoint)
+        self._connections[to] = connection
+        return connection
 
     def _dial(self, to: PeerId, endpoint: str) -> Way:
         socket = new_socket(self._context, zmq.DEALER, self._key is not None)
         socket.setsockopt(zmq.ROUTING_ID, self._routing_id(self.address))
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
-        socket.setsockopt(zmq.TCP_MAXRT, SILENT_S * 1000)  # not of who listens: workers that compute take nothing
+        # client side only, because a busy worker may not read for a long time
+        socket.setsockopt(zmq.TCP_MAXRT, SILENT_S * 1000)
         if self._key is not None and not endpoint.startswith(LOCAL):
             unlock(socket, self._key)
         monitor = monitor_of(self._context, socket)
@@ -361,142 +394,146 @@ class ZmqTransport:
             end_monitor(socket, monitor)
             socket.close(0)
             raise Unreachable(f"{to}: expected an address like tcp://host:port, got {endpoint!r} ({error})") from None
-        self._receive_from(socket)
-        self._at[socket] = to
-        way = Way(to, socket, (), endpoint, monitor, down_since=time.monotonic())
-        self._begin(way)
-        return way
+        self._register_socket(socket)
+        self._peer_by_socket[socket] = to
+        connection = Way(to, socket, (), endpoint, monitor, down_since=time.monotonic())
+        self._start_handshake(connection)
+        return connection
 
-    def _begin(self, way: Way) -> None:
-        """Another process may be there now."""
-        if self._neighbours is not None:
-            self._neighbours.forget(way.to)
+    def _start_handshake(self, connection: Way) -> None:
+        """Restart the zero-copy handshake on a new connection, which may lead to a different process."""
+        if self._zero_copy is not None:
+            self._zero_copy.forget(connection.to)
         if self._first_offer is not None:
             with suppress(OutboxFull, Unreachable):
-                self._leave(way, Message(self._first_offer), OFFER)
+                self._send_on_socket(connection, Message(self._first_offer), OFFER)
 
-    def _give_up(self, way: Way) -> None:
-        """What waits for it leaves no more."""
-        self._backlogged.pop(way.to, None)
-        while way.backlog:
-            way.backlog.pop().release()
+    def _discard_backlog(self, connection: Way) -> None:
+        """Release a connection's backlogged messages without sending them."""
+        self._backlogged.pop(connection.to, None)
+        while connection.backlog:
+            connection.backlog.pop().release()
 
-    def _drop(self, way: Way) -> None:
-        self._give_up(way)
-        fd = option_of(way.socket, zmq.FD)
+    def _close_connection(self, connection: Way) -> None:
+        self._discard_backlog(connection)
+        fd = option_of(connection.socket, zmq.FD)
         self._poll.unregister(fd)
-        del self._sockets[fd], self._at[way.socket]
-        if way.socket in self._stirred:
-            self._stirred.remove(way.socket)
-        end_monitor(way.socket, way.monitor)
-        way.socket.close(0)
+        del self._sockets[fd], self._peer_by_socket[connection.socket]
+        if connection.socket in self._maybe_readable:
+            self._maybe_readable.remove(connection.socket)
+        end_monitor(connection.socket, connection.monitor)
+        connection.socket.close(0)
 
     def leave(self, to: PeerId) -> None:
-        """Hangs up: nothing that the peer has sent and nobody has read yet comes in any more."""
+        """Close the outgoing connection to a peer and discard its unread messages."""
         with self._lock:
-            way = self._ways.pop(to, None)
-            if way is not None and way.endpoint:
-                self._drop(way)
+            connection = self._connections.pop(to, None)
+            if connection is not None and connection.endpoint:
+                self._close_connection(connection)
 
     # ---- receiving --------------------------------------------------------------------------------------------------
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
-        """See `Transport`."""
         deadline = time.monotonic() + timeout if timeout > 0 else 0.0
-        news: list[tuple[int, int]] = []
+        events: list[tuple[int, int]] = []
         while True:
-            self._catch_up()
-            if (item := self._arrived(news)) is not None or self._closed or self._awake:
-                self._awake = False
+            self._drain_if_pending()
+            if (item := self._try_recv(events)) is not None or self._closed or self._wake_requested:
+                self._wake_requested = False
                 return item
-            left = deadline - time.monotonic() if timeout > 0 else 0.0
-            wait_s = left if self._card is None else min(left, CARD_S)
-            news = self._poll.poll(wait_s * 1e3 + 1 if left > 0 else 0)
-            if left <= 0:
-                item = self._arrived(news) if news else None
-                self._waits = False
+            remaining_s = deadline - time.monotonic() if timeout > 0 else 0.0
+            wait_s = remaining_s if self._rdma is None else min(remaining_s, CARD_S)
+            events = self._poll.poll(wait_s * 1e3 + 1 if remaining_s > 0 else 0)
+            if remaining_s <= 0:
+                item = self._try_recv(events) if events else None
+                self._is_polling = False
                 return item
 
     def hand_in(self, sender: PeerId, message: Message) -> None:
-        """Gives `recv` a message that came another way; from any thread."""
-        self._handed.append((sender, message))
-        self._bell.ring()
+        """Deliver a message from another source through `recv`. Thread-safe."""
+        self._ready.append((sender, message))
+        self._waker.ring()
 
     def wake(self) -> None:
-        """Lets a waiting `recv` return before its time; from any thread."""
-        self._awake = True
-        self._bell.ring()
+        """Make a blocked `recv` return early. Thread-safe."""
+        self._wake_requested = True
+        self._waker.ring()
 
     def close(self) -> None:
-        """See `Transport`. Waits at most FLUSH_S for what is not yet sent."""
+        """Close all sockets, after waiting up to `FLUSH_S` for unsent messages."""
         with self._lock:
             if self._closed:
                 return
-            self._wait_until_read()
+            self._flush()
             self._closed = True
-            for way in list(self._ways.values()):  # pyzmq's thread forgets some
-                self._give_up(way)
-                end_monitor(way.socket, way.monitor)
+            for connection in list(
+                self._connections.values()
+            ):  # iterate over a copy, because pyzmq's thread may remove entries
+                self._discard_backlog(connection)
+                end_monitor(connection.socket, connection.monitor)
             for socket in self._sockets.values():
                 socket.close(int(FLUSH_S * 1e3))
             self._sockets.clear()
-            if self._door is not None:
-                self._door.close()
-            if self._neighbours is not None:
-                self._neighbours.close()
-                self._neighbours = self._card = None
-        self._bell.ring()
+            if self._authenticator is not None:
+                self._authenticator.close()
+            if self._zero_copy is not None:
+                self._zero_copy.close()
+                self._zero_copy = self._rdma = None
+        self._waker.ring()
         self._context.term()
-        while self._handed:
-            self._handed.popleft()[1].release()
+        while self._ready:
+            self._ready.popleft()[1].release()
 
-    def _wait_until_read(self) -> None:
-        """What waits for a connection, and what other hosts have not read yet, leaves with this process."""
+    def _flush(self) -> None:
+        """Wait up to `FLUSH_S` for backlogs to drain and RDMA reads to finish, since closing would lose that data."""
         deadline = time.monotonic() + FLUSH_S
         while time.monotonic() < deadline and (
-            self._backlogged or (self._neighbours is not None and self._neighbours.lends_far)
+            self._backlogged or (self._zero_copy is not None and self._zero_copy.lends_far)
         ):
-            self._go_on()
+            self._drain_backlogs()
             for socket in self._sockets.values():
-                self._take_in(socket)
+                self._read_rdma_acks(socket)
             time.sleep(CLOSING_S)
 
-    def _arrived(self, news: list[tuple[int, int]]) -> tuple[PeerId, Message] | None:
-        """The next message, without waiting. Once there is none, `poll` will tell of the next one.
+    def _try_recv(self, events: list[tuple[int, int]]) -> tuple[PeerId, Message] | None:
+        """Return the next message without blocking. After a None result, `poll` signals the next arrival.
 
-        news: what `poll` has told. Only those sockets are looked at, and those with which something was done.
+        Only the sockets in the `poll` result `events`, and those used since they were last checked, are read.
         """
-        if self._handed:
-            return self._handed.popleft()
+        if self._ready:
+            return self._ready.popleft()
         with self._lock:
-            self._waits = False
+            self._is_polling = False
             if self._closed:
                 return None
-            if self._door is not None:
-                self._door.answer()
+            if self._authenticator is not None:
+                self._authenticator.answer()
             if self._backlogged:
-                self._go_on()
-            if self._neighbours is not None:
-                self._neighbours.look()
-                if self._card is not None:
-                    self._read_by_card(self._neighbours, self._card)
-                    if self._handed:
-                        return self._handed.popleft()
-            for fd, _ in news:
-                if fd == self._bell.fd:
-                    self._bell.hush()
-                elif (socket := self._sockets.get(fd)) is not None and socket not in self._stirred:
-                    self._stirred.append(socket)
-            while self._stirred:
-                while (item := self._take(self._stirred[0])) is not None:
+                self._drain_backlogs()
+            if self._zero_copy is not None:
+                self._zero_copy.look()
+                if self._rdma is not None:
+                    self._poll_rdma(self._zero_copy, self._rdma)
+                    if self._ready:
+                        return self._ready.popleft()
+            for fd, _ in events:
+                if fd == self._waker.fd:
+                    self._waker.hush()
+                elif (socket := self._sockets.get(fd)) is not None and socket not in self._maybe_readable:
+                    self._maybe_readable.append(socket)
+            while self._maybe_readable:
+                while (item := self._read_socket(self._maybe_readable[0])) is not None:
                     if item[1] is not None:
                         return item[0], item[1]
-                del self._stirred[0]
-            self._waits = True
-        return self._handed.popleft() if self._handed else None
+                del self._maybe_readable[0]
+            self._is_polling = True
+        return self._ready.popleft() if self._ready else None
 
-    def _take(self, socket: zmq.Socket[bytes]) -> tuple[PeerId, Message | None] | None:
-        """One message of a socket; None when there is none, no message in it when it makes no sense."""
+    def _read_socket(self, socket: zmq.Socket[bytes]) -> tuple[PeerId, Message | None] | None:
+        """Read one (sender, message) from a socket, or return None if the socket is empty.
+
+        The message is None if it was malformed, handled internally, or deferred until an RDMA read completes.
+        """
         if not is_readable(socket):
             return None
         frame = socket.recv(NOBLOCK, copy=False)
@@ -506,7 +543,7 @@ class ZmqTransport:
                 return sender, None
             frame = socket.recv(NOBLOCK, copy=False)
         else:
-            sender = self._at[socket]
+            sender = self._peer_by_socket[socket]
         first, large = frame.bytes if len(frame) < LARGE_BYTES else frame.buffer, []
         while frame.more:
             frame = socket.recv(NOBLOCK, copy=False)
@@ -514,56 +551,59 @@ class ZmqTransport:
         if (kind := kind_of(first)) != PLAIN:
             message = unpacked(first, large, kind)
             if ends_of(message) if kind in (PLACED, FAR) else len(message.header) == SIZES.get(kind):
-                return sender, self._aside(sender, message, kind)
+                return sender, self._handle_control(sender, message, kind)
         message = unpacked(first, large)
-        if self._card is not None and self._card.waits(sender, message):
+        if self._rdma is not None and self._rdma.waits(sender, message):
             return sender, None
         return sender, message
 
-    def _aside(self, sender: PeerId, message: Message, kind: int) -> Message | None:
-        """What transports say to each other; the message of a neighbour whose buffers lie in its region."""
-        neighbours = self._neighbours
+    def _handle_control(self, sender: PeerId, message: Message, kind: int) -> Message | None:
+        """Handle a handshake, acknowledgment or descriptor. Only a shared-memory descriptor returns a message."""
+        peers = self._zero_copy
         if kind == OFFER:
-            answer = None if neighbours is None else neighbours.hear(sender, message.header)
-            self._say(sender, answer or b"", OFFER)
+            answer = None if peers is None else peers.hear(sender, message.header)
+            self._send_control(sender, answer or b"", OFFER)
             return None
         if kind == READ:
-            if neighbours is not None:
-                neighbours.hear_read(message.header)
+            if peers is not None:
+                peers.hear_read(message.header)
             return None
-        lender = None if neighbours is None else neighbours.lender(message, kind == FAR)
-        if neighbours is None or lender is None:  # it was meant for a process before this one: its sender has to know
-            self._say(sender, self._first_offer or NO_OFFER, OFFER)
-        elif isinstance(lender, Neighbour):
-            return lender.take(message)
-        elif lender.take(sender, message):
-            self._say(sender, neighbours.how_far(lender), READ)
+        owner = None if peers is None else peers.lender(message, kind == FAR)
+        if peers is None or owner is None:  # meant for a predecessor of this process, so renew the offer
+            self._send_control(sender, self._first_offer or NO_OFFER, OFFER)
+        elif isinstance(owner, Neighbour):
+            return owner.take(message)
+        elif owner.take(sender, message):
+            self._send_control(sender, peers.how_far(owner), READ)
         return None
 
-    def _say(self, to: PeerId, said: bytes, kind: int) -> None:
-        """To another transport. If it is lost, messages travel whole, or the next word says it, too."""
-        if said:
+    def _send_control(self, to: PeerId, header: bytes, kind: int) -> None:
+        """Send a control message, best effort.
+
+        Losing an offer only disables zero-copy transfer, and a lost acknowledgment is covered by the next one.
+        """
+        if header:
             with suppress(OutboxFull, Unreachable):
-                self._leave(self._way(to), Message(said), kind)
+                self._send_on_socket(self._get_connection(to), Message(header), kind)
 
-    def _read_by_card(self, neighbours: Neighbours, card: Card) -> None:
-        """Hands in what the card has read, and asks those who should have."""
-        for sender, message, far in card.arrived():
+    def _poll_rdma(self, peers: Neighbours, device: Card) -> None:
+        """Deliver and acknowledge completed RDMA reads, and probe peers whose acknowledgments are overdue."""
+        for sender, message, remote in device.arrived():
             if message is not None:
-                self._handed.append((sender, message))
-            if far is not None:
-                self._say(sender, neighbours.how_far(far), READ)
-        neighbours.ask(lambda to, message: self._leave(self._way(to), message, FAR))
+                self._ready.append((sender, message))
+            if remote is not None:
+                self._send_control(sender, peers.how_far(remote), READ)
+        peers.ask(lambda to, message: self._send_on_socket(self._get_connection(to), message, FAR))
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- socket registration and routing ids ----
 
-    def _receive_from(self, socket: zmq.Socket[bytes]) -> None:
+    def _register_socket(self, socket: zmq.Socket[bytes]) -> None:
         fd = option_of(socket, zmq.FD)
         self._sockets[fd] = socket
-        self._stirred.append(socket)
+        self._maybe_readable.append(socket)
         self._poll.register(fd, select.POLLIN)
-        if self._waits:
-            self._bell.ring()  # who waits does not know of this socket
+        if self._is_polling:
+            self._waker.ring()  # a `poll` in progress does not include the new socket
 
     def _routing_id(self, peer: PeerId) -> bytes:
         if peer.startswith(STRANGER):

@@ -107,7 +107,7 @@ def test_a_misspelled_optimizer_says_what_to_write(spec: str, says: str, mine: s
 
 
 def test_a_wrapper_around_add_is_refused_in_python_too() -> None:
-    with pytest.raises(ConfigError, match="Staleness expected an optimizer of gradients"):
+    with pytest.raises(ConfigError, match="Staleness cannot wrap Add"):
         Staleness(Add())
 
 

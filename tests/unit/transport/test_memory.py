@@ -1,4 +1,4 @@
-"""What `MemoryTransport` promises beyond the checks of every transport: exact bounds, at once, by reference."""
+"""`MemoryTransport` guarantees beyond the conformance checks: exact limits and immediate delivery by reference."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from ps.types import PeerId
 SERVER, WORKER = PeerId("server:0"), PeerId("worker:0")
 
 
-def pair(queued_bytes_max: int = 256 << 20) -> tuple[MemoryNetwork, MemoryTransport, MemoryTransport]:
+def open_pair(queued_bytes_max: int = 256 << 20) -> tuple[MemoryNetwork, MemoryTransport, MemoryTransport]:
     network = MemoryNetwork()
     return network, network.open(SERVER), network.open(WORKER, queued_bytes_max=queued_bytes_max)
 
 
-def test_it_is_a_transport() -> None:
+def test_implements_transport_protocol() -> None:
     transport: Transport = MemoryNetwork().open(SERVER)
     assert transport.address == SERVER
 
 
-def test_the_receiver_gets_the_very_message() -> None:
-    _, server, worker = pair()
+def test_message_is_delivered_by_reference() -> None:
+    _, server, worker = open_pair()
     message = Message(b"header", [np.arange(3)])
     worker.send_nowait(SERVER, message)
     arrived = server.recv(0.0)
@@ -33,11 +33,11 @@ def test_the_receiver_gets_the_very_message() -> None:
     assert arrived[1] is message
 
 
-def test_the_bound_counts_bytes_not_yet_received() -> None:
-    _, server, worker = pair(queued_bytes_max=10)
+def test_limit_counts_unreceived_bytes() -> None:
+    _, server, worker = open_pair(queued_bytes_max=10)
     worker.send_nowait(SERVER, Message(b"1234", [np.zeros(4, np.uint8)]))
     worker.send_nowait(SERVER, Message(b"56"))
-    with pytest.raises(OutboxFull, match=r"server:0: expected at most 10 bytes of worker:0 .* got 10 and .* of 1;"):
+    with pytest.raises(OutboxFull, match=r"worker:0 to server:0 is full: 10 queued \+ 1 new bytes .* limit of 10\."):
         worker.send_nowait(SERVER, Message(b"7"))
     assert server.recv(0.0) is not None
     worker.send_nowait(SERVER, Message(b"12345678"))
@@ -45,8 +45,8 @@ def test_the_bound_counts_bytes_not_yet_received() -> None:
         worker.send_nowait(SERVER, Message(b"9"))
 
 
-def test_a_release_before_reception_does_not_lose_bytes_of_the_bound() -> None:
-    _, server, worker = pair(queued_bytes_max=10)
+def test_early_release_does_not_leak_queue_capacity() -> None:
+    _, server, worker = open_pair(queued_bytes_max=10)
     message = Message(b"", [np.zeros(10, np.uint8)])
     worker.send_nowait(SERVER, message)
     message.release()
@@ -55,19 +55,19 @@ def test_a_release_before_reception_does_not_lose_bytes_of_the_bound() -> None:
     worker.send_nowait(SERVER, Message(b"67890"))
 
 
-def test_the_bound_is_per_pair() -> None:
-    network, server, worker = pair(queued_bytes_max=1)
+def test_limit_applies_per_sender_and_receiver() -> None:
+    network, server, worker = open_pair(queued_bytes_max=1)
     other = network.open(PeerId("worker:1"), queued_bytes_max=1)
     for sender, to in ((worker, SERVER), (other, SERVER), (worker, other.address), (server, WORKER)):
         sender.send_nowait(to, Message(b"large"))
     for sender, to in ((worker, SERVER), (other, SERVER), (worker, other.address)):
         with pytest.raises(OutboxFull):
             sender.send_nowait(to, Message(b"x"))
-    server.send_nowait(WORKER, Message(b"x"))  # its own bound is the default
+    server.send_nowait(WORKER, Message(b"x"))  # the server has the default limit
 
 
-def test_one_message_of_any_size_is_taken_when_nothing_is_under_way() -> None:
-    _, server, worker = pair(queued_bytes_max=4)
+def test_empty_queue_accepts_oversize_message() -> None:
+    _, server, worker = open_pair(queued_bytes_max=4)
     for _ in range(2):
         worker.send_nowait(SERVER, Message(bytes(1000)))
         with pytest.raises(OutboxFull):
@@ -75,8 +75,8 @@ def test_one_message_of_any_size_is_taken_when_nothing_is_under_way() -> None:
         assert server.recv(0.0) is not None
 
 
-def test_close_releases_what_is_queued_here_and_lets_arrive_what_was_sent() -> None:
-    _, server, worker = pair()
+def test_close_releases_inbox_and_still_delivers_sent_messages() -> None:
+    _, server, worker = open_pair()
     released: list[str] = []
     worker.send_nowait(SERVER, Message(b"", on_release=lambda: released.append("queued")))
     server.send_nowait(WORKER, Message(b"", on_release=lambda: released.append("sent")))
@@ -86,34 +86,34 @@ def test_close_releases_what_is_queued_here_and_lets_arrive_what_was_sent() -> N
     assert server.recv(60.0) is None
 
 
-def test_sends_to_an_absent_or_closed_peer_and_from_a_closed_one_are_unreachable() -> None:
-    _, server, worker = pair()
-    with pytest.raises(Unreachable, match="server:9: expected a peer that is open"):
+def test_send_raises_unreachable_if_either_end_is_closed_or_missing() -> None:
+    _, server, worker = open_pair()
+    with pytest.raises(Unreachable, match="server:9 is unreachable: it has no open transport"):
         worker.send_nowait(PeerId("server:9"), Message(b""))
     server.close()
-    with pytest.raises(Unreachable, match="server:0: expected a peer that is open"):
+    with pytest.raises(Unreachable, match="server:0 is unreachable: it has no open transport"):
         worker.send_nowait(SERVER, Message(b""))
-    with pytest.raises(Unreachable, match="server:0: expected to be open when it sends"):
+    with pytest.raises(Unreachable, match="server:0 cannot send because its transport is closed"):
         server.send_nowait(WORKER, Message(b""))
 
 
-def test_release_may_send_to_the_peer_that_closes() -> None:
-    _, server, worker = pair()
-    refused: list[str] = []
+def test_release_callback_can_send_to_closing_peer_without_deadlock() -> None:
+    _, server, worker = open_pair()
+    errors: list[str] = []
 
     def send_again() -> None:
         try:
             worker.send_nowait(SERVER, Message(b""))
         except Unreachable as error:
-            refused.append(str(error))
+            errors.append(str(error))
 
     worker.send_nowait(SERVER, Message(b"", on_release=send_again))
     server.close()
-    assert len(refused) == 1
+    assert len(errors) == 1
 
 
-def test_a_live_address_cannot_be_opened_twice_but_a_closed_one_can() -> None:
-    network, old, worker = pair()
+def test_address_is_reusable_only_after_close() -> None:
+    network, old, worker = open_pair()
     with pytest.raises(ConfigError, match="'server:0'"):
         network.open(SERVER)
     worker.send_nowait(SERVER, Message(b"before"))

@@ -1,4 +1,4 @@
-"""Frames of a message: what goes in comes out; whatever else comes in is a header to refuse."""
+"""Message packing: round trips, wire size and malformed frames."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def buffer(size: int) -> Array:
 
 
 @given(st.binary(max_size=50), st.lists(SIZES, max_size=6))
-def test_a_message_comes_back_whole_and_aligned(header: bytes, sizes: list[int]) -> None:
+def test_round_trip_preserves_content_and_aligns_buffers(header: bytes, sizes: list[int]) -> None:
     first, *rest = packed(header, [buffer(size) for size in sizes])
     assert isinstance(first, bytes) == (len(first) < LARGE_BYTES)
     large = [frame for frame in rest if isinstance(frame, np.ndarray)]
@@ -35,19 +35,19 @@ def test_a_message_comes_back_whole_and_aligned(header: bytes, sizes: list[int])
 
 
 @given(st.binary(max_size=300), st.lists(SIZES, max_size=6))
-def test_what_a_message_takes_on_a_connection_is_counted(header: bytes, sizes: list[int]) -> None:
+def test_wire_size_includes_frame_headers(header: bytes, sizes: list[int]) -> None:
     buffers = [buffer(size) for size in sizes]
     frames = [len(frame) for frame in packed(header, buffers)]
     assert sent_bytes(Message(header, buffers)) == sum(length + (2 if length < 256 else 9) for length in frames)
 
 
-def test_the_layout_of_the_first_frame() -> None:
+def test_first_frame_layout() -> None:
     (first,) = packed(b"header", [buffer(3)])
     assert first == struct.pack("<II", 1, 3) + bytes(8) + bytes([0, 1, 2]) + bytes(13) + b"header"
 
 
 @given(st.binary(max_size=100), st.lists(st.sampled_from([0, 5, LARGE_BYTES]), max_size=2))
-def test_any_frames_are_a_message_of_what_came(first: bytes, sizes: list[int]) -> None:
+def test_arbitrary_frames_unpack_without_growing(first: bytes, sizes: list[int]) -> None:
     message = unpacked(first, [buffer(size) for size in sizes])
     assert len(message.header) <= len(first) and message.nbytes <= len(first) + sum(sizes)
 
@@ -56,14 +56,14 @@ def test_any_frames_are_a_message_of_what_came(first: bytes, sizes: list[int]) -
     ("first", "sizes"),
     [
         (b"", []),
-        (b"\xff\xff\xff\xff" + bytes(100), []),  # a table that is not there
-        ((BUFFERS_MAX + 1).to_bytes(4, "little") + bytes(5 * BUFFERS_MAX), []),  # or of more than anybody sends
-        (struct.pack("<II", 1, 50) + bytes(30), []),  # a small buffer that is not there
-        (struct.pack("<II", 1, LARGE_BYTES), []),  # a large one that is not there
-        (struct.pack("<II", 1, LARGE_BYTES) + bytes(20), [LARGE_BYTES + 1]),  # or of another length
-        (struct.pack("<I", 0) + bytes(20), [LARGE_BYTES]),  # one that nobody spoke of
+        (b"\xff\xff\xff\xff" + bytes(100), []),  # missing length table
+        ((BUFFERS_MAX + 1).to_bytes(4, "little") + bytes(5 * BUFFERS_MAX), []),  # too many buffers
+        (struct.pack("<II", 1, 50) + bytes(30), []),  # truncated small buffer
+        (struct.pack("<II", 1, LARGE_BYTES), []),  # missing large buffer
+        (struct.pack("<II", 1, LARGE_BYTES) + bytes(20), [LARGE_BYTES + 1]),  # large buffer of the wrong length
+        (struct.pack("<I", 0) + bytes(20), [LARGE_BYTES]),  # undeclared large buffer
     ],
 )
-def test_frames_that_do_not_fit_their_table_are_a_header_to_refuse(first: bytes, sizes: list[int]) -> None:
+def test_malformed_frames_become_a_bare_header(first: bytes, sizes: list[int]) -> None:
     message = unpacked(first, [buffer(size) for size in sizes])
     assert message.header == first and not message.buffers

@@ -1,4 +1,4 @@
-"""Two processes that read each other's buffers in place, over ways that lose messages: nothing torn, nothing kept."""
+"""The zero-copy protocol never overwrites a buffer in use or leaks one, even if messages are lost or reordered."""
 
 from __future__ import annotations
 
@@ -21,186 +21,179 @@ SIZE = PLACED_BYTES // 8
 
 
 class Side:
-    """One process: its region, a pool in it, and what it thinks of the other one."""
+    """One end of a zero-copy connection: a region, a buffer pool in it, and the state for the opposite peer."""
 
     def __init__(self) -> None:
         self.region = Region()
         self.pool = Pool(self.region.empty)
 
-    def meet(self, other: Side) -> None:
-        theirs = mapped(os.getpid(), other.region.fd, other.region.token)
-        assert theirs is not None
-        self.other = Neighbour(self.region, other.region.token, theirs, self.region.take(8 * WORDS))
+    def connect(self, other: Side) -> None:
+        peer_memory = mapped(os.getpid(), other.region.fd, other.region.token)
+        assert peer_memory is not None
+        self.peer = Neighbour(self.region, other.region.token, peer_memory, self.region.take(8 * WORDS))
 
-    def large(self) -> Message:
+    def large_message(self) -> Message:
         return Message(b"header", [self.region.empty(SIZE, "int64")])
 
 
 @pytest.fixture
 def sides() -> tuple[Side, Side]:
-    one, two = Side(), Side()
-    one.meet(two)
-    two.meet(one)
-    one.other.has_table(two.other.table)
-    two.other.has_table(one.other.table)
-    return one, two
+    sender, receiver = Side(), Side()
+    sender.connect(receiver)
+    receiver.connect(sender)
+    sender.peer.has_table(receiver.peer.table)
+    receiver.peer.has_table(sender.peer.table)
+    return sender, receiver
 
 
-def lend(side: Side, number: int, send: Callable[[Message], object], gone: list[int]) -> Buffer:
-    """Sends a buffer that is full of this number."""
+def send_filled(side: Side, number: int, send: Callable[[Message], object], released: list[int]) -> Buffer:
+    """Send a zero-copy buffer filled with `number`, which is appended to `released` on release."""
     buffer = side.pool.take("int64", SIZE)
     buffer.array[:] = number
 
     def release() -> None:
-        gone.append(number)
+        released.append(number)
         buffer.release()
 
     message = Message(b"header", [buffer.array], release)
-    assert side.other.reads(message)
-    side.other.lend(message, send)
+    assert side.peer.reads(message)
+    side.peer.lend(message, send)
     return buffer
 
 
 @pytest.mark.parametrize("seed", range(100))
-def test_nothing_is_torn_and_nothing_stays_away_when_messages_are_lost(
+def test_message_loss_and_reordering_cause_no_corruption_or_leak(
     sides: tuple[Side, Side], seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shm_buffers, "NUDGE_S", 0.0)
-    dice, (one, two) = Random(seed), sides
-    way, held, gone, sent = list[Message](), list[tuple[int, Message]](), list[int](), 0
+    rng, (sender, receiver) = Random(seed), sides
+    in_flight, held, released, sent = list[Message](), list[tuple[int, Message]](), list[int](), 0
 
-    def take(message: Message) -> None:
-        assert ends_of(message) == (one.region.token, two.region.token)
-        taken = two.other.take(message)
-        if taken is not None:
-            held.append((int(taken.buffers[0].view(np.int64)[0]), taken))
+    def deliver(message: Message) -> None:
+        assert ends_of(message) == (sender.region.token, receiver.region.token)
+        received = receiver.peer.take(message)
+        if received is not None:
+            held.append((int(received.buffers[0].view(np.int64)[0]), received))
 
     def check() -> None:
         for number, message in held:
             assert (message.buffers[0].view(np.int64) == number).all(), f"{number} was written to while it was read"
 
     for _ in range(300):
-        match dice.choice(["send", "send", "arrive", "arrive", "lose", "late", "release", "look"]):
+        match rng.choice(["send", "send", "arrive", "arrive", "lose", "late", "release", "poll"]):
             case "send":
                 sent += 1
-                lend(one, sent, way.append, gone)
-            case "arrive" if way:
-                take(way.pop(0))
-            case "lose" if way:
-                way.pop(dice.randrange(len(way)))
-            case "late" if len(way) > 1:  # one overtakes, and the other comes behind it
-                take(way.pop(1))
+                send_filled(sender, sent, in_flight.append, released)
+            case "arrive" if in_flight:
+                deliver(in_flight.pop(0))
+            case "lose" if in_flight:
+                in_flight.pop(rng.randrange(len(in_flight)))
+            case "late" if len(in_flight) > 1:  # the second message overtakes the first
+                deliver(in_flight.pop(1))
             case "release" if held:
-                held.pop(dice.randrange(len(held)))[1].release()
-            case "look":
-                one.other.look()
+                held.pop(rng.randrange(len(held)))[1].release()
+            case "poll":
+                sender.peer.look()
         check()
-    while way:
-        take(way.pop(0))
+    while in_flight:
+        deliver(in_flight.pop(0))
     check()
     for _, message in held:
         message.release()
-    one.other.nudge(take)
-    one.other.look()
-    assert sorted(gone) == list(range(1, sent + 1)), "each message is released once"
-    assert one.other.unseen_bytes == 0
+    sender.peer.nudge(deliver)
+    sender.peer.look()
+    assert sorted(released) == list(range(1, sent + 1)), "each message is released once"
+    assert sender.peer.unseen_bytes == 0
 
 
-def test_what_was_refused_leaves_nothing_behind(sides: tuple[Side, Side]) -> None:
-    one, two = sides
-    gone: list[int] = []
+def test_rejected_send_leaves_no_state(sides: tuple[Side, Side]) -> None:
+    sender, receiver = sides
+    released: list[int] = []
 
-    def refuse(message: Message) -> None:
+    def reject(message: Message) -> None:
         raise OutboxFull
 
     with suppress(OutboxFull):
-        lend(one, 1, refuse, gone)
-    assert (gone, one.other.unseen_bytes) == ([], 0)
-    way: list[Message] = []
-    lend(one, 2, way.append, gone)
-    taken = two.other.take(way[0])
-    assert taken is not None and taken.buffers[0].view(np.int64)[0] == 2
+        send_filled(sender, 1, reject, released)
+    assert (released, sender.peer.unseen_bytes) == ([], 0)
+    in_flight: list[Message] = []
+    send_filled(sender, 2, in_flight.append, released)
+    received = receiver.peer.take(in_flight[0])
+    assert received is not None and received.buffers[0].view(np.int64)[0] == 2
 
 
-def test_only_what_lies_in_the_region_in_one_piece_is_lent(sides: tuple[Side, Side]) -> None:
-    one, two = sides
-    inside, small, way = one.region.empty(SIZE, "int64"), np.arange(3.0), list[Message]()
-    twice = one.region.empty(2 * SIZE, "int64")
-    for buffers in ([np.zeros(SIZE)], [inside, np.zeros(SIZE)], [twice[::2]], [twice.reshape(2, -1).T], [small], []):
-        assert not one.other.reads(Message(b"header", buffers))
+def test_only_contiguous_buffers_in_region_are_zero_copy(sides: tuple[Side, Side]) -> None:
+    sender, receiver = sides
+    inside, small, in_flight = sender.region.empty(SIZE, "int64"), np.arange(3.0), list[Message]()
+    double_size = sender.region.empty(2 * SIZE, "int64")
+    for buffers in (
+        [np.zeros(SIZE)],
+        [inside, np.zeros(SIZE)],
+        [double_size[::2]],
+        [double_size.reshape(2, -1).T],
+        [small],
+        [],
+    ):
+        assert not sender.peer.reads(Message(b"header", buffers))
     inside[:] = range(SIZE)
-    message = Message(b"header", [small, inside, twice[SIZE:], small])
-    assert one.other.reads(message)
+    message = Message(b"header", [small, inside, double_size[SIZE:], small])
+    assert sender.peer.reads(message)
     expected = [buffer.tobytes() for buffer in message.buffers]
-    one.other.lend(message, way.append)
-    taken = two.other.take(way[0])
-    assert taken is not None and [buffer.tobytes() for buffer in taken.buffers] == expected
+    sender.peer.lend(message, in_flight.append)
+    received = receiver.peer.take(in_flight[0])
+    assert received is not None and [buffer.tobytes() for buffer in received.buffers] == expected
 
 
-def test_an_interrupt_after_it_has_left_frees_nothing(sides: tuple[Side, Side]) -> None:
-    one, two = sides
-    gone: list[int] = []
-    way: list[Message] = []
+def test_interrupt_after_send_does_not_free_buffer(sides: tuple[Side, Side]) -> None:
+    sender, receiver = sides
+    released: list[int] = []
+    in_flight: list[Message] = []
 
     def send(message: Message) -> None:
-        way.append(message)
+        in_flight.append(message)
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        lend(one, 1, send, gone)
-    lend(one, 2, way.append, gone)
-    first, second = (two.other.take(message) for message in way)
+        send_filled(sender, 1, send, released)
+    send_filled(sender, 2, in_flight.append, released)
+    first, second = (receiver.peer.take(message) for message in in_flight)
     assert first is not None and second is not None
-    assert [int(taken.buffers[0].view(np.int64)[0]) for taken in (first, second)] == [1, 2]
+    assert [int(received.buffers[0].view(np.int64)[0]) for received in (first, second)] == [1, 2]
     first.release()
-    one.other.look()
-    assert gone == [1]
+    sender.peer.look()
+    assert released == [1]
 
 
-def test_a_process_can_hold_so_many_messages_and_no_more(sides: tuple[Side, Side]) -> None:
-    one, two = sides
+def test_held_messages_are_limited(sides: tuple[Side, Side]) -> None:
+    sender, receiver = sides
     held = list[Message]()
     for _ in range(shm_buffers.HELD_MAX):
-        assert one.other.reads(one.large())
-        one.other.lend(one.large(), lambda placed: held.append(two.other.take(placed) or placed))
-    assert not one.other.reads(one.large())
+        assert sender.peer.reads(sender.large_message())
+        sender.peer.lend(
+            sender.large_message(), lambda descriptor: held.append(receiver.peer.take(descriptor) or descriptor)
+        )
+    assert not sender.peer.reads(sender.large_message())
     held[5].release()
-    for _ in range(3 * shm_buffers.HELD_MAX):  # the others, which it never lets go of, are in nobody's way
-        assert one.other.reads(one.large())
-        one.other.lend(one.large(), lambda placed: held.append(two.other.take(placed) or placed))
+    for _ in range(3 * shm_buffers.HELD_MAX):  # the messages that stay held must not block the free slot
+        assert sender.peer.reads(sender.large_message())
+        sender.peer.lend(
+            sender.large_message(), lambda descriptor: held.append(receiver.peer.take(descriptor) or descriptor)
+        )
         held.pop().release()
     assert [message.buffers != () for message in held].count(True) == shm_buffers.HELD_MAX - 1
 
 
-def test_who_closes_or_ends_gives_back_what_it_has_not_read(sides: tuple[Side, Side]) -> None:
-    one, two = sides
-    gone: list[int] = []
-    way: list[Message] = []
+def test_close_releases_unread_messages_and_exit_releases_the_rest(sides: tuple[Side, Side]) -> None:
+    sender, receiver = sides
+    released: list[int] = []
+    in_flight: list[Message] = []
     for number in (1, 2):
-        lend(one, number, way.append, gone)
-    taken = two.other.take(way[0])
-    assert taken is not None
-    two.other.end()  # it closes, and still reads the first
-    one.other.look()
-    assert gone == [2]
-    assert not one.other.reads(one.large())
-    one.other.end()  # now its process has ended
-    assert gone == [2, 1]
-
-
-def test_a_forked_child_lets_go_of_nothing(sides: tuple[Side, Side]) -> None:
-    one, two = sides
-    gone: list[int] = []
-    way: list[Message] = []
-    lend(one, 1, way.append, gone)
-    taken = two.other.take(way[0])
-    assert taken is not None
-    if (child := os.fork()) == 0:
-        taken.release()
-        os._exit(0)
-    os.waitpid(child, 0)
-    one.other.look()
-    assert gone == []
-    taken.release()
-    one.other.look()
-    assert gone == [1]
+        send_filled(sender, number, in_flight.append, released)
+    received = receiver.peer.take(in_flight[0])
+    assert received is not None
+    receiver.peer.end()  # the receiver closes while still holding the first message
+    sender.peer.look()
+    assert released == [2]
+    assert not sender.peer.reads(sender.large_message())
+    sender.peer.end()  # the receiver's process has exited
+    assert released == [2, 1]

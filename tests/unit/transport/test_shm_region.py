@@ -1,4 +1,4 @@
-"""Who finds a region, and who does not."""
+"""Allocation in a shared memory region, and mapping it by pid, descriptor and token."""
 
 from __future__ import annotations
 
@@ -13,31 +13,34 @@ from ps.transport import shm_region
 from ps.transport.shm_region import ALIGNED, PLACED_BYTES, TOKEN_BYTES, Region, mapped
 
 
-def test_what_is_written_is_read_in_place_and_only_read() -> None:
+def test_mapping_is_shared_and_read_only() -> None:
     region = Region()
     array = region.empty(PLACED_BYTES // 4, "float32")
-    theirs = mapped(os.getpid(), region.fd, region.token)
-    assert theirs is not None
-    place = region.place_of(array)
+    mapping = mapped(os.getpid(), region.fd, region.token)
+    assert mapping is not None
+    offset = region.place_of(array)
     array[:] = 7
-    assert (theirs[place : place + array.nbytes].view(np.float32) == 7).all()
+    assert (mapping[offset : offset + array.nbytes].view(np.float32) == 7).all()
     with pytest.raises(ValueError, match="read-only"):
-        theirs[place] = 1
+        mapping[offset] = 1
     region.close()
-    array[:] = 8  # who has it keeps it
-    assert (theirs[place : place + array.nbytes].view(np.float32) == 8).all()
+    array[:] = 8  # existing mappings outlive `close`
+    assert (mapping[offset : offset + array.nbytes].view(np.float32) == 8).all()
 
 
-def test_arrays_lie_beside_each_other_and_small_ones_elsewhere() -> None:
+def test_large_arrays_are_aligned_and_disjoint_and_small_arrays_are_private() -> None:
     region = Region()
-    arrays = [region.empty(PLACED_BYTES + odd, "uint8") for odd in (0, 1, 63, 64, 65)]
-    places = [region.place_of(array) for array in arrays]
-    assert all(place % ALIGNED == 0 for place in places)
-    assert all(one + array.nbytes <= two for one, array, two in zip(places, arrays, places[1:], strict=False))
+    arrays = [region.empty(PLACED_BYTES + extra, "uint8") for extra in (0, 1, 63, 64, 65)]
+    offsets = [region.place_of(array) for array in arrays]
+    assert all(offset % ALIGNED == 0 for offset in offsets)
+    assert all(
+        start + array.nbytes <= next_start
+        for start, array, next_start in zip(offsets, arrays, offsets[1:], strict=False)
+    )
     assert region.place_of(region.empty(PLACED_BYTES - 1, "uint8")) == region.place_of(np.zeros(PLACED_BYTES)) == -1
 
 
-def test_a_full_region_gives_own_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_region_falls_back_to_private_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shm_region, "SIZE_MAX", 3 * PLACED_BYTES)
     region = Region()
     first, second, third = (region.empty(PLACED_BYTES, "uint8") for _ in range(3))
@@ -46,27 +49,27 @@ def test_a_full_region_gives_own_memory(monkeypatch: pytest.MonkeyPatch) -> None
     assert region.place_of(third) == -1
 
 
-def test_a_place_is_free_once_no_view_of_its_array_is_left() -> None:
+def test_block_is_reused_only_after_last_view_is_collected() -> None:
     region = Region()
     array = region.empty(PLACED_BYTES, "float32")
-    place, view = region.place_of(array), array.reshape(2, -1).T[3:]
+    offset, view = region.place_of(array), array.reshape(2, -1).T[3:]
     del array
     gc.collect()
-    assert region.place_of(region.empty(PLACED_BYTES, "float32")) != place
+    assert region.place_of(region.empty(PLACED_BYTES, "float32")) != offset
     del view
     gc.collect()
-    assert region.place_of(region.empty(PLACED_BYTES, "float32")) == place
+    assert region.place_of(region.empty(PLACED_BYTES, "float32")) == offset
     array = region.empty(PLACED_BYTES, "float32")
-    place = region.place_of(array)
-    region.close()  # others may still read there
+    offset = region.place_of(array)
+    region.close()  # peers may still be reading, so blocks are no longer recycled
     del array
     gc.collect()
-    assert region.place_of(region.empty(PLACED_BYTES, "float32")) != place
+    assert region.place_of(region.empty(PLACED_BYTES, "float32")) != offset
 
 
-def test_other_files_and_processes_are_no_regions() -> None:
+def test_mapping_rejects_wrong_file_process_or_token() -> None:
     region, pid = Region(), os.getpid()
-    fd = os.memfd_create(shm_region.NAME)  # one that could be cut short while it is read
+    fd = os.memfd_create(shm_region.NAME)  # unsealed, so it could be truncated while mapped
     os.write(fd, region.token)
     other = os.memfd_create("other")
     os.write(other, region.token)

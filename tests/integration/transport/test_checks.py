@@ -1,4 +1,4 @@
-"""The checks of transports let a correct asynchronous transport pass and catch each kind of broken one."""
+"""The transport conformance checks accept a correct asynchronous transport and detect each kind of faulty one."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from ps.transport.base import Message, Transport, Unreachable
 from ps.transport.memory import MemoryNetwork, MemoryTransport
 from ps.types import PeerId
 
-WIRE_BYTES = 4 << 20  # what is under way beyond the outbox, as in kernel buffers
+WIRE_BYTES = 4 << 20  # capacity beyond the send queue, like kernel socket buffers
 
 
-class Delayed:
-    """Takes now, copies and delivers later from a thread, as sockets do: the bound and a lost peer show late."""
+class DelayedTransport:
+    """A transport that, like a socket, delivers from a background thread and reports failures late."""
 
     def __init__(self, wire: MemoryTransport, queued_bytes_max: int) -> None:
         self.address = wire.address
@@ -84,17 +84,17 @@ def delayed_network() -> peers.OpenPeer:
     network = MemoryNetwork()
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
-        return Delayed(network.open(address, queued_bytes_max=WIRE_BYTES), queued_bytes_max)
+        return DelayedTransport(network.open(address, queued_bytes_max=WIRE_BYTES), queued_bytes_max)
 
     return open_peer
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_a_transport_that_delivers_later_passes(check: str) -> None:
+def test_asynchronous_transport_passes_check(check: str) -> None:
     CHECKS[check](delayed_network)
 
 
-class Drops(MemoryTransport):
+class DroppingTransport(MemoryTransport):
     """Loses the fifth message of each sender."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
@@ -103,7 +103,7 @@ class Drops(MemoryTransport):
             super().send_nowait(to, message)
 
 
-class Repeats(MemoryTransport):
+class DuplicatingTransport(MemoryTransport):
     """Sends the last of 500 messages twice."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
@@ -112,8 +112,8 @@ class Repeats(MemoryTransport):
             super().send_nowait(to, message)
 
 
-class Reorders(MemoryTransport):
-    """Gives the newest message first."""
+class ReorderingTransport(MemoryTransport):
+    """Delivers the newest message first."""
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
         waiting = [self._inbox.get() for _ in range(self._inbox.qsize())]
@@ -122,7 +122,7 @@ class Reorders(MemoryTransport):
         return super().recv(timeout)
 
 
-class Corrupts(MemoryTransport):
+class CorruptingTransport(MemoryTransport):
     """Loses empty buffers."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
@@ -131,12 +131,12 @@ class Corrupts(MemoryTransport):
 
 
 class Unbounded(MemoryTransport):
-    def _take(self, sender: PeerId, message: Message, queued_bytes_max: int) -> None:
-        super()._take(sender, message, 1 << 60)
+    def _enqueue(self, sender: PeerId, message: Message, queued_bytes_max: int) -> None:
+        super()._enqueue(sender, message, 1 << 60)
 
 
-class KeepsRefused(MemoryTransport):
-    """Releases a message that it refused."""
+class ReleasesRejected(MemoryTransport):
+    """Releases a rejected message, which the caller still owns."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         try:
@@ -146,25 +146,25 @@ class KeepsRefused(MemoryTransport):
             raise
 
 
-class NeverOversize(MemoryTransport):
-    def _take(self, sender: PeerId, message: Message, queued_bytes_max: int) -> None:
+class RejectsOversize(MemoryTransport):
+    def _enqueue(self, sender: PeerId, message: Message, queued_bytes_max: int) -> None:
         if message.nbytes > queued_bytes_max:
             raise OutboxFull(self.address)
-        super()._take(sender, message, queued_bytes_max)
+        super()._enqueue(sender, message, queued_bytes_max)
 
 
 class ReleasesTwice(MemoryTransport):
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        def release_twice(done: Callable[[], None] | None = message.on_release) -> None:
+        def release_twice(callback: Callable[[], None] | None = message.on_release) -> None:
             for _ in range(2):
-                if done is not None:
-                    done()
+                if callback is not None:
+                    callback()
 
         super().send_nowait(to, Message(message.header, message.buffers, release_twice))
 
 
 class LeaksOnClose(MemoryTransport):
-    """Forgets what is queued instead of releasing it."""
+    """Discards queued messages without releasing them."""
 
     def close(self) -> None:
         while not self._inbox.empty():
@@ -173,7 +173,7 @@ class LeaksOnClose(MemoryTransport):
 
 
 class SleepsThroughClose(MemoryTransport):
-    """A waiting `recv` sees the close only when its time is over."""
+    """Does not wake a blocked `recv` on close."""
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
         arrived = super().recv(timeout)
@@ -182,8 +182,8 @@ class SleepsThroughClose(MemoryTransport):
         return arrived
 
 
-class Silent(MemoryTransport):
-    """Takes messages for peers that are gone."""
+class IgnoresUnreachable(MemoryTransport):
+    """Accepts messages for closed peers without raising."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         try:
@@ -192,34 +192,34 @@ class Silent(MemoryTransport):
             message.release()
 
 
-class Anonymous(MemoryTransport):
-    """Does not say who is unreachable."""
+class OmitsPeerName(MemoryTransport):
+    """Omits the peer's name from Unreachable errors."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         try:
             super().send_nowait(to, message)
         except Unreachable:
-            raise Unreachable("somebody") from None
+            raise Unreachable("unnamed peer") from None
 
 
 CAUGHT_BY = {
-    Drops: "order_of_several_senders",
-    Repeats: "order_of_several_senders",
-    Reorders: "slow_reader",
-    Corrupts: "empty_buffers",
+    DroppingTransport: "order_of_several_senders",
+    DuplicatingTransport: "order_of_several_senders",
+    ReorderingTransport: "slow_reader",
+    CorruptingTransport: "empty_buffers",
     Unbounded: "outbox_full_leaves_the_message",
-    KeepsRefused: "outbox_full_leaves_the_message",
-    NeverOversize: "oversize_message",
+    ReleasesRejected: "outbox_full_leaves_the_message",
+    RejectsOversize: "oversize_message",
     ReleasesTwice: "released_once_after_reading",
     LeaksOnClose: "released_once_after_close",
     SleepsThroughClose: "close_wakes_recv",
-    Silent: "closed_peer_is_unreachable",
-    Anonymous: "absent_peer_is_unreachable",
+    IgnoresUnreachable: "closed_peer_is_unreachable",
+    OmitsPeerName: "absent_peer_is_unreachable",
 }
 
 
 @pytest.mark.parametrize("broken", CAUGHT_BY, ids=lambda broken: broken.__name__)
-def test_a_broken_transport_is_caught(broken: type[MemoryTransport], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_faulty_transport_fails_check(broken: type[MemoryTransport], monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (peers, transports):
         monkeypatch.setattr(module, "DEADLINE_S", 0.1)
     monkeypatch.setattr("ps.transport.memory.MemoryTransport", broken)
@@ -227,13 +227,13 @@ def test_a_broken_transport_is_caught(broken: type[MemoryTransport], monkeypatch
         CHECKS[CAUGHT_BY[broken]](lambda: MemoryNetwork().open)
 
 
-def test_check_transport_runs_every_check_in_a_network_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_transport_uses_a_fresh_network_per_check(monkeypatch: pytest.MonkeyPatch) -> None:
     numbers = count()
     seen: list[int] = []
 
-    def look(open_network: Callable[[], int]) -> None:
+    def record_network(open_network: Callable[[], int]) -> None:
         seen.append(open_network())
 
-    monkeypatch.setattr(transports, "CHECKS", {"first": look, "second": look})
+    monkeypatch.setattr(transports, "CHECKS", {"first": record_network, "second": record_network})
     check_transport(numbers.__next__)  # type: ignore[arg-type]
     assert seen == [0, 1]
