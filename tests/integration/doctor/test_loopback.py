@@ -24,7 +24,7 @@ def test_shared_memory_availability_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert hidden.level == "warning" and "falling back to sockets" in hidden.found
     monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
     (old,) = loopback.neighbours()
-    assert old.level == "warning" and "expected a Python that was built on Linux 5.3 or newer" in old.found
+    assert old.level == "warning" and "requires a Python that was built on Linux 5.3 or newer" in old.found
 
 
 def test_pings_have_a_deadline() -> None:
