@@ -1,1 +1,1 @@
-"""The command `psctl`: one file per command."""
+"""The `psctl` command-line interface, with one module per subcommand."""

@@ -1,4 +1,4 @@
-"""`psctl checkpoints`: which checkpoints there are, whether they are whole, and their parameters for other programs."""
+"""`psctl checkpoints`: list and verify checkpoints, or export their parameters."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from ps.checkpoint.manifest import Manifest
     from ps.checkpoint.series import Series
 
-CHECKPOINTS_HELP = """List the checkpoints of a run, newest last: whole, or what is wrong with them.
+CHECKPOINTS_HELP = """List, verify or export the checkpoints of a run.
 
-URL is what --checkpoint-dir was given: a folder, or s3://, gs://, az://. Exit code 1 when one is damaged, or there is
-none.
+URL is the run's --checkpoint-dir: a directory or an s3://, gs:// or az:// URL. The newest checkpoint is listed last.
+Exits with code 1 if any checkpoint is damaged or none is complete.
 
 \b
 Examples:
@@ -35,115 +35,119 @@ Examples:
 
 @dataclass(frozen=True)
 class Row:
-    """One checkpoint; where its manifest cannot be read, or is not there yet, only what is wrong."""
+    """One row of the checkpoint listing. Metadata fields are None if the manifest is missing or unreadable."""
 
     number: int
     written: str | None = None  # UTC
     clock: int | None = None
     bytes: int | None = None
     parameters: int | None = None
-    elements: int | None = None  # of all parameters
+    elements: int | None = None  # total over all parameters
     unfinished: bool = False
     damage: tuple[str, ...] = ()
 
     def cells(self) -> tuple[str, ...]:
-        """As a person reads them."""
-        state = "not finished: it is being written, or its run ended before" if self.unfinished else "whole"
+        """Format the row as human-readable table cells."""
+        state = "incomplete (in progress or interrupted)" if self.unfinished else "ok"
         size = None if self.bytes is None else f"{self.bytes / 1e6:,.1f} MB"
         written = None if self.written is None else self.written[:16].replace("T", " ")
         counts = (None if count is None else f"{count:,}" for count in (self.clock, self.parameters, self.elements))
         clock, parameters, elements = counts
-        known = (str(self.number), written, clock, size, parameters, elements)
-        return (*(cell or "-" for cell in known), f"DAMAGED: {'; '.join(self.damage)}" if self.damage else state)
+        columns = (str(self.number), written, clock, size, parameters, elements)
+        return (*(cell or "-" for cell in columns), f"DAMAGED: {'; '.join(self.damage)}" if self.damage else state)
 
 
 @one_line("checkpoints")
 def checkpoints(
-    url: str = typer.Argument(..., metavar="URL", help="Where the checkpoints are.", show_default=False),
-    check: bool = typer.Option(False, "--check", help="Read every byte; else only the sizes of files are compared."),
+    url: str = typer.Argument(..., metavar="URL", help="Checkpoint directory or URL.", show_default=False),
+    check: bool = typer.Option(False, "--check", help="Verify checksums in addition to file sizes. Reads all data."),
     export: str | None = typer.Option(
-        None, metavar="FILE", help="Write the parameters of the newest one there (safetensors).", show_default=False
+        None,
+        metavar="FILE",
+        help="Export the parameters of the newest intact checkpoint to this safetensors file.",
+        show_default=False,
     ),
-    number: int | None = typer.Option(None, metavar="N", help="Of this one, not the newest.", show_default=False),
+    number: int | None = typer.Option(
+        None, metavar="N", help="Export checkpoint N instead of the newest.", show_default=False
+    ),
     since: int | None = typer.Option(
         None,
         metavar="N",
-        help="Export what has changed since that one: of tables only rows that are new or others, and ids that have "
-        "gone.",
+        help="Export a delta against checkpoint N: for embedding tables, only new or changed rows and evicted ids.",
         show_default=False,
     ),
-    as_json: bool = typer.Option(False, "--json", help="One JSON object, for programs."),
+    as_json: bool = typer.Option(False, "--json", help="Print the listing as JSON."),
 ) -> int:
-    """Lists them, or exports one."""
-    from ps.checkpoint.series import Series  # late: arrays and pydantic, for which a wrong flag need not wait
+    """List the checkpoints at `url`, or export one, and return the exit code."""
+    from ps.checkpoint.series import Series  # imported lazily so that usage errors are reported quickly
     from ps.checkpoint.store import Store
 
     if export is not None:
         check_target(export, "--export")
     elif number is not None or since is not None:
-        raise ConfigError(f"--{'since' if number is None else 'number'}: expected --export FILE beside it, got none")
+        raise ConfigError(f"--{'since' if number is None else 'number'}: This option requires --export FILE.")
     try:
         series = Series(Store(url, make=False))
         if export is not None:
             return _export(series, export, number, since)
-        rows = [_row(series, one, check) for one in series.numbers()]
-        rows += [Row(one, unfinished=True) for one in series.unfinished()]
+        rows = [_inspect_checkpoint(series, checkpoint, check) for checkpoint in series.numbers()]
+        rows += [Row(checkpoint, unfinished=True) for checkpoint in series.unfinished()]
     except OSError as error:
-        raise ConfigError(f"{url}: expected checkpoints that can be read, got {error}") from None
+        raise ConfigError(f"{url}: Cannot read the checkpoints: {error}") from None
     rows.sort(key=lambda row: row.number)
     if as_json:
         print(json_text({"checkpoints": [asdict(row) for row in rows]}))
     elif rows:
-        head = ("number", "written (UTC)", "clock", "size", "parameters", "elements", "state")
-        print("\n".join(aligned([head, *(row.cells() for row in rows)])))
+        header = ("number", "written (UTC)", "clock", "size", "parameters", "elements", "state")
+        print("\n".join(aligned([header, *(row.cells() for row in rows)])))
     else:
-        print(f"no checkpoints in {url}")
+        print(f"No checkpoints in {url}")
     finished = [row for row in rows if not row.unfinished]
     return int(not finished or any(row.damage for row in finished))
 
 
-def _row(series: Series, number: int, check: bool) -> Row:
+def _inspect_checkpoint(series: Series, number: int, check: bool) -> Row:
     try:
-        found = series.open(number)
+        manifest = series.open(number)
     except ConfigError as error:
-        return Row(number, damage=(_short(series, str(error)),))
-    parameters = list(chain.from_iterable(found.parameters))
+        return Row(number, damage=(_strip_url(series, str(error)),))
+    parameters = list(chain.from_iterable(manifest.parameters))
     elements = sum(parameter.size for parameter in parameters)
-    wrong = tuple(_short(series, text) for text in series.damage(found, sums=check))
-    return Row(number, found.written, found.clock, found.nbytes, len(parameters), elements, damage=wrong)
+    problems = tuple(_strip_url(series, text) for text in series.damage(manifest, sums=check))
+    return Row(number, manifest.written, manifest.clock, manifest.nbytes, len(parameters), elements, damage=problems)
 
 
-def _short(series: Series, text: str) -> str:
-    """In a table of one place nobody needs its name in each line."""
+def _strip_url(series: Series, text: str) -> str:
+    """Remove the store's URL from the start of a message, since it is the same in every row."""
     return text.removeprefix(f"{series.store.url}/")
 
 
 def _export(series: Series, path: str, number: int | None, since: int | None) -> int:
     from ps.checkpoint.export import export
 
-    found = _whole(series, number)
-    older = None if since is None else _whole(series, since)
-    export(series.store, found, Path(path), older)
-    what = "the parameters" if older is None else f"what has changed since checkpoint {older.number}, to the values"
-    print(f"{path}: {what} of checkpoint {found.number}, clock {found.clock}")
+    manifest = _open_intact(series, number)
+    older = None if since is None else _open_intact(series, since)
+    export(series.store, manifest, Path(path), older)
+    contents = "the parameters of" if older is None else f"the changes from checkpoint {older.number} to"
+    print(f"{path}: Exported {contents} checkpoint {manifest.number} (clock {manifest.clock}).")
     return 0
 
 
-def _whole(series: Series, number: int | None) -> Manifest:
-    """That one, or the newest that is whole. Raises: ConfigError."""
+def _open_intact(series: Series, number: int | None) -> Manifest:
+    """Open checkpoint `number`, or the newest intact one. Raise ConfigError if it is missing or damaged."""
     if number is None:
-        found, wrong = series.newest()
-        for text in wrong:
+        manifest, problems = series.newest()
+        for text in problems:
             print(f"psctl checkpoints: {text}", file=sys.stderr)
-        if found is None:
-            raise ConfigError(f"{series.store.url}: expected a checkpoint that is whole, got none")
-        return found
-    found = series.open(number)
-    if wrong := series.damage(found):
-        raise ConfigError("; ".join(wrong))
-    return found
+        if manifest is None:
+            raise ConfigError(f"{series.store.url}: No intact checkpoint found.")
+        return manifest
+    manifest = series.open(number)
+    if problems := series.damage(manifest):
+        raise ConfigError("; ".join(problems))
+    return manifest
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `checkpoints` command."""
     app.command("checkpoints", help=CHECKPOINTS_HELP)(checkpoints)

@@ -1,4 +1,4 @@
-"""What several commands share: mistakes in one line, and parameters for typer."""
+"""Error reporting and Typer helpers shared by the subcommands."""
 
 from __future__ import annotations
 
@@ -19,30 +19,33 @@ from ps.transport.key import VARIABLE
 
 F = TypeVar("F", bound=Callable[..., int])
 
-PORT = 7070  # of a controller that is not told otherwise
-KEY_HELP = "The cluster's key file, made by psctl key; else PS_KEY names it."
-CONTROLLER_HELP = "HOST:PORT where the controller listens; else PS_CONTROLLER says it."
+PORT = 7070  # default controller port
+KEY_HELP = "Cluster key file for authentication and encryption, created by psctl key. Defaults to $PS_KEY."
+CONTROLLER_HELP = "Address of the controller. Defaults to $PS_CONTROLLER."
 
 
 def one_line(command: str) -> Callable[[F], F]:
-    """Errors of ours become one line on stderr: exit code 2 for what the caller must change, else 1."""
+    """Return a decorator that reports a command's `ps` errors as one line on stderr instead of a traceback.
 
-    def decorate(work: F) -> F:
-        @wraps(work)
-        def guarded(*args: Any, **given: Any) -> int:
+    The decorated command returns exit code 2 for a ConfigError and 1 for any other `ps` error.
+    """
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> int:
             try:
-                return work(*args, **given)
+                return function(*args, **kwargs)
             except Error as error:
                 print(f"psctl {command}: {error}".replace("\n", " "), file=sys.stderr)
                 return 2 if isinstance(error, ConfigError) else 1
 
-        return guarded  # type: ignore[return-value]
+        return wrapper  # type: ignore[return-value]
 
     return decorate
 
 
 class WithScript(TyperCommand):
-    """A command whose last words are a script and its arguments: one of its own flags among them is told."""
+    """A command that takes a script with arguments and warns if its own flags appear among those arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, args)
@@ -50,23 +53,23 @@ class WithScript(TyperCommand):
         return rest
 
     def tell(self, ctx: Any) -> None:
-        """In one line, unless the script speaks of such a flag."""
-        script, words = ctx.params.get("script"), ctx.params.get("args") or ()
+        """Warn about `psctl` flags placed after the script, unless the script's source mentions the same flag."""
+        script, args = ctx.params.get("script"), ctx.params.get("args") or ()
         if script is not None and not ctx.params.get("quiet"):
-            ours = {flag for one in self.params for flag in one.opts if flag.startswith("--")}
-            known = _text_of(script)
-            given = (word.partition("=")[0] for word in takewhile(lambda word: word != "--", words))
-            swallowed = [flag for flag in dict.fromkeys(given) if flag in ours and flag not in known]
-            if swallowed:
+            own_flags = {flag for param in self.params for flag in param.opts if flag.startswith("--")}
+            source = _read_source(script)
+            passed_flags = (arg.partition("=")[0] for arg in takewhile(lambda arg: arg != "--", args))
+            misplaced = [flag for flag in dict.fromkeys(passed_flags) if flag in own_flags and flag not in source]
+            if misplaced:
                 print(
-                    f"{ctx.command_path}: {', '.join(swallowed)} behind {script} went to the script; what is meant for "
-                    f"{ctx.command_path} comes before it",
+                    f"{ctx.command_path}: Passing {', '.join(misplaced)} to {script}. Flags for {ctx.command_path} "
+                    "must come before the script.",
                     file=sys.stderr,
                 )
 
 
-def _text_of(script: str) -> str:
-    """Of a file, or of a module of the current folder; empty without one."""
+def _read_source(script: str) -> str:
+    """Return the source of a script or of a module in the working directory, or "" if it cannot be read."""
     for path in (script, f"{script.replace('.', '/')}.py"):
         with suppress(OSError, ValueError):
             return Path(path).read_text(errors="replace")
@@ -74,19 +77,19 @@ def _text_of(script: str) -> str:
 
 
 def parameter(name: str, kind: Any, default: Any) -> inspect.Parameter:
-    """A parameter of a command whose signature is made, as typer reads it."""
+    """Build a keyword-only parameter for a generated command signature."""
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kind)
 
 
 def key_flag() -> Any:
-    """The default of a parameter `key`, as typer reads it."""
+    """Return the Typer option for `--key`."""
     return typer.Option(
         None, "--key", envvar=VARIABLE, metavar="FILE", help=KEY_HELP, show_default=False, show_envvar=False
     )
 
 
-def with_parameters(work: Callable[..., int], parameters: list[inspect.Parameter]) -> Callable[..., int]:
-    """The same command; typer now sees these."""
-    work.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    work.__annotations__ = {one.name: one.annotation for one in parameters}
-    return work
+def with_parameters(function: Callable[..., int], parameters: list[inspect.Parameter]) -> Callable[..., int]:
+    """Replace a command function's signature, from which Typer derives the flags, and return the function."""
+    function.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    function.__annotations__ = {param.name: param.annotation for param in parameters}
+    return function

@@ -1,4 +1,4 @@
-"""`psctl controller`: the controller of a cluster whose servers and workers are started by others."""
+"""`psctl controller`: run a controller for servers and workers that are started separately."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from ps.launch.save import check_target
 from ps.launch.sinks import LOG_TO, sinks_of
 from ps.transport.key import key_in
 
-CONTROLLER_HELP = """Run the controller of a cluster until its job is over.
+CONTROLLER_HELP = """Run a standalone controller for one job.
 
-Servers and workers are started by you, `psctl server` and `psctl worker`, on this machine or others. Exit code 0, or 1
-when the job failed. Ctrl-C or SIGTERM ends the job: workers finish their clock; a second one ends it at once. With
---state only Ctrl-C does: after a crash or SIGTERM the same command goes on with the run.
+Start the servers and workers separately with `psctl server` and `psctl worker`, on any hosts. Exits with code 1 if the
+job fails. Ctrl-C or SIGTERM stops the job after workers finish their current clock; a second signal stops it
+immediately. With --state, only Ctrl-C stops the job: after a crash or SIGTERM, rerun the same command to resume it.
 
---workers 2:6 begins with 2; others may join, up to 6, and leave. --servers 2:4 spreads the values over 2 to 4 machines:
-they move to each that comes, and away from those that go.
+Ranges make the cluster elastic. --workers 2:6 starts with 2 workers and lets workers join and leave, up to 6.
+--servers 2:4 spreads the parameters over 2 to 4 machines and rebalances them as machines join and leave.
 
 \b
 Example:
@@ -43,58 +43,66 @@ Example:
 
 
 def options() -> list[inspect.Parameter]:
-    """The flags: where it listens, then those of a run."""
+    """Return the flags of `psctl controller`."""
     return [
-        parameter("host", str, typer.Option("127.0.0.1", metavar="HOST", help="Where it listens.")),
-        parameter("port", int, typer.Option(PORT, metavar="PORT", min=0, max=65535, help="0: any free one.")),
+        parameter("host", str, typer.Option("127.0.0.1", metavar="HOST", help="Address to listen on.")),
         parameter(
-            "insecure", bool, typer.Option(False, "--insecure", help="Trust everybody in the network that reaches it.")
+            "port",
+            int,
+            typer.Option(PORT, metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free port."),
+        ),
+        parameter(
+            "insecure",
+            bool,
+            typer.Option(False, "--insecure", help="Allow listening beyond loopback without a key. Trusts every peer."),
         ),
         key_option(),
         file_option(),
         *config_options(),
         *rule_options(),
-        text_option("save", "FILE", "Write the values there at the end of the job (safetensors)."),
-        text_option("state", "FILE", "Outlive this process: the same command goes on with the run, from this file."),
-        http_option("A page that shows the job, and metrics for Prometheus, at this address"),
-        text_option("log_dir", "DIR", f"For a folder of logs. [default: {LOG_DIR}]"),
+        text_option("save", "FILE", "Save the final parameters to this safetensors file."),
+        text_option("state", "FILE", "Write-ahead log from which a restarted controller resumes the running job."),
+        http_option("Serve the dashboard and Prometheus metrics at this address"),
+        text_option("log_dir", "DIR", f"Directory in which to create the job's log directory. [default: {LOG_DIR}]"),
         log_to_option(),
-        parameter("quiet", bool, typer.Option(False, "--quiet", help="No progress.")),
+        parameter("quiet", bool, typer.Option(False, "--quiet", help="Do not print progress.")),
     ]
 
 
 @one_line("controller")
-def controller(**given: Any) -> int:
-    """Checks the flags and runs it."""
-    options, places = with_file(given, ControllerFile)
-    own = {name: options.pop(name) for name in ("save", "log_dir") if name in options}
+def controller(**flags: Any) -> int:
+    """Validate the options, run the controller and return its exit code."""
+    options, locations = with_file(flags, ControllerFile)
+    output_paths = {name: options.pop(name) for name in ("save", "log_dir") if name in options}
     state = options.pop("state", None)
-    stops = [options.pop(name, None) for name in ("stop_after", "stop_when", "patience")]
+    stop_specs = [options.pop(name, None) for name in ("stop_after", "stop_when", "patience")]
     log_to = options.pop("log_to", LOG_TO)
-    with naming_lines(places):
+    with naming_lines(locations):
         sinks = sinks_of(log_to)
         key = key_in(options.pop("key", None))
-        http = checked_http(options.pop("http", None), given["insecure"], key)
-        checked, rules = checked_config(options, ranges=True), rules_of(*stops)
-        if own.get("save") is not None:
-            check_target(own["save"])
-    check_reach("--host", given["host"], given.pop("insecure"), key)
-    log = None if state is None else EventLog(Path(state), checked)
+        http = checked_http(options.pop("http", None), flags["insecure"], key)
+        config, rules = checked_config(options, ranges=True), rules_of(*stop_specs)
+        if output_paths.get("save") is not None:
+            check_target(output_paths["save"])
+    check_reach("--host", flags["host"], flags.pop("insecure"), key)
+    log = None if state is None else EventLog(Path(state), config)
     if log is None or log.is_new:
         try:
-            checked, said = goes_on(checked)
+            config, notices = goes_on(config)
         except OSError as error:
-            raise ConfigError(f"--checkpoint-dir: expected a place that can be read, got {error}") from None
+            raise ConfigError(f"--checkpoint-dir: Cannot read the checkpoints: {error}") from None
     else:
-        checked, said = (
+        config, notices = (
             log.config,
-            [f"goes on with the run of {state}; servers and workers come back by themselves"],
+            [f"Resuming the job from {state}. Servers and workers reconnect automatically."],
         )
-    for line in said:
+    for line in notices:
         print(f"psctl controller: {line}", file=sys.stderr)
-    return run_controller(checked, rules, sinks, ControllerOptions(**given, **own, key=key, http=http, state=log))
+    return run_controller(
+        config, rules, sinks, ControllerOptions(**flags, **output_paths, key=key, http=http, state=log)
+    )
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `controller` command."""
     app.command("controller", cls=SectionedCommand, help=CONTROLLER_HELP)(with_parameters(controller, options()))

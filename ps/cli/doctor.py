@@ -1,6 +1,6 @@
-"""`psctl doctor`: what of this machine or of a cluster is in the way, and what to do about it.
+"""`psctl doctor`: diagnose problems with this machine or a cluster and suggest fixes.
 
-No package that may be missing or broken is imported before it is looked at.
+Dependencies may be missing or broken, so none is imported before it has been checked.
 """
 
 from __future__ import annotations
@@ -15,45 +15,49 @@ from ps.control.addresses import split_address
 from ps.doctor.run_checks import examine
 from ps.strict_json import json_text
 
-ERASE = "\r\x1b[K"  # the line with the cursor
+ERASE = "\r\x1b[K"  # ANSI sequence that clears the current line
 
 
 @one_line("doctor")
 def doctor(
     controller: str = typer.Option(
-        None, envvar="PS_CONTROLLER", metavar="HOST:PORT", help="Look at its cluster too.", show_envvar=False
+        None,
+        envvar="PS_CONTROLLER",
+        metavar="HOST:PORT",
+        help="Also check the cluster of the controller at this address.",
+        show_envvar=False,
     ),
     key: str = key_flag(),
-    as_json: bool = typer.Option(False, "--json", help="One JSON object, for programs."),
+    as_json: bool = typer.Option(False, "--json", help="Print the findings as JSON."),
 ) -> int:
-    """Check this machine and, with --controller, the cluster as it is seen from here.
+    """Check this machine, and optionally a cluster, for problems.
 
-    A line for each thing that was looked at: ok, warning or problem, and the remedy. Exit code 1 when there is a
-    problem.
+    Prints one line per check with its result (ok, warning or problem) and a suggested fix. Exits with code 1 if any
+    check finds a problem.
     """
     if controller:
         split_address("--controller", controller)
-    live = sys.stderr.isatty()
+    is_terminal = sys.stderr.isatty()
 
-    def say(text: str) -> None:
-        if live:
-            print(f"{ERASE}looking at {text} ...", end="", file=sys.stderr, flush=True)
+    def show_progress(text: str) -> None:
+        if is_terminal:
+            print(f"{ERASE}Checking {text} ...", end="", file=sys.stderr, flush=True)
 
-    found = []
-    for finding in examine(controller or None, PORT, key, say):
-        found.append(finding)
-        if live:
+    findings = []
+    for finding in examine(controller or None, PORT, key, show_progress):
+        findings.append(finding)
+        if is_terminal:
             print(ERASE, end="", file=sys.stderr, flush=True)
         if not as_json:
             print(finding, flush=True)
-    problems = sum(finding.level == "problem" for finding in found)
-    if live:
+    problems = sum(finding.level == "problem" for finding in findings)
+    if is_terminal:
         print(ERASE, end="", file=sys.stderr, flush=True)
     if as_json:
-        print(json_text({"problems": problems, "findings": [asdict(finding) for finding in found]}))
+        print(json_text({"problems": problems, "findings": [asdict(finding) for finding in findings]}))
     return int(problems > 0)
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `doctor` command."""
     app.command("doctor")(doctor)

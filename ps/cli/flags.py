@@ -1,4 +1,4 @@
-"""Flags that several commands share, and the file that may give them: flags win over it."""
+"""Flags shared by several subcommands, and merging of flags with a `--config` file."""
 
 from __future__ import annotations
 
@@ -17,38 +17,50 @@ from ps.launch.sinks import LOG_TO, SINKS
 from ps.transport.key import Key
 
 ADDRESS = "HOST:PORT"
-DIAL_HELP = "Where the controller listens; else PS_CONTROLLER says it."
+DIAL_HELP = "Address of the controller. Defaults to $PS_CONTROLLER."
 
 
 def text_option(name: str, metavar: str, help: str) -> inspect.Parameter:
-    """A flag that is a text, or absent."""
+    """Build an optional string flag that defaults to None."""
     flag = f"--{name.replace('_', '-')}"
     return parameter(name, str | None, typer.Option(None, flag, metavar=metavar, help=help, show_default=False))
 
 
 def file_option() -> inspect.Parameter:
-    """The file with options."""
-    return text_option("config", "FILE", "TOML: options as `name = value`, named as here with _ for -; flags win.")
+    """Build the `--config` flag."""
+    return text_option(
+        "config", "FILE", "Read options from a TOML file. Keys are flag names with _ for -. Flags override the file."
+    )
 
 
 def log_to_option() -> inspect.Parameter:
-    """Where logged values go."""
-    return text_option("log_to", "SINK,...", f"Logged values go to {', '.join(SINKS)}. [default: {LOG_TO}]")
+    """Build the `--log-to` flag."""
+    return text_option(
+        "log_to", "SINK,...", f"Destinations for logged metrics: {', '.join(SINKS)}. [default: {LOG_TO}]"
+    )
 
 
-def with_file(given: dict[str, Any], kind: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Takes --config and the flags of `kind` out of `given`: all options, and the places of those from the file.
+def with_file(arguments: dict[str, Any], schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Merge command-line flags with the `--config` file. Flags take precedence.
 
-    Raises: ConfigError with the line of the file.
+    Args:
+        arguments: Parsed command line. `config` and the fields of `schema` are removed from it.
+        schema: Model that defines the keys allowed in the file.
+
+    Returns:
+        The merged options, and the "FILE:LINE" location of each option that came from the file.
+
+    Raises:
+        ConfigError: The file is invalid. The message includes the line number.
     """
-    path = given.pop("config")
-    options, places = ({}, {}) if path is None else read_file(path, kind)
-    flags = {name: text for name in kind.model_fields if (text := given.pop(name, None)) is not None}
-    return {**options, **flags}, {name: place for name, place in places.items() if name not in flags}
+    path = arguments.pop("config")
+    options, locations = ({}, {}) if path is None else read_file(path, schema)
+    flags = {name: text for name in schema.model_fields if (text := arguments.pop(name, None)) is not None}
+    return {**options, **flags}, {name: location for name, location in locations.items() if name not in flags}
 
 
 def controller_option() -> inspect.Parameter:
-    """Where the controller is."""
+    """Build the `--controller` flag."""
     option = typer.Option(
         None,
         "--controller",
@@ -62,24 +74,26 @@ def controller_option() -> inspect.Parameter:
 
 
 def key_option() -> inspect.Parameter:
-    """The cluster's key file."""
+    """Build the `--key` flag."""
     return parameter("key", str | None, key_flag())
 
 
-def http_option(what: str = "Metrics for Prometheus at /metrics, probes at /alive and /ready") -> inspect.Parameter:
-    """Where it answers over HTTP."""
-    return text_option("http", ADDRESS, f"{what}; port 0: any free one.")
+def http_option(
+    description: str = "Serve Prometheus metrics and the /alive and /ready probes at this address",
+) -> inspect.Parameter:
+    """Build the `--http` flag."""
+    return text_option("http", ADDRESS, f"{description}. Port 0 picks a free port.")
 
 
 def checked_http(address: str | None, insecure: bool | None, key: Key | None) -> str | None:
-    """The same address. Raises: ConfigError unless it is one, and one for those who may see it."""
+    """Return the `--http` address. Raise ConfigError if it is malformed or would be exposed without a key."""
     if address is not None:
         check_reach("--http", split_address("--http", address)[0], insecure, key)
     return address
 
 
 def needed_controller(address: str | None) -> str:
-    """The address. Raises: ConfigError unless it is one."""
+    """Return the controller's address. Raise ConfigError if it is missing or malformed."""
     if address is None:
-        raise ConfigError("--controller: expected host:port of a controller, got none; give it, or set PS_CONTROLLER")
+        raise ConfigError("--controller: No controller address. Pass --controller HOST:PORT or set PS_CONTROLLER.")
     return check_address("--controller", address)

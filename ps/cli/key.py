@@ -1,4 +1,4 @@
-"""`psctl key`: makes the one file that the members of a cluster share."""
+"""`psctl key`: generate the key file that all members of a cluster share."""
 
 from __future__ import annotations
 
@@ -11,24 +11,27 @@ from ps.web.auth import token
 
 @one_line("key")
 def key(
-    file: str = typer.Argument(..., metavar="FILE", help="A new file; with --token an old one.", show_default=False),
+    file: str = typer.Argument(
+        ..., metavar="FILE", help="Key file to create, or with --token an existing key file.", show_default=False
+    ),
     show_token: bool = typer.Option(
-        False, "--token", help="Print what lets Prometheus read the cluster's metrics, and nothing else."
+        False, "--token", help="Print the read-only bearer token that Prometheus needs to scrape metrics."
     ),
 ) -> int:
-    """Make a cluster's key: copy FILE to every host, and give it to all commands as --key FILE, or in PS_KEY.
+    """Generate a key file that secures a cluster.
 
-    Anyone with the file may join the cluster, submit jobs, stop them and read the values. Only you may read the
-    file; it is never overwritten.
+    Copy FILE to every host and pass it to all commands with --key FILE or PS_KEY. Anyone who has it can join the
+    cluster, submit and stop jobs, and read the parameters. The file is readable only by its owner. An existing file is
+    never overwritten.
     """
     if show_token:
         print(token(read_key(file, "FILE")))
         return 0
     make_key(file)
-    print(f"{file}: the key of a cluster. Copy it to every host (scp -p), and give all commands --key {file}")
+    print(f"Created cluster key {file}. Copy it to every host (scp -p) and pass --key {file} to all commands.")
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `key` command."""
     app.command("key")(key)

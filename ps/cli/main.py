@@ -1,4 +1,4 @@
-"""`psctl`: finds the command, says what is wrong in one line. Commands are loaded when they are called."""
+"""Entry point of `psctl`: loads the requested subcommand and reports usage errors in one line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import ps
 from ps.control.closed_stdio import open_standard_streams
 from ps.launch.startup import for_good
 
-# Command -> the module that has it as `command`. A new one is a file and a line here.
+# Subcommand name -> module that registers it. To add a subcommand, write its module and list it here.
 COMMANDS = {
     "run": "ps.cli.run",
     "controller": "ps.cli.controller",
@@ -36,7 +36,7 @@ COMMANDS = {
 
 
 class Lazy(TyperGroup):
-    """Loads only the command that was asked for; `psctl --help` loads all, for their first lines."""
+    """A command group that imports each subcommand's module on first use."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(COMMANDS)
@@ -44,9 +44,9 @@ class Lazy(TyperGroup):
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in COMMANDS:
             return None
-        made = typer.Typer(add_completion=False, rich_markup_mode=None)
-        importlib.import_module(COMMANDS[cmd_name]).add_to(made)
-        command = typer.main.get_command(made)
+        subapp = typer.Typer(add_completion=False, rich_markup_mode=None)
+        importlib.import_module(COMMANDS[cmd_name]).add_to(subapp)
+        command = typer.main.get_command(subapp)
         command.name = cmd_name
         command.short_help = (command.help or "").partition("\n")[0]  # Click truncates the summaries that it derives
         return command
@@ -55,47 +55,47 @@ class Lazy(TyperGroup):
 app = typer.Typer(cls=Lazy, add_completion=False, rich_markup_mode=None, no_args_is_help=False)
 
 
-def _version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         typer.echo(f"psctl {ps.__version__}")
         raise typer.Exit
 
 
 @app.callback()
 def _psctl(
-    version: bool = typer.Option(False, "--version", callback=_version, is_eager=True, help="Print the version."),
+    version: bool = typer.Option(False, "--version", callback=_print_version, is_eager=True, help="Print the version."),
 ) -> None:
-    """Train on machines that are not alike and not close: a parameter server.
+    """Run and manage ps, a parameter server for training on heterogeneous or low-bandwidth clusters.
 
-    `psctl COMMAND --help` says more about a command.
+    Run `psctl COMMAND --help` for details on a command.
     """
 
 
-def _load_for_good(argv: list[str]) -> None:
-    """The modules of the command for which this process was started."""
+def _preload_command(argv: list[str]) -> None:
+    """Import the requested subcommand's modules and exempt them from garbage collection, which speeds up exit."""
     if argv and argv[0] in COMMANDS:
         with for_good():
             importlib.import_module(COMMANDS[argv[0]])
 
 
 def main(argv: list[str] | None = None) -> None:
-    """The console script. Exits with the command's code; 2 for a wrong command line, with one line on stderr."""
+    """Run `psctl` and exit with the subcommand's exit code, or with code 2 after a usage error."""
     open_standard_streams()
-    ours = argv is None
+    is_console_script = argv is None
     argv = sys.argv[1:] if argv is None else argv
     try:
-        if ours:
-            _load_for_good(argv)
+        if is_console_script:
+            _preload_command(argv)
         code = typer.main.get_command(app)(args=argv, prog_name="psctl", standalone_mode=False)
     except (typer.Abort, KeyboardInterrupt):
         sys.exit(130)
     except Exception as error:
-        # The class of usage errors moved between releases of typer; what makes one is that it can word itself.
-        words = getattr(error, "format_message", None)
-        if words is None:
+        # The usage error class differs between Typer releases, so recognize it by its `format_message` method.
+        format_message = getattr(error, "format_message", None)
+        if format_message is None:
             raise
         path = f"psctl {argv[0]}" if argv and argv[0] in COMMANDS else "psctl"
-        text = str(words()).rstrip(".").replace("\n", " ")
+        text = str(format_message()).rstrip(".").replace("\n", " ")
         print(f"{path}: {text}; see {path} --help", file=sys.stderr)
         sys.exit(2)
     sys.exit(code or 0)

@@ -1,4 +1,4 @@
-"""`psctl recommend`: which setting a script should be run with on so many hosts."""
+"""`psctl recommend`: predict the fastest settings for a script on a given number of hosts."""
 
 from __future__ import annotations
 
@@ -11,43 +11,44 @@ from ps.launch.options import check_script
 from ps.predict.measure import measure, observe_bare
 from ps.predict.recommend import COMPRESSIONS, advise, check_servers, in_lines, loopback_mbit
 
-RATE_HELP = "Of each host's link. [default: that of this machine with itself, measured]"
-SERVERS_HELP = "Those to compare: colocated, one beside each worker; a number, on the first hosts."
-HOSTS_HELP = "Each has one worker."
-OPTIMIZER_HELP = "Of the servers: sgd:lr=0.1, ... [default: the script's own]"
+RATE_HELP = "Link bandwidth per host in Mbit/s. [default: the measured loopback bandwidth]"
+SERVERS_HELP = "Server layouts to compare: colocated (one per worker), or a number N (on the first N hosts)."
+HOSTS_HELP = "Number of hosts, with one worker each."
+OPTIMIZER_HELP = "Server-side optimizer, such as sgd:lr=0.1. [default: the script's optimizer]"
 
 
 @one_line("recommend")
 def recommend(
-    script: str = typer.Argument(..., metavar="SCRIPT", help="A Python file.", show_default=False),
-    args: list[str] = typer.Argument(None, metavar="ARGS", help="Its own.", show_default=False),
+    script: str = typer.Argument(..., metavar="SCRIPT", help="Python training script.", show_default=False),
+    args: list[str] = typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False),
     hosts: int = typer.Option(..., metavar="N", min=2, max=64, help=HOSTS_HELP, show_default=False),
     rate_mbit: float | None = typer.Option(None, metavar="R", help=RATE_HELP, show_default=False),
-    delay_ms: float = typer.Option(0.0, metavar="D", min=0.0, help="Between two hosts, one way."),
+    delay_ms: float = typer.Option(0.0, metavar="D", min=0.0, help="One-way latency between hosts in milliseconds."),
     servers: str = typer.Option("colocated,1", metavar="S,...", help=SERVERS_HELP),
     optimizer: str | None = typer.Option(None, metavar="SPEC", help=OPTIMIZER_HELP, show_default=False),
 ) -> int:
-    """Measure SCRIPT for up to a minute, simulate a few settings on N hosts, and print the three fastest.
+    """Recommend the fastest settings for a script and cluster.
 
-    It predicts seconds per step, not steps to a quality. Flags come before SCRIPT.
+    Profiles SCRIPT for up to a minute, simulates several settings on N hosts and prints the three fastest. The
+    prediction covers time per step, not the number of steps needed to converge. Flags must come before SCRIPT.
     """
     if rate_mbit is not None and not 0 < rate_mbit < float("inf"):
         raise ConfigError(f"--rate-mbit: expected a finite number > 0, got {rate_mbit}")
     check_script("SCRIPT", script)
     check_servers(servers.split(","), hosts)
     link = Link(rate_mbit=loopback_mbit() if rate_mbit is None else rate_mbit, delay_ms=delay_ms)
-    own, given, bare = args or [], {} if optimizer is None else {"optimizer": optimizer}, observe_bare()
+    script_args, overrides, bare = args or [], {} if optimizer is None else {"optimizer": optimizer}, observe_bare()
     profiles = {
-        codec: measure(script, own, {**given, "compression": codec}, bare, with_check=codec == "none")
+        codec: measure(script, script_args, {**overrides, "compression": codec}, bare, with_check=codec == "none")
         for codec in COMPRESSIONS
     }
-    whence = "between processes of this machine" if rate_mbit is None else "as given"
-    print(f"{hosts} hosts, {link.rate_mbit:,.0f} Mbit/s ({whence}), {delay_ms:g} ms one way")
+    rate_source = "measured on loopback" if rate_mbit is None else "as given"
+    print(f"{hosts} hosts, {link.rate_mbit:,.0f} Mbit/s ({rate_source}), {delay_ms:g} ms one way")
     advice = advise(profiles, hosts, link, servers.split(","), optimizer)
-    print(*in_lines(advice, hosts, [script, *own], optimizer), sep="\n")
+    print(*in_lines(advice, hosts, [script, *script_args], optimizer), sep="\n")
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command; what follows SCRIPT is its own."""
+    """Register the `recommend` command. Arguments after SCRIPT are passed to the script."""
     app.command("recommend", cls=WithScript, context_settings={"allow_interspersed_args": False})(recommend)

@@ -1,4 +1,4 @@
-"""`psctl replay`: a recorded run once more, from its files."""
+"""`psctl replay`: reapply the updates of a recorded run and verify the result."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
 
     from ps.record.replay import Outcome
 
-REPLAY_HELP = """Apply a recorded run once more, without workers, and compare checksums of values and optimizer state.
+REPLAY_HELP = """Replay a recorded run and verify its checksums.
 
-DIR was made by psctl run --record DIR. Exit code 1 when a server ends otherwise than it did. A recording
-whose end is missing (its server was killed, the disk was full) has nothing to compare with: that is said, exit code 0.
+DIR is a recording from psctl run --record DIR. Its updates are reapplied without workers, and checksums of the
+parameters and optimizer state are compared with the recorded ones. Exits with code 1 on a mismatch. A truncated
+recording (killed server, full disk) has no final checksum; this is reported, and the exit code is 0.
 
-With other options the gradients stay as they were recorded, in their order, and meet another server side: an open-loop
-replay. What it cannot know: on other values the workers would have computed other gradients. A recording made with
-compression none can be replayed with any codec, encoded with error feedback per worker; one that has lost something to
-a codec only with that.
+Overriding options gives an open-loop replay: the recorded gradients are applied in their original order with different
+server settings, although real workers would have computed different gradients. An uncompressed recording can be
+replayed with any codec, using per-worker error feedback. A recording made with a lossy codec requires the same codec.
 
 \b
 Examples:
@@ -39,80 +39,80 @@ Examples:
 
 
 def option(metavar: str, help: str) -> Any:
-    """A flag that is absent by default, as typer reads it."""
+    """Return a Typer option that defaults to None."""
     return typer.Option(None, metavar=metavar, help=help, show_default=False)
 
 
 @one_line("replay")
 def replay(
-    folder: str = typer.Argument(..., metavar="DIR", help="A recording.", show_default=False),
-    optimizer: str = option("SPEC", "Another server optimizer: adam:lr=0.001, ..."),
-    lr: float = option("X", "Another learning rate; 1/live and the schedule multiply it as ever."),
-    schedule: str = option("SPEC", "Another schedule of the rate over clocks."),
-    compression: str = option("SPEC", "Another codec of both directions, of a recording under none."),
-    save: str = option("FILE", "Write the values there (safetensors)."),
+    folder: str = typer.Argument(..., metavar="DIR", help="Directory of the recording.", show_default=False),
+    optimizer: str = option("SPEC", "Override the server-side optimizer, for example with adam:lr=0.001."),
+    lr: float = option("X", "Override the base learning rate. The schedule and 1/(live workers) scaling still apply."),
+    schedule: str = option("SPEC", "Override the learning-rate schedule."),
+    compression: str = option("SPEC", "Override the push and pull codec. Requires an uncompressed recording."),
+    save: str = option("FILE", "Save the replayed parameters to this safetensors file."),
 ) -> int:
-    """Replays server after server."""
-    from ps.record.reader import recordings  # late: arrays and plug-ins, for which a wrong flag need not wait
+    """Replay each server's recording in turn and return the exit code."""
+    from ps.record.reader import recordings  # imported lazily so that usage errors are reported quickly
     from ps.record.replay import Changes, Replay, final_values, total
 
     if save is not None:
         check_target(save)
     changes = Changes(optimizer, lr, schedule, compression)
     replays = [Replay(recording, changes) for recording in recordings(Path(folder))]
-    with _progress() as bar:
-        tasks = [bar.add_task(one.recording.path.name, total=one.recording.nbytes) for one in replays]
+    with _make_progress_bar() as bar:
+        tasks = [bar.add_task(server.recording.path.name, total=server.recording.nbytes) for server in replays]
         outcomes = [
-            one.run(lambda done, task=task: bar.update(task, completed=done))  # type: ignore[misc]
-            for one, task in zip(replays, tasks, strict=True)
+            server.run(lambda done, task=task: bar.update(task, completed=done))  # type: ignore[misc]
+            for server, task in zip(replays, tasks, strict=True)
         ]
     for outcome in outcomes:
-        print(_in_words(outcome, bool(changes)))
-    print(_staleness(outcomes))
+        print(_format_outcome(outcome, bool(changes)))
+    print(_format_staleness(outcomes))
     print(f"all servers: checksum {total(replays):08x}")
     if save is not None:
         _save(final_values(replays), save)
-    return int(not changes and any(one.recorded is not None and not one.is_equal for one in outcomes))
+    return int(not changes and any(server.recorded is not None and not server.is_equal for server in outcomes))
 
 
-def _progress() -> Progress:
-    """Bytes read of each file, where somebody looks."""
-    from rich.console import Console  # 40 ms
+def _make_progress_bar() -> Progress:
+    """Return a progress bar that is shown only if stderr is a terminal."""
+    from rich.console import Console  # imported lazily: takes 40 ms
     from rich.progress import Progress
 
     return Progress(console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
 
 
-def _in_words(outcome: Outcome, changed: bool) -> str:
-    what = f"{outcome.records} records, {outcome.commits} commits in {outcome.seconds:.1f} s"
+def _format_outcome(outcome: Outcome, changed: bool) -> str:
+    counts = f"{outcome.records} records, {outcome.commits} commits in {outcome.seconds:.1f} s"
     if outcome.recorded is None:
-        ends = f"ends at record {outcome.records}; the rest is missing: the server was killed, or its disk was full"
-        return f"server {outcome.shard}: {what}; {ends}; checksum replayed {outcome.replayed:08x}"
-    verdict = "equal" if outcome.is_equal else "not equal, as other options make it" if changed else "NOT EQUAL"
-    checksums = f"checksum recorded {outcome.recorded:08x}, replayed {outcome.replayed:08x}: {verdict}"
-    return f"server {outcome.shard}: {what}; {checksums}"
+        truncation = f"recording truncated after record {outcome.records} (server killed or disk full)"
+        return f"server {outcome.shard}: {counts}; {truncation}; checksum replayed {outcome.replayed:08x}"
+    comparison = "equal" if outcome.is_equal else "not equal (expected with overrides)" if changed else "NOT EQUAL"
+    checksums = f"checksum recorded {outcome.recorded:08x}, replayed {outcome.replayed:08x}: {comparison}"
+    return f"server {outcome.shard}: {counts}; {checksums}"
 
 
-def _staleness(outcomes: list[Outcome]) -> str:
-    """`staleness in commits: 0: 71%, 1 to 2: 20%, 3 to 6: 9%`: each range twice as long as the one before."""
-    counts: Counter[int] = sum((one.staleness for one in outcomes), Counter())
-    ranges: Counter[int] = Counter()  # bits of the staleness + 1
+def _format_staleness(outcomes: list[Outcome]) -> str:
+    """Format the staleness histogram with buckets of doubling width, as in `0: 71%, 1 to 2: 20%, 3 to 6: 9%`."""
+    counts: Counter[int] = sum((outcome.staleness for outcome in outcomes), Counter())
+    ranges: Counter[int] = Counter()  # keyed by the bit length of staleness + 1
     for staleness, count in counts.items():
         ranges[(staleness + 1).bit_length()] += count
-    parts = []
+    buckets = []
     for bits, count in sorted(ranges.items()):
         first, last = 2 ** (bits - 1) - 1, 2**bits - 2
-        parts.append(f"{first}{'' if first == last else f' to {last}'}: {count / counts.total():.0%}")
-    return f"staleness in commits: {', '.join(parts) or 'no commits'}"
+        buckets.append(f"{first}{'' if first == last else f' to {last}'}: {count / counts.total():.0%}")
+    return f"staleness in commits: {', '.join(buckets) or 'no commits'}"
 
 
 def _save(values: Mapping[str, Array], target: str) -> None:
     try:
         write_safetensors(values, Path(target))
     except OSError as error:
-        raise ConfigError(f"--save: expected a file that can be written, got {target!r}: {error}") from None
+        raise ConfigError(f"--save: Cannot write {target!r}: {error}") from None
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `replay` command."""
     app.command("replay", help=REPLAY_HELP)(replay)

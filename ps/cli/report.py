@@ -1,4 +1,4 @@
-"""`psctl report`: what came out of an experiment, as pages, tables and figures."""
+"""`psctl report`: generate reports, tables and plots from the results of a sweep."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ from ps.experiments.results import read_results
 
 @one_line("report")
 def report(
-    folder: str = typer.Argument(..., metavar="DIR", help="What psctl sweep has written.", show_default=False),
-    out: str = typer.Option(None, metavar="FOLDER", help="Where to write; else DIR/report.", show_default=False),
+    folder: str = typer.Argument(..., metavar="DIR", help="Results directory of psctl sweep.", show_default=False),
+    out: str = typer.Option(None, metavar="FOLDER", help="Output directory. [default: DIR/report]", show_default=False),
 ) -> int:
-    """Report a sweep: report.html, report.md, summary.csv, summary.tex (booktabs), figures/*.pdf.
+    """Generate a report from the results of a sweep.
 
-    Whatever has ended so far is reported, and what is missing is said. Needs paramserver[experiments].
+    Writes report.html, report.md, summary.csv, summary.tex (booktabs) and figures/*.pdf. For an unfinished sweep,
+    reports the completed runs and notes the missing ones. Requires paramserver[experiments].
     """
     results = read_results(Path(folder))
-    page, sentences = write_report(results, Path(out) if out else Path(folder) / "report")
-    for text in (state(results), *warnings(results), *sentences):
+    html_path, findings = write_report(results, Path(out) if out else Path(folder) / "report")
+    for text in (state(results), *warnings(results), *findings):
         print(text)
-    print(page)
+    print(html_path)
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `report` command."""
     app.command("report")(report)

@@ -1,4 +1,4 @@
-"""`psctl run`: the flags of a run, those of RunConfig among them, under the same names."""
+"""`psctl run`: flag definitions, including one generated flag per `RunConfig` field."""
 
 from __future__ import annotations
 
@@ -19,39 +19,45 @@ from ps.launch.options import LOG_DIR, RunOptions, naming_lines
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in
 
-# RunConfig's fields in words; their types, ranges and defaults are read from it.
+# Help text per RunConfig field. Types, ranges and defaults come from RunConfig itself.
 CONFIG_HELP = {
-    "servers": "Server processes; each holds a share of the values. colocated: one beside each worker.",
-    "workers": "Worker processes; each runs SCRIPT.",
-    "parts": "Parts of a model that is cut: workers 0 to N - 1 share one copy of it, and so on.",
-    "consistency": "Who waits for whom: bsp, ssp:staleness=3, async, ...",
-    "optimizer": "What servers do with gradients: sgd:lr=0.1, momentum:lr=0.1,decay=0.9, adagrad:lr=0.1, ...",
-    "schedule": "Learning rate over clocks.",
-    "slice_elements": "Parameters are cut into slices of so many elements, which servers share out: less spreads more.",
-    "clip_norm": "Largest norm of a worker's whole gradient.",
-    "clip_value": "Largest value of each element, at the server.",
-    "compression": "Codec of both directions, as far as each is safe: onebit, int8, fp16, topk:ratio=0.01, ...",
-    "push_compression": "Codec of gradients. [default: that of --compression]",
-    "pull_compression": "Codec of values. [default: that of --compression, where it is safe]",
-    "factors": "Who gets the factors of linear layers: server, or workers, who then make the values themselves.",
-    "on_worker_loss": "wait or drop: whether others wait for a lost worker. With --max-restarts it is wait.",
-    "epoch_share": "A data epoch ends when this share of the workers is through.",
-    "seed": "Of all that is random.",
-    "compute_s": "To try things out: each step is made to compute so many seconds, by sleeping.",
-    "stragglers": "To try things out: transient:chance=0.05,factor=8, persistent:factor=4, speeds:of=1/1/2/4, ...",
-    "timeout_s": "Seconds until a call that waits says for whom, or ends where nobody answers.",
-    "resend_s": "Unanswered messages are sent again after so many seconds, then ever later.",
-    "lease_s": "A worker without progress for so many seconds is lost.",
-    "restart_s": "Under wait: a lost worker must be back after so many seconds.",
-    "inflight_clocks": "Clocks whose pushes a worker keeps until their verdict.",
-    "replicas": "Copies of all values, 1 or 2: with 2 a server may die, and the run goes on. Twice as many servers.",
-    "server_lease_s": "With --replicas 2: a server that gives no sign of life for so many seconds is replaced.",
-    "checkpoint_dir": "Write checkpoints to this folder, which all hosts see, or URL: s3://, gs://, az://.",
-    "checkpoint_every": "How often: 30s, 10min, 2h, 500clocks. [default: 10min]",
-    "resume": "From the newest checkpoint there: auto, never, must; or the number of one.",
-    "transport": "auto: processes of one host read large arrays in each other's memory; fabric: those of other hosts, "
-    "too, by RDMA; zmq: all goes through sockets.",
-    "trace": "Keep what each worker and server did last, for psctl trace.",
+    "servers": "Number of servers, each holding one shard of the parameters, or colocated for one per worker.",
+    "workers": "Number of worker processes that run the training script.",
+    "parts": "Number of pipeline-parallel stages. Each group of N consecutive workers holds one copy of the model.",
+    "consistency": "Consistency model, such as bsp, ssp:staleness=3 or async.",
+    "optimizer": "Server-side optimizer, such as sgd:lr=0.1, momentum:lr=0.1,decay=0.9 or adagrad:lr=0.1.",
+    "schedule": "Learning-rate schedule, as a function of the clock (training step).",
+    "slice_elements": "Elements per parameter slice. Smaller slices spread parameters more evenly across servers.",
+    "clip_norm": "Clip each worker's gradient to this global norm.",
+    "clip_value": "Clip each gradient element to this magnitude, on the server.",
+    "compression": "Codec for gradients and, where safe, for pulled parameters, such as onebit, int8, fp16 or "
+    "topk:ratio=0.01.",
+    "push_compression": "Codec for pushed gradients. [default: same as --compression]",
+    "pull_compression": "Codec for pulled parameters. [default: same as --compression, where safe]",
+    "factors": "Where to send factored gradients of linear layers: to the server, or also to the other workers, which "
+    "then compute the updated weights locally.",
+    "on_worker_loss": "Whether to wait for a lost worker to return, or drop it and continue. --max-restarts changes "
+    "the default to wait.",
+    "epoch_share": "Fraction of workers that must finish a data epoch before it ends for all workers.",
+    "seed": "Random seed for the run.",
+    "compute_s": "Emulate this many seconds of compute per step by sleeping.",
+    "stragglers": "Emulate slow workers, for example with transient:chance=0.05,factor=8, persistent:factor=4 or "
+    "speeds:of=1/1/2/4.",
+    "timeout_s": "Timeout in seconds for an unresponsive server or controller. A longer wait for a live worker logs "
+    "its rank.",
+    "resend_s": "Seconds before an unanswered message is resent. Further retries back off exponentially.",
+    "lease_s": "Seconds without progress after which a worker is declared lost.",
+    "restart_s": "With --on-worker-loss wait, seconds that a lost worker has to return before the job fails.",
+    "inflight_clocks": "Maximum number of clocks for which a worker may have unacknowledged pushes.",
+    "replicas": "Replicas per shard, 1 or 2. With 2, the run survives a server failure and uses twice as many servers.",
+    "server_lease_s": "With --replicas 2, seconds without a heartbeat after which a server is replaced.",
+    "checkpoint_dir": "Checkpoint location: a directory shared by all hosts, or an s3://, gs:// or az:// URL.",
+    "checkpoint_every": "Checkpoint interval, such as 30s, 10min, 2h or 500clocks. [default: 10min]",
+    "resume": "Whether to resume from the newest checkpoint: auto (if one exists), never, or must (fail without one). "
+    "A number selects a specific checkpoint.",
+    "transport": "Transport for large arrays: auto uses shared memory within a host, fabric adds RDMA between hosts, "
+    "and zmq uses only sockets.",
+    "trace": "Record the most recent timing spans of each worker and server for psctl trace.",
 }
 
 METAVARS = {
@@ -65,15 +71,16 @@ METAVARS = {
     "checkpoint_dir": "URL",
     "checkpoint_every": "TIME|CLOCKS",
     "resume": "auto|never|must|N",
-}  # where no plain type says it
+}  # for fields whose metavar does not follow from their type
 KINDS: dict[Any, str] = {int: "N", float: "X", bool: "BOOL"}
 
-RUN_HELP = """Run SCRIPT on a cluster of processes, on this machine or with --on on others.
+RUN_HELP = """Run SCRIPT on a cluster of local or remote processes.
 
-It starts servers, and workers whose SCRIPT calls ps.connect().
+Starts a controller, servers and workers on this machine, or on other hosts with --on. Each worker runs SCRIPT, which
+must call ps.connect(). Arguments after SCRIPT are passed to the script.
 
-Flags after SCRIPT are the script's own. The exit code is that of the first process that fails, and its traceback is
-the last thing you see. Ctrl-C ends everything, with --save once the values are written; a second one at once.
+If a process fails, its traceback is printed last and its exit code is returned. Ctrl-C stops the run, after saving the
+parameters if --save is set. A second Ctrl-C stops it immediately.
 
 \b
 Examples:
@@ -88,35 +95,44 @@ class RunCommand(WithScript, SectionedCommand):
 
 
 def config_options() -> list[inspect.Parameter]:
-    """A flag for each field. Values are passed on as they are spelled: RunConfig checks them, in one wording."""
-    made = []
+    """Return one flag per `RunConfig` field. Values stay strings, so that `RunConfig` does all validation."""
+    options = []
     for name in SPELLED:
         info = RunConfig.model_fields[name]
         default = info.default
-        shown = "" if default is None or default == math.inf else f" [default: {str(default).lower()}]"
+        default_note = "" if default is None or default == math.inf else f" [default: {str(default).lower()}]"
         flags = flag_names(name)
         metavar = METAVARS.get(name) or KINDS.get(info.annotation, "SPEC")
-        option = typer.Option(None, *flags, help=f"{CONFIG_HELP[name]}{shown}", metavar=metavar, show_default=False)
-        made.append(parameter(name, str | None, option))
-    return made
+        option = typer.Option(
+            None, *flags, help=f"{CONFIG_HELP[name]}{default_note}", metavar=metavar, show_default=False
+        )
+        options.append(parameter(name, str | None, option))
+    return options
 
 
 def rule_options() -> list[inspect.Parameter]:
-    """When a run is to stop."""
-    patience = "Stop after N reports of NAME without a better one; 'loss' or 'err': lower is better."
+    """Return the flags that define stop rules."""
+    patience = (
+        "Stop after N logged values of metric NAME without improvement. Lower is better if NAME contains 'loss' or "
+        "'err'; otherwise higher is better."
+    )
     return [
-        text_option("stop_after", "GOAL", "10epochs (that scripts log as `epoch`), 5000clocks or 600s."),
-        text_option("stop_when", "TEST", "Stop when a worker logs such a value: 'val_acc>=0.97'."),
+        text_option(
+            "stop_after",
+            "GOAL",
+            "Stop after a limit such as 5000clocks, 600s or 10epochs (the script must log `epoch`).",
+        ),
+        text_option("stop_when", "TEST", "Stop when a logged metric meets a condition, such as 'val_acc>=0.97'."),
         text_option("patience", "NAME:N", patience),
     ]
 
 
 def run_options() -> list[inspect.Parameter]:
-    """The flags that only the launcher looks at, and SCRIPT with its arguments."""
-    evaluator = "A script that reads the values beside the workers, never counted: role `reader`."
+    """Return the launcher's own flags and the SCRIPT and ARGS arguments."""
+    evaluator = "Evaluation script to run during training as a read-only client. Workers never wait for it."
     return [
-        text_option("save", "FILE", "Write the values there at the end (safetensors)."),
-        text_option("record", "DIR", "A new folder: servers write down there what they apply, for psctl replay."),
+        text_option("save", "FILE", "Save the final parameters to this safetensors file."),
+        text_option("record", "DIR", "Record all server updates in this new directory for psctl replay."),
         *rule_options(),
         text_option("evaluator", "FILE", evaluator),
         parameter(
@@ -125,49 +141,60 @@ def run_options() -> list[inspect.Parameter]:
             typer.Option(
                 None,
                 metavar="N",
-                help="Of a worker whose process dies; of all, from a checkpoint, when a server does. [default: 0]",
+                help="Maximum restarts per crashed worker. Also limits how often the whole run restarts from a "
+                "checkpoint after a server crash. [default: 0]",
                 show_default=False,
             ),
         ),
-        text_option("on", "ENGINE", "Run on other machines: ssh, slurm, mpi, kubernetes, ray or spark."),
-        text_option("hosts", "H1,H2|FILE", "With --on ssh or mpi: which machines, or a file with one a line."),
-        text_option("engine_args", "FLAGS", "More for the engine, in quotes: '-p gpu --gres=gpu:1'."),
+        text_option("on", "ENGINE", "Launch on remote hosts through ssh, slurm, mpi, kubernetes, ray or spark."),
+        text_option(
+            "hosts",
+            "H1,H2|FILE",
+            "Hosts for --on ssh or mpi: a comma-separated list, or a file with one host per line.",
+        ),
+        text_option(
+            "engine_args", "FLAGS", "Extra flags for the --on backend, in quotes, such as '-p gpu --gres=gpu:1'."
+        ),
         parameter(
-            "dry_run", bool, typer.Option(False, "--dry-run", help="With --on: print what would be started, and end.")
+            "dry_run", bool, typer.Option(False, "--dry-run", help="With --on, print what would be launched and exit.")
         ),
         parameter(
             "page",
             bool | None,
-            typer.Option(
-                None, *flag_names("page"), help="Open a page in the browser that shows the run.", show_default=False
-            ),
+            typer.Option(None, *flag_names("page"), help="Open the live dashboard in a browser.", show_default=False),
         ),
-        http_option("The same page, and metrics for Prometheus, at this address"),
-        text_option("log_dir", "DIR", f"For a folder of logs for each run. [default: {LOG_DIR}]"),
+        http_option("Serve the dashboard and Prometheus metrics at this address"),
+        text_option("log_dir", "DIR", f"Directory in which each run creates its log directory. [default: {LOG_DIR}]"),
         log_to_option(),
-        parameter("quiet", bool, typer.Option(False, "--quiet", help="No progress, only what scripts print.")),
-        parameter("module", bool, typer.Option(False, "-m", help="SCRIPT is a module, package.train, as for python.")),
-        parameter("script", str, typer.Argument(..., metavar="SCRIPT", help="A Python file.", show_default=False)),
-        parameter("args", list[str], typer.Argument(None, metavar="ARGS", help="Its own.", show_default=False)),
+        parameter(
+            "quiet", bool, typer.Option(False, "--quiet", help="Do not print progress. Script output is still shown.")
+        ),
+        parameter("module", bool, typer.Option(False, "-m", help="Run SCRIPT as a module, like python -m.")),
+        parameter(
+            "script", str, typer.Argument(..., metavar="SCRIPT", help="Python training script.", show_default=False)
+        ),
+        parameter(
+            "args", list[str], typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False)
+        ),
     ]
 
 
 @one_line("run")
-def run(**given: Any) -> int:
-    """Hands the options on; the exit code."""
-    options, places = with_file(given, RunFile)
+def run(**flags: Any) -> int:
+    """Build the run options from the flags and config file, launch the run and return its exit code."""
+    options, locations = with_file(flags, RunFile)
     config = {name: options.pop(name) for name in RunConfig.model_fields if name in options}
-    args, dry_run = tuple(given.pop("args") or ()), given.pop("dry_run")
+    args, dry_run = tuple(flags.pop("args") or ()), flags.pop("dry_run")
     if options.get("http") is not None:
-        with naming_lines(places):
+        with naming_lines(locations):
             checked_http(options["http"], None, key_in(options.get("key")))
-    run = RunOptions(args=args, config=config, places=places, **options, **given)
+    run = RunOptions(args=args, config=config, places=locations, **options, **flags)
     if run.on is None:
         for flag, value in (("--hosts", run.hosts), ("--engine-args", run.engine_args), ("--dry-run", dry_run)):
             if value:
-                raise ConfigError(f"{flag}: expected --on ENGINE beside it, got none")
+                raise ConfigError(f"{flag}: This option requires --on ENGINE.")
     else:
-        from ps.launch.engines.submitting import submitted  # late: few need it
+        from ps.launch.engines.submitting import submitted  # imported lazily: local runs do not need it
 
         if (code := submitted(run, sys.argv[2:], dry_run)) is not None:
             return code
@@ -175,7 +202,7 @@ def run(**given: Any) -> int:
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command. typer reads flags from a signature, which is made here from RunConfig's fields."""
+    """Register the `run` command with a signature generated from the fields of `RunConfig`."""
     command = with_parameters(run, [key_option(), file_option(), *config_options(), *run_options()])
-    # SCRIPT ends our flags: what follows is its own.
+    # Stop parsing flags at SCRIPT; the remaining arguments belong to the script.
     app.command("run", cls=RunCommand, help=RUN_HELP, context_settings={"allow_interspersed_args": False})(command)

@@ -1,4 +1,4 @@
-"""`psctl server`: one server process in the foreground."""
+"""`psctl server`: run a server process in the foreground."""
 
 from __future__ import annotations
 
@@ -29,27 +29,30 @@ from ps.transport.key import VARIABLE, key_in
 from ps.web.probes import VARIABLE as HTTP
 
 LISTEN = "127.0.0.1:0"
-SERVER_HELP = """Hold a share of a cluster's values until its job is over.
+SERVER_HELP = """Run a server that holds one shard of the parameters.
 
-Exit code 1 when the job failed. PS_SHARD asks for a certain shard, PS_JOB joins no other job than that. SIGTERM ends
-it, with code 143. Where another server can take its place, with --replicas 2 or a range of servers, the job goes on;
-else it ends, as there is no other copy of the values, and everybody is told why.
+Runs until the job ends, and exits with code 1 if the job fails. Set PS_SHARD to request a specific shard, or PS_JOB to
+join only a specific job. SIGTERM stops the server with exit code 143. The job continues if another server can take over
+(--replicas 2 or a range of servers); otherwise it fails, because the shard has no other copy.
 """
 
 
 @one_line("server")
-def server(**given: Any) -> int:
-    """Checks the flags and serves."""
-    options, places = with_file(given, ServerFile)
+def server(**arguments: Any) -> int:
+    """Validate the options, serve until the job ends and return the exit code."""
+    options, locations = with_file(arguments, ServerFile)
     listen, advertise = options.get("listen", LISTEN), options.get("advertise", "")
-    with naming_lines(places):
+    with naming_lines(locations):
         controller = needed_controller(options.get("controller"))
         host, port = split_address("--listen", listen)
         key = key_in(options.get("key"))
         check_reach("--listen", host, options.get("insecure", False), key)
         http = checked_http(options.get("http") or os.environ.get(HTTP), options.get("insecure", False), key)
         if is_every_address(host) and not advertise:
-            raise ConfigError(f"--advertise: expected the host that others dial, as --listen {listen} is none; name it")
+            raise ConfigError(
+                f"--advertise: This option is required because --listen {listen} is a wildcard address. "
+                "Set it to the host name that workers should connect to."
+            )
     os.environ["PS_CONTROLLER"] = controller
     if key is not None:
         os.environ[VARIABLE] = key.path
@@ -57,41 +60,55 @@ def server(**given: Any) -> int:
         os.environ[HTTP] = http
     if (count := options.get("processes") or 1) > 1:
         if http is not None:
-            raise ConfigError(f"--http: expected none beside --processes {count}, got {http}: each would need its own")
+            raise ConfigError(
+                f"--http: Cannot be combined with --processes {count}; processes cannot share an address."
+            )
         if port:
-            raise ConfigError(f"--listen: expected port 0 beside --processes {count}, got {port}: each needs its own")
+            raise ConfigError(f"--listen: Use port 0 with --processes {count}; processes cannot share port {port}.")
         flags = [f"--advertise={advertise}"] if advertise else []
         return serve_many(count, host, [*flags, *["--insecure"][: bool(options.get("insecure"))]])
     try:
-        with Asked() as asked:
-            from ps.launch.server import serve  # late: arrays and sockets, for which a wrong flag need not wait
+        with Asked() as signals:
+            from ps.launch.server import serve  # imported lazily so that usage errors are reported quickly
 
-            end = serve(listen, advertise, asked)
-    except KeyboardInterrupt:  # the second one
+            end = serve(listen, advertise, signals)
+    except KeyboardInterrupt:  # second Ctrl-C
         return 130
-    reason = f"asked to stop by {asked.by}; the controller has not said goodbye in time" if end is None else end.reason
+    reason = f"Stopped by {signals.by}. The controller did not acknowledge in time." if end is None else end.reason
     print(f"psctl server: {reason}", file=sys.stderr)
-    return 128 + asked.number if asked.by else int(end is not None and end.failed)
+    return 128 + signals.number if signals.by else int(end is not None and end.failed)
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `server` command."""
     options = [
         controller_option(),
         key_option(),
         file_option(),
-        text_option("listen", "HOST:PORT", f"For workers; port 0: any free one. [default: {LISTEN}]"),
-        text_option("advertise", "HOST", "The host that others dial, if it is another one."),
+        text_option(
+            "listen", "HOST:PORT", f"Address to listen on for workers. Port 0 picks a free port. [default: {LISTEN}]"
+        ),
+        text_option("advertise", "HOST", "Host that workers connect to, if it differs from the --listen host."),
         http_option(),
         parameter(
             "processes",
             int | None,
-            typer.Option(None, min=1, help="Of this machine, for runs whose servers are a range.", show_default="1"),
+            typer.Option(
+                None,
+                min=1,
+                help="Number of server processes on this machine, for jobs with --servers MIN:MAX.",
+                show_default="1",
+            ),
         ),
         parameter(
             "insecure",
             bool | None,
-            typer.Option(None, "--insecure", help="Trust everybody who can reach --listen.", show_default=False),
+            typer.Option(
+                None,
+                "--insecure",
+                help="Allow listening beyond loopback without a key. Trusts every peer.",
+                show_default=False,
+            ),
         ),
     ]
     app.command("server", help=SERVER_HELP)(with_parameters(server, options))

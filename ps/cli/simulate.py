@@ -1,4 +1,4 @@
-"""`psctl simulate`: an experiment in virtual time, with its numbers, or without them for what time it takes."""
+"""`psctl simulate`: run an experiment in virtual time, with real training or with timing only."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from ps.launch.config_file import read_text
 from ps.predict.profile import read_profile
 from ps.predict.simulate import CLOCKS, check_workers, predict_experiment, table, write_csv
 
-OUT_HELP = f"Of the results; with --profile a CSV file. [default: {FOLDER}/NAME-virtual, or NAME-predicted.csv]"
-PROFILE_HELP = "Without payload, by what psctl profile has measured; one for each compression in the file."
-CLOCKS_HELP = "Of each worker that are simulated without payload."
+OUT_HELP = f"Results directory, or CSV file with --profile. [default: {FOLDER}/NAME-virtual, or NAME-predicted.csv]"
+PROFILE_HELP = "Simulate timing only, using this output of psctl profile. Repeat for each codec in the experiment."
+CLOCKS_HELP = "Number of clocks to simulate per worker with --profile."
 
 
 @one_line("simulate")
@@ -28,23 +28,27 @@ def simulate(
     out: Path | None = typer.Option(None, "--out", "-o", metavar="PATH", help=OUT_HELP, show_default=False),
     jobs: int | None = typer.Option(None, metavar="N", min=1, help=JOBS_HELP, show_default=False),
 ) -> int:
-    """Run an experiment in virtual time, whatever world its file says: as psctl sweep, then psctl report DIR.
+    """Run an experiment in the simulator.
 
-    With --profile nothing is computed: for any number of workers it says how long a clock of each arm takes.
+    Works like psctl sweep, but always uses virtual time, regardless of the file's `world` key. View the results with
+    psctl report DIR.
+
+    With --profile, no training is done. Instead, the time per clock of each arm is predicted, for any number of
+    workers.
     """
     if not profile:
         experiment = parse_experiment(file, in_virtual_time(file, read_text(str(file))))
         check_workers(experiment, file.parent)
         return run_sweep(file, out if out is not None else Path(FOLDER) / f"{experiment.name}-virtual", jobs, True)
     experiment = read_experiment(file)
-    found = predict_experiment(experiment, file.parent, [read_profile(path) for path in profile], clocks)
+    predictions = predict_experiment(experiment, file.parent, [read_profile(path) for path in profile], clocks)
     target = out if out is not None else Path(f"{experiment.name}-predicted.csv")
-    write_csv(found, target)
-    print(markdown(table(found)))
+    write_csv(predictions, target)
+    print(markdown(table(predictions)))
     print(target)
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `simulate` command."""
     app.command("simulate")(simulate)

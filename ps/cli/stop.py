@@ -1,4 +1,4 @@
-"""`psctl stop`: ends a job from outside."""
+"""`psctl stop`: ask a controller to stop its job."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ def stop(
         ..., envvar="PS_CONTROLLER", metavar="HOST:PORT", help=CONTROLLER_HELP, show_default=False, show_envvar=False
     ),
     key: str = key_flag(),
-    reason: str = typer.Option("psctl stop", metavar="TEXT", help="Shown to everybody."),
+    reason: str = typer.Option("psctl stop", metavar="TEXT", help="Stop reason to report to all processes."),
 ) -> int:
-    """End a job: workers finish their clock, then everybody leaves.
+    """Stop a running job gracefully.
 
-    Exit code 1, with one line, when nobody answers there. A job that is ending already keeps its reason.
+    Workers finish their current clock, then all processes exit. A job that is already stopping keeps its original
+    reason. Exits with code 1 if the controller is unreachable.
     """
     ask_stop(controller, reason, key=key_in(key))
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `stop` command."""
     app.command("stop")(stop)

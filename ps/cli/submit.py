@@ -1,4 +1,4 @@
-"""`psctl submit`: hands a job to a controller's agents and follows it."""
+"""`psctl submit`: submit a job to a controller's agents and stream its progress."""
 
 from __future__ import annotations
 
@@ -15,12 +15,11 @@ from ps.control import control_pb2 as pb
 from ps.control.agents import submit as submit_job
 from ps.transport.key import key_in
 
-SUBMIT_HELP = """Run SCRIPT on the agents of a cluster, and follow it.
+SUBMIT_HELP = """Submit a job to a cluster's agents and follow its progress.
 
-SCRIPT is a file in the directory of each agent (`psctl worker` without a script), what follows it are its arguments;
-no code is sent. Clocks and logged metrics are printed as they come. The exit code is that of the job: 0, or that of the
-first worker that failed, whose traceback is the last thing you see. Ctrl-C ends the following, not the job: that is
-`psctl stop`.
+An agent is a `psctl worker` started without a script. No code is uploaded, so SCRIPT must exist in every agent's
+directory. Arguments after SCRIPT are passed to the script. If a worker fails, its traceback is printed last and its
+exit code is returned. Ctrl-C detaches and leaves the job running; use `psctl stop` to stop it.
 
 \b
 Example:
@@ -36,48 +35,50 @@ Example:
 def submit(
     controller: str = typer.Option(None, envvar="PS_CONTROLLER", metavar=ADDRESS, help=DIAL_HELP, show_envvar=False),
     key: str = key_flag(),
-    detach: bool = typer.Option(False, "--detach", help="Return as soon as the controller has taken the job."),
-    script: str = typer.Argument(..., metavar="SCRIPT", help="A Python file of the agents.", show_default=False),
-    args: list[str] = typer.Argument(None, metavar="ARGS", help="Its own.", show_default=False),
+    detach: bool = typer.Option(False, "--detach", help="Return as soon as the controller accepts the job."),
+    script: str = typer.Argument(
+        ..., metavar="SCRIPT", help="Python script, relative to each agent's directory.", show_default=False
+    ),
+    args: list[str] = typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False),
 ) -> int:
-    """Prints what the controller says; the job's exit code."""
+    """Submit the job, print the controller's progress reports and return the job's exit code."""
     address = needed_controller(controller)
-    checked = key_in(key)
+    cluster_key = key_in(key)
     try:
-        for reply in submit_job(address, script, list(args or ()), checked):
+        for reply in submit_job(address, script, list(args or ()), cluster_key):
             if reply.HasField("accepted"):
-                _say_accepted(reply.accepted, shlex.join([script, *(args or ())]))
+                _print_accepted(reply.accepted, shlex.join([script, *(args or ())]))
                 if detach:
                     return 0
             elif reply.HasField("ended"):
-                return _say_end(reply.ended)
+                return _print_outcome(reply.ended)
             elif reply.HasField("note"):
                 print(f"ps: {reply.note}", file=sys.stderr, flush=True)
             else:
                 print(reply.progress, flush=True)
     except KeyboardInterrupt:
         with suppress(KeyboardInterrupt):
-            print(f"ps: the job goes on; to end it: psctl stop {address}", file=sys.stderr, flush=True)
+            print(f"ps: The job is still running. Stop it with: psctl stop {address}", file=sys.stderr, flush=True)
         return 130
-    raise AssertionError("the last reply is an end")
+    raise AssertionError("The reply stream must finish with a JobEnd.")
 
 
-def _say_accepted(accepted: pb.Accepted, job: str) -> None:
+def _print_accepted(accepted: pb.Accepted, job: str) -> None:
     waits = f"; waiting: {accepted.waits_for}" if accepted.waits_for else ""
     print(f"ps: job {accepted.job.hex()[:6]}: {job}{waits}", file=sys.stderr, flush=True)
 
 
-def _say_end(end: pb.JobEnd) -> int:
-    """As `psctl run` does: the traceback last."""
-    what = "failed" if end.exit_code else "ended"
-    print(f"ps: {what} after {end.seconds:.1f} s: {end.reason.partition(chr(10))[0]}", file=sys.stderr, flush=True)
+def _print_outcome(end: pb.JobEnd) -> int:
+    """Print the job's outcome, followed by any traceback, and return its exit code."""
+    outcome = "failed" if end.exit_code else "ended"
+    print(f"ps: {outcome} after {end.seconds:.1f} s: {end.reason.partition(chr(10))[0]}", file=sys.stderr, flush=True)
     if end.last_words:
         print(*end.last_words, sep="\n", file=sys.stderr, flush=True)
     return int(end.exit_code)
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
-    # SCRIPT ends our flags: what follows is its own.
+    """Register the `submit` command."""
+    # Stop parsing flags at SCRIPT; the remaining arguments belong to the script.
     settings = {"allow_interspersed_args": False}
     app.command("submit", cls=SectionedCommand, help=SUBMIT_HELP, context_settings=settings)(submit)

@@ -1,4 +1,4 @@
-"""`psctl sweep`: runs an experiment file, cell by cell."""
+"""`psctl sweep`: run every cell (one arm with one seed) of an experiment file."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 
-OUT_HELP = f"Of the results. [default: {FOLDER}/NAME]"
-ONLY_HELP = "Run arms whose names match, as '*onebit*'."
-JOBS_HELP = "Cells at a time. [default: as many as cores in virtual time, else 1]"
+OUT_HELP = f"Results directory. [default: {FOLDER}/NAME]"
+ONLY_HELP = "Run only the experiment arms whose names match this glob, such as '*onebit*'."
+JOBS_HELP = "Number of cells to run in parallel. [default: one per core in virtual time, otherwise 1]"
 
 
 @one_line("sweep")
@@ -33,19 +33,19 @@ def sweep(
     out: Path | None = typer.Option(None, metavar="DIR", help=OUT_HELP, show_default=False),
     jobs: int | None = typer.Option(None, metavar="N", min=1, help=JOBS_HELP, show_default=False),
     only: str = typer.Option("*", metavar="PATTERN", help=ONLY_HELP),
-    check: bool = typer.Option(False, "--check", help="Only say what would run."),
+    check: bool = typer.Option(False, "--check", help="Validate the file and count its cells without running them."),
     print_schema: bool = typer.Option(False, "--schema", help="Print the JSON Schema of experiment files."),
 ) -> int:
-    """Run all cells of an experiment; what has finished already is not run again.
+    """Run all configurations of an experiment file.
 
-    Ctrl-C keeps what has finished; the same command goes on. Exit code 1 when a cell has failed or is missing. Then:
-    psctl report DIR.
+    Each run of one configuration with one seed is a cell. Completed cells are kept after Ctrl-C and skipped when the
+    command is rerun. Exits with code 1 if any cell failed or is missing. View the results with psctl report DIR.
     """
     if print_schema:
         print(json.dumps(schema(), indent=1))
         return 0
     if file is None:
-        raise ConfigError("FILE: expected an experiment file, got none; docs/experiments.md shows one")
+        raise ConfigError("FILE: An experiment file is required. See docs/experiments.md for an example.")
     experiment = read_experiment(file)
     folder = out if out is not None else Path(FOLDER) / experiment.name
     if check:
@@ -57,21 +57,24 @@ def sweep(
 
 
 def run_sweep(file: Path, folder: Path, jobs: int | None, virtual: bool = False, only: str = "*") -> int:
-    """Runs what is missing in the folder; the exit code. virtual: in virtual time, whatever world the file says."""
+    """Run the cells that have no results in `folder` yet and return the exit code.
+
+    If `virtual` is true, use virtual time regardless of the file's `world` key.
+    """
     need("pyarrow")
-    with Shown() as view, closing(Sweep(file, folder, 1, view, virtual, only)) as work:
-        work.jobs = jobs_for(work.experiment, jobs)
-        work.prepare()
-        fine = work.run()
-    if work.failed:
-        count = f"{len(work.failed)} of {work.total} cells have failed"
-        print(f"psctl sweep: {count}; each has its output.log", file=sys.stderr)
-    print(f"results in {folder}; psctl report {folder} shows them")
-    return 130 if work.stopped and not work.broken else int(not fine)
+    with Shown() as view, closing(Sweep(file, folder, 1, view, virtual, only)) as runner:
+        runner.jobs = jobs_for(runner.experiment, jobs)
+        runner.prepare()
+        succeeded = runner.run()
+    if runner.failed:
+        count = f"{len(runner.failed)} of {runner.total} cells failed"
+        print(f"psctl sweep: {count}. See each cell's output.log.", file=sys.stderr)
+    print(f"Results are in {folder}. View them with: psctl report {folder}")
+    return 130 if runner.stopped and not runner.broken else int(not succeeded)
 
 
 class Shown:
-    """A bar with the time left on a terminal, a line per cell without one."""
+    """Sweep progress display: one line per finished cell, plus a progress bar on a terminal."""
 
     def __init__(self) -> None:
         self._bar: Progress | None = None
@@ -92,7 +95,7 @@ class Shown:
             self._bar.stop()
 
     def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, why: str) -> None:
-        """One line."""
+        """Print the result of a finished cell, or the reason it failed."""
         tuned = "".join(f", {key}={value}" for key, value in cell.tuned.items())
         name = f"{'tuning ' if cell.phase == 'tune' else ''}{cell.arm}{tuned}, seed {cell.seed}"
         if why:
@@ -101,13 +104,13 @@ class Shown:
             self.say(f"{name}: {outcome['seconds']:.1f} s, {min(outcome['clocks'], default=0)} clocks")
 
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None:
-        """Of the whole sweep."""
+        """Update the progress bar and the estimated time remaining."""
         if self._bar is not None:
             left = "" if left_s is None else f"about {int(left_s) // 60}:{int(left_s) % 60:02d} left"
             self._bar.update(self._task, completed=done, total=total, left=left)
 
     def say(self, text: str) -> None:
-        """A line."""
+        """Print a line without disturbing the progress bar."""
         if self._bar is not None:
             self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)
         else:
@@ -115,5 +118,5 @@ class Shown:
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `sweep` command."""
     app.command("sweep")(sweep)

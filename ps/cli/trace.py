@@ -1,4 +1,4 @@
-"""`psctl trace`: what workers and servers of a run did, as a trace to look at."""
+"""`psctl trace`: export the timing spans of a traced run in Chrome trace format."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from ps.experiments.tables import markdown
 from ps.experiments.trace import chrome_trace, latency_table, read_peers
 from ps.strict_json import json_text
 
-DIR_HELP = "Of a run (ps-logs/...) or a cell (cells/ID)."
-OUT_HELP = "For ui.perfetto.dev or chrome://tracing."
+DIR_HELP = "Log directory of a run (ps-logs/...) or of a sweep cell (cells/ID)."
+OUT_HELP = "Output file, to open in ui.perfetto.dev or chrome://tracing."
 
 
 @one_line("trace")
@@ -21,9 +21,10 @@ def trace(
     folder: str = typer.Argument(..., metavar="DIR", help=DIR_HELP, show_default=False),
     out: str = typer.Option("trace.json", "--out", "-o", metavar="FILE", help=OUT_HELP),
 ) -> int:
-    """Export the spans of a run that was traced: psctl run --trace true, or trace = true in [run] of an experiment.
+    """Export the timeline of a traced run for Perfetto.
 
-    Prints how long messages, encoding and commits took, by size. Each worker and server keeps its last 4096 spans.
+    Enable tracing with psctl run --trace true, or with trace = true in an experiment's [run] table. Each worker and
+    server keeps its last 4096 spans. Also prints message, encoding and commit latencies by size.
     """
     peers = read_peers(Path(folder))
     try:
@@ -36,5 +37,5 @@ def trace(
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `trace` command."""
     app.command("trace")(trace)

@@ -1,4 +1,4 @@
-"""`psctl worker`: one worker of a cluster whose controller runs elsewhere: a script or command now, or an agent."""
+"""`psctl worker`: join an existing cluster as a worker, or wait for a submitted job as an agent."""
 
 from __future__ import annotations
 
@@ -27,63 +27,68 @@ from ps.launch.options import LOG_DIR, check_script, cluster_environment, naming
 from ps.transport.key import Key, key_in
 from ps.web.probes import VARIABLE as HTTP
 
-WORKER_HELP = """Run SCRIPT as one more worker of a cluster; it gets any free rank. Without SCRIPT: be an agent.
+WORKER_HELP = """Run one worker, or an agent that waits for a job.
 
-SCRIPT calls ps.connect(). What follows it are its own arguments. PS_JOB joins no other job than that. SIGTERM lets it
-leave in order: client.should_stop becomes true, and the others go on.
+SCRIPT must call ps.connect() and is assigned any free rank. Arguments after SCRIPT are passed to the script. Set PS_JOB
+to join only a specific job. On SIGTERM the worker leaves gracefully: client.should_stop becomes true, and the other
+workers continue.
 
-After -- comes any command instead, in one process of which ps.connect() is called: psctl worker -- torchrun train.py
+To run another command, put it after --, as in: psctl worker -- torchrun train.py. One of its processes must call
+ps.connect().
 
-An agent waits for the job of `psctl submit` and runs one worker of it, from a script in its --directory: nothing else,
-and no code is sent. It ends with the job, with exit code 0; it is 1 when the controller is gone.
+Without SCRIPT, runs an agent, which waits for `psctl submit` and starts one worker of that job. An agent runs only
+scripts inside its --directory. It exits with code 0 when the job ends, or 1 if the controller is lost.
 """
 
 
 class Divided(WithScript):
-    """Tells what follows `--` from a script and its arguments: then `script` is None, and `args` are all words."""
+    """The `worker` command, which takes either a script or an arbitrary command after `--`.
+
+    For a command, `script` is set to None and `args` holds the whole command line.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        given = list(args)
+        original = list(args)
         rest = TyperCommand.parse_args(self, ctx, args)
-        words = [word for word in [ctx.params["script"], *(ctx.params["args"] or ())] if word is not None]
-        before = len(given) - len(words) - 1
-        if before >= 0 and given[before] == "--":
-            if not words:
+        command = [arg for arg in [ctx.params["script"], *(ctx.params["args"] or ())] if arg is not None]
+        separator_index = len(original) - len(command) - 1
+        if separator_index >= 0 and original[separator_index] == "--":
+            if not command:
                 raise typer.BadParameter("expected a command after --, got none")
-            ctx.params.update(script=None, args=words)
+            ctx.params.update(script=None, args=command)
         self.tell(ctx)
         return rest
 
 
 @one_line("worker")
-def worker(**given: Any) -> int:
-    """This process becomes the script or command, whose are its signals and exit code; or an agent."""
-    script, args = given.pop("script"), list(given.pop("args") or ())
-    options, places = with_file(given, WorkerFile)
+def worker(**flags: Any) -> int:
+    """Replace this process with the script or command, or run an agent if there is neither."""
+    script, args = flags.pop("script"), list(flags.pop("args") or ())
+    options, locations = with_file(flags, WorkerFile)
     controller = options.get("controller")
-    with naming_lines(places):
+    with naming_lines(locations):
         controller = needed_controller(controller)
         key = key_in(options.pop("key", None))
         http = checked_http(options.pop("http", None), None, key)
         if script is not None or args:
-            return _become(script, args, controller, options, key, http)
+            return _exec_worker(script, args, controller, options, key, http)
         if http is not None:
-            raise ConfigError(f"--http: expected a SCRIPT beside it, got {http} for an agent; leave it out")
-        from ps.launch.agent import checked_directory, run_agent  # late: it brings sockets
+            raise ConfigError("--http: Agents do not serve HTTP. Remove this option or pass a SCRIPT.")
+        from ps.launch.agent import checked_directory, run_agent  # imported lazily: loads the network stack
 
         checked_directory(options.get("directory", "."))
     return run_agent(controller, options.get("directory", "."), options.get("log_dir", LOG_DIR), key)
 
 
-def _become(
+def _exec_worker(
     script: str | None, args: list[str], controller: str, options: dict[str, Any], key: Key | None, http: str | None
 ) -> int:
-    what, word = ("SCRIPT", script) if script is not None else ("COMMAND", args[0])
+    label, program = ("SCRIPT", script) if script is not None else ("COMMAND", args[0])
     for name in ("directory", "log_dir"):
         if name in options:
             raise ConfigError(
-                f"--{name.replace('_', '-')}: expected no {what} beside it, as it is for an agent, got {word!r}; "
-                "leave one of the two out"
+                f"--{name.replace('_', '-')}: This option is only for agents and cannot be combined with a {label} "
+                f"({program!r}). Remove one of them."
             )
     env = cluster_environment(os.environ, controller, b"", workers=1, key=key)
     env |= {"PS_JOB": os.environ.get("PS_JOB", ""), "PS_LEAVES": os.environ.get("PS_LEAVES") or "1"}
@@ -92,41 +97,46 @@ def _become(
         check_script("SCRIPT", script)
         path, argv = sys.executable, [sys.executable, script, *args]
     else:
-        path, argv = _found(args[0]), args
+        path, argv = _find_executable(args[0]), args
         if "OMP_NUM_THREADS" not in os.environ:
-            del env["OMP_NUM_THREADS"]  # all cores: too many for each of the processes that it may start
+            del env["OMP_NUM_THREADS"]  # the command may start several processes, which must not each use all cores
     sys.stdout.flush()
     sys.stderr.flush()
     try:
         os.execve(path, argv, env)
-    except OSError as error:  # a script without its first line, a program for other machines
-        raise ConfigError(f"{what}: expected one that can be started, got {word!r}: {error.strerror}") from None
+    except OSError as error:  # for example, a missing shebang or the wrong architecture
+        raise ConfigError(f"{label}: Cannot execute {program!r}: {error.strerror}") from None
 
 
-def _found(command: str) -> str:
-    """Its file. Raises: ConfigError."""
+def _find_executable(command: str) -> str:
+    """Return the path of an executable. Raise ConfigError if it is not found."""
     path = shutil.which(command)
     if path is None:
-        raise ConfigError(
-            f"COMMAND: expected a program in PATH or a path to one, got {command!r}, which is none; a Python file goes "
-            "without the --"
-        )
+        raise ConfigError(f"COMMAND: Cannot find the executable {command!r}. To run a Python script, omit the --.")
     return path
 
 
 def add_to(app: typer.Typer) -> None:
-    """Adds the command."""
+    """Register the `worker` command."""
     options = [
         controller_option(),
         key_option(),
         file_option(),
-        http_option("Of SCRIPT: metrics for Prometheus at /metrics, probes at /alive and /ready"),
-        text_option("directory", "DIR", "An agent's: it starts scripts in here only. [default: where it is started]"),
-        text_option("log_dir", "DIR", f"An agent's: for a folder with what its worker prints. [default: {LOG_DIR}]"),
-        parameter(
-            "script", str | None, typer.Argument(None, metavar="[SCRIPT]", help="A Python file.", show_default=False)
+        http_option("Serve the worker's Prometheus metrics and the /alive and /ready probes at this address"),
+        text_option(
+            "directory", "DIR", "Directory from which an agent may run scripts. [default: the working directory]"
         ),
-        parameter("args", list[str], typer.Argument(None, metavar="[ARGS]...", help="Its own.", show_default=False)),
+        text_option("log_dir", "DIR", f"Directory in which an agent stores its worker's logs. [default: {LOG_DIR}]"),
+        parameter(
+            "script",
+            str | None,
+            typer.Argument(None, metavar="[SCRIPT]", help="Python training script.", show_default=False),
+        ),
+        parameter(
+            "args",
+            list[str],
+            typer.Argument(None, metavar="[ARGS]...", help="Arguments for SCRIPT.", show_default=False),
+        ),
     ]
     command = with_parameters(worker, options)
     settings = {"allow_interspersed_args": False}

@@ -1,1 +1,1 @@
-"""Starts and watches the processes of a run on this machine."""
+"""The launcher: starts, monitors and stops the processes of a run, locally or on remote hosts."""

@@ -1,4 +1,4 @@
-"""An agent: waits for the job that is submitted to its controller, and runs one worker of it, whose script it has."""
+"""The worker agent: waits for a job from `psctl submit` and runs one of its workers from a local script."""
 
 from __future__ import annotations
 
@@ -20,25 +20,29 @@ from ps.launch.options import check_script, cluster_environment, worker_environm
 from ps.launch.process.supervisor import Exit, Supervisor
 from ps.transport.key import Key
 
-IDLE_S = 1.0  # an agent without a job looks so often whether its controller is still there
+IDLE_S = 1.0  # interval at which an idle agent checks its controller connection
 
 
 def run_agent(controller: str, directory: str, log_dir: str, key: Key | None) -> int:
-    """Until the job is over: 0 however it ended, as its exit code is told elsewhere; 1 when the controller is gone.
+    """Wait for a job and run one of its workers. Must be called in the main thread, because it handles signals.
 
-    Call it in the main thread: it catches signals. Raises: ConfigError, DeadlineError, StoppedError, as AgentLink.
+    Returns:
+        0 when the job ends, even if it failed (`psctl submit` reports that), or 1 if the controller is lost.
+
+    Raises:
+        ConfigError, DeadlineError, StoppedError: The agent could not register with the controller.
     """
     home, logs, view = checked_directory(directory), os.path.abspath(log_dir), Plain()
-    os.chdir(home)  # a script finds its data where the agent has it
+    os.chdir(home)  # scripts resolve relative paths against the agent's directory
     link = AgentLink(controller, job_id(), str(home), JOIN_S, key)
     try:
-        view.note(f"agent on {socket.gethostname()}: waits for a job of {controller}; runs scripts of {home}")
+        view.note(f"Agent on {socket.gethostname()} is waiting for a job from {controller} (scripts in {home}).")
         while not link.gone:
             frame = link.take(IDLE_S)
             if frame is not None and frame.HasField("start"):
-                return _Worker(link, view, home, logs, frame.start, key).run()
+                return _AgentWorker(link, view, home, logs, frame.start, key).run()
             if frame is not None and frame.HasField("goodbye"):
-                view.note(f"the job is over: {frame.goodbye.reason.partition(chr(10))[0]}")
+                view.note(f"Job ended: {frame.goodbye.reason.partition(chr(10))[0]}")
                 return 0
         view.note(link.gone)
         return 1
@@ -47,39 +51,39 @@ def run_agent(controller: str, directory: str, log_dir: str, key: Key | None) ->
 
 
 def checked_directory(path: str) -> Path:
-    """Without links. Raises: ConfigError."""
+    """Return the script directory with symlinks resolved. Raise ConfigError if it is missing or unreadable."""
     if not os.path.isdir(path):
-        raise ConfigError(f"--directory: expected a folder with scripts, got {path!r}, which is none")
+        raise ConfigError(f"--directory: {path!r} is not a directory.")
     if not os.access(path, os.R_OK | os.X_OK):
-        raise ConfigError(f"--directory: expected a folder with scripts, got {path!r}, which may not be read")
+        raise ConfigError(f"--directory: {path!r} is not readable. Check its permissions.")
     return Path(path).resolve()
 
 
 def script_in(home: Path, script: str) -> Path:
-    """The file that the name means, links followed. Raises: ConfigError unless it is in the agent's directory."""
-    who = f"the agent on {socket.gethostname()}: SCRIPT"
+    """Resolve a submitted script's path. Raise ConfigError unless it is a file inside the agent's directory."""
+    prefix = f"the agent on {socket.gethostname()}: SCRIPT"
     expected = f"expected a Python file in its directory {home}"
     remedy = "put it there, or start the agent with another --directory"
     if ".." in Path(script).parts:
-        raise ConfigError(f"{who}: {expected}, got {script!r} with a `..`; name it from that directory")
+        raise ConfigError(f"{prefix}: {expected}, got {script!r} with a `..`; use a path relative to that directory")
     try:
-        found = (home / script).resolve()
-        if found.is_symlink():  # from Python 3.13 on: before, it is a RuntimeError
-            raise OSError("links in a circle")
-    except (OSError, RuntimeError, ValueError) as error:  # or a name that is none
-        raise ConfigError(f"{who}: {expected}, got {script!r} ({error}); {remedy}") from None
-    if not found.is_relative_to(home):
-        raise ConfigError(f"{who}: {expected}, got {script!r}, which is {found}; {remedy}")
+        path = (home / script).resolve()
+        if path.is_symlink():  # before Python 3.13, `resolve` raises RuntimeError for a loop
+            raise OSError("symlink loop")
+    except (OSError, RuntimeError, ValueError) as error:  # ValueError: the path contains a null byte
+        raise ConfigError(f"{prefix}: {expected}, got {script!r} ({error}); {remedy}") from None
+    if not path.is_relative_to(home):
+        raise ConfigError(f"{prefix}: {expected}, got {script!r}, which resolves to {path}; {remedy}")
     try:
-        check_script(who, str(found))
+        check_script(prefix, str(path))
     except ConfigError as error:
         raise ConfigError(f"{error}; {remedy}") from None
-    return found
+    return path
 
 
 @dataclass
-class _Worker:
-    """The one worker of this agent."""
+class _AgentWorker:
+    """The worker process that an agent runs and supervises."""
 
     link: AgentLink
     view: Plain
@@ -89,7 +93,7 @@ class _Worker:
     key: Key | None
 
     def run(self) -> int:
-        """The agent's exit code."""
+        """Run the worker and return the agent's exit code."""
         rank, job = self.job.rank, self.link.job.hex()
         try:
             script = script_in(self.home, self.job.script)
@@ -105,42 +109,42 @@ class _Worker:
         env = worker_environment(env, rank, self.job.size, local)
         with Supervisor(self.view.line, self.view.note, log_dir) as supervisor:
             supervisor.start(f"worker {rank}", [sys.executable, str(script), *self.job.args], env)
-            return self.follow(supervisor)
+            return self.supervise(supervisor)
 
-    def follow(self, supervisor: Supervisor) -> int:
-        """Until the controller says goodbye and the worker has ended."""
-        over = told = False
-        while supervisor.running or not (over or self.link.gone):
+    def supervise(self, supervisor: Supervisor) -> int:
+        """Supervise the worker until it has exited and the controller has ended the job or been lost."""
+        job_ended = warned = False
+        while supervisor.running or not (job_ended or self.link.gone):
             for exit in supervisor.wait(TICK_S):
-                self.tell(exit)
+                self.report_exit(exit)
             if supervisor.signals:
-                return self.interrupted(supervisor)
+                return self.handle_signal(supervisor)
             frame = self.link.take(0)
             if frame is not None and frame.HasField("goodbye"):
-                over = True
+                job_ended = True
                 supervisor.terminate()
-                self.view.note(f"the job is over: {frame.goodbye.reason.partition(chr(10))[0]}")
-            if self.link.gone and not over and not told:
-                told = True
-                self.view.note(f"{self.link.gone}; the worker goes on without it")
-        return 0 if over else 1
+                self.view.note(f"Job ended: {frame.goodbye.reason.partition(chr(10))[0]}")
+            if self.link.gone and not job_ended and not warned:
+                warned = True
+                self.view.note(f"{self.link.gone}; the worker continues without it")
+        return 0 if job_ended else 1
 
-    def tell(self, exit: Exit) -> None:
-        """Its end, with its last words."""
+    def report_exit(self, exit: Exit) -> None:
+        """Report the worker's exit code and output tail to the controller."""
         self.view.note(f"{exit.name}: {exit.words}")
         self.link.exited(pb.Exited(code=exit.code, tail=exit.tail, asked=exit.asked, cpu_s=exit.cpu_s))
 
-    def interrupted(self, supervisor: Supervisor) -> int:
-        """Ctrl-C or SIGTERM at the agent: its worker is lost to the others, who are told why."""
+    def handle_signal(self, supervisor: Supervisor) -> int:
+        """Terminate the worker after the agent received a signal, report its exit and return 128 + signal."""
         supervisor.terminate()
         while supervisor.running:
             for exit in supervisor.wait(TICK_S):
-                # Not `asked`: nobody of the job has asked for it.
+                # The job did not request this exit, so the controller must treat it as a lost worker.
                 self.link.exited(pb.Exited(code=exit.code, tail=exit.tail, cpu_s=exit.cpu_s))
             if len(supervisor.signals) > 1:
                 supervisor.kill()
         number = supervisor.signals[0]
-        self.view.note(f"ended by {signal.Signals(number).name}")
+        self.view.note(f"Stopped by {signal.Signals(number).name}")
         return 128 + number
 
     def wait_for_goodbye(self) -> int:

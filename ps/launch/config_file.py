@@ -1,4 +1,4 @@
-"""Run options from a TOML file: the same names as flags, with the line of whatever is wrong in it."""
+"""Parsing and validation of TOML `--config` files, with line numbers in error messages."""
 
 from __future__ import annotations
 
@@ -39,13 +39,13 @@ class _JobFile(RunConfig, frozen=True, extra="forbid"):
 
 
 class ControllerFile(_JobFile, frozen=True, extra="forbid"):
-    """What a file for `psctl controller` may say."""
+    """Schema of a config file for `psctl controller`."""
 
     state: str | None = None
 
 
 class RunFile(_JobFile, frozen=True, extra="forbid"):
-    """What a file for `psctl run` may say. Paths are taken as in flags: from the current folder."""
+    """Schema of a config file for `psctl run`. Paths are relative to the working directory, not to the file."""
 
     record: str | None = None
     evaluator: str | None = None
@@ -57,7 +57,7 @@ class RunFile(_JobFile, frozen=True, extra="forbid"):
 
 
 class ServerFile(BaseModel, frozen=True, extra="forbid"):
-    """What a file for `psctl server` may say."""
+    """Schema of a config file for `psctl server`."""
 
     controller: str | None = None
     listen: str | None = None
@@ -69,7 +69,7 @@ class ServerFile(BaseModel, frozen=True, extra="forbid"):
 
 
 class WorkerFile(BaseModel, frozen=True, extra="forbid"):
-    """What a file for `psctl worker` may say."""
+    """Schema of a config file for `psctl worker`."""
 
     controller: str | None = None
     directory: str | None = None
@@ -78,11 +78,16 @@ class WorkerFile(BaseModel, frozen=True, extra="forbid"):
     http: str | None = None
 
 
-def read_file(path: str, kind: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
-    """What the file says, types and ranges checked, and where it says that: name -> "FILE:LINE".
+def read_file(path: str, schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Read a config file and validate its keys, types and ranges.
 
-    Whether plug-ins and files that it names exist is for those to find out who use them.
-    Raises: ConfigError with the line.
+    Plug-ins and paths named in the file are not checked here.
+
+    Returns:
+        The options and their "FILE:LINE" locations, both keyed by stored option name.
+
+    Raises:
+        ConfigError: The file is unreadable or invalid. The message includes the location.
     """
     source = read_text(path)
     try:
@@ -90,31 +95,33 @@ def read_file(path: str, kind: type[BaseModel]) -> tuple[dict[str, Any], dict[st
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(no_toml(path, source, str(error))) from None
     lines = key_lines(source)
-    options, places = dict[str, Any](), dict[str, str]()
+    options, locations = dict[str, Any](), dict[str, str]()
     for key, value in document.items():
-        name, place = STORED_NAMES.get(key, key), f"{path}:{lines[key]}"
-        if (wrong := mistake(key, value, kind)) is not None:
-            raise ConfigError(f"{place}: {wrong}")
+        name, location = STORED_NAMES.get(key, key), f"{path}:{lines[key]}"
+        if (problem := mistake(key, value, schema)) is not None:
+            raise ConfigError(f"{location}: {problem}")
         if name in options:
-            raise ConfigError(f"{place}: {key}: This option is already set at {places[name]}. Remove one of the keys.")
-        options[name], places[name] = value, place
-    return options, places
+            raise ConfigError(
+                f"{location}: {key}: This option is already set at {locations[name]}. Remove one of the keys."
+            )
+        options[name], locations[name] = value, location
+    return options, locations
 
 
-def mistake(name: str, value: Any, kind: type[BaseModel]) -> str | None:
-    """`field: expected ..., got ...`, or None when it holds. No field looks at another, so each is checked alone."""
+def mistake(name: str, value: Any, schema: type[BaseModel]) -> str | None:
+    """Validate one config entry in isolation and return an error message, or None if it is valid."""
     field = STORED_NAMES.get(name, name)
-    keys = [*kind.model_fields, *(key for key, stored in STORED_NAMES.items() if stored in kind.model_fields)]
+    keys = [*schema.model_fields, *(key for key, stored in STORED_NAMES.items() if stored in schema.model_fields)]
     if name not in keys:
         return unknown_key((name,), keys, (), "table" if _has_table(value) else "key")
     if name == "parameters" and isinstance(value, list):
         value = tuple(value)
     elif _has_table(value):
-        return f"{name}: expected one value, {name} = ..., got a table; tables have no meaning here"
+        return f"{name}: expected one value, {name} = ..., got a table; remove the table"
     if name == "servers" and value == COLOCATED:
         return None
     try:
-        kind.model_validate({field: value}, strict=True)  # a file has types: "2" is no number
+        schema.model_validate({field: value}, strict=True)  # TOML is typed, so reject "2" for a number
     except ValidationError as error:
         extra = [item["loc"] for item in error.errors() if item["type"] == "extra_forbidden"]
         if extra:
@@ -124,20 +131,21 @@ def mistake(name: str, value: Any, kind: type[BaseModel]) -> str | None:
 
 
 def key_lines(source: str) -> dict[str, int]:
-    """The line, from 1, where each key or table of the top level begins. The source is TOML.
+    """Return the 1-based line on which each top-level key or table of a valid TOML document starts.
 
-    A statement is the fewest lines that are TOML by themselves; so what looks like a key in a text is none.
+    Each statement is found as the shortest run of lines that parses on its own, so text inside a multi-line string is
+    never mistaken for a key.
     """
-    rows, first, found = source.split("\n"), 0, dict[str, int]()
+    rows, first, line_numbers = source.split("\n"), 0, dict[str, int]()
     for last in range(1, len(rows) + 1):
         try:
             statement = tomllib.loads("\n".join(rows[first:last]))
         except tomllib.TOMLDecodeError:
             continue
         for name in statement:
-            found.setdefault(name, first + 1)
+            line_numbers.setdefault(name, first + 1)
         first = last
-    return found
+    return line_numbers
 
 
 def _has_table(value: Any) -> bool:
@@ -145,29 +153,35 @@ def _has_table(value: Any) -> bool:
 
 
 def read_text(path: str) -> str:
-    """Raises: ConfigError unless it is a file of text."""
+    """Return the contents of a TOML file. Raise ConfigError if it cannot be read as text."""
     return files.read_text(path, "TOML")
 
 
-def unknown_key(place: Sequence[int | str], known: Iterable[str], top: Iterable[str], what: str = "key") -> str:
-    """`field: expected ..., got ...` of a key that its table does not know. In TOML all that follows a [table] belongs
-    to it, so a key of the top level that somebody adds at the end is one of these."""
-    field, name, names = ".".join(map(str, place)), str(place[-1]), sorted(known)
-    if len(place) > 1 and name in top:
-        return f"{field}: expected {name} above the first [table] of the file, got it below [{place[0]}]; move it up"
-    near = get_close_matches(name.replace("-", "_"), names, 1)
-    return (
-        f"{field}: expected {f'{near[0]}, or another' if near else 'one'} of {', '.join(names)}, got an unknown {what}"
-    )
+def unknown_key(
+    key_path: Sequence[int | str], known: Iterable[str], top_level_keys: Iterable[str], entry_type: str = "key"
+) -> str:
+    """Return the error message for an unknown key, with a suggestion if a known key is similar.
+
+    In TOML, everything after a [table] header belongs to that table. A top-level key appended to the end of a file
+    therefore looks unknown, and gets a specific hint.
+    """
+    field, name, names = ".".join(map(str, key_path)), str(key_path[-1]), sorted(known)
+    if len(key_path) > 1 and name in top_level_keys:
+        return f"{field}: expected {name} above the first [table] of the file, got it below [{key_path[0]}]; move it up"
+    similar = get_close_matches(name.replace("-", "_"), names, 1)
+    choice = f"{similar[0]}, or another" if similar else "one"
+    return f"{field}: expected {choice} of {', '.join(names)}, got an unknown {entry_type}"
 
 
-def no_toml(path: str, source: str, words: str) -> str:
-    """What is wrong with a file that is no TOML, with the position that the parser names."""
-    found = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", words, re.DOTALL)
+def no_toml(path: str, source: str, message: str) -> str:
+    """Convert a TOML parser message into an error message that starts with FILE:LINE:COLUMN."""
+    match = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", message, re.DOTALL)
     rows = source.split("\n")
-    if found is not None:
-        at = rows[int(found[2]) - 1][int(found[3]) - 1 :][:1]
-        odd = f" at {at!r}, U+{ord(at):04X}" if at and not at.isascii() else ""  # a no-break space, curly quotes
-        return f"{path}:{found[2]}:{found[3]}: expected TOML, got none: {found[1]}{odd}"
-    words = words.removesuffix(" (at end of document)")
-    return f"{path}:{len(rows)}:{len(rows[-1]) + 1}: expected TOML, got none: {words}"
+    if match is not None:
+        char = rows[int(match[2]) - 1][int(match[3]) - 1 :][:1]
+        char_hint = (
+            f" at {char!r}, U+{ord(char):04X}" if char and not char.isascii() else ""
+        )  # such as a no-break space
+        return f"{path}:{match[2]}:{match[3]}: Invalid TOML: {match[1]}{char_hint}"
+    message = message.removesuffix(" (at end of document)")
+    return f"{path}:{len(rows)}:{len(rows[-1]) + 1}: Invalid TOML: {message}"

@@ -1,4 +1,4 @@
-"""`psctl run`: the controller in this process, servers and workers as its children, from the first to the last."""
+"""Job lifecycle of `psctl run`: an in-process controller with servers and workers as child processes."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ from ps.strict_json import json_text
 from ps.transport.key import Key
 from ps.types import server_peer
 
-RELATIVE = "attempted relative import with no known parent package"  # Python's words
-PEERS = "peers.json"  # in the folder of a traced run: what each worker and server has measured
-NAMED = ("compression", "push_compression", "pull_compression", "stragglers")  # said at the start where they are given
-SERVER = (sys.executable, "-P", "-m", "ps.launch.server")  # -P: nothing of the user's folder shadows a module
+RELATIVE = "attempted relative import with no known parent package"  # text of Python's ImportError
+PEERS = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
+NAMED = ("compression", "push_compression", "pull_compression", "stragglers")  # shown in the startup line if set
+SERVER = (sys.executable, "-P", "-m", "ps.launch.server")  # -P: user files cannot shadow modules
 
 
 class Control(Watched, Protocol):
-    """What the launcher needs of `ps.controller.rpc.service.ControlServer`."""
+    """The subset of `ControlServer` that the launcher uses."""
 
     @property
     def job(self) -> bytes: ...
@@ -64,7 +64,7 @@ class Control(Watched, Protocol):
 
 @dataclass
 class Run:
-    """One run. Everything happens in the thread that made it."""
+    """One attempt at a run, from starting its processes to reporting the outcome. Not thread-safe."""
 
     options: RunOptions
     config: RunConfig
@@ -77,12 +77,12 @@ class Run:
     page: Page | None = None
     env: dict[str, str] = field(default_factory=dict)
     restarts: dict[int, int] = field(default_factory=dict)
-    others: dict[str, Exit] = field(default_factory=dict)  # servers, evaluator, save
-    overdue_at: float = float("inf")  # the job is over: workers must have ended by then
+    others: dict[str, Exit] = field(default_factory=dict)  # exits of servers, evaluator and save process, by name
+    overdue_at: float = float("inf")  # deadline for workers to exit after the job stops
     told_late: bool = False
-    given_up: int = 0  # servers that hung, as far as they have been ended
-    server_lost: bool = False  # which has ended the run
-    faults: list[Deed] = field(init=False)  # still to come
+    given_up: int = 0  # number of unresponsive servers killed so far
+    server_lost: bool = False  # True if a server failure ended the run
+    faults: list[Deed] = field(init=False)  # not yet injected
 
     def __post_init__(self) -> None:
         self.faults = list(self.options.faults)
@@ -92,7 +92,7 @@ class Run:
 
     @property
     def failure(self) -> Failure | None:
-        """The first thing that went wrong, with whomever."""
+        """The first failure of any process in the run, or None."""
         return self.workers.failure
 
     @failure.setter
@@ -107,7 +107,7 @@ class Run:
         return f"worker {rank}" in self.supervisor.running
 
     def execute(self) -> int:
-        """From the start of the processes to the end of the last; the exit code."""
+        """Start all processes, supervise them until the last one exits, and return the exit code."""
         try:
             self.start()
             settle_s = SETTLE_S + (0 if self.config.checkpoint_dir is None else LAST_S)  # for the last checkpoint
@@ -124,11 +124,12 @@ class Run:
         return self.report()
 
     def start(self) -> None:
-        """Servers first: a worker's first message finds them."""
+        """Start the controller, servers, workers and evaluator, in that order."""
         address = self.control.start()
-        if self.page is not None and self.page.key is not None:  # that of --on is hidden, and only for the processes
+        # a key generated for --on does not protect the dashboard
+        if self.page is not None and self.page.key is not None:
             again = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.page.key.path])
-            self.view.news(f"another link of the page: {again}")
+            self.view.news(f"To get a new dashboard link, run: {again}")
         self.env = cluster_environment(os.environ, address, self.control.job, self.config.workers, self.key)
         self.env["PS_FIGURES_S"] = str(self.options.figures_s)
         for number in range(self.config.servers * self.config.replicas):
@@ -142,69 +143,72 @@ class Run:
             self.supervisor.start("evaluator", [sys.executable, self.options.evaluator], env)
 
     def start_server(self, number: int) -> None:
-        """The shard of this number is its own, or any where several have each."""
-        place = self.options.place(f"server {number}")
+        """Start server process `number`. It serves the shard of that number, or any shard if replication is on."""
+        placement = self.options.place(f"server {number}")
         shard = number if self.config.replicas == 1 else -1
         name = f"server {number}"
-        env = {**server_environment(self.env, shard, self.options.folder), "PS_PROCESS": name, **place.env}
-        # Beside the workers that are all here, no port at all; a host of its own has its names for itself.
-        named = self.options.is_colocated and not place.command
-        at = endpoint(self.control.job, number) if named else f"{place.address}:0"
+        env = {**server_environment(self.env, shard, self.options.folder), "PS_PROCESS": name, **placement.env}
+        # Local colocated servers use an abstract Unix socket. Other hosts cannot reach those, so remote ones use TCP.
+        use_ipc = self.options.is_colocated and not placement.command
+        listen = endpoint(self.control.job, number) if use_ipc else f"{placement.address}:0"
         record = ["--record", self.options.record] if self.options.record is not None else []
-        self.supervisor.start(name, [*place.command, *self.server, "--listen", at, *record], env)
+        self.supervisor.start(name, [*placement.command, *self.server, "--listen", listen, *record], env)
 
     def start_worker(self, rank: int) -> None:
-        place = self.options.place(f"worker {rank}")
-        argv = [*place.command, *self.options.command]
-        env = {**worker_environment(self.env, rank, self.config.workers), **place.env}
+        placement = self.options.place(f"worker {rank}")
+        argv = [*placement.command, *self.options.command]
+        env = {**worker_environment(self.env, rank, self.config.workers), **placement.env}
         self.supervisor.start(f"worker {rank}", argv, env)
 
-    def restart(self, rank: int, why: str) -> bool:
-        """Starts a lost worker again, if it may be."""
+    def restart(self, rank: int, reason: str) -> bool:
+        """Restart a lost worker. Return False if it has no restarts left."""
         if self.restarts.get(rank, 0) >= self.options.max_restarts:
             return False
         self.restarts[rank] = self.restarts.get(rank, 0) + 1
-        self.view.note(f"worker {rank}: {why}; restart {self.restarts[rank]} of {self.options.max_restarts}")
+        self.view.note(f"worker {rank}: {reason}; restart {self.restarts[rank]} of {self.options.max_restarts}")
         self.start_worker(rank)
         return True
 
     def pump(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
-        """Lets things happen until `done()`; False when the run is to end first, or the time is up."""
+        """Process events until `done()` is true. Return False on failure, signal or timeout."""
         deadline = time.monotonic() + seconds
         self.look()
         while not done():
-            left = deadline - time.monotonic()
-            if self.failure is not None or self.supervisor.signals or left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if self.failure is not None or self.supervisor.signals or remaining_s <= 0:
                 return False
-            for exit in self.supervisor.wait(min(TICK_S, left)):
+            for exit in self.supervisor.wait(min(TICK_S, remaining_s)):
                 self.take(exit)
             self.look()
         return self.failure is None and not self.supervisor.signals
 
     def outlast(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
-        """Whether `done()` came in time. In an interrupted run nothing is a failure; only a second signal ends it."""
+        """Wait for `done()` during an interrupted run, ignoring failures.
+
+        Return False on timeout or a second signal.
+        """
         deadline = time.monotonic() + seconds
         while not done():
-            left = deadline - time.monotonic()
-            if len(self.supervisor.signals) > 1 or left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if len(self.supervisor.signals) > 1 or remaining_s <= 0:
                 return False
-            for exit in self.supervisor.wait(min(TICK_S, left)):
+            for exit in self.supervisor.wait(min(TICK_S, remaining_s)):
                 self.keep(exit)
             self.watch.look()
         return True
 
     def is_settled(self) -> bool:
-        """The controller knows, too, that all workers are through."""
+        """Return whether the controller has recorded the end of the job."""
         return self.watch.outcome is not None
 
     def is_saved(self) -> bool:
-        """Or it has failed."""
+        """Return whether the save process has exited, successfully or not."""
         return "save" in self.others
 
-    # ---- what happens -----------------------------------------------------------------------------------------------
+    # ---- events ----------------------------------------------------------------------------------------------------
 
     def take(self, exit: Exit) -> None:
-        """A child has ended."""
+        """Handle the exit of a child process."""
         kind, _, number = exit.name.partition(" ")
         if kind == "worker":
             self.workers.take(int(number), exit)
@@ -212,34 +216,34 @@ class Run:
         if kind == "server" and self.config.replicas > 1 and not exit.asked:
             outcome = self.watch.look()
             if outcome is None:
-                self.view.note(f"server process {number} was lost ({exit.words}); another one follows in its place")
+                self.view.note(f"Server process {number} was lost ({exit.words}). Starting a replacement.")
                 self.start_server(int(number))
             if outcome is None or (exit.code and not outcome[1]):
                 return
         self.keep(exit)
         if kind == "server" and not exit.asked and self.failure is None:
             outcome = self.watch.look()
-            if exit.code != 0 or outcome is None:  # else the controller has told it that all is over
+            if exit.code != 0 or outcome is None:  # otherwise it shut down at the controller's request
                 self.control.server_lost(int(number), exit.words)
                 outcome = self.watch.look()
-                reason = outcome[0] if outcome is not None and outcome[1] else ""  # it names slices
+                reason = outcome[0] if outcome is not None and outcome[1] else ""  # lists the lost slices
                 self.failure = Failure(reason or f"server {number} was lost ({exit.words})", exit)
                 self.server_lost = True
         elif kind == "evaluator" and failed(exit):
-            self.view.note(f"the evaluator has failed ({exit.words}); the run goes on without it")
+            self.view.note(f"The evaluator failed ({exit.words}). The run continues without it.")
 
     def keep(self, exit: Exit) -> None:
-        """The last words of all but workers."""
+        """Store the exit of a non-worker process for the final report."""
         if not exit.name.startswith("worker"):
             self.others[exit.name] = exit
 
     def look(self) -> None:
-        """Follows the controller, and judges the workers that have ended."""
+        """Poll the controller, classify worker exits, kill unresponsive servers and inject due faults."""
         outcome, now = self.watch.look(), time.monotonic()
         self.workers.look(now)
         hanging = self.watch.status["given_up_names"][self.given_up :]
         self.given_up += len(hanging)
-        for name in hanging:  # another has its place
+        for name in hanging:  # already replaced by failover
             if name in self.supervisor.running:
                 self.supervisor.signal(name, signal.SIGKILL)
         if outcome is not None and not outcome[1]:
@@ -250,12 +254,15 @@ class Run:
             due.do(self.supervisor)
 
     def on_stopped(self, now: float) -> None:
-        """The job is over: who is through may take its time, the others have the run's timeout to find out."""
+        """After the job stops, kill lost workers and terminate those still training after `timeout_s`.
+
+        Workers that have left the cluster normally may keep running as long as they need.
+        """
         if self.overdue_at == float("inf"):
             self.overdue_at = now + self.config.timeout_s
         states = {f"worker {worker['rank']}": worker["state"] for worker in self.watch.workers}
         running = {name for name in self.supervisor.running if states.get(name, "done") != "done"}
-        lost = {name for name in running if states[name] == "lost"}  # it hangs, or nobody hears it
+        lost = {name for name in running if states[name] == "lost"}  # hung or unreachable
         for name in lost:
             self.workers.note_loss(int(name.partition(" ")[2]))
         self.supervisor.kill(lost)
@@ -263,67 +270,71 @@ class Run:
             self.told_late = True
             self.supervisor.terminate(running)
             self.view.note(
-                f"{', '.join(sorted(running))}: not ended {self.config.timeout_s:g} s after the job, so it is made to; "
-                "expected its loop to look at client.should_stop"
+                f"{', '.join(sorted(running))}: Still running {self.config.timeout_s:g} s after the job ended; "
+                "terminating. The training loop should check client.should_stop."
             )
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- shutdown ---------------------------------------------------------------------------------------------------
 
     def end_well(self) -> None:
-        """Saves the values and lets the evaluator have its last look; then the servers may end."""
+        """Finish a successful run: save the parameters, wait for the evaluator, then release the servers."""
         if self.options.save is not None:
             with self.saving(self.options.save):
                 if not self.pump(self.is_saved) and self.failure is None:
-                    self.view.note("the values are still being saved (once more: ends at once, without them)")
+                    self.view.note("Still saving the parameters. Press Ctrl-C to exit without saving.")
                     self.outlast(self.is_saved)
             if self.failure is not None or self.supervisor.signals:
                 return
             if self.others["save"].code:
-                self.failure = Failure("the values could not be saved", self.others["save"])
+                self.failure = Failure("Could not save the parameters", self.others["save"])
         if not self.pump(lambda: "evaluator" not in self.supervisor.running, self.config.timeout_s):
             if self.failure is not None or self.supervisor.signals:
                 return
-            self.view.note(f"the evaluator has not ended {self.config.timeout_s:g} s after the job, so it is made to")
+            self.view.note(
+                f"The evaluator is still running {self.config.timeout_s:g} s after the job ended; terminating."
+            )
             self.supervisor.terminate(["evaluator"])
             if not self.pump(lambda: "evaluator" not in self.supervisor.running):
                 return
         self.control.release()
-        # The controller tells the servers that all is over; who does not hear it is told by a signal. Those that record
-        # have more to write.
-        patience_s = self.options.grace_s if self.options.record is None else self.config.timeout_s
-        self.pump(lambda: not self.supervisor.running, patience_s)
+        # The controller now asks the servers to exit; any that remain get SIGTERM later. Recording servers need extra
+        # time to flush.
+        timeout_s = self.options.grace_s if self.options.record is None else self.config.timeout_s
+        self.pump(lambda: not self.supervisor.running, timeout_s)
 
     def make_last_checkpoint(self) -> None:
-        """At the next clock that can be had, before anybody is told to end."""
-        last, self.watch.kept = Last(self.watch), True  # its own words say so
-        self.view.note(f"{self.signal_name}: writing a last checkpoint (once more: ends at once, without it)")
+        """Request a checkpoint at the earliest possible clock and wait for it, before any process is stopped."""
+        checkpoint, self.watch.kept = Last(self.watch), True  # suppress the first-checkpoint notice
+        self.view.note(f"{self.signal_name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
         self.control.hurry()
-        self.outlast(last.is_over)
-        self.view.note(last.words())
+        self.outlast(checkpoint.is_over)
+        self.view.note(checkpoint.words())
 
     @property
     def signal_name(self) -> str:
-        """Of what has interrupted it."""
+        """The name of the first signal received."""
         return signal.Signals(self.supervisor.signals[0]).name
 
     def end_interrupted(self) -> None:
-        """The first Ctrl-C, or a scheduler's SIGTERM: the values are saved soon, whoever still works, as SIGKILL may
-        follow in seconds."""
+        """Stop the job after a signal and save the parameters.
+
+        Workers get only a short time to finish their clock, because a scheduler may send SIGKILL within seconds.
+        """
         assert self.options.save is not None
         name, path = self.signal_name, self.options.save
         if without_values(self.watch.status):
             return
-        self.view.note(f"{name}: saving the values in {path} (once more: ends at once, without them)")
+        self.view.note(f"{name}: Saving parameters to {path}. Press Ctrl-C to exit without saving.")
         self.control.interrupt(f"interrupted by {name}")
         self.outlast(lambda: not any(name.startswith("worker") for name in self.supervisor.running), FINISH_S)
         with self.saving(path):
             self.outlast(self.is_saved)
         self.control.release()
-        self.outlast(lambda: not self.supervisor.running, self.options.grace_s)  # servers have a recording to finish
+        self.outlast(lambda: not self.supervisor.running, self.options.grace_s)  # let servers flush recordings
 
     @contextmanager
     def saving(self, path: str) -> Iterator[None]:
-        """While the values are written. A process that is killed before they are leaves nothing."""
+        """Run the save process for the duration of the context, then kill it if needed and remove any partial file."""
         pid = self.supervisor.start("save", save_command(path), self.env)
         try:
             yield
@@ -335,12 +346,12 @@ class Run:
             partial_file(Path(path), pid).unlink(missing_ok=True)
 
     def end_all(self) -> None:
-        """SIGTERM to everybody, SIGKILL after the grace time or at a second Ctrl-C."""
+        """Send SIGTERM to all children, then SIGKILL after the grace period or a second Ctrl-C."""
         signals = len(self.supervisor.signals)
-        if signals or self.failure is not None:  # the second stop of a job does nothing
+        if signals or self.failure is not None:  # stopping an already stopped job has no effect
             self.control.stop(self.failure.why if self.failure else "interrupted", failed=True)
         if signals and self.supervisor.running and not self.is_saved():
-            self.view.note("interrupted; ending everything (once more: at once)")
+            self.view.note("Interrupted. Stopping all processes; press Ctrl-C to kill them.")
         self.control.release()
         self.supervisor.terminate()
         if signals > 1:
@@ -352,68 +363,72 @@ class Run:
                 self.supervisor.kill()
 
     def report(self) -> int:
-        """Says how it ended, a traceback last; the exit code."""
+        """Print the run's outcome, followed by any traceback, and return the exit code."""
         failure = self.workers.verdict()
         evaluator = self.others.get("evaluator")
         if failure is None and evaluator is not None and failed(evaluator):
-            failure = Failure("the evaluator has failed", evaluator)
-        bad = next((exit for name, exit in self.others.items() if name.startswith("server") and not ended(exit)), None)
-        if failure is None and bad is not None:
-            failure = Failure(f"{bad.name} did not end in order", bad)
-        elif failure is not None and failure.exit is None:  # the controller has heard of a lost server before us
+            failure = Failure("the evaluator failed", evaluator)
+        failed_server = next(
+            (exit for name, exit in self.others.items() if name.startswith("server") and not ended(exit)), None
+        )
+        if failure is None and failed_server is not None:
+            failure = Failure(f"{failed_server.name} did not shut down cleanly", failed_server)
+        elif failure is not None and failure.exit is None:  # the controller may notice a lost server first
             exits = {server_peer(shard): self.others.get(f"server {shard}") for shard in range(self.config.servers)}
             lost = next((exit for peer, exit in exits.items() if peer == failure.culprit), None)
             failure = failure if lost is None or ended(lost) else Failure(failure.why, lost)
         self.watch.interrupted = bool(self.supervisor.signals)
         outcome = self.watch.look()
-        reason = outcome[0] if outcome is not None else "the workers have ended"
+        reason = outcome[0] if outcome is not None else "all workers exited"
         if self.faults:
-            left, why = [fault.words for fault in self.faults], reason if failure is None else failure.why
-            why = missed(len(self.options.faults), left, self.watch.clocks, why)
-            failure = Failure(why, None if failure is None else failure.exit)
+            pending, message = [fault.words for fault in self.faults], reason if failure is None else failure.why
+            message = missed(len(self.options.faults), pending, self.watch.clocks, message)
+            failure = Failure(message, None if failure is None else failure.exit)
         code = 0 if failure is None else failure.code
         if self.watch.interrupted:
             failure, code, reason = None, 128 + self.supervisor.signals[0], f"interrupted{self.what_is_saved()}"
         seconds = self.watch.seconds
         restarts = {str(rank): count for rank, count in self.restarts.items()}
-        processes = used(self.supervisor.ended) if self.options.on is None else {}  # else they are on other machines
+        processes = used(self.supervisor.ended) if self.options.on is None else {}  # unknown for remote processes
         unsaved = "" if self.is_saved() else self.what_is_saved()
-        why = reason if failure is None else failure.why
-        self.watch.end(reason=why, exit_code=code, restarts=restarts, processes=processes)
+        message = reason if failure is None else failure.why
+        self.watch.end(reason=message, exit_code=code, restarts=restarts, processes=processes)
         self.view.close()
         if evaluator is not None and not self.options.quiet:
-            self.view.note(f"the evaluator used {evaluator.cpu_s:.1f} s of CPU beside the run's {seconds:.1f} s")
+            self.view.note(f"The evaluator used {evaluator.cpu_s:.1f} s of CPU time during the {seconds:.1f} s run.")
         if failure is None and not (self.options.quiet and code == 0):
             self.view.note(f"ended after {seconds:.1f} s: {reason.partition(chr(10))[0]}")
         elif failure is not None:
             self.view.note(f"failed after {seconds:.1f} s: {failure.why.partition(chr(10))[0]}{unsaved}")
-            words = failure.last_words()
-            if any(RELATIVE in line for line in words):
-                self.view.note(f"the script is part of a package: psctl run ... -m {self.options.as_module}")
-            write(sys.stderr, "\n".join(words))
+            output_tail = failure.last_words()
+            if any(RELATIVE in line for line in output_tail):
+                self.view.note(
+                    f"The script uses relative imports. Run it as a module: psctl run ... -m {self.options.as_module}"
+                )
+            write(sys.stderr, "\n".join(output_tail))
         return code
 
     def what_is_saved(self) -> str:
-        """Behind the reason of an end that is not in order, with --save."""
+        """Return a message suffix that states whether `--save` succeeded, or "" if it was not requested."""
         if self.options.save is None:
             return ""
         exit = self.others.get("save")
         if exit is not None and exit.code == 0:
-            return f"; the values are saved in {self.options.save}"
-        why = f": {exit.tail[-1]}" if exit is not None and exit.tail else ""
-        if exit is None and (who := without_values(self.watch.status)):
-            why = f", as {who} has not come yet"
-        return f"; nothing is saved in {self.options.save}{why}"
+            return f"; parameters saved to {self.options.save}"
+        detail = f": {exit.tail[-1]}" if exit is not None and exit.tail else ""
+        if exit is None and (missing := without_values(self.watch.status)):
+            detail = f": the run ended before {missing} joined"
+        return f"; nothing was saved to {self.options.save}{detail}"
 
 
 def used(exits: Iterable[Exit]) -> dict[str, dict[str, float]]:
-    """By process: seconds of processor time, of all its lives together, and the most memory that one of them had."""
-    found: dict[str, dict[str, float]] = {}
+    """Return total CPU seconds and peak memory per process name, across restarts."""
+    usage: dict[str, dict[str, float]] = {}
     for exit in exits:
-        before = found.get(exit.name, {"cpu_s": 0.0, "peak_mb": 0.0})
-        cpu_s, peak_mb = before["cpu_s"] + exit.cpu_s, max(before["peak_mb"], exit.peak_mb)
-        found[exit.name] = {"cpu_s": round(cpu_s, 3), "peak_mb": round(peak_mb, 1)}
-    return found
+        previous = usage.get(exit.name, {"cpu_s": 0.0, "peak_mb": 0.0})
+        cpu_s, peak_mb = previous["cpu_s"] + exit.cpu_s, max(previous["peak_mb"], exit.peak_mb)
+        usage[exit.name] = {"cpu_s": round(cpu_s, 3), "peak_mb": round(peak_mb, 1)}
+    return usage
 
 
 def run_cluster(
@@ -422,74 +437,85 @@ def run_cluster(
     make_control: Callable[[RunConfig], Control] | None = None,
     server: Sequence[str] = SERVER,
 ) -> int:
-    """Runs a whole cluster on this machine, or on the hosts of an engine.
+    """Run a complete cluster on this machine, or on the hosts of a launcher backend.
 
-    Returns the exit code: 0, that of the first failure (128 + signal), or 2 for a wrong option. After a lost server all
-    start again from the last checkpoint, as often as `max_restarts` allows.
+    After a server failure, the whole run restarts from the last checkpoint, up to `max_restarts` times. Must be called
+    in the main thread, because it handles SIGINT, SIGTERM and SIGHUP until it returns.
 
-    Call it in the main thread: it catches SIGINT, SIGTERM and SIGHUP until it returns. Two tests' doors: another
-    control server, another command for servers.
+    Args:
+        options: The script to run and its settings.
+        make_control: Factory for a substitute controller, for tests.
+        server: Command line of a server process, for tests.
+
+    Returns:
+        0 on success, 2 for an invalid option, or the first failed process's exit code (128 + signal if killed).
     """
     try:
         with ExitStack() as stack:
-            page = None
+            dashboard = None
             if options.http is not None or options.page:
-                page = stack.enter_context(on_show(options.http or "127.0.0.1:0", options.read_key()))
+                dashboard = stack.enter_context(on_show(options.http or "127.0.0.1:0", options.read_key()))
             if options.on is not None:
-                from ps.launch.engines.placement import placed  # late: few need it
+                from ps.launch.engines.placement import placed  # imported lazily: local runs do not need it
 
                 options = stack.enter_context(placed(options))
-            return _run_all(options, make_control, server, page)
+            return _run_with_restarts(options, make_control, server, dashboard)
     except ConfigError as error:
         print(f"psctl run: {error}", file=sys.stderr)
         return 2
 
 
-def _run_all(
-    options: RunOptions, make_control: Callable[[RunConfig], Control] | None, server: Sequence[str], page: Page | None
+def _run_with_restarts(
+    options: RunOptions,
+    make_control: Callable[[RunConfig], Control] | None,
+    server: Sequence[str],
+    dashboard: Page | None,
 ) -> int:
-    """With its restarts."""
-    code, resume = _run_once(options, make_control, server, page)
+    """Run the job, restarting it from a checkpoint after server failures, and return the last exit code."""
+    code, resume = _run_once(options, make_control, server, dashboard)
     for restart in range(1, options.max_restarts + 1):
         if not resume:
             break
-        said = f"restart {restart} of {options.max_restarts}, of all, from the last checkpoint"
-        write(sys.stderr, f"ps: {said}")
-        if page is not None:
-            page.board.event(said)
-        again = replace(options, config={**options.config, "resume": resume}, page=False)
-        code, resume = _run_once(again, make_control, server, page)
+        message = f"Restarting all processes from the last checkpoint (restart {restart} of {options.max_restarts})."
+        write(sys.stderr, f"ps: {message}")
+        if dashboard is not None:
+            dashboard.board.event(message)
+        resume_options = replace(options, config={**options.config, "resume": resume}, page=False)
+        code, resume = _run_once(resume_options, make_control, server, dashboard)
     return code
 
 
 def _run_once(
-    options: RunOptions, make_control: Callable[[RunConfig], Control] | None, server: Sequence[str], page: Page | None
+    options: RunOptions,
+    make_control: Callable[[RunConfig], Control] | None,
+    server: Sequence[str],
+    dashboard: Page | None,
 ) -> tuple[int, str]:
-    """The exit code, and the option `resume` with which a run can go on that a lost server has ended; else empty."""
+    """Run one attempt and return its exit code and the `resume` value for a restart ("" if none is possible)."""
     try:
         key = options.read_key()
         config, rules = options.check()
-        config, said = goes_on(config, records=options.record is not None)
+        config, notices = goes_on(config, records=options.record is not None)
         sinks = options.make_sinks()
         options.make_record()
     except (ConfigError, OSError) as error:
         print(f"psctl run: {error}".replace("\n", " "), file=sys.stderr)
         return 2, ""
     view = open_view(options.quiet)
-    if page is not None:
-        for line in page.words():
+    if dashboard is not None:
+        for line in dashboard.words():
             view.note(line)
         if options.page:
-            page.open()
-        view, sinks = Shown(view, page.board), {**sinks, "the page": page.board}
-    for line in said:
+            dashboard.open()
+        view, sinks = Shown(view, dashboard.board), {**sinks, "dashboard": dashboard.board}
+    for line in notices:
         view.note(line)
     control: Control | None = None
     try:
         address = options.place("controller").address
-        http = "" if page is None else page.address
-        control = _control_server(config, key, address, http) if make_control is None else make_control(config)
-        return _run(options, config, rules, sinks, control, view, server, key, page)
+        http = "" if dashboard is None else dashboard.address
+        control = _make_control_server(config, key, address, http) if make_control is None else make_control(config)
+        return _run(options, config, rules, sinks, control, view, server, key, dashboard)
     except (Error, OSError) as error:
         view.close()
         print(f"psctl run: {error}", file=sys.stderr)
@@ -500,8 +526,8 @@ def _run_once(
             control.close()
 
 
-def _control_server(config: RunConfig, key: Key | None, address: str, http: str) -> Control:
-    from ps.controller.rpc.service import ControlServer  # late: it brings grpc
+def _make_control_server(config: RunConfig, key: Key | None, address: str, http: str) -> Control:
+    from ps.controller.rpc.service import ControlServer  # imported lazily: loads gRPC
 
     return ControlServer(config, host=address, hold=True, key=key, http=http)
 
@@ -515,29 +541,29 @@ def _run(
     view: View,
     server: Sequence[str],
     key: Key | None,
-    page: Page | None,
+    dashboard: Page | None,
 ) -> tuple[int, str]:
     name = run_name(control.job)
     log_dir = make_log_dir(options.log_dir, name, view.note)
     if not options.quiet:
         servers, workers = (
-            f"{n} {what}{'s' * (n > 1)}" for n, what in ((config.servers, "server"), (config.workers, "worker"))
+            f"{n} {role}{'s' * (n > 1)}" for n, role in ((config.servers, "server"), (config.workers, "worker"))
         )
         logs = "" if log_dir is None else f"; logs in {log_dir}"
         logs += "" if options.record is None else f"; recording in {options.record}"
-        workers += f", {config.parts} parts of the model" if config.parts > 1 else ""
-        named = [f"{name} {given}" for name in NAMED if (given := getattr(config, name)) is not None]
-        what = ", ".join((servers, workers, config.consistency, config.optimizer_in_words, *named))
-        view.note(f"{what}{logs}")
+        workers += f", {config.parts} pipeline stages" if config.parts > 1 else ""
+        settings = [f"{name} {value}" for name in NAMED if (value := getattr(config, name)) is not None]
+        summary = ", ".join((servers, workers, config.consistency, config.optimizer_in_words, *settings))
+        view.note(f"{summary}{logs}")
     for name in ignored_variables(os.environ):
-        view.note(f"{name} is not used; give --{name[3:].lower().replace('_', '-')} to psctl run")
-    journal = Journal(sinks, view.note)
-    journal.start(Started(name, log_dir, options.script, options.args, config.model_dump(mode="json"), time.time()))
+        view.note(f"{name} is ignored. Pass --{name[3:].lower().replace('_', '-')} to psctl run instead.")
+    fanout = Journal(sinks, view.note)
+    fanout.start(Started(name, log_dir, options.script, options.args, config.model_dump(mode="json"), time.time()))
     with Supervisor(view.line, view.note, log_dir, options.grace_s) as supervisor:
-        watch = Watch(control, rules, view, journal, Figures(options.figures_s))
-        run = Run(options, config, control, view, supervisor, watch, server, key, page)
+        monitor = Watch(control, rules, view, fanout, Figures(options.figures_s))
+        run = Run(options, config, control, view, supervisor, monitor, server, key, dashboard)
         code = run.execute()
-        resume = "auto" if watch.kept else config.resume if config.resume.isdecimal() else ""
+        resume = "auto" if monitor.kept else config.resume if config.resume.isdecimal() else ""
     if config.trace and log_dir is not None:
         (log_dir / PEERS).write_text(json_text({"peers": control.status()["metrics"]}))
     return code, resume if run.server_lost and not supervisor.signals else ""

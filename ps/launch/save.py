@@ -1,4 +1,7 @@
-"""Writes a cluster's values to a safetensors file: `python -m ps.launch.save FILE`, PS_* naming the cluster."""
+"""Export of a running cluster's parameters to a safetensors file, which implements `--save`.
+
+Run as `python -m ps.launch.save FILE`. PS_CONTROLLER and PS_JOB identify the cluster.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,11 @@ if TYPE_CHECKING:
     from ps.types import Array
 
 
-FINISH_S = 2.0  # workers of an interrupted job may finish their clock for so long before the values are saved
+FINISH_S = 2.0  # time that workers of an interrupted job get to finish their clock before saving starts
 
 
 def check_target(path: str, flag: str = "--save") -> None:
-    """Found before the run, not after hours of it. Raises: ConfigError naming the flag."""
+    """Raise ConfigError if `path` cannot be written, so that a bad path fails before training instead of after."""
     target = Path(path)
     if target.is_dir():
         raise ConfigError(f"{flag}: expected a file to write, got the folder {path!r}")
@@ -31,28 +34,30 @@ def check_target(path: str, flag: str = "--save") -> None:
 
 
 def save_command(path: str) -> list[str]:
-    """The process that does it, in the environment of the cluster."""
+    """Return the command line of the save process, which must run with the cluster's environment."""
     return [sys.executable, "-P", "-m", "ps.launch.save", path]
 
 
 def without_values(status: Mapping[str, Any]) -> str:
-    """Whom a job lacks that had to come before there could be any values; empty: nobody."""
-    absent = [f"server {one['shard']}" for one in status["servers"] if one["state"] == "expected"]
-    nobody = all(one["state"] == "expected" for one in status["workers"])
-    return ", ".join(absent) or ("any worker" if nobody else "")
+    """Name the processes that must still join before any parameters can exist, or return "" if there are none."""
+    absent = [f"server {server['shard']}" for server in status["servers"] if server["state"] == "expected"]
+    no_workers = all(worker["state"] == "expected" for worker in status["workers"])
+    return ", ".join(absent) or ("any worker" if no_workers else "")
 
 
 def partial_file(path: Path, pid: int) -> Path:
-    """What this process writes before it is whole."""
+    """Return the temporary file that process `pid` writes before renaming it to `path`."""
     return path.with_name(f".{path.name}.{pid}.part")
 
 
 def save_values(path: Path) -> None:
-    """The current values of the cluster that PS_CONTROLLER and PS_JOB name.
+    """Pull all parameters and tables from the cluster named by the environment and write them to `path`.
 
-    Raises: what `ps.connect` and `pull` raise, OSError.
+    Raises:
+        Error: Connecting or pulling failed.
+        OSError: The file could not be written.
     """
-    from ps.tables.keys import names_in_files  # late: it brings NumPy
+    from ps.tables.keys import names_in_files  # imported lazily: loads NumPy
 
     with ps.connect(role="reader") as reader:
         values = reader.pull()
@@ -62,8 +67,8 @@ def save_values(path: Path) -> None:
 
 
 def write_safetensors(values: Mapping[str, Array], path: Path) -> None:
-    """All or nothing: a reader of `path` sees the old file or the new one, even after a crash. Raises: OSError."""
-    import numpy as np  # late: who starts this process imports the file, too
+    """Write arrays to a safetensors file atomically, so that a crash leaves either the old file or the new one."""
+    import numpy as np  # imported lazily: the launcher also imports this module
 
     from ps.checkpoint.tensors import contents_of, packed
 
@@ -76,7 +81,7 @@ def write_safetensors(values: Mapping[str, Array], path: Path) -> None:
 
 
 if __name__ == "__main__":
-    for number in SIGNALS:  # they are for who has started it, who ends it by SIGKILL
+    for number in SIGNALS:  # the launcher handles these signals and cancels saving with SIGKILL
         signal.signal(number, signal.SIG_IGN)
     try:
         save_values(Path(sys.argv[1]))

@@ -1,4 +1,4 @@
-"""One server process: `python -m ps.launch.server`, in the cluster that PS_CONTROLLER names."""
+"""Entry point of a server process, which joins the cluster named by PS_CONTROLLER."""
 
 from __future__ import annotations
 
@@ -17,40 +17,47 @@ if TYPE_CHECKING:
 
 
 def main() -> int:
-    """Serves until the job is over. Exit code 1, with one line on stderr, when it could not begin; 128 + signal when it
-    was asked to stop."""
+    """Serve until the job ends. Return 0, 1 if startup failed, or 128 + signal if a signal stopped the server."""
     parser = argparse.ArgumentParser(prog="ps.launch.server", description=__doc__)
     parser.add_argument(
-        "--listen", default="127.0.0.1:0", help="of the data plane: host:port (0: any free one) or ipc://"
+        "--listen", default="127.0.0.1:0", help="data plane address: host:port (port 0 picks a free port) or ipc://"
     )
-    parser.add_argument("--advertise", default="", help="the host that others are told to dial, if it is another one")
-    parser.add_argument("--record", type=Path, help="a folder: what is applied is written down there")
-    given = parser.parse_args()
+    parser.add_argument("--advertise", default="", help="host that workers connect to, if not the --listen host")
+    parser.add_argument("--record", type=Path, help="directory in which to record applied updates")
+    args = parser.parse_args()
     try:
-        with Asked(obeys=os.getppid()) as asked:
-            serve(given.listen, given.advertise, asked, given.record)
+        with Asked(obeys=os.getppid()) as signals:
+            serve(args.listen, args.advertise, signals, args.record)
     except Error as error:
         print(f"ps server: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
-    return 128 + asked.number if asked.by else 0
+    return 128 + signals.number if signals.by else 0
 
 
-def serve(listen: str, advertise: str = "", asked: Asked | None = None, record: Path | None = None) -> LinkEnd | None:
-    """Joins as a server, for shard PS_SHARD if that is set, and serves until the controller says goodbye.
+def serve(listen: str, advertise: str = "", signals: Asked | None = None, record: Path | None = None) -> LinkEnd | None:
+    """Join the cluster as a server, for shard PS_SHARD if set, and serve until the controller ends the job.
 
-    asked: a signal then ends the job, whose values are lost with this server, in words.
-    record: the folder for its recording, if there is to be one.
-    When the controller is gone: until all workers have left, or none has said a word for the run's timeout_s.
-    Returns: how the connection to the controller has ended.
-    Raises: ConfigError when the place is taken, the key of PS_KEY does not hold or the controller refuses;
-    DeadlineError when there is none.
+    If the controller is lost, keep serving until all workers have left or been unreachable for `timeout_s`.
+
+    Args:
+        listen: Data plane address to bind.
+        advertise: Host that workers connect to, if it differs from the `listen` host.
+        signals: If set, a termination signal and its sender are reported to the controller before exiting.
+        record: Directory in which to record applied updates.
+
+    Returns:
+        The reason the control connection closed, or None if the server stopped first.
+
+    Raises:
+        ConfigError: The address is in use, PS_KEY is invalid, or the controller rejected this server.
+        DeadlineError: The controller is unreachable.
     """
-    with for_good():  # late: arrays and sockets bring threads, which Asked must come before
+    with for_good():  # these imports start threads, so they must come after signals are blocked
         from ps.launch.serve.primary import serve_shard
 
-    return serve_shard(listen, advertise, asked, record)
+    return serve_shard(listen, advertise, signals, record)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Starting a process of our own, which loads hundreds of modules, and keeps them."""
+"""Garbage collector tuning that speeds up the start and exit of `ps` processes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def for_good() -> Iterator[None]:
-    """What is made meanwhile, and was made before, stays until the process ends: the garbage collector leaves it alone.
+    """Pause garbage collection in this context, then exempt all existing objects from future collections.
 
-    It would look through all of it again and again, last when the process ends: a fifth of a short life's time. Not for
-    a process whose objects are a user's: those that refer to each other would never be freed.
+    Repeatedly scanning imported modules takes about a fifth of a short-lived process's time. Do not use this in a
+    process that runs user code, because its existing reference cycles would never be freed.
     """
     gc.disable()
     try:

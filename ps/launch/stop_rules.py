@@ -1,4 +1,4 @@
-"""When a run is to stop: pure functions of what workers have reported."""
+"""Stop rules (`--stop-after`, `--stop-when`, `--patience`), evaluated on the workers' progress and metrics."""
 
 from __future__ import annotations
 
@@ -17,46 +17,48 @@ _COMPARE: dict[str, Callable[[float, float], bool]] = {
     ">": operator.gt,
     "<": operator.lt,
 }
-_LOWER_IS_BETTER = ("loss", "err")  # in a metric's name
-RUN = -1  # the rank of what belongs to no worker
+_LOWER_IS_BETTER = ("loss", "err")  # substrings of a metric name
+RUN = -1  # pseudo-rank of run-level metrics
 EPOCH = "epoch"  # the metric that --stop-after 10epochs counts
 
 
 class Report(NamedTuple):
-    """One logged value."""
+    """One logged value of one metric."""
 
     seconds: float  # since the start of the run
-    rank: int  # or RUN
+    rank: int  # -1 for a run-level metric
     clock: int
     name: str
     value: float
 
 
 class Progress(NamedTuple):
-    """Where the run is: what the rules look at."""
+    """The progress of a run, as input to the stop rules."""
 
-    seconds: float  # since its start
-    clocks: list[int]  # of the workers that are neither lost nor done; when all are, of those that are done
-    epochs: list[float]  # their logged `epoch`, 0 where there is none
+    seconds: float  # since the start of the run
+    clocks: list[int]  # per active worker, or per finished worker if none is active
+    epochs: list[float]  # last `epoch` logged by the same workers, or 0
 
 
 class Rule(Protocol):
-    """Says why the run is to stop, or None."""
+    """A stop rule, which returns the reason to stop the run, or None to continue."""
 
     def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None: ...
 
 
 @dataclass(frozen=True)
 class StopAfter:
-    """`5000clocks`: every worker has finished so many. `600s`: seconds since the start of the run. `10epochs`: every
-    worker has logged so many, `client.log(epoch=finished)`; the launcher knows of no epochs but those.
+    """A rule that stops the run after a number of seconds, clocks or epochs.
+
+    Every worker must reach a clock or epoch limit. Epochs count only if the script reports them with
+    `client.log(epoch=finished)`.
     """
 
     amount: float
     unit: str
 
     def share(self, progress: Progress) -> float:
-        """How much of it is done, 0 to 1."""
+        """Return the fraction of the limit reached so far, from 0 to 1."""
         done = {
             "s": progress.seconds,
             "clocks": min(progress.clocks, default=0),
@@ -70,7 +72,7 @@ class StopAfter:
 
 @dataclass(frozen=True)
 class StopWhen:
-    """`val_acc>=0.97`: as soon as one worker logs such a value."""
+    """A rule that stops the run as soon as any worker logs a value that meets a condition, such as `val_acc>=0.97`."""
 
     name: str
     sign: str
@@ -84,16 +86,16 @@ class StopWhen:
 
 
 class Patience:
-    """`val_loss:5`: five reports in a row, of whichever workers, brought nothing better than the best before them.
+    """An early-stopping rule that fires after N consecutive values of a metric, from any worker, fail to improve.
 
-    Lower is better when the name holds "loss" or "err"; else higher is.
+    Lower is better if the metric's name contains "loss" or "err"; otherwise higher is better.
     """
 
     def __init__(self, name: str, reports: int) -> None:
         self.name, self.reports = name, reports
         self.sign = -1.0 if any(part in name.lower() for part in _LOWER_IS_BETTER) else 1.0
         self.best = float("-inf")
-        self.since = 0  # reports without a better one
+        self.since = 0  # reports since the last improvement
 
     def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None:
         for report in reports:
@@ -102,34 +104,32 @@ class Patience:
                 self.best, self.since = (self.sign * report.value, 0) if better else (self.best, self.since + 1)
                 if self.since >= self.reports:
                     best = self.sign * self.best
-                    return (
-                        f"--patience {self.name}:{self.reports}: {self.since} reports brought none better than {best:g}"
-                    )
+                    return f"--patience {self.name}:{self.reports}: no improvement on {best:g} in {self.since} reports"
         return None
 
 
 def stop_after(text: str) -> StopAfter:
-    """Raises: ConfigError."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)(epochs?|clocks?|s)", text.replace(" ", ""))
-    unit = {"epoch": "epochs", "clock": "clocks"}.get(found[2], found[2]) if found else ""
-    if found is None or not float(found[1]) > 0 or (unit != "s" and "." in found[1]):
+    """Parse a `--stop-after` value such as `5000clocks`. Raise ConfigError if it is malformed."""
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)(epochs?|clocks?|s)", text.replace(" ", ""))
+    unit = {"epoch": "epochs", "clock": "clocks"}.get(match[2], match[2]) if match else ""
+    if match is None or not float(match[1]) > 0 or (unit != "s" and "." in match[1]):
         raise ConfigError(f"--stop-after: expected 10epochs, 5000clocks or 600s, got {text!r}")
-    return StopAfter(float(found[1]), unit)
+    return StopAfter(float(match[1]), unit)
 
 
 def stop_when(text: str) -> StopWhen:
-    """Raises: ConfigError."""
-    found = re.fullmatch(r"([^<>=\s]+)\s*(>=|<=|>|<)\s*(\S+)", text.strip())
+    """Parse a `--stop-when` value such as `val_acc>=0.97`. Raise ConfigError if it is malformed."""
+    match = re.fullmatch(r"([^<>=\s]+)\s*(>=|<=|>|<)\s*(\S+)", text.strip())
     try:
-        if found is not None:
-            return StopWhen(found[1], found[2], float(found[3]))
+        if match is not None:
+            return StopWhen(match[1], match[2], float(match[3]))
     except ValueError:
         pass
     raise ConfigError(f"--stop-when: expected NAME>=NUMBER with >=, <=, > or <, such as 'val_acc>=0.97', got {text!r}")
 
 
 def patience(text: str) -> Patience:
-    """Raises: ConfigError."""
+    """Parse a `--patience` value such as `val_loss:5`. Raise ConfigError if it is malformed."""
     name, _, reports = text.rpartition(":")
     if not name or not reports.isdecimal() or int(reports) < 1:
         raise ConfigError(f"--patience: expected NAME:REPORTS, such as val_loss:5, got {text!r}")
@@ -137,15 +137,15 @@ def patience(text: str) -> Patience:
 
 
 def progress(status: Mapping[str, Any], seconds: float) -> Progress:
-    """Of a status as `ControlServer.status` gives it."""
-    left = [worker for worker in status["workers"] if worker["state"] != "lost"]
-    live = [worker for worker in left if worker["state"] != "done"] or left  # when all are done, as far as they came
+    """Extract the run's progress from the result of `ControlServer.status`."""
+    surviving = [worker for worker in status["workers"] if worker["state"] != "lost"]
+    live = [worker for worker in surviving if worker["state"] != "done"] or surviving
     epochs = [float(worker["logged"].get(EPOCH, 0.0)) for worker in live]
     return Progress(seconds, [int(worker["clock"]) for worker in live], epochs)
 
 
 def reports(logs: Iterable[Logged], began: float) -> list[Report]:
-    """Each logged value by itself. began: time.monotonic() at the start of the run."""
+    """Flatten `client.log` calls into one report per value, timed relative to the run's monotonic start time."""
     return [
         Report(logged.at - began, logged.rank, logged.clock, name, value)
         for logged in logs

@@ -156,7 +156,7 @@ def test_psctl_run_outlives_a_pod(lab: Cluster) -> None:
 def test_what_keeps_pods_from_starting_is_one_line(lab: Cluster, engine_args: str, why: str) -> None:
     with psctl_run(lab, engine_args) as run:
         said, _ = run.communicate(timeout=TIMEOUT_S)
-    start = "psctl run: --on kubernetes: expected 2 places that reach this machine, got: "
+    start = "psctl run: --on kubernetes: Only 0 of 2 tasks connected to this machine: "
     assert run.returncode == 2 and re.fullmatch(f"{start}{why}\n", said), said
 
 

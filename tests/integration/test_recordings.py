@@ -144,7 +144,7 @@ def test_the_command_compares_and_saves(tape: Path, tmp_path: Path, capsys: pyte
     for name, value in values.items():
         np.testing.assert_array_equal(saved[name], value, strict=True)
     assert psctl(str(tape), "--lr", "0.01") == 0
-    assert "not equal, as other options make it" in capsys.readouterr().out
+    assert "not equal (expected with overrides)" in capsys.readouterr().out
 
 
 def test_the_command_tells_a_difference_from_an_early_end(tape: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -159,7 +159,7 @@ def test_the_command_tells_a_difference_from_an_early_end(tape: Path, capsys: py
     assert "checksum recorded 00000007, replayed " in capsys.readouterr().out
     path.write_bytes(cut)
     assert psctl(str(tape)) == 0
-    assert f"ends at record {len(ends) - 1}; the rest is missing" in capsys.readouterr().out
+    assert f"recording truncated after record {len(ends) - 1} (" in capsys.readouterr().out
     path.write_bytes(cut[:-1] + b"?")
     assert psctl(str(tape)) == 1
     assert capsys.readouterr().err.startswith(f"psctl replay: {path}: entry {len(ends) - 1}, before byte ")

@@ -164,7 +164,7 @@ def test_failed_cell_does_not_affect_others(tmp_path: Path) -> None:
     result = sweep(tmp_path, FILE.replace("clocks = [12]", "clocks = [12, 13]"), script=script)
     assert result.returncode == 1
     assert "bsp, clocks=13, seed 1: failed: " in result.stderr and "unlucky" in result.stderr
-    assert "4 of 8 cells have failed" in result.stderr
+    assert "4 of 8 cells failed" in result.stderr
     assert sum(outcome(folder)["exit_code"] == 0 for folder in cells(tmp_path).values()) == 4
 
 

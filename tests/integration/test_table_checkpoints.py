@@ -87,7 +87,7 @@ def test_a_change_takes_an_older_export_to_the_newer_one(tmp_path: Path, capsys:
     order = np.argsort(ids)
     assert_same({"t.ids": ids[order], "t.rows": rows[order], "w": change["w"]}, new)
     code, _, err = psctl(capsys, "checkpoints", place, "--since", "1")
-    assert code == 2 and "--since: expected --export FILE beside it" in err
+    assert code == 2 and "--since: This option requires --export FILE" in err
 
 
 def fleeting(client: ps.Client) -> None:

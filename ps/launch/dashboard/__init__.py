@@ -1,1 +1,1 @@
-"""The page of a run, and its metrics for Prometheus, served by the process of its controller."""
+"""The live web dashboard and Prometheus endpoint of a run, served by the controller's process."""

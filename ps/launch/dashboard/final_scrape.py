@@ -1,5 +1,7 @@
-"""Prometheus looks now and then only. A run that it follows ends once it has read how: who is on call must not have to
-guess whether a controller without an answer is done, or dead."""
+"""Delays the controller's exit until Prometheus has scraped the run's final state.
+
+Without that scrape, monitoring could not distinguish a finished run from a crashed controller.
+"""
 
 from __future__ import annotations
 
@@ -10,33 +12,33 @@ import time
 from ps.launch.job.terminal import write
 from ps.web.http import Request
 
-HEADER = "x-prometheus-scrape-timeout-seconds"  # in every scrape, also by others than Prometheus itself
-EVERY_S = 65.0  # it looks once a minute where nobody has told it otherwise
-GRACE_S = 15.0  # schedulers kill who has not ended half a minute after their SIGTERM
+HEADER = "x-prometheus-scrape-timeout-seconds"  # sent by Prometheus and compatible scrapers
+EVERY_S = 65.0  # slightly above Prometheus's default scrape interval of one minute
+GRACE_S = 15.0  # wait limit after a signal; schedulers typically send SIGKILL 30 s after SIGTERM
 QUIET_S = 2.0
 
 
 class Scrapes:
-    """Of one run. Its own thread waits at the end, that of the HTTP server tells of each."""
+    """Tracker of Prometheus scrapes. The HTTP thread records them, and the main thread waits for the final one."""
 
     def __init__(self) -> None:
-        self._last = float("-inf")
-        self._is_over = False
-        self._told_end = threading.Event()
+        self._last_scrape_at = float("-inf")
+        self._run_ended = False
+        self._final_scraped = threading.Event()
 
     def take(self, request: Request) -> None:
-        """Somebody asks for the metrics."""
+        """Record a request for /metrics if it came from a scraper."""
         if HEADER in request.headers:
-            self._last = time.monotonic()
-            if self._is_over:
-                self._told_end.set()
+            self._last_scrape_at = time.monotonic()
+            if self._run_ended:
+                self._final_scraped.set()
 
     def let_end_be_seen(self, was_interrupted: bool) -> None:
-        """Until the next scrape, where there were some."""
-        self._is_over = True
-        left_s = self._last + EVERY_S - time.monotonic()
+        """Block until the next scrape or a timeout. Return immediately if the run was not scraped recently."""
+        self._run_ended = True
+        remaining_s = self._last_scrape_at + EVERY_S - time.monotonic()
         if was_interrupted:
-            left_s = min(left_s, GRACE_S)
-        if left_s > 0 and not self._told_end.wait(min(left_s, QUIET_S)):
-            write(sys.stderr, "ps: waiting until Prometheus has read how the run ended (Ctrl-C: ends at once)")
-            self._told_end.wait(left_s - QUIET_S)
+            remaining_s = min(remaining_s, GRACE_S)
+        if remaining_s > 0 and not self._final_scraped.wait(min(remaining_s, QUIET_S)):
+            write(sys.stderr, "ps: Waiting for Prometheus to scrape the final state. Press Ctrl-C to exit now.")
+            self._final_scraped.wait(remaining_s - QUIET_S)

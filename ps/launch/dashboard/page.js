@@ -1,120 +1,120 @@
-// Asks the controller every second. All text that comes from a run is set as text, never as HTML.
+// Polls the controller and renders the dashboard. Strings from a run are always inserted as text, never as HTML.
 
-import { Chart, duration, short } from "./charts.js";
+import { Chart, formatDuration, formatNumber } from "./charts.js";
 import { draw } from "./map.js";
 
-const NOW_MS = 1000, COURSES_MS = 3000, WINDOW_S = 6, MB = 1e6;
+const STATUS_POLL_MS = 1000, SERIES_POLL_MS = 3000, WINDOW_S = 6, MB = 1e6;
 const find = (id) => document.getElementById(id);
 const charts = new Map();
-let seen = []; // the last answers: rates are taken between the first and the last of them
-let courses = {}, told = "", failures = 0; // told: the newest event that is shown
+let samples = [];  // recent responses; rates are computed between the oldest and the newest
+let series = {}, newestShownEvent = "", failures = 0;
 
-async function ask(path) {
+async function fetchJson(path) {
   const reply = await fetch(path, { signal: AbortSignal.timeout(5000) });
   if (!reply.ok) throw new Error(await reply.text());
   return reply.json();
 }
 
-// Rows: [state, text of each cell]. Only what is new is changed: a thousand rows made anew take more than a second.
-function fill(table, rows) {
+// Update a table in place from rows of [state, ...cell texts]. Rebuilding 1,000 rows would take over a second.
+function updateTable(table, rows) {
   const body = table.tBodies[0], head = table.tHead.rows[0].cells;
   while (body.rows.length > rows.length) body.deleteRow(-1);
   rows.forEach(([state, ...texts], number) => {
     const row = body.rows[number] ?? body.insertRow();
     row.className = state;
-    texts.forEach((text, place) => {
-      const cell = row.cells[place] ?? row.insertCell();
-      cell.className = head[place].className;
+    texts.forEach((text, column) => {
+      const cell = row.cells[column] ?? row.insertCell();
+      cell.className = head[column].className;
       if (cell.textContent !== text) cell.textContent = text;
     });
   });
   return body.rows;
 }
 
-// What `value` has grown by in a second, of the worker or server with this number.
+// Return the per-second increase of `value` for the worker or server with this number.
 function rate(kind, number, value) {
-  const [first, last] = [seen[0], seen.at(-1)], span = last.seconds - first.seconds;
-  const [before, now] = [first, last].map((one) => one.by[kind].get(number));
+  const [first, last] = [samples[0], samples.at(-1)], span = last.seconds - first.seconds;
+  const [before, now] = [first, last].map((snapshot) => snapshot.by[kind].get(number));
   return span > 0 && before && now ? Math.max(value(now) - value(before), 0) / span : NaN;
 }
 
 function waits() {
-  const [first, last] = [seen[0], seen.at(-1)], span = last.seconds - first.seconds;
-  const before = new Map(first.waits.map(([worker, whom, seconds]) => [`${worker} ${whom}`, seconds]));
-  const found = new Map();
-  for (const [worker, whom, seconds] of last.waits) {
-    const share = span > 0 ? (seconds - (before.get(`${worker} ${whom}`) ?? 0)) / span : 0;
-    if (share > 0) found.set(`${worker} ${whom}`, [worker, whom, Math.min(share, 1)]);
+  const [first, last] = [samples[0], samples.at(-1)], span = last.seconds - first.seconds;
+  const before = new Map(first.waits.map(([worker, blocker, seconds]) => [`${worker} ${blocker}`, seconds]));
+  const edges = new Map();
+  for (const [worker, blocker, seconds] of last.waits) {
+    const share = span > 0 ? (seconds - (before.get(`${worker} ${blocker}`) ?? 0)) / span : 0;
+    if (share > 0) edges.set(`${worker} ${blocker}`, [worker, blocker, Math.min(share, 1)]);
   }
-  for (const { rank, waits_for: whom } of last.workers) {
-    if (whom >= 0) found.set(`${rank} ${whom}`, [rank, whom, 1]); // it has said so itself, and waits still
+  for (const { rank, waits_for: blocker } of last.workers) {
+    if (blocker >= 0) edges.set(`${rank} ${blocker}`, [rank, blocker, 1]);  // the worker reports that it is blocked now
   }
-  return [...found.values()].filter(([worker, whom]) => worker !== whom).sort((a, b) => b[2] - a[2]);
+  return [...edges.values()].filter(([worker, blocker]) => worker !== blocker).sort((a, b) => b[2] - a[2]);
 }
 
 function showWorkers(now, waiting) {
-  const most = Math.max(1, ...now.workers.map((one) => one.clock)), longest = new Map();
-  for (const [worker, whom, share] of waiting) {
-    if (share >= 0.02 && !longest.has(worker)) longest.set(worker, `for ${whom}, ${Math.round(100 * share)} %`);
+  const maxClock = Math.max(1, ...now.workers.map((worker) => worker.clock)), longest = new Map();
+  for (const [worker, blocker, share] of waiting) {
+    if (share >= 0.02 && !longest.has(worker)) longest.set(worker, `for ${blocker}, ${Math.round(100 * share)} %`);
   }
-  const rows = fill(find("workers"), now.workers.map((one) => {
-    const of = (value) => short(rate("workers", one.rank, value));
+  const rows = updateTable(find("workers"), now.workers.map((worker) => {
+    const formatRate = (value) => formatNumber(rate("workers", worker.rank, value));
     return [
-      one.state, String(one.rank), String(one.clock), one.state,
-      one.state === "running" ? of((item) => item.clock) : one.state, longest.get(one.rank) ?? "",
-      of((item) => item.pushed / MB), of((item) => item.pulled / MB), one.host,
+      worker.state, String(worker.rank), String(worker.clock), worker.state,
+      worker.state === "running" ? formatRate((item) => item.clock) : worker.state, longest.get(worker.rank) ?? "",
+      formatRate((item) => item.pushed / MB), formatRate((item) => item.pulled / MB), worker.host,
     ];
   }));
-  now.workers.forEach((one, number) => rows[number].cells[1].style.setProperty("--share", one.clock / most));
+  now.workers.forEach((worker, number) => rows[number].cells[1].style.setProperty("--share", worker.clock / maxClock));
 }
 
 function showServers(now) {
-  fill(find("servers"), now.servers.map((one) => {
-    const of = (value) => short(rate("servers", one.shard, value));
+  updateTable(find("servers"), now.servers.map((server) => {
+    const formatRate = (value) => formatNumber(rate("servers", server.shard, value));
     return [
-      one.state, String(one.shard), one.follower ? `${one.state}, follower ${one.follower}` : one.state,
-      of((item) => item.commits), one.staleness === null ? "-" : short(one.staleness),
-      of((item) => item.received / MB), of((item) => item.sent / MB), one.host,
+      server.state, String(server.shard), server.follower ? `${server.state}, follower ${server.follower}` : server.state,
+      formatRate((item) => item.commits), server.staleness === null ? "-" : formatNumber(server.staleness),
+      formatRate((item) => item.received / MB), formatRate((item) => item.sent / MB), server.host,
     ];
   }));
 }
 
 function showEvents(events) {
   const newest = String(events.at(-1));
-  if (newest === told) return;
-  told = newest;
+  if (newest === newestShownEvent) return;
+  newestShownEvent = newest;
   const items = [...events].reverse().map(([at, text]) => {
     const item = document.createElement("li"), time = document.createElement("time");
     time.textContent = new Date(at * 1000).toLocaleTimeString();
-    const words = document.createElement("span");
-    words.textContent = text;
-    item.append(time, words);
+    const message = document.createElement("span");
+    message.textContent = text;
+    item.append(time, message);
     return item;
   });
   find("events").replaceChildren(...items);
 }
 
 function showState(now) {
-  const state = find("state"), why = now.outcome ?? now.stopped;
-  const over = typeof why === "string";
-  state.ariaLive = over ? "polite" : "off"; // who has it read aloud hears of the end, not of each second
+  const state = find("state"), reason = now.outcome ?? now.stopped;
+  const over = typeof reason === "string";
+  state.ariaLive = over ? "polite" : "off";  // screen readers announce the outcome, but not every refresh
   state.className = now.failed ? "bad" : over ? "over" : "";
-  const clocks = now.workers.filter((one) => one.state !== "lost").map((one) => one.clock);
-  const span = clocks.length ? `clocks ${Math.min(...clocks)} to ${Math.max(...clocks)}` : "no worker yet";
-  const end = over ? `: ${now.failed ? "failed" : "over"}: ${why.split("\n")[0]}` : "";
-  state.textContent = `${duration(now.seconds)}, ${span}${end}`;
+  const clocks = now.workers.filter((worker) => worker.state !== "lost").map((worker) => worker.clock);
+  const span = clocks.length ? `clocks ${Math.min(...clocks)} to ${Math.max(...clocks)}` : "no workers yet";
+  const end = over ? `: ${now.failed ? "failed" : "ended"}: ${reason.split("\n")[0]}` : "";
+  state.textContent = `${formatDuration(now.seconds)}, ${span}${end}`;
   find("share").hidden = now.share === null;
   find("share").value = now.share ?? 0;
 }
 
 function show(now) {
-  if (seen.length && (now.name !== seen[0].name || now.seconds < seen.at(-1).seconds)) seen = []; // it has begun anew
+  if (samples.length && (now.name !== samples[0].name || now.seconds < samples.at(-1).seconds)) samples = [];  // restarted
   now.by = {
-    workers: new Map(now.workers.map((one) => [one.rank, one])),
-    servers: new Map(now.servers.map((one) => [one.shard, one])),
+    workers: new Map(now.workers.map((worker) => [worker.rank, worker])),
+    servers: new Map(now.servers.map((server) => [server.shard, server])),
   };
-  seen.push(now);
-  while (seen.length > 2 && now.seconds - seen[1].seconds >= WINDOW_S) seen.shift();
+  samples.push(now);
+  while (samples.length > 2 && now.seconds - samples[1].seconds >= WINDOW_S) samples.shift();
   const title = [now.script || "psctl controller", ...(now.args ?? [])].join(" ");
   find("script").textContent = title;
   document.title = `${title} - ps`;
@@ -127,34 +127,34 @@ function show(now) {
   draw(find("map"), now.workers, now.servers, waiting);
 }
 
-function showCourses() {
+function showCharts() {
   const axis = Number(document.querySelector("input[name=axis]:checked").value), box = find("curves");
-  for (const [name, rows] of Object.entries(courses)) {
+  for (const [name, rows] of Object.entries(series)) {
     if (!charts.has(name)) {
       if (!charts.size) box.replaceChildren();
       charts.set(name, new Chart(name));
     }
-    box.append(charts.get(name).figure); // in the order in which they came, ours last
+    box.append(charts.get(name).figure);  // keep the server's order: script metrics, then system metrics
     charts.get(name).show(rows, axis);
   }
 }
 
-async function again(work, after) {
+async function poll(refresh, intervalMs) {
   if (!document.hidden) {
     try {
-      await work();
+      await refresh();
       failures = 0;
     } catch (error) {
       failures += 1;
-      if (failures > 2 && seen.at(-1)?.outcome === undefined) {
+      if (failures > 2 && samples.at(-1)?.outcome === undefined) {
         find("state").className = "bad";
-        find("state").textContent = `No answer: the run has ended, or its controller is gone. ${error.message}`;
+        find("state").textContent = `Disconnected: the run ended or its controller is unreachable. ${error.message}`;
       }
     }
   }
-  setTimeout(again, after, work, after);
+  setTimeout(poll, intervalMs, refresh, intervalMs);
 }
 
-for (const input of document.querySelectorAll("input[name=axis]")) input.addEventListener("change", showCourses);
-again(async () => show(await ask("now")), NOW_MS);
-again(async () => { courses = await ask("courses"); showCourses(); }, COURSES_MS);
+for (const input of document.querySelectorAll("input[name=axis]")) input.addEventListener("change", showCharts);
+poll(async () => show(await fetchJson("now")), STATUS_POLL_MS);
+poll(async () => { series = await fetchJson("courses"); showCharts(); }, SERIES_POLL_MS);

@@ -1,4 +1,4 @@
-"""The state of a run, as Prometheus reads it. What its processes have measured stands beside it."""
+"""Conversion of a run's status and per-process metrics into Prometheus metric families."""
 
 from __future__ import annotations
 
@@ -15,85 +15,97 @@ SERVERS = WORKERS
 FOLLOWERS = ("expected", "filling", "ready")
 
 
-def families(board: Board) -> Iterator[Metric]:
-    """All of one scrape."""
-    status = board.status
+def families(dashboard: Board) -> Iterator[Metric]:
+    """Yield all metric families for one scrape."""
+    status = dashboard.status
     if not status:
         return
-    info = GaugeMetricFamily("ps_info", "1, with the release of the controller.", labels=["release"])
+    info = GaugeMetricFamily("ps_info", "Always 1; the label holds the controller's version.", labels=["release"])
     info.add_metric([status["release"]], 1)
     yield info
-    yield _gauge("ps_run_seconds", "Since the start of the run.", board.seconds)
-    yield _gauge("ps_ended", "1: the job is over.", status["stopped"] is not None)
-    yield _gauge("ps_failed", "1: the run has failed.", board.has_failed)
-    yield _states("ps_workers", "Workers by state.", [one["state"] for one in status["workers"]], WORKERS)
-    yield _states("ps_servers", "Servers by state.", [one["state"] for one in status["servers"]], SERVERS)
-    yield from _of_followers(board)
-    yield from _of_workers(board)
-    yield from _of_checkpoints(board)
+    yield _gauge("ps_run_seconds", "Seconds since the start of the run.", dashboard.seconds)
+    yield _gauge("ps_ended", "1 if the job has ended.", status["stopped"] is not None)
+    yield _gauge("ps_failed", "1 if the run has failed.", dashboard.has_failed)
+    yield _state_gauge("ps_workers", "Workers by state.", [worker["state"] for worker in status["workers"]], WORKERS)
+    yield _state_gauge("ps_servers", "Servers by state.", [server["state"] for server in status["servers"]], SERVERS)
+    yield from _follower_metrics(dashboard)
+    yield from _worker_metrics(dashboard)
+    yield from _checkpoint_metrics(dashboard)
     replaced = sum(event.startswith("server ") for event in status["events"])  # and not: no state can be written
-    yield _counter("ps_servers_replaced", "Lost servers that the run has outlived.", replaced)
+    yield _counter("ps_servers_replaced", "Server failures that the run has survived.", replaced)
     yield _counter("ps_refused_peers", "Processes that could not join.", status["refused"])
-    yield _counter("ps_rejected_frames", "Messages to the controller that did not hold.", status["rejected"])
-    yield _counter("ps_dropped_logs", "Calls of client.log that nobody took in time.", status["dropped_logs"])
-    yield from measured(board.seen())
+    yield _counter("ps_rejected_frames", "Invalid messages rejected by the controller.", status["rejected"])
+    yield _counter("ps_dropped_logs", "client.log calls dropped because the queue was full.", status["dropped_logs"])
+    yield from measured(dashboard.seen())
 
 
-def _of_followers(board: Board) -> Iterator[Metric]:
-    """Nothing in runs without."""
-    found = {str(one["shard"]): one["follower"] for one in board.status["servers"] if "follower" in one}
-    if found:
-        what = "Followers by state; only ready ones can take over."
-        yield _states("ps_followers", what, list(found.values()), FOLLOWERS)
-        ready = GaugeMetricFamily("ps_server_copied", "1: a follower has all that it has.", labels=["server"])
-        for server, state in found.items():
+def _follower_metrics(dashboard: Board) -> Iterator[Metric]:
+    """Yield the replication metrics, if replication is enabled."""
+    states = {str(entry["shard"]): entry["follower"] for entry in dashboard.status["servers"] if "follower" in entry}
+    if states:
+        description = "Followers by state; only ready ones can take over."
+        yield _state_gauge("ps_followers", description, list(states.values()), FOLLOWERS)
+        ready = GaugeMetricFamily(
+            "ps_server_copied", "1 if the server has a fully synchronized follower.", labels=["server"]
+        )
+        for server, state in states.items():
             ready.add_metric([server], state == "ready")
         yield ready
 
 
-def _of_workers(board: Board) -> Iterator[Metric]:
-    clocks = GaugeMetricFamily("ps_worker_clock", "Finished clocks, as the controller knows.", labels=["worker"])
-    silent = GaugeMetricFamily("ps_worker_silent_seconds", "Since the last sign of life.", labels=["worker"])
-    lost = GaugeMetricFamily("ps_worker_lost", "1: it was lost, and no other has its place.", labels=["worker"])
-    logged = GaugeMetricFamily("ps_logged", "The last value of client.log.", labels=["worker", "name"])
-    for one in board.status["workers"]:
-        worker = str(one["rank"])
-        clocks.add_metric([worker], one["clock"])
-        lost.add_metric([worker], one["state"] == "lost")
-        if one["state"] == "running":
-            silent.add_metric([worker], one["silent_s"])
-        for name, value in one["logged"].items():
-            logged.add_metric([worker, name], value)
+def _worker_metrics(dashboard: Board) -> Iterator[Metric]:
+    clocks = GaugeMetricFamily(
+        "ps_worker_clock", "Completed clocks, as last reported to the controller.", labels=["worker"]
+    )
+    silent = GaugeMetricFamily(
+        "ps_worker_silent_seconds", "Seconds since the worker's last message.", labels=["worker"]
+    )
+    lost = GaugeMetricFamily("ps_worker_lost", "1 if the worker is lost and not yet replaced.", labels=["worker"])
+    logged = GaugeMetricFamily("ps_logged", "Latest value logged with client.log.", labels=["worker", "name"])
+    for worker in dashboard.status["workers"]:
+        rank = str(worker["rank"])
+        clocks.add_metric([rank], worker["clock"])
+        lost.add_metric([rank], worker["state"] == "lost")
+        if worker["state"] == "running":
+            silent.add_metric([rank], worker["silent_s"])
+        for name, value in worker["logged"].items():
+            logged.add_metric([rank, name], value)
     yield from (clocks, silent, lost, logged)
 
 
-def _of_checkpoints(board: Board) -> Iterator[Metric]:
-    """Nothing in runs without."""
-    status, made = board.status, board.status["checkpoint"]
+def _checkpoint_metrics(dashboard: Board) -> Iterator[Metric]:
+    """Yield the checkpoint metrics, if checkpointing is enabled."""
+    status, checkpoint = dashboard.status, dashboard.status["checkpoint"]
     if status["checkpoint_every_s"] is None:
         return
-    if made is not None:
-        yield _gauge("ps_checkpoint_clock", "Of the last checkpoint.", made["clock"])
-        yield _gauge("ps_checkpoint_bytes", "Of the last checkpoint.", made["bytes"])
+    if checkpoint is not None:
+        yield _gauge("ps_checkpoint_clock", "Clock of the latest checkpoint.", checkpoint["clock"])
+        yield _gauge("ps_checkpoint_bytes", "Size in bytes of the latest checkpoint.", checkpoint["bytes"])
     if status["checkpoint_every_s"]:
-        about = "From one to the next, as --checkpoint-every says; not where it counts clocks."
-        yield _gauge("ps_checkpoint_every_seconds", about, status["checkpoint_every_s"])
-    age_s = board.seconds if board.checkpoint_age_s is None else board.checkpoint_age_s
-    yield _gauge("ps_checkpoint_age_seconds", "Since the last checkpoint, or the start of the run.", age_s)
-    yield _gauge("ps_checkpoint_failing", "1: the last one could not be made.", bool(board.status["checkpoint_error"]))
+        description = "Configured checkpoint interval in seconds. Absent if the interval is set in clocks."
+        yield _gauge("ps_checkpoint_every_seconds", description, status["checkpoint_every_s"])
+    age_s = dashboard.seconds if dashboard.checkpoint_age_s is None else dashboard.checkpoint_age_s
+    yield _gauge(
+        "ps_checkpoint_age_seconds", "Seconds since the latest checkpoint, or since the start if there is none.", age_s
+    )
+    yield _gauge(
+        "ps_checkpoint_failing",
+        "1 if the latest checkpoint attempt failed.",
+        bool(dashboard.status["checkpoint_error"]),
+    )
 
 
-def _gauge(name: str, what: str, value: float) -> Metric:
-    return GaugeMetricFamily(name, what, value=float(value))
+def _gauge(name: str, description: str, value: float) -> Metric:
+    return GaugeMetricFamily(name, description, value=float(value))
 
 
-def _counter(name: str, what: str, value: int) -> Metric:
-    return CounterMetricFamily(name, what, value=value)
+def _counter(name: str, description: str, value: int) -> Metric:
+    return CounterMetricFamily(name, description, value=value)
 
 
-def _states(name: str, what: str, found: list[str], known: tuple[str, ...]) -> Metric:
-    """States in which nobody is, too: an alert on one that has never been would not see it."""
-    family, counts = GaugeMetricFamily(name, what, labels=["state"]), Counter(found)
-    for state in known:
+def _state_gauge(name: str, description: str, states: list[str], all_states: tuple[str, ...]) -> Metric:
+    """Build a gauge of counts per state. Zero counts are included, so that alerts always have a series."""
+    family, counts = GaugeMetricFamily(name, description, labels=["state"]), Counter(states)
+    for state in all_states:
         family.add_metric([state], counts[state])
     return family

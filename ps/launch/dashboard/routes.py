@@ -1,4 +1,4 @@
-"""The address at which a controller answers: the page, its data, metrics and probes."""
+"""The controller's HTTP routes: dashboard assets and data, Prometheus metrics and health probes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ps.transport.key import Key
 from ps.web.auth import LINK_S, Guard, link
 from ps.web.http import HttpServer, Reply, Request, probed, said
 
-HANGS_S = 30.0  # the launcher looks several times a second
+HANGS_S = 30.0  # probes fail if the launcher has not polled for this long; it normally polls several times per second
 JSON = "application/json"
 FILES = {
     "/": ("index.html", "text/html; charset=utf-8"),
@@ -34,7 +34,7 @@ FILES = {
 
 @dataclass(frozen=True)
 class Page:
-    """A board that is asked at HOST:PORT."""
+    """A running dashboard: its state, listen address and optional key."""
 
     board: Board
     address: str
@@ -42,70 +42,77 @@ class Page:
 
     @property
     def dialled(self) -> str:
-        """By others."""
+        """The HOST:PORT at which other machines reach the dashboard."""
         host, port = split_address("http", self.address)
         return f"{socket.gethostname()}:{port}" if is_every_address(host) else self.address
 
     def words(self) -> list[str]:
-        """For who has started it. Each link ends its line: terminals take what follows it for a part of it."""
-        once = "" if self.key is None else f" (opens once, within {LINK_S // 60} minutes)"
+        """Return the startup lines with the dashboard and metrics URLs.
+
+        Each URL ends its line, because terminals would treat trailing punctuation as part of the link.
+        """
+        expiry = "" if self.key is None else f" (single-use link, valid for {LINK_S // 60} minutes)"
         return [
-            f"page{once}: {link(self.dialled, self.key)}",
-            f"metrics for Prometheus: http://{self.dialled}/metrics",
+            f"Dashboard{expiry}: {link(self.dialled, self.key)}",
+            f"Prometheus metrics: http://{self.dialled}/metrics",
         ]
 
     def open(self) -> None:
-        """In a browser, where there is a screen: others have the link."""
+        """Open the dashboard in a browser if a display is available."""
         if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
-            quiet = subprocess.DEVNULL
+            devnull = subprocess.DEVNULL
             command = [sys.executable, "-m", "webbrowser", link(self.address, self.key)]
-            subprocess.Popen(command, stdin=quiet, stdout=quiet, stderr=quiet, start_new_session=True)
+            subprocess.Popen(command, stdin=devnull, stdout=devnull, stderr=devnull, start_new_session=True)
 
 
 @contextmanager
 def on_show(address: str | None, key: Key | None) -> Iterator[Page | None]:
-    """As long as the context lasts; nothing without an address. Raises: ConfigError naming --http."""
+    """Serve the dashboard for the duration of the context, or yield None if `address` is None.
+
+    Raises:
+        ConfigError: The address cannot be bound.
+    """
     if address is None:
         yield None
         return
-    board, guard, scrapes = Board(), Guard(key), Scrapes()
+    state, guard, scrapes = Board(), Guard(key), Scrapes()
 
-    def answer_one(request: Request) -> Reply:
-        reply = answer(board, guard, request)
+    def handle(request: Request) -> Reply:
+        reply = answer(state, guard, request)
         if request.path == "/metrics" and reply.status == HTTPStatus.OK:
             scrapes.take(request)
         return reply
 
-    server = HttpServer(address, answer_one)
+    server = HttpServer(address, handle)
     try:
-        yield Page(board, server.address, key)
-        if board.is_over:
-            with suppress(KeyboardInterrupt):  # it ends the waits, and nothing else
-                board.let_end_be_seen()
-                scrapes.let_end_be_seen(board.was_interrupted)
+        yield Page(state, server.address, key)
+        if state.is_over:
+            with suppress(KeyboardInterrupt):  # Ctrl-C skips the waits without changing the exit code
+                state.let_end_be_seen()
+                scrapes.let_end_be_seen(state.was_interrupted)
     finally:
         server.close()
 
 
-def answer(board: Board, guard: Guard, request: Request) -> Reply:
-    """To one request."""
+def answer(state: Board, guard: Guard, request: Request) -> Reply:
+    """Route one HTTP request. All paths except the health probes require authorization."""
     if request.path in ("/alive", "/ready"):
-        idle_s = board.idle_s
+        idle_s = state.idle_s
         return probed(f"idle for {idle_s:.0f} s" if idle_s > HANGS_S else "")
     if (reply := guard.opened(request) or guard.refusal(request)) is not None:
         return reply
     match request.path:
         case "/metrics":
-            from ps.launch.dashboard.prometheus import families  # late: only who is asked needs it
+            from ps.launch.dashboard.prometheus import families  # imported lazily: only scraped runs need it
             from ps.web.exposition import KIND, text
 
-            return Reply(text(families(board)), KIND)
+            return Reply(text(families(state)), KIND)
         case "/now":
-            return Reply(json_text(board.now()).encode(), JSON)
+            return Reply(json_text(state.now()).encode(), JSON)
         case "/courses":
-            return Reply(json_text(board.courses()).encode(), JSON)
+            return Reply(json_text(state.courses()).encode(), JSON)
         case path if path in FILES:
-            name, kind = FILES[path]
-            return Reply(files(__package__).joinpath(name).read_bytes(), kind)
+            name, content_type = FILES[path]
+            return Reply(files(__package__).joinpath(name).read_bytes(), content_type)
         case _:
-            return said("expected /, /metrics, /alive or /ready", HTTPStatus.NOT_FOUND)
+            return said("Not found. Try /, /metrics, /alive or /ready.", HTTPStatus.NOT_FOUND)

@@ -1,4 +1,4 @@
-"""How values went over a whole run, in a bounded number of points."""
+"""Metric time series that cover a whole run in bounded memory by downsampling."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import math
 from dataclasses import dataclass, field
 
 POINTS_MAX = 400
-SPAN_S = 0.25  # of a point, at first
+SPAN_S = 0.25  # initial bucket width
 
 
 @dataclass(slots=True)
 class Point:
-    """The values of one span of time, of all workers."""
+    """Aggregate of the values that all workers logged for one metric in one time bucket."""
 
     start: float  # seconds since the start of the run
-    clock: int  # the last one
+    clock: int  # highest clock in the bucket
     n: int
     sum: float
     min: float
@@ -28,14 +28,14 @@ class Point:
 
 @dataclass(slots=True)
 class Course:
-    """Of one name. When it has all its points, spans double and neighbours become one."""
+    """The time series of one metric. When it is full, the bucket width doubles and adjacent buckets merge."""
 
     span_s: float = SPAN_S
     points: list[Point] = field(default_factory=list)
 
     def add(self, seconds: float, clock: int, value: float) -> None:
-        """Values come by time; one that is late belongs to the last point."""
-        new = Point(self._start(seconds), clock, 1, value, value, value)
+        """Add a value to the series. A value that arrives out of order is counted in the newest bucket."""
+        new = Point(self._bucket_start(seconds), clock, 1, value, value, value)
         if self.points and new.start <= self.points[-1].start:
             self.points[-1].add(new)
             return
@@ -44,15 +44,15 @@ class Course:
             self.span_s *= 2
             old, self.points = self.points, []
             for point in old:
-                point.start = self._start(point.start)
+                point.start = self._bucket_start(point.start)
                 if self.points and point.start == self.points[-1].start:
                     self.points[-1].add(point)
                 else:
                     self.points.append(point)
 
-    def _start(self, seconds: float) -> float:
+    def _bucket_start(self, seconds: float) -> float:
         return math.floor(seconds / self.span_s) * self.span_s
 
     def rows(self) -> list[list[float]]:
-        """[seconds, clock, mean, least, most] of each point."""
-        return [[one.start, one.clock, one.sum / one.n, one.min, one.max] for one in self.points]
+        """Return [seconds, clock, mean, min, max] for each bucket."""
+        return [[point.start, point.clock, point.sum / point.n, point.min, point.max] for point in self.points]

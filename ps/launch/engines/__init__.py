@@ -1,6 +1,6 @@
-"""Machines that others manage: `psctl run --on ENGINE` starts the processes of a run there, and follows them from here.
+"""Launcher backends ("engines") with which `psctl run --on ENGINE` starts processes on remote hosts.
 
-An engine is a command that runs a program on one of its hosts, with its input and output here. All else is the same for
-every engine: `there.py` is that program, `relay.py` stands for it among the children of this machine, `survey.py` asks
-each host beforehand, `placing.py` deals out the processes.
+A backend supplies host names and a command that runs a program on a host with its stdio forwarded. The rest is shared:
+`host_probe` checks each host, `placement` assigns processes to hosts, `remote_exec` runs on the host, and `relay` is
+its local proxy. Backends without stdio forwarding (Kubernetes, Ray, Spark) use the `tunnel_*` modules.
 """

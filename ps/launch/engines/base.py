@@ -1,4 +1,4 @@
-"""What an engine is."""
+"""The launcher backend interface, and parsing of `--hosts` and `--engine-args`."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ THERE = (
     "-P",
     "-m",
     "ps.launch.engines.remote_exec",
-)  # every host has the same Python, at the same place
+)  # assumes the same Python path on every host
 
 
 class Asked(NamedTuple):
-    """What the flags of a run say to its engine."""
+    """The options that configure a launcher backend: `--hosts`, `--engine-args` and the worker count."""
 
     hosts: str | None
     args: str | None
@@ -31,34 +31,44 @@ class Asked(NamedTuple):
 
 
 class Engine(Protocol):
-    """Hosts, and how a program is started there."""
+    """A launcher backend: a list of hosts and a way to start a program on each."""
 
     @property
     def hosts(self) -> Sequence[str]:
-        """By name; one that stands there twice gets twice as many processes."""
+        """The host names. A host that is listed twice gets twice as many processes."""
 
     def command(self, host: str) -> list[str]:
-        """Runs `THERE` on that host. Input, output and exit code are passed on, and nothing else is printed."""
+        """Return a command that runs `remote_exec` on `host`.
+
+        The command must forward stdin, stdout and the exit code, and print nothing of its own.
+        """
 
     def close(self) -> None:
-        """The run is over."""
+        """Release the backend's resources after the run."""
 
 
 def host_of(engine: Engine, number: int) -> str:
-    """Where the worker or server of this number runs: they are dealt out in order, so server i is beside worker i."""
+    """Return the host of a worker or server. Assignment is round-robin, so server i shares a host with worker i."""
     return engine.hosts[number % len(engine.hosts)]
 
 
-def listed(given: str | None, default: str | None = None) -> list[str]:
-    """The hosts of `--hosts`: names with commas between, or a file with one a line, as mpirun has it. default: a file
-    that a scheduler has made. Raises: ConfigError."""
-    if given is None and default is None:
-        raise ConfigError("--hosts: expected the machines for this run, as h1,h2 or a file with one a line; got none")
+def listed(spec: str | None, default: str | None = None) -> list[str]:
+    """Parse `--hosts` into a list with one entry per slot.
+
+    Args:
+        spec: Comma-separated host names, or the path of an mpirun-style hosts file.
+        default: Hosts file provided by a scheduler, used if `spec` is None.
+
+    Raises:
+        ConfigError: No hosts are listed, the file is unreadable, or an entry is malformed.
+    """
+    if spec is None and default is None:
+        raise ConfigError("--hosts: This backend needs a host list. Pass h1,h2 or a file with one host per line.")
     names: list[str] = []
-    text = given or ""
-    if given is None or "/" in given or os.path.isfile(given):
+    text = spec or ""
+    if spec is None or "/" in spec or os.path.isfile(spec):
         try:
-            with open(path := given or default or "", "rb") as file:
+            with open(path := spec or default or "", "rb") as file:
                 raw = file.read()
         except OSError as error:
             raise ConfigError(f"--hosts: expected names or a file, got {path!r} ({error.strerror})") from None
@@ -79,7 +89,7 @@ def listed(given: str | None, default: str | None = None) -> list[str]:
 
 
 def words(flags: str | None) -> list[str]:
-    """Those of `--engine-args`. Raises: ConfigError."""
+    """Split `--engine-args` with shell quoting rules. Raise ConfigError if the quoting is invalid."""
     try:
         return shlex.split(flags or "")
     except ValueError as error:
@@ -87,27 +97,32 @@ def words(flags: str | None) -> list[str]:
 
 
 def check_reached(flag: str, address: str) -> None:
-    """Frameworks would try for minutes, and say much. Raises: ConfigError where nobody answers."""
+    """Raise ConfigError if `address` refuses connections. Ray and Spark would otherwise retry noisily for minutes."""
     host, port = split_address("--engine-args", address)
     try:
         socket.create_connection((host, port), DIAL_S).close()
     except OSError as error:
-        raise ConfigError(f"{flag}: expected a cluster at {address}, got: {error}") from None
+        raise ConfigError(f"{flag}: Cannot connect to the cluster at {address}: {error}") from None
 
 
-def flags_of(text: str | None, known: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of `--engine-args` for an engine that has no command of its own. known: by name, with what holds without
-    them. Raises: ConfigError."""
+def flags_of(text: str | None, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    """Parse `--engine-args` for a backend that defines its own flags.
+
+    `defaults` maps each flag name to its default value; a list default makes the flag repeatable.
+
+    Raises:
+        ConfigError: A flag is unknown or has an invalid value.
+    """
     parser = argparse.ArgumentParser(add_help=False, exit_on_error=False, allow_abbrev=False)
-    for name, default in known.items():
+    for name, default in defaults.items():
         if isinstance(default, list):
             parser.add_argument(f"--{name}", action="append", default=default, dest=name)
         else:
             parser.add_argument(f"--{name}", type=type(default), default=default, dest=name)
     try:
-        found, rest = parser.parse_known_args(words(text))
+        parsed, rest = parser.parse_known_args(words(text))
     except argparse.ArgumentError as error:
         raise ConfigError(f"--engine-args: {error}") from None
     if rest:
-        raise ConfigError(f"--engine-args: expected --{', --'.join(known)}, got {rest[0]!r}")
-    return vars(found)
+        raise ConfigError(f"--engine-args: expected --{', --'.join(defaults)}, got {rest[0]!r}")
+    return vars(parsed)

@@ -1,4 +1,4 @@
-"""Asks every host beforehand: does it answer, has it what the run needs, and where do they reach each other?"""
+"""Pre-launch check of every remote host: connectivity, `ps` version and required files."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from ps.errors import ConfigError
 from ps.launch.engines.base import Engine
 from ps.version import __version__
 
-ANSWER_S = 60.0  # a busy scheduler takes some seconds for a step
-AT_ONCE = 32  # hosts that are asked
+ANSWER_S = 60.0  # a busy scheduler can take many seconds to start a job step
+AT_ONCE = 32  # hosts probed concurrently
 SIOCGIFADDR = 0x8915  # <linux/sockios.h>
 LOOPBACK = "127.0.0.1"
-WORD = 16  # bytes by which a host knows that it has reached this machine, and no other with the same address
+WORD = 16  # length of the token that proves a host reached this machine and not another with the same address
 
 
 @dataclass(frozen=True)
 class Host:
-    """What one has said. address: where the others reach it."""
+    """The probe result for one host. `address` is where the other hosts reach it."""
 
     name: str
     address: str
@@ -36,81 +36,89 @@ class Host:
 
 
 def survey(flag: str, engine: Engine, files: Sequence[str]) -> tuple[str, dict[str, Host]]:
-    """The address at which all hosts reach this machine, and each host by name.
+    """Probe all hosts of a backend in parallel.
 
-    files: what has to be there. Raises: ConfigError naming the host, what was expected, what came.
+    Returns:
+        An address of this machine that every host can reach, and the probe results by host name.
+
+    Raises:
+        ConfigError: A host does not respond, has another `ps` version, lacks one of `files` or cannot connect back.
     """
     names = list(dict.fromkeys(engine.hosts))
-    with _listening() as (port, word), ThreadPoolExecutor(AT_ONCE) as pool:
+    with _serve_token() as (port, token), ThreadPoolExecutor(AT_ONCE) as pool:
         candidates = addresses()
-        asked = json.dumps({"addresses": candidates, "port": port, "word": word, "files": list(files)})
-        answers = list(pool.map(lambda name: _answer(flag, name, engine.command(name), asked), names))
+        request = json.dumps({"addresses": candidates, "port": port, "word": token, "files": list(files)})
+        answers = list(pool.map(lambda name: _probe_host(flag, name, engine.command(name), request), names))
     for name, answer in zip(names, answers, strict=True):
         if answer["version"] != __version__:
             raise ConfigError(
-                f"{flag}: {name}: expected ps {__version__}, as here, got {answer['version']}; install it"
+                f"{flag}: {name}: The host has ps {answer['version']}. Install {__version__} to match this machine."
             )
         if answer["missing"]:
             raise ConfigError(
-                f"{flag}: {name}: expected {answer['missing'][0]}, as on this machine, got nothing there; share the "
-                f"folder between the hosts, or copy it"
+                f"{flag}: {name}: {answer['missing'][0]} does not exist on the host. "
+                "Copy it there or use a shared file system."
             )
-    own = next((one for one in candidates if all(one in answer["reached"] for answer in answers)), None)
-    if own is None:
-        lost = next((name for name, answer in zip(names, answers, strict=True) if not answer["reached"]), names[0])
+    local_address = next(
+        (address for address in candidates if all(address in answer["reached"] for answer in answers)), None
+    )
+    if local_address is None:
+        isolated_host = next(
+            (name for name, answer in zip(names, answers, strict=True) if not answer["reached"]), names[0]
+        )
         tried = ", ".join(candidates[:-1]) or "no address"
         raise ConfigError(
-            f"{flag}: {lost}: expected to reach this machine at one of {tried}, got no connection; open its ports to "
-            f"the hosts, or start the run on one of them"
+            f"{flag}: {isolated_host}: The host cannot connect to this machine (tried {tried}). "
+            "Open this machine's ports to the hosts, or launch from one of them."
         )
     rows = zip(names, answers, strict=True)
-    return own, {name: Host(name, answer["reached"][own], answer["cores"]) for name, answer in rows}
+    return local_address, {name: Host(name, answer["reached"][local_address], answer["cores"]) for name, answer in rows}
 
 
-def _answer(flag: str, name: str, command: list[str], asked: str) -> dict[str, Any]:
-    """What the host says. Raises: ConfigError."""
+def _probe_host(flag: str, name: str, command: list[str], request: str) -> dict[str, Any]:
+    """Send the probe request to one host and return its reply. Raise ConfigError if that fails."""
     try:
-        how: dict[str, Any] = {"capture_output": True, "text": True, "errors": "replace", "timeout": ANSWER_S}
-        done = subprocess.run(command, input=f"{asked}\n", **how)
+        run_args: dict[str, Any] = {"capture_output": True, "text": True, "errors": "replace", "timeout": ANSWER_S}
+        result = subprocess.run(command, input=f"{request}\n", **run_args)
     except FileNotFoundError:
-        raise ConfigError(f"{flag}: expected the command {command[0]} on this machine, got none; install it") from None
+        raise ConfigError(f"{flag}: Command {command[0]} not found. Install it on this machine.") from None
     except subprocess.TimeoutExpired:
-        raise ConfigError(f"{flag}: {name}: expected an answer within {ANSWER_S:g} s, got none") from None
+        raise ConfigError(f"{flag}: {name}: The host did not respond within {ANSWER_S:g} s.") from None
     with suppress(ValueError, IndexError):
-        found = json.loads(done.stdout.splitlines()[-1])
-        if isinstance(found, dict):
-            return found
-    said = [line for line in (done.stdout + done.stderr).splitlines() if line.strip()]
-    why = said[-1].strip() if said else f"no word, and exit code {done.returncode}"
-    raise ConfigError(f"{flag}: {name}: expected ps to start there as here, got: {why}")
+        reply = json.loads(result.stdout.splitlines()[-1])
+        if isinstance(reply, dict):
+            return reply
+    output = [line for line in (result.stdout + result.stderr).splitlines() if line.strip()]
+    reason = output[-1].strip() if output else f"no output, exit code {result.returncode}"
+    raise ConfigError(f"{flag}: {name}: Could not start ps on the host: {reason}")
 
 
 @contextmanager
-def _listening() -> Iterator[tuple[int, str]]:
-    """Says a word that nobody else knows to whoever dials, meanwhile."""
-    word = secrets.token_hex(WORD // 2)
-    with socket.create_server(("", 0)) as door:
+def _serve_token() -> Iterator[tuple[int, str]]:
+    """Listen on a free port, send a random token to every connection, and yield (port, token)."""
+    token = secrets.token_hex(WORD // 2)
+    with socket.create_server(("", 0)) as listener:
 
         def greet() -> None:
-            with suppress(OSError):  # it is closed
+            with suppress(OSError):  # the listener was closed
                 while True:
-                    with door.accept()[0] as link:
-                        link.sendall(word.encode())
+                    with listener.accept()[0] as connection:
+                        connection.sendall(token.encode())
 
         threading.Thread(target=greet, daemon=True).start()
         try:
-            yield door.getsockname()[1], word
+            yield listener.getsockname()[1], token
         finally:
             with suppress(OSError):
-                door.shutdown(socket.SHUT_RDWR)  # ends the accept
+                listener.shutdown(socket.SHUT_RDWR)  # unblocks `accept`
 
 
 def addresses() -> list[str]:
-    """Those of this machine's cards, and the one that only itself reaches."""
-    found = []
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        for _, card in socket.if_nameindex():
-            with suppress(OSError):  # it has none
-                answer = fcntl.ioctl(any_socket.fileno(), SIOCGIFADDR, struct.pack("256s", card.encode()[:15]))
-                found.append(socket.inet_ntoa(answer[20:24]))
-    return [*(address for address in found if not address.startswith("127.")), LOOPBACK]
+    """Return the IPv4 addresses of this machine's network interfaces, with loopback last."""
+    assigned = []
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        for _, interface in socket.if_nameindex():
+            with suppress(OSError):  # the interface has no IPv4 address
+                answer = fcntl.ioctl(sock.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
+                assigned.append(socket.inet_ntoa(answer[20:24]))
+    return [*(address for address in assigned if not address.startswith("127.")), LOOPBACK]

@@ -1,4 +1,4 @@
-"""A cluster of Kubernetes: an Indexed Job with a pod for each worker, made and removed by `kubectl`."""
+"""The Kubernetes backend: an Indexed Job with one pod per worker, managed through `kubectl`."""
 
 from __future__ import annotations
 
@@ -18,24 +18,27 @@ from ps.launch.engines.base import Asked, flags_of
 from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on kubernetes"
-START_S = 300.0  # for an image to be fetched, or a node to be added
+START_S = 300.0  # allows time to pull an image or add a node
 CALL_S = 30.0
-TELL_S = 10.0  # after so long a line says what the pods wait for
-GRACE_S = 5  # what runs in a pod ends with its connection
-KEEP_S = 600  # a Job that nobody has removed is removed so long after its end
+TELL_S = 10.0  # delay before reporting why pods are pending
+GRACE_S = 5  # short, because a pod's processes exit when its tunnel closes
+KEEP_S = 600  # TTL of a finished Job that the launcher did not delete
 NEVER = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "CreateContainerError", "RunContainerError"})
-LABELS = {"app.kubernetes.io/name": "ps-run"}  # deploy/kubernetes has others: its rules are not for these pods
-FAILS = "CrashLoopBackOff"  # it has, twice
+LABELS = {"app.kubernetes.io/name": "ps-run"}  # differs from deploy/kubernetes, whose policies must not apply
+FAILS = "CrashLoopBackOff"  # the container has crashed at least twice
 
 
-def planned(asked: Asked) -> str:
-    """The manifests that would be applied. Raises: ConfigError."""
-    made = _job("ps-run", asked.workers, _flags(asked)), _secret("ps-run", "of the Job", "how the pods reach this run")
-    return "\n---\n".join(json.dumps(one, indent=2) for one in made)  # YAML is a superset
+def planned(request: Asked) -> str:
+    """Return the manifests that `--dry-run` prints. Raise ConfigError if `--engine-args` is invalid."""
+    manifests = (
+        _job_manifest("ps-run", request.workers, _parse_flags(request)),
+        _secret_manifest("ps-run", "<Job UID>", "<tunnel credentials>"),
+    )
+    return "\n---\n".join(json.dumps(manifest, indent=2) for manifest in manifests)  # JSON is valid YAML
 
 
-def _flags(asked: Asked) -> dict[str, Any]:
-    known = {
+def _parse_flags(request: Asked) -> dict[str, Any]:
+    defaults = {
         "image": "",
         "namespace": "",
         "cpu": "1",
@@ -44,32 +47,32 @@ def _flags(asked: Asked) -> dict[str, Any]:
         "user": 0,
         "node-selector": list[str](),
     }
-    given = flags_of(asked.args, known)
-    if not given["image"]:
-        raise ConfigError("--engine-args: expected --image, which has ps and your script, got none")
-    return given
+    flags = flags_of(request.args, defaults)
+    if not flags["image"]:
+        raise ConfigError("--engine-args: --image is required. Use an image that contains ps and your script.")
+    return flags
 
 
-def _job(name: str, workers: int, given: dict[str, Any]) -> dict[str, Any]:
-    needs = {"cpu": given["cpu"], "memory": given["memory"]}
-    if given["gpus"]:
-        needs["nvidia.com/gpu"] = str(given["gpus"])
+def _job_manifest(name: str, workers: int, flags: dict[str, Any]) -> dict[str, Any]:
+    resources = {"cpu": flags["cpu"], "memory": flags["memory"]}
+    if flags["gpus"]:
+        resources["nvidia.com/gpu"] = str(flags["gpus"])
     container = {
         "name": "ps",
-        "image": given["image"],
+        "image": flags["image"],
         "command": ["python", "-P", "-m", "ps.launch.engines.tunnel_agent"],
         "env": [{"name": "PS_SLOT", "valueFrom": {"secretKeyRef": {"name": name, "key": "slot"}}}],
-        "resources": {"requests": needs, "limits": {key: needs[key] for key in needs if key != "cpu"}},
+        "resources": {"requests": resources, "limits": {key: resources[key] for key in resources if key != "cpu"}},
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # its last words are in the state of the pod
+        "terminationMessagePolicy": "FallbackToLogsOnError",  # puts the log tail in the pod status
     }
     pod: dict[str, Any] = {"restartPolicy": "OnFailure", "terminationGracePeriodSeconds": GRACE_S}
     pod["containers"] = [container]
     pod |= {"automountServiceAccountToken": False, "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}}}
-    if given["user"]:
-        pod["securityContext"] |= {"runAsNonRoot": True, "runAsUser": given["user"]}
-    if given["node-selector"]:
-        pod["nodeSelector"] = dict(one.partition("=")[::2] for one in given["node-selector"])
+    if flags["user"]:
+        pod["securityContext"] |= {"runAsNonRoot": True, "runAsUser": flags["user"]}
+    if flags["node-selector"]:
+        pod["nodeSelector"] = dict(selector.partition("=")[::2] for selector in flags["node-selector"])
     return {
         "apiVersion": "batch/v1",
         "kind": "Job",
@@ -84,31 +87,31 @@ def _job(name: str, workers: int, given: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _secret(name: str, uid: str, told: str) -> dict[str, Any]:
-    """What the pods have to know. It goes with its Job."""
+def _secret_manifest(name: str, uid: str, credentials: str) -> dict[str, Any]:
+    """Build the Secret that holds the pods' tunnel credentials. It is deleted together with its Job."""
     owner = {"apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": uid}
     metadata = {"name": name, "labels": LABELS, "ownerReferences": [owner]}
-    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"slot": told}}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": {"slot": credentials}}
 
 
-def _state(pod: dict[str, Any]) -> tuple[str, bool]:
-    """Why a pod does not run, and whether it never will; an empty text where it does, or will soon."""
+def _pod_problem(pod: dict[str, Any]) -> tuple[str, bool]:
+    """Return why a pod is not running ("" if nothing is wrong) and whether the problem is permanent."""
     for status in pod["status"].get("containerStatuses", ()):
         waiting = status["state"].get("waiting", {})
         if (reason := waiting.get("reason")) == FAILS:
-            said = status.get("lastState", {}).get("terminated", {}).get("message", "").strip() or "it has ended"
-            return said.splitlines()[-1], True
+            message = status.get("lastState", {}).get("terminated", {}).get("message", "").strip() or "container exited"
+            return message.splitlines()[-1], True
         if reason in NEVER:
             return f"{reason}: {waiting.get('message', status['image'])}", True
     for condition in pod["status"].get("conditions", ()):
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
-            return condition.get("message", "no node has room").partition(". ")[0], False
+            return condition.get("message", "no node has enough capacity").partition(". ")[0], False
     return "", False
 
 
 @contextmanager
-def _exiting_at_sigterm() -> Iterator[None]:
-    """Before the run has begun nobody else takes it, and the Job would stay."""
+def _exit_on_sigterm() -> Iterator[None]:
+    """Convert SIGTERM into SystemExit during startup, so that cleanup runs and the Job is deleted."""
     if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
         yield
         return
@@ -120,77 +123,81 @@ def _exiting_at_sigterm() -> Iterator[None]:
 
 
 class Kubernetes:
-    """args: --image, --namespace, --cpu, --memory and --gpus of each pod, --user, --node-selector NAME=VALUE."""
+    """A backend that runs processes in the pods of a Kubernetes Job.
 
-    def __init__(self, asked: Asked) -> None:
-        given = _flags(asked)
-        self._kubectl = ["kubectl", *([f"--namespace={given['namespace']}"] if given["namespace"] else [])]
+    Accepts these `--engine-args`: --image, --namespace, --user, --node-selector NAME=VALUE, and the per-pod resources
+    --cpu, --memory and --gpus.
+    """
+
+    def __init__(self, request: Asked) -> None:
+        flags = _parse_flags(request)
+        self._kubectl = ["kubectl", *([f"--namespace={flags['namespace']}"] if flags["namespace"] else [])]
         self._name = f"ps-{uuid4().hex[:8]}"
-        self._workers = asked.workers
-        self._began, self._told = time.monotonic(), ""
-        self._slots = Slots()
-        with _exiting_at_sigterm():
+        self._workers = request.workers
+        self._started_at, self._logged_reason = time.monotonic(), ""
+        self._tunnel = Slots()
+        with _exit_on_sigterm():
             try:
-                job = json.dumps(_job(self._name, asked.workers, given))
-                made = json.loads(self._call("create", "-f", "-", "-o", "json", given=job))
-                secret = _secret(self._name, made["metadata"]["uid"], self._slots.told)
-                self._call("create", "-f", "-", given=json.dumps(secret))  # pods wait for it
-                self.hosts = self._slots.wait(asked.workers, FLAG, self._why_not, START_S + CALL_S)
+                job = json.dumps(_job_manifest(self._name, request.workers, flags))
+                created = json.loads(self._run_kubectl("create", "-f", "-", "-o", "json", stdin=job))
+                secret = _secret_manifest(self._name, created["metadata"]["uid"], self._tunnel.told)
+                self._run_kubectl("create", "-f", "-", stdin=json.dumps(secret))  # the pods cannot start without it
+                self.hosts = self._tunnel.wait(request.workers, FLAG, self._startup_error, START_S + CALL_S)
             except BaseException:
                 self.close()
                 raise
 
-    def _why_not(self) -> str:
-        """Why pods do not come, once there is no hope. Until then it is empty, and a line says what they wait for."""
-        why, never = "", False
+    def _startup_error(self) -> str:
+        """Return why the pods failed to start, or "" while they still may. Logs why they are pending."""
+        reason, permanent = "", False
         with suppress(ConfigError, ValueError):
-            pods = self._found("pods", f"--selector=job-name={self._name}")
-            states = [_state(pod) for pod in pods]
+            pods = self._list_resources("pods", f"--selector=job-name={self._name}")
+            states = [_pod_problem(pod) for pod in pods]
             if len(pods) < self._workers:
-                states.append(self._refused())
-            why, never = max(states, key=lambda state: (state[1], state[0]))
-        why, waited_s = " ".join(why.split()), time.monotonic() - self._began
-        if never or waited_s > START_S:
-            return why
-        if why != self._told and waited_s > TELL_S:
-            self._told = why
-            print(f"ps: {FLAG}: pods wait: {why}", file=sys.stderr, flush=True)
+                states.append(self._creation_problem())
+            reason, permanent = max(states, key=lambda state: (state[1], state[0]))
+        reason, waited_s = " ".join(reason.split()), time.monotonic() - self._started_at
+        if permanent or waited_s > START_S:
+            return reason
+        if reason != self._logged_reason and waited_s > TELL_S:
+            self._logged_reason = reason
+            print(f"ps: {FLAG}: Pods are pending: {reason}", file=sys.stderr, flush=True)
         return ""
 
-    def _refused(self) -> tuple[str, bool]:
-        """As `_state`, where the cluster makes no pods: a quota may have room again, a rule stays."""
+    def _creation_problem(self) -> tuple[str, bool]:
+        """Return why the cluster refuses to create pods and whether that is permanent. An exceeded quota is not."""
         selector = f"--field-selector=involvedObject.name={self._name},reason=FailedCreate"
-        last = "".join([event.get("message", "") for event in self._found("events", selector)][-1:])
-        _, forbidden, why = last.partition(" is forbidden: ")
-        return why or last, bool(forbidden) and "exceeded quota" not in why
+        last = "".join([event.get("message", "") for event in self._list_resources("events", selector)][-1:])
+        _, forbidden, reason = last.partition(" is forbidden: ")
+        return reason or last, bool(forbidden) and "exceeded quota" not in reason
 
-    def _found(self, kind: str, selector: str) -> list[dict[str, Any]]:
-        """Raises: ConfigError, ValueError."""
-        items: list[dict[str, Any]] = json.loads(self._call("get", kind, selector, "-o", "json"))["items"]
+    def _list_resources(self, kind: str, selector: str) -> list[dict[str, Any]]:
+        """List resources with `kubectl get`. Raise ConfigError if it fails, or ValueError if it prints invalid JSON."""
+        items: list[dict[str, Any]] = json.loads(self._run_kubectl("get", kind, selector, "-o", "json"))["items"]
         return items
 
-    def _call(self, *words: str, given: str = "") -> str:
-        """What kubectl says. Raises: ConfigError."""
+    def _run_kubectl(self, *args: str, stdin: str = "") -> str:
+        """Run kubectl and return its stdout. Raise ConfigError if it fails."""
         try:
-            done = subprocess.run(
-                [*self._kubectl, *words], input=given, capture_output=True, text=True, errors="replace", timeout=CALL_S
+            result = subprocess.run(
+                [*self._kubectl, *args], input=stdin, capture_output=True, text=True, errors="replace", timeout=CALL_S
             )
         except FileNotFoundError:
-            raise ConfigError(f"{FLAG}: expected the command kubectl on this machine, got none; install it") from None
+            raise ConfigError(f"{FLAG}: Command kubectl not found. Install it on this machine.") from None
         except subprocess.TimeoutExpired:
-            raise ConfigError(f"{FLAG}: expected an answer of the cluster within {CALL_S:g} s, got none") from None
-        if done.returncode:
-            raise ConfigError(f"{FLAG}: {(done.stderr.strip().splitlines() or ['kubectl has failed'])[-1]}")
-        return done.stdout
+            raise ConfigError(f"{FLAG}: The cluster did not respond within {CALL_S:g} s.") from None
+        if result.returncode:
+            raise ConfigError(f"{FLAG}: {(result.stderr.strip().splitlines() or ['kubectl failed'])[-1]}")
+        return result.stdout
 
     def command(self, host: str) -> list[str]:
-        return self._slots.command(host)
+        return self._tunnel.command(host)
 
     def address(self, host: str) -> str:
-        """Another one, once the Job has replaced its pod."""
-        return self._slots.address(host)
+        """Return a pod's current address, which changes when the Job replaces the pod."""
+        return self._tunnel.address(host)
 
     def close(self) -> None:
-        self._slots.close()
+        self._tunnel.close()
         with suppress(ConfigError):
-            self._call("delete", "job", self._name, "--wait=false")
+            self._run_kubectl("delete", "job", self._name, "--wait=false")

@@ -1,4 +1,4 @@
-"""Where each process of a run goes, and all that it takes to run there what would run here."""
+"""Backend selection, and assignment of a run's processes to the backend's hosts."""
 
 from __future__ import annotations
 
@@ -35,52 +35,58 @@ RELAY = (sys.executable, "-I", "-S", relay.__file__)
 
 
 def engine_of(options: RunOptions, workers: int) -> Engine:
-    """Raises: ConfigError."""
+    """Create the backend selected by `--on`. Raise ConfigError if the options are invalid or it cannot start."""
     if options.engine is not None:
-        made: Engine = options.engine(Asked(options.hosts, options.engine_args, workers))
-        return made
+        engine: Engine = options.engine(Asked(options.hosts, options.engine_args, workers))
+        return engine
     if options.on not in ENGINES:
         raise ConfigError(f"--on: expected ssh, slurm, mpi, kubernetes, ray or spark, got {options.on!r}")
     if options.hosts is not None and options.on not in ("ssh", "mpi"):
-        raise ConfigError(f"--hosts: expected none, as {options.on} chooses its machines, got {options.hosts!r}")
+        raise ConfigError(f"--hosts: Cannot be combined with --on {options.on}, which allocates its own hosts.")
     return ENGINES[options.on](Asked(options.hosts, options.engine_args, workers))
 
 
 @contextmanager
 def placed(options: RunOptions) -> Iterator[RunOptions]:
-    """The same run, on the hosts of its engine; all that it does not say stays as it is on this machine.
+    """Start the backend, probe its hosts and yield a copy of `options` that places processes on them.
 
-    Without a key of the user's it gets one of its own, as others may be in that network. Raises: ConfigError.
+    If the user supplied no key and traffic leaves this machine, a temporary key is generated.
+
+    Raises:
+        ConfigError: The backend cannot start, or a host fails the probe.
     """
     config, _ = options.check()
-    flag, needed = f"--on {options.on}", [os.getcwd(), *([] if options.module else [os.path.abspath(options.script)])]
+    flag, required_paths = (
+        f"--on {options.on}",
+        [os.getcwd(), *([] if options.module else [os.path.abspath(options.script)])],
+    )
     with closing(engine_of(options, config.workers)) as engine:
-        own, found = survey(flag, engine, needed if options.engine is None else [])
+        local_address, hosts = survey(flag, engine, required_paths if options.engine is None else [])
         key = options.key
-        if key is None and not is_loopback(own):
+        if key is None and not is_loopback(local_address):
             key = hidden_key()
-        yield replace(options, key=key, place=Placing(config, engine, own, found))
+        yield replace(options, key=key, place=Placing(config, engine, local_address, hosts))
 
 
 class Placing:
-    """Gives the place of each process by its name."""
+    """A callable that maps a process name, such as "worker 3", to its placement."""
 
-    def __init__(self, config: RunConfig, engine: Engine, own: str, found: dict[str, Host]) -> None:
-        self._engine, self._own, self._found = engine, own, found
-        machines = [found[host_of(engine, rank)].address for rank in range(config.workers)]
-        self._machines = machines  # of each worker: two names may mean one
+    def __init__(self, config: RunConfig, engine: Engine, local_address: str, hosts: dict[str, Host]) -> None:
+        self._engine, self._local_address, self._hosts = engine, local_address, hosts
+        machines = [hosts[host_of(engine, rank)].address for rank in range(config.workers)]
+        self._machines = machines  # address per rank; two host names may refer to one machine
 
     def __call__(self, name: str) -> Place:
         kind, _, number = name.partition(" ")
         if kind == "controller":
-            return Place((), self._own)
-        host = self._found[host_of(self._engine, int(number))]
+            return Place((), self._local_address)
+        host = self._hosts[host_of(self._engine, int(number))]
         command = (*RELAY, *self._engine.command(host.name), relay.MARK)
         address = self._engine.address(host.name) if isinstance(self._engine, Kubernetes) else host.address
-        return Place(command, address, self._worker(int(number), host) if kind == "worker" else {})
+        return Place(command, address, self._worker_env(int(number), host) if kind == "worker" else {})
 
-    def _worker(self, rank: int, host: Host) -> dict[str, str]:
-        """What a worker knows of its host."""
+    def _worker_env(self, rank: int, host: Host) -> dict[str, str]:
+        """Return a worker's host-specific variables: local rank, local size and thread count."""
         count = self._machines.count(host.address)
         env = {"PS_LOCAL_RANK": str(self._machines[:rank].count(host.address)), "PS_LOCAL_SIZE": str(count)}
         if "OMP_NUM_THREADS" not in os.environ:

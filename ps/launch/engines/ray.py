@@ -1,4 +1,4 @@
-"""A cluster of Ray: one placement group, with a place for each worker, spread over the machines."""
+"""The Ray backend: a placement group with one bundle per worker, spread across nodes."""
 
 from __future__ import annotations
 
@@ -10,68 +10,71 @@ from ps.launch.engines.tunnel_agent import stay
 from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on ray"
-ROOM_S = 60.0  # for other jobs to end, or machines to come
+ROOM_S = 60.0  # allows time for other jobs to finish or nodes to be added
 
 
-def planned(asked: Asked) -> str:
-    """What would be asked for, in words. Raises: ConfigError."""
-    given = _flags(asked)
+def planned(request: Asked) -> str:
+    """Describe the placement group for `--dry-run`. Raise ConfigError if `--engine-args` is invalid."""
+    flags = _parse_flags(request)
     return (
-        f"a placement group over {given['address']}: {asked.workers} places with {given['num-cpus']:g} CPU and "
-        f"{given['num-gpus']:g} GPU each, SPREAD"
+        f"a placement group on {flags['address']}: {request.workers} bundles with {flags['num-cpus']:g} CPU and "
+        f"{flags['num-gpus']:g} GPU each, SPREAD"
     )
 
 
-def _flags(asked: Asked) -> dict[str, Any]:
-    return flags_of(asked.args, {"address": "auto", "num-cpus": 1.0, "num-gpus": 0.0})
+def _parse_flags(request: Asked) -> dict[str, Any]:
+    return flags_of(request.args, {"address": "auto", "num-cpus": 1.0, "num-gpus": 0.0})
 
 
 class Ray:
-    """args: --address, --num-cpus and --num-gpus of each place."""
+    """A backend that runs processes in Ray tasks.
 
-    def __init__(self, asked: Asked) -> None:
-        given = _flags(asked)
+    Accepts these `--engine-args`: --address, and the per-worker resources --num-cpus and --num-gpus.
+    """
+
+    def __init__(self, request: Asked) -> None:
+        flags = _parse_flags(request)
         try:
             import ray
             from ray.util.placement_group import placement_group
             from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
         except ImportError:
-            raise ConfigError(f"{FLAG}: expected the package ray, got none; pip install ray") from None
-        if ":" in given["address"]:
-            check_reached(FLAG, given["address"])
+            raise ConfigError(f"{FLAG}: Ray is not installed. Run: pip install ray") from None
+        if ":" in flags["address"]:
+            check_reached(FLAG, flags["address"])
         try:
-            ray.init(address=given["address"], log_to_driver=False, logging_level="ERROR", namespace="ps")
+            ray.init(address=flags["address"], log_to_driver=False, logging_level="ERROR", namespace="ps")
         except (ConnectionError, ValueError, RuntimeError) as error:
-            raise ConfigError(f"{FLAG}: expected a cluster, got: {str(error).splitlines()[0]}") from None
+            raise ConfigError(f"{FLAG}: Cannot connect to the cluster: {str(error).splitlines()[0]}") from None
         self._ray: Any = ray
-        needs = {"CPU": given["num-cpus"], **({"GPU": given["num-gpus"]} if given["num-gpus"] else {})}
-        group = placement_group([needs] * asked.workers, strategy="SPREAD")
-        self._slots = None
+        resources = {"CPU": flags["num-cpus"], **({"GPU": flags["num-gpus"]} if flags["num-gpus"] else {})}
+        group = placement_group([resources] * request.workers, strategy="SPREAD")
+        self._tunnel = None
         if not group.wait(ROOM_S):
-            free = {name: ray.available_resources().get(name, 0) for name in needs}
+            free = {name: ray.available_resources().get(name, 0) for name in resources}
             self.close()
             raise ConfigError(
-                f"{FLAG}: expected room for {asked.workers} workers with {needs} each within {ROOM_S:g} s, got {free} "
-                f"free; ask for less, or wait"
+                f"{FLAG}: Could not reserve {resources} for each of {request.workers} workers within {ROOM_S:g} s "
+                f"(available: {free}). Request fewer resources or try again later."
             )
-        self._slots = Slots()
-        for number in range(asked.workers):
-            place = PlacementGroupSchedulingStrategy(group, number)
+        self._tunnel = Slots()
+        for number in range(request.workers):
+            strategy = PlacementGroupSchedulingStrategy(group, number)
             remote = ray.remote(stay).options(
-                num_cpus=given["num-cpus"], num_gpus=given["num-gpus"], scheduling_strategy=place, max_retries=-1
+                num_cpus=flags["num-cpus"], num_gpus=flags["num-gpus"], scheduling_strategy=strategy, max_retries=-1
             )
-            remote.remote(self._slots.told, number)
+            remote.remote(self._tunnel.told, number)
         try:
-            self.hosts = self._slots.wait(asked.workers, FLAG)
+            self.hosts = self._tunnel.wait(request.workers, FLAG)
         except ConfigError:
             self.close()
             raise
 
     def command(self, host: str) -> list[str]:
-        assert self._slots is not None
-        return self._slots.command(host)
+        assert self._tunnel is not None
+        return self._tunnel.command(host)
 
     def close(self) -> None:
-        if self._slots is not None:
-            self._slots.close()
-        self._ray.shutdown()  # the group goes with its job
+        if self._tunnel is not None:
+            self._tunnel.close()
+        self._ray.shutdown()  # also releases the placement group

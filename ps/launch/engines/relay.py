@@ -1,8 +1,8 @@
-"""Stands for a program on another host among the children of this one: its output, its exit, and signals for it.
+"""Local proxy for a remote process: forwards signals to it and mirrors its output and exit status.
 
-python relay.py COMMAND OF THE ENGINE ... --- COMMAND TO RUN THERE ...
+Usage: python relay.py BACKEND_COMMAND ... --- REMOTE_COMMAND ...
 
-Run as a file under `python -I -S`, as there is one for each process of a run.
+Every remote process has its own relay, so it runs as a plain file under `python -I -S` to stay lightweight.
 """
 
 from __future__ import annotations
@@ -20,66 +20,66 @@ from contextlib import suppress
 from types import FrameType
 
 MARK = "---"
-# What `there` says beside the program's output: what else comes is the engine's, which nobody wants to see.
+# Markers that `remote_exec` writes to stderr. Other stderr output comes from the backend and is normally hidden.
 BEGUN, OVER = "ps: the program begins", "ps: the program is over"
-LOST = 255  # of ssh, where there is no connection
+LOST = 255  # exit code of ssh after a connection failure
 ATTEMPTS = 5
 ENDS = {
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGILL, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE,
     signal.SIGKILL, signal.SIGSEGV, signal.SIGPIPE, signal.SIGTERM,
 }  # fmt: skip
-LAST_LINES = 20  # of what the engine says itself, where the program has not ended as programs do
-# What a host is told of this environment; the rest is its own.
+LAST_LINES = 20  # lines of backend stderr to show if the remote process ends abnormally
+# Only environment variables with these prefixes are forwarded to the remote host.
 PREFIXES = ("PS_", "PYTHON", "OMP_", "MKL_", "OPENBLAS_", "TORCH", "HF_")
 KEY = "PS_KEY"
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCONT, signal.SIGUSR1, signal.SIGUSR2)
 
 
-def main(words: list[str]) -> int:
-    """The exit code of the program."""
-    place = words.index(MARK)
+def main(argv: list[str]) -> int:
+    """Run the remote command, retrying failed connections, and return its exit code."""
+    separator = argv.index(MARK)
     env, key = {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}, None
     if path := env.pop(KEY, None):
         with open(path) as file:
             key = file.read()
-    asked = json.dumps(
-        {"command": words[place + 1 :], "env": env, "folder": os.getcwd(), "key": key, "python": sys.executable}
+    request = json.dumps(
+        {"command": argv[separator + 1 :], "env": env, "folder": os.getcwd(), "key": key, "python": sys.executable}
     )
     for attempt in range(ATTEMPTS):
-        code, said = run(words[:place], asked)
-        if code != LOST or any(BEGUN in line for line in said):
+        code, stderr_tail = run(argv[:separator], request)
+        if code != LOST or any(BEGUN in line for line in stderr_tail):
             break
-        time.sleep(random.uniform(0.5, 1.5) * 2**attempt)  # sshd turns some away where many come at once
-    if not any(OVER in line for line in said):
-        sys.stderr.writelines(line for line in said if BEGUN not in line)
+        time.sleep(random.uniform(0.5, 1.5) * 2**attempt)  # sshd drops connections during bursts
+    if not any(OVER in line for line in stderr_tail):
+        sys.stderr.writelines(line for line in stderr_tail if BEGUN not in line)
     return code
 
 
-def run(command: list[str], asked: str) -> tuple[int, Collection[str]]:
-    """Its exit code, and the last that the engine has said itself."""
-    # A group of its own: what is meant for the program goes to it by name.
+def run(command: list[str], request: str) -> tuple[int, Collection[str]]:
+    """Run the backend command once and return its exit code and the tail of its stderr."""
+    # A separate process group shields the backend from signals, which are forwarded through stdin instead.
     engine = subprocess.Popen(
         command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, process_group=0, text=True, errors="replace"
     )
     assert engine.stdin is not None and engine.stderr is not None
-    told = engine.stdin
+    stdin = engine.stdin
 
-    def pass_on(number: int, _: FrameType | None) -> None:
+    def forward_signal(number: int, _: FrameType | None) -> None:
         with suppress(OSError):
-            os.write(told.fileno(), b"%d\n" % number)  # not `write`, which another signal may interrupt
+            os.write(stdin.fileno(), b"%d\n" % number)  # buffered `write` is not reentrant
 
-    with suppress(OSError):  # it has ended, and says why
-        told.write(f"{asked}\n")
-        told.flush()
+    with suppress(OSError):  # the backend already exited; its stderr has the reason
+        stdin.write(f"{request}\n")
+        stdin.flush()
     for number in SIGNALS:
-        signal.signal(number, pass_on)
-    said = deque(engine.stderr, LAST_LINES)
-    return engine.wait(), said
+        signal.signal(number, forward_signal)
+    stderr_tail = deque(engine.stderr, LAST_LINES)
+    return engine.wait(), stderr_tail
 
 
 if __name__ == "__main__":
     code = main(sys.argv[1:])
-    if code - 128 in ENDS:  # as the program ended: by a signal
+    if code - 128 in ENDS:  # die from the same signal as the remote process
         if code - 128 != signal.SIGKILL:
             signal.signal(code - 128, signal.SIG_DFL)
         os.kill(os.getpid(), code - 128)

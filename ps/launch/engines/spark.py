@@ -1,4 +1,4 @@
-"""A cluster of Spark: a barrier stage with a task for each worker."""
+"""The Spark backend: a barrier stage with one task per worker."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from ps.launch.engines.tunnel_server import Slots
 
 FLAG = "--on spark"
 SPARK = "spark://"
-# A stage that finds too few cores is refused after 40 looks, 15 s apart, unless told otherwise.
+# Fail quickly if there are too few cores. By default, Spark checks 40 times, 15 s apart.
 LOOKS = "spark.scheduler.barrier.maxConcurrentTasksCheck"
 SETTINGS = {f"{LOOKS}.interval": "1s", f"{LOOKS}.maxFailures": "20", "spark.ui.showConsoleProgress": "false"}
 
 
-def planned(asked: Asked) -> str:
-    """What would be asked for, in words. Raises: ConfigError."""
-    given = _flags(asked)
-    return f"a barrier stage on {given['master'] or 'the master of spark-defaults.conf'}: {asked.workers} tasks"
+def planned(request: Asked) -> str:
+    """Describe the barrier stage for `--dry-run`. Raise ConfigError if `--engine-args` is invalid."""
+    flags = _parse_flags(request)
+    return f"a barrier stage on {flags['master'] or 'the master of spark-defaults.conf'}: {request.workers} tasks"
 
 
-def _flags(asked: Asked) -> dict[str, Any]:
-    return flags_of(asked.args, {"master": "", "conf": list[str]()})
+def _parse_flags(request: Asked) -> dict[str, Any]:
+    return flags_of(request.args, {"master": "", "conf": list[str]()})
 
 
-def task(told: str, batches: Iterable[Any]) -> Iterator[Any]:
-    """What Spark runs in each task, until the run is over. batches: the task's part of the data, as Arrow has it."""
+def task(credentials: str, batches: Iterable[Any]) -> Iterator[Any]:
+    """Run one Spark task: write its Arrow `batches` to a file, then host a tunnel agent until the run ends."""
     from pyspark import BarrierTaskContext
 
-    env = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}  # it has what was sent with the job
+    env = {"PYTHONPATH": os.pathsep.join(path for path in sys.path if path)}  # includes files shipped with the job
     with TemporaryDirectory(prefix="ps-") as folder:
         if (first := next(iter(batches := iter(batches)), None)) is not None:
             import pyarrow as pa
@@ -46,65 +46,68 @@ def task(told: str, batches: Iterable[Any]) -> Iterator[Any]:
             with pa.OSFile(path, "wb") as file, pa.ipc.new_file(file, first.schema) as writer:
                 for batch in chain([first], batches):
                     writer.write_batch(batch)
-        stay(told, BarrierTaskContext.get().partitionId(), **env)
+        stay(credentials, BarrierTaskContext.get().partitionId(), **env)
     return iter(())
 
 
 class Spark:
-    """args: --master, and --conf NAME=VALUE as often as is needed.
+    """A backend that runs processes in Spark barrier tasks.
 
-    frame: a DataFrame whose rows the tasks share out; its session is its owner's.
+    Accepts these `--engine-args`: --master, and any number of --conf NAME=VALUE. If a DataFrame is passed as `frame`,
+    its rows are partitioned among the workers and the caller's Spark session is left running.
     """
 
-    def __init__(self, asked: Asked, frame: Any = None) -> None:
+    def __init__(self, request: Asked, frame: Any = None) -> None:
         self._frame = frame
-        given = _flags(asked)
+        flags = _parse_flags(request)
         try:
             from pyspark.sql import SparkSession
         except ImportError:
-            raise ConfigError(f"{FLAG}: expected the package pyspark, got none; pip install pyspark") from None
-        if given["master"].startswith(SPARK) and "," not in given["master"]:
-            check_reached(FLAG, given["master"].removeprefix(SPARK))
+            raise ConfigError(f"{FLAG}: PySpark is not installed. Run: pip install pyspark") from None
+        if flags["master"].startswith(SPARK) and "," not in flags["master"]:
+            check_reached(FLAG, flags["master"].removeprefix(SPARK))
         builder: Any = SparkSession.builder.appName("ps")
         for name, value in SETTINGS.items():
             builder = builder.config(name, value)
-        for setting in given["conf"]:
+        for setting in flags["conf"]:
             name, _, value = setting.partition("=")
             builder = builder.config(name, value)
         try:
-            self._session = (builder.master(given["master"]) if given["master"] else builder).getOrCreate()
-        except Exception as error:  # of the Java side
-            raise ConfigError(f"{FLAG}: expected a cluster, got: {str(error).strip().splitlines()[0]}") from None
+            self._session = (builder.master(flags["master"]) if flags["master"] else builder).getOrCreate()
+        except Exception as error:  # raised by the JVM
+            raise ConfigError(f"{FLAG}: Cannot start a Spark session: {str(error).strip().splitlines()[0]}") from None
         if frame is None:
-            self._session.sparkContext.setLogLevel("OFF")  # what matters is said here
-        self._slots = Slots()
-        self._failed = ""
-        self._thread = threading.Thread(target=self._run, args=(asked.workers,), name="ps spark", daemon=True)
+            self._session.sparkContext.setLogLevel("OFF")  # the launcher reports failures itself
+        self._tunnel = Slots()
+        self._error = ""
+        self._thread = threading.Thread(target=self._run, args=(request.workers,), name="ps spark", daemon=True)
         self._thread.start()
         try:
-            self.hosts = self._slots.wait(asked.workers, FLAG, lambda: self._failed)
+            self.hosts = self._tunnel.wait(request.workers, FLAG, lambda: self._error)
         except ConfigError:
             self.close()
             raise
 
     def _run(self, workers: int) -> None:
-        told = self._slots.told
+        credentials = self._tunnel.told
         try:
             if self._frame is None:
                 numbers = self._session.sparkContext.parallelize(range(workers), workers)
-                numbers.barrier().mapPartitions(lambda partition: task(told, [])).collect()
-            else:  # each task has a part of the data, which its worker finds in a file
-                parts = self._frame.repartition(workers)
-                parts.mapInArrow(lambda batches: task(told, batches), "nothing long", barrier=True).collect()
-        except Exception as error:  # of the Java side; its words follow a colon
+                numbers.barrier().mapPartitions(lambda partition: task(credentials, [])).collect()
+            else:  # each worker reads its task's partition from a file
+                partitioned = self._frame.repartition(workers)
+                partitioned.mapInArrow(
+                    lambda batches: task(credentials, batches), "nothing long", barrier=True
+                ).collect()
+        except Exception as error:  # raised by the JVM, whose message is on the line that starts with ": "
             lines = str(error).splitlines()
-            self._failed = next((line for line in lines if line.startswith(": ")), lines[0]).removeprefix(": ")
+            self._error = next((line for line in lines if line.startswith(": ")), lines[0]).removeprefix(": ")
 
     def command(self, host: str) -> list[str]:
-        return self._slots.command(host)
+        return self._tunnel.command(host)
 
     def close(self) -> None:
-        self._slots.close()
+        self._tunnel.close()
         if self._frame is None:
             self._session.stop()
         self._thread.join()

@@ -1,4 +1,4 @@
-"""Any machines that `ssh` reaches without a question."""
+"""The SSH backend, for hosts that allow non-interactive login."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import shlex
 
 from ps.launch.engines.base import THERE, Asked, listed, words
 
-# Without a terminal nobody can answer; a host that is gone is noticed after 20 s.
+# Never prompt, since there is no terminal, and detect a dead host within 20 s.
 OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5", "ServerAliveCountMax=4", "LogLevel=ERROR")
 
 
 class Ssh:
-    """args: further flags of ssh, as `-p 2222`."""
+    """A backend that starts processes with `ssh`, passing `--engine-args` such as `-p 2222` through to it."""
 
-    def __init__(self, asked: Asked) -> None:
-        self.hosts, self._args = listed(asked.hosts), words(asked.args)
+    def __init__(self, request: Asked) -> None:
+        self.hosts, self._args = listed(request.hosts), words(request.args)
 
     def command(self, host: str) -> list[str]:
-        options = [word for option in OPTIONS for word in ("-o", option)]
+        options = [arg for option in OPTIONS for arg in ("-o", option)]
         return ["ssh", "-T", *options, *self._args, host, shlex.join(THERE)]
 
     def close(self) -> None:
-        """Nothing stays open."""
+        """Do nothing, since this backend holds no resources."""

@@ -1,4 +1,4 @@
-"""What `psctl run --on ENGINE` does before any process starts: shows what would be, or hands the run to a queue."""
+"""The cases of `psctl run --on` that start no processes directly: `--dry-run` and Slurm batch submission."""
 
 from __future__ import annotations
 
@@ -17,21 +17,27 @@ PLANNED = {
     "kubernetes": kubernetes.planned,
     "ray": ray.planned,
     "spark": spark.planned,
-}  # in words, as there is no command to show
+}  # these backends have no per-host command to print
 
 
-def submitted(options: RunOptions, words: Sequence[str], dry_run: bool) -> int | None:
-    """The exit code where nothing is left to do here; None: the run starts from this process.
+def submitted(options: RunOptions, argv: Sequence[str], dry_run: bool) -> int | None:
+    """Print the launch plan or submit a Slurm batch job, if either applies.
 
-    words: those behind `psctl run`. Raises: ConfigError.
+    `argv` holds the arguments after `psctl run`.
+
+    Returns:
+        The exit code, or None if the caller should launch the run itself.
+
+    Raises:
+        ConfigError: An option is invalid or the submission failed.
     """
     config, _ = options.check()
     if options.on == "slurm" and slurm.JOB not in os.environ:
         log = f"{options.log_dir}/slurm-%j.log"
-        own = len(words) - len(options.args)  # what follows is the script's
-        again = [word for place, word in enumerate(words) if word != DRY_RUN or place >= own]
+        script_args_start = len(argv) - len(options.args)
+        batch_argv = [arg for index, arg in enumerate(argv) if arg != DRY_RUN or index >= script_args_start]
         name, resumes = f"ps-{Path(options.script).stem}", config.checkpoint_dir is not None
-        script = slurm.script_of(again, name, config.workers, options.engine_args, log, resumes)
+        script = slurm.script_of(batch_argv, name, config.workers, options.engine_args, log, resumes)
         if not dry_run:
             return slurm.submit(script, log)
         print(script, end="")

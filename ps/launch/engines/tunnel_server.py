@@ -1,8 +1,8 @@
-"""For frameworks that start processes, but give nobody their input and output: each host has a slot that dials here.
+"""The launcher's end of the stdio tunnel, for frameworks that start remote processes but do not forward stdio.
 
-A slot (`slot.py`) waits for orders. For each program that is to run there, `attach.py` is started here and connected
-with it: so an engine's command is what it is for `ssh`. All of it is encrypted. A slot knows this end by its
-certificate, and shows a word that its framework has given it.
+Each slot (a pod or task) runs a `tunnel_agent` that connects to this server. For every remote program, the launcher
+starts a local `tunnel_stdio`, which this server connects to the agent, so that it behaves like `ssh`. Connections use
+TLS. Agents verify the server's certificate and authenticate with a token delivered through the framework.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ps.launch.engines import tunnel_stdio
 from ps.launch.engines.host_probe import addresses
 from ps.transport.key import hidden_key, read_key
 
-START_S = 60.0  # a framework may have to start workers of its own first
+START_S = 60.0  # the framework may have to start its own workers first
 OPEN_S = 30.0
 END_S = 5.0
 LOOK_S = 1.0
@@ -36,112 +36,118 @@ Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Slots:
-    """The slots of one run, by name. `told` is what each of them has to be given, in its environment variable."""
+    """The tunnel server of one run. Each agent must receive `credentials` in its PS_SLOT variable."""
 
     def __init__(self) -> None:
         self._folder = TemporaryDirectory(prefix="ps-")
-        self._door = str(Path(self._folder.name, "slots"))
+        self._socket_path = str(Path(self._folder.name, "slots"))
         path = hidden_key()
-        self._word = secrets.token_hex(16)
+        self._token = secrets.token_hex(16)
         self._slots: dict[str, asyncio.StreamWriter] = {}
-        self._addresses: dict[str, str] = {}  # by name, also of those that are gone
-        self._doors: list[asyncio.Server] = []
-        self._opened: dict[str, asyncio.Future[Stream]] = {}  # by word
+        self._addresses: dict[str, str] = {}  # by slot name, including disconnected slots
+        self._listeners: list[asyncio.Server] = []
+        self._pending: dict[str, asyncio.Future[Stream]] = {}  # by program id
         self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="ps slots", daemon=True)
         self._thread.start()
         port = asyncio.run_coroutine_threadsafe(self._listen(path), self._loop).result(START_S)
         certificate = read_key(path).certificate_pem.decode()
-        self.told = json.dumps({"addresses": addresses(), "port": port, "word": self._word, "certificate": certificate})
+        self.told = json.dumps(
+            {"addresses": addresses(), "port": port, "word": self._token, "certificate": certificate}
+        )
 
     def wait(
         self, count: int, flag: str, failed: Callable[[], str] = lambda: "", seconds: float = START_S
     ) -> list[str]:
-        """The names of so many slots. failed: why none will come. Raises: ConfigError where they do not come."""
-        deadline, why = time.monotonic() + seconds, ""
-        while len(self._slots) < count and time.monotonic() < deadline and not why:
+        """Wait for `count` agents to connect and return their slot names.
+
+        Raises:
+            ConfigError: The wait timed out, or the `failed` callback returned an error message.
+        """
+        deadline, error = time.monotonic() + seconds, ""
+        while len(self._slots) < count and time.monotonic() < deadline and not error:
             with self._changed:
                 self._changed.wait_for(lambda: len(self._slots) >= count, LOOK_S)
-            why = failed()
+            error = failed()
         if len(self._slots) < count:
-            got = why or f"{len(self._slots)} within {seconds:g} s; look at the framework's own logs"
-            raise ConfigError(f"{flag}: expected {count} places that reach this machine, got: {got}")
+            detail = error or f"Timed out after {seconds:g} s. Check the framework's logs."
+            raise ConfigError(f"{flag}: Only {len(self._slots)} of {count} tasks connected to this machine: {detail}")
         return sorted(self._slots, key=lambda name: (len(name), name))
 
     def command(self, name: str) -> list[str]:
-        """As that of an engine."""
-        return [*ATTACH, self._door, name]
+        """Return a local command that runs `remote_exec` in the named slot."""
+        return [*ATTACH, self._socket_path, name]
 
     def address(self, name: str) -> str:
-        """Of its machine. A framework may start a slot anew on another one."""
+        """Return a slot's current host address, which changes if the framework reschedules the slot."""
         return self._addresses[name]
 
     def close(self) -> None:
-        """Ends all slots, and what runs in them."""
+        """Disconnect all agents, which terminates their programs, and stop the server."""
 
-        async def end() -> None:
-            for door in self._doors:
-                door.close()
+        async def shut_down() -> None:
+            for listener in self._listeners:
+                listener.close()
             for writer in self._slots.values():
                 writer.close()
             others = asyncio.all_tasks() - {asyncio.current_task()}
             if others:
                 await asyncio.wait(others, timeout=END_S)
 
-        asyncio.run_coroutine_threadsafe(end(), self._loop).result(2 * END_S)
+        asyncio.run_coroutine_threadsafe(shut_down(), self._loop).result(2 * END_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(END_S)
         self._loop.close()
         self._folder.cleanup()
 
-    # ---- in the thread ----------------------------------------------------------------------------------------------
+    # ---- event loop thread ------------------------------------------------------------------------------------------
 
     async def _listen(self, key: str) -> int:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(key)
-        far = await asyncio.start_server(self._on_far, "0.0.0.0", 0, ssl=context)
-        near = await asyncio.start_unix_server(self._on_near, self._door)
-        self._doors = [far, near]  # asyncio closes what nobody holds
-        port: int = far.sockets[0].getsockname()[1]
+        tls_server = await asyncio.start_server(self._on_remote_connection, "0.0.0.0", 0, ssl=context)
+        unix_server = await asyncio.start_unix_server(self._on_local_connection, self._socket_path)
+        self._listeners = [tls_server, unix_server]  # keep references to prevent garbage collection
+        port: int = tls_server.sockets[0].getsockname()[1]
         return port
 
-    async def _on_far(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """A slot, or the program that it was asked for."""
-        said: dict[str, Any] = {}
+    async def _on_remote_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Authenticate a remote connection, which either registers an agent or carries a requested program's stdio."""
+        hello: dict[str, Any] = {}
         with suppress(ValueError, TypeError, OSError, TimeoutError):
-            said = dict(json.loads(await asyncio.wait_for(reader.readline(), OPEN_S)))
-        if not secrets.compare_digest(str(said.get("word")), self._word):
+            hello = dict(json.loads(await asyncio.wait_for(reader.readline(), OPEN_S)))
+        if not secrets.compare_digest(str(hello.get("word")), self._token):
             writer.close()
             return
-        if (program := self._opened.pop(str(said.get("program")), None)) is not None:
+        if (program := self._pending.pop(str(hello.get("program")), None)) is not None:
             program.set_result((reader, writer))
             return
-        name = str(said.get("slot"))
+        name = str(hello.get("slot"))
         with self._changed:
-            self._slots[name], self._addresses[name] = writer, str(said.get("address", ""))
+            self._slots[name], self._addresses[name] = writer, str(hello.get("address", ""))
             self._changed.notify_all()
-        await reader.read()  # until it ends
+        await reader.read()  # returns when the agent disconnects
         with self._changed:
             if self._slots.get(name) is writer:
                 del self._slots[name]
 
-    async def _on_near(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """An `attach` that wants a program in a slot."""
+    async def _on_local_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Start a program in the slot that a local `tunnel_stdio` process names, and connect the two."""
         name, program = (await reader.readline()).decode().strip(), secrets.token_hex(16)
-        opened = self._opened[program] = self._loop.create_future()
+        opened = self._pending[program] = self._loop.create_future()
         try:
             self._slots[name].write(json.dumps({"program": program}).encode() + b"\n")
-            far = await asyncio.wait_for(opened, OPEN_S)
+            remote = await asyncio.wait_for(opened, OPEN_S)
         except (KeyError, OSError, TimeoutError):
-            writer.write(tunnel_stdio.frame(tunnel_stdio.ERROR, f"place {name} does not answer\n".encode()))
+            writer.write(tunnel_stdio.frame(tunnel_stdio.ERROR, f"Remote task {name} is not responding.\n".encode()))
             writer.close()
             return
-        await asyncio.gather(_pass_on(reader, far[1]), _pass_on(far[0], writer))
+        await asyncio.gather(_copy_stream(reader, remote[1]), _copy_stream(remote[0], writer))
 
 
-async def _pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """To the end; then the other side hears of it."""
+async def _copy_stream(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copy a stream until end of file, then close the writer."""
     with suppress(OSError, ssl.SSLError):
         while data := await reader.read(CHUNK_BYTES):
             writer.write(data)

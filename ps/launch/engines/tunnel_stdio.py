@@ -1,6 +1,6 @@
-"""The near end of a program in a slot: its input, output and exit code are those of this process.
+"""Local client of the tunnel: exposes a remote program's stdio and exit code as its own.
 
-Run as a file under `python -I -S`, as there is one for each process of a run.
+Every remote process has its own client, so it runs as a plain file under `python -I -S` to stay lightweight.
 """
 
 from __future__ import annotations
@@ -11,39 +11,39 @@ import struct
 import sys
 import threading
 
-HEAD = struct.Struct(">BI")  # of a frame: what it is, and its bytes
+HEAD = struct.Struct(">BI")  # frame type and payload length
 INPUT, OUTPUT, ERROR, EXIT = range(4)
-LOST = 255  # the exit code where the other end is gone, as ssh has it
+LOST = 255  # exit code after a lost connection, as in ssh
 
 
 def frame(kind: int, data: bytes) -> bytes:
-    """Of the input or output of a program."""
+    """Encode a tunnel frame."""
     return HEAD.pack(kind, len(data)) + data
 
 
-def main(door: str, name: str) -> int:
-    """The exit code of the program."""
-    link = socket.socket(socket.AF_UNIX)
-    link.connect(door)
-    link.sendall(name.encode() + b"\n")
+def main(socket_path: str, name: str) -> int:
+    """Forward stdio to and from a program in slot `name`, and return its exit code."""
+    connection = socket.socket(socket.AF_UNIX)
+    connection.connect(socket_path)
+    connection.sendall(name.encode() + b"\n")
 
-    def pass_on() -> None:
+    def forward_input() -> None:
         data = b"first"
-        while data:  # the empty last one is the end of the input, as an encrypted connection cannot be half closed
+        while data:  # an empty frame signals end of input, because TLS connections cannot be half-closed
             data = os.read(0, 1 << 16)
-            link.sendall(frame(INPUT, data))
+            connection.sendall(frame(INPUT, data))
 
-    threading.Thread(target=pass_on, daemon=True).start()
-    with link.makefile("rb") as stream:
+    threading.Thread(target=forward_input, daemon=True).start()
+    with connection.makefile("rb") as stream:
         while len(head := stream.read(HEAD.size)) == HEAD.size:
             kind, size = HEAD.unpack(head)
             data = stream.read(size)
             if kind == EXIT:
                 return data[0]
             os.write(kind, data)
-    os.write(2, b"the connection to its machine is lost\n")
+    os.write(2, b"Lost the connection to the remote host.\n")
     return LOST
 
 
 if __name__ == "__main__":
-    os._exit(main(*sys.argv[1:]))  # the thread may wait for input
+    os._exit(main(*sys.argv[1:]))  # the input thread may still be blocked

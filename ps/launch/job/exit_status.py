@@ -1,4 +1,4 @@
-"""What the end of a process means: pure, from its exit and what the controller knows."""
+"""Classification of process exits, based on the exit status and the controller's view of the job."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from ps.errors import StoppedError
 from ps.launch.process.output import is_traceback, last_words
 from ps.launch.process.supervisor import Exit
 
-Outcome = tuple[str, bool]  # why the job ended; whether that is a failure
+Outcome = tuple[str, bool]  # (stop reason, whether the job failed)
 
 
 class End(Enum):
-    """What became of a worker."""
+    """The classification of a worker's exit."""
 
-    FINE = "it has finished, or the end of the job is what ended it"
-    UNCLEAR = "its last message may still be under way"
-    BROKEN = "its script is wrong: another try would end the same way"
-    LOST = "it is gone without a word; it may be restarted"
+    FINE = "finished normally, or exited because the job ended"
+    UNCLEAR = "undecided, because its last message may still be in flight"
+    BROKEN = "script error that a restart would repeat"
+    LOST = "died unexpectedly and may be restarted"
 
 
 @dataclass
 class Failure:
-    """The first thing that went wrong, and the child it happened in."""
+    """The reason a run failed, with the exit of the responsible process if known."""
 
     why: str
     exit: Exit | None = None
@@ -36,68 +36,74 @@ class Failure:
         return (self.exit.shell_code if self.exit is not None else 0) or 1
 
     def last_words(self) -> list[str]:
-        """What the user sees last: the child's traceback."""
-        told = self.why.splitlines()[1:]  # a traceback that came through the controller
+        """Return the lines that end the failure report: the process's traceback or last output."""
+        reported = self.why.splitlines()[1:]  # a traceback forwarded by the controller
         if self.exit is None:
-            return told
-        who = f"[{self.exit.name}] {self.exit.words}"
+            return reported
+        header = f"[{self.exit.name}] {self.exit.words}"
         printed = last_words(self.exit.tail)
-        if printed and (is_traceback(printed) or not told):
-            return [f"{who}; its last lines:", *printed]
-        return [f"{who}; it printed no traceback, but said:", *told] if told else [f"{who}; it printed nothing"]
+        if printed and (is_traceback(printed) or not reported):
+            return [f"{header}; last output:", *printed]
+        return [f"{header}; reported error:", *reported] if reported else [f"{header}; no output"]
 
 
 def judge(exit: Exit, state: str, outcome: Outcome | None, settled: bool) -> tuple[End, str]:
-    """What this exit means, and why in words.
+    """Classify a worker's exit and return the classification with an explanation.
 
-    state: of the worker at the controller. settled: a message that the worker had sent would have arrived by now.
+    Args:
+        exit: The exit status of the worker's process.
+        state: The worker's state according to the controller.
+        outcome: The job's outcome, or None while it is running.
+        settled: Whether enough time has passed for the worker's last message to arrive.
     """
     if exit.asked:
-        return End.FINE, "it was told to end"
+        return End.FINE, "terminated by the launcher"
     if outcome is not None and outcome[1]:
-        return End.FINE, "the job has failed already"  # the controller's reason names who is to blame
+        return End.FINE, "the job has failed already"  # the controller identifies the culprit
     if outcome is not None and (exit.code == 0 or heard_of_the_end(exit)):
         return End.FINE, "the job has ended"
     if state == "done":
         return (End.FINE if exit.code == 0 else End.BROKEN), f"{exit.words} after its last clock"
-    if outcome is not None and state == "lost":  # the others were through before this exit was seen
+    if outcome is not None and state == "lost":  # the job finished before this exit was noticed
         return End.LOST, f"{exit.words} without leaving the cluster"
     if outcome is not None:
         return End.BROKEN, f"{exit.words} while the job was ending"
     if exit.code >= 0 and state == "running" and not settled:
         return End.UNCLEAR, ""
     if exit.code == 0 and state == "expected":
-        return End.BROKEN, "ended without joining the cluster; expected its script to call ps.connect()"
+        return End.BROKEN, "exited without joining the cluster; the script must call ps.connect()"
     if exit.code > 0 and state == "expected":
         return End.BROKEN, f"{exit.words} before it joined the cluster"
     return End.LOST, f"{exit.words} without leaving the cluster"
 
 
-def missed(faults: int, left: Sequence[str], clocks: Sequence[int], reason: str) -> str:
-    """Why a run fails of whose faults some have not happened: it would pass for one that had them.
+def missed(faults: int, pending: Sequence[str], clocks: Sequence[int], reason: str) -> str:
+    """Return the failure message for a run that ended before all scheduled faults were injected.
 
-    left: these, in words. clocks: where the workers were when it ended, and `reason` why it did.
+    Such a run must fail, or it would appear to have survived those faults.
     """
     low, high = min(clocks, default=0), max(clocks, default=0)
-    where = f"clock {low}" if low == high else f"clocks {low} to {high}"
-    have = "has" if len(left) == 1 else "have"
+    clock_range = f"clock {low}" if low == high else f"clocks {low} to {high}"
     return (
-        f"faults: expected all to happen, {len(left)} of {faults} {have} not: {', '.join(left)}; "
-        f"the run ended at {where}: {reason}"
+        f"faults: {len(pending)} of {faults} not injected: {', '.join(pending)}. "
+        f"The run ended at {clock_range}: {reason}"
     )
 
 
 def ended(exit: Exit) -> bool:
-    """A server has ended in order: by itself, or told to."""
+    """Return whether a server exited cleanly, either with code 0 or from the launcher's SIGTERM."""
     return exit.code == 0 or (exit.asked and exit.code in (-signal.SIGTERM, 128 + signal.SIGTERM))
 
 
 def failed(evaluator: Exit) -> bool:
-    """It has ended by a mistake of its own, and not with the job."""
+    """Return whether the evaluator crashed, as opposed to exiting because the job ended."""
     return not heard_of_the_end(evaluator) and (evaluator.code > 0 or (evaluator.code < 0 and not evaluator.asked))
 
 
 def heard_of_the_end(exit: Exit) -> bool:
-    """By an exception: its script does not look at `should_stop`, which is no failure."""
+    """Return whether a process exited with an uncaught StoppedError.
+
+    This is not a failure: the script simply does not check `client.should_stop`.
+    """
     last = next((line for line in reversed(exit.tail) if line.strip()), "")
     return StoppedError.__name__ in last

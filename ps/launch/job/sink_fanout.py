@@ -1,4 +1,4 @@
-"""What a run tells to its sinks: its config, then what is logged, last its outcome."""
+"""Delivery of a run's config, metrics and outcome to all of its sinks, and creation of its log directory."""
 
 from __future__ import annotations
 
@@ -11,55 +11,55 @@ from ps.launch.sinks import Sink, Started
 from ps.launch.sinks.queued import Call, Queued
 from ps.launch.stop_rules import Report
 
-CLOSE_S = 5.0  # at the end sinks have so long for what they have not written yet
+CLOSE_S = 5.0  # time limit for flushing the sinks at the end of a run
 
 
 def run_name(job: bytes) -> str:
-    """Of this run's own: TIME-JOB."""
+    """Return a unique run name made of the current time and a prefix of the job id."""
     return f"{time.strftime('%Y%m%d-%H%M%S')}-{job.hex()[:6]}"
 
 
 def make_log_dir(parent: str, name: str, warn: Callable[[str], None]) -> Path | None:
-    """A folder of this run's own, `parent/name`; None, said once, where it cannot be made."""
+    """Create and return the log directory `parent/name`. On failure, warn and return None."""
     path = Path(parent) / name
     try:
         path.mkdir(parents=True)
     except OSError as error:
-        warn(f"no logs and no run.jsonl: {path} cannot be made: {error.strerror or error}; --log-dir names another")
+        warn(f"Log files are disabled. Cannot create {path}: {error.strerror or error}. Use another --log-dir.")
         return None
     return path
 
 
 class Journal:
-    """All sinks of one run. Only `end` waits for them; one that fails or stays behind costs a warning."""
+    """A dispatcher that feeds all sinks asynchronously. A failing or slow sink causes only a warning."""
 
     def __init__(self, sinks: Mapping[str, Sink], warn: Callable[[str], None]) -> None:
         self._queues, self._warn = [Queued(name, sink) for name, sink in sinks.items()], warn
 
     def start(self, run: Started) -> None:
-        self._tell(lambda sink: sink.start(run))
+        self._broadcast(lambda sink: sink.start(run))
 
     def submitted(self, script: str, args: Sequence[str], by: str) -> None:
-        self._tell(lambda sink: sink.submitted(script, tuple(args), by))
+        self._broadcast(lambda sink: sink.submitted(script, tuple(args), by))
 
     def logged(self, reports: Sequence[Report]) -> None:
         if reports:
-            self._tell(lambda sink: sink.logged(reports), len(reports))
-        self._say()
+            self._broadcast(lambda sink: sink.logged(reports), len(reports))
+        self._emit_warnings()
 
     def end(self, **outcome: Any) -> None:
-        """Returns once all is written, after CLOSE_S at the longest."""
-        self._tell(lambda sink: sink.end(outcome), last=True)
+        """Send the outcome and wait a bounded time for all sinks to flush."""
+        self._broadcast(lambda sink: sink.end(outcome), last=True)
         deadline = time.monotonic() + CLOSE_S
         for queue in self._queues:
             queue.close(deadline)
-        self._say()
+        self._emit_warnings()
 
-    def _tell(self, call: Call, values: int = 0, last: bool = False) -> None:
+    def _broadcast(self, call: Call, values: int = 0, last: bool = False) -> None:
         for queue in self._queues:
             queue.put(call, values, last)
 
-    def _say(self) -> None:
+    def _emit_warnings(self) -> None:
         for queue in self._queues:
             for text in queue.warnings():
                 self._warn(text)

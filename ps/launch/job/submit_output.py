@@ -1,4 +1,4 @@
-"""What a controller says, to its own terminal and to who has submitted its job; and who is still missing."""
+"""Output of a standalone controller: mirrors messages to `psctl submit` and reports processes yet to join."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ from typing import Any, Protocol
 
 from ps.launch.job.terminal import View, summary
 
-FOLLOW_EVERY_S = 1.0  # between two lines of progress for who follows
-MISSING_EVERY_S = 10.0  # who is not there yet is named so often
+FOLLOW_EVERY_S = 1.0  # interval between progress lines sent to `psctl submit`
+MISSING_EVERY_S = 10.0  # interval between reminders about processes that have not joined
 
 
 class Followers(Protocol):
-    """What is needed of `ps.controller.rpc.service.ControlServer`."""
+    """The subset of `ControlServer` that sends messages to `psctl submit` clients."""
 
     def tell_followers(self, text: str, progress: bool = False) -> None: ...
 
 
 class Followed:
-    """A view of this terminal's whose words go to who has submitted the job, too, with more progress."""
+    """A view wrapper that also sends launcher messages and progress to the job's submitter."""
 
-    def __init__(self, followers: Followers, view: View) -> None:
+    def __init__(self, submitters: Followers, view: View) -> None:
         self._view = view
-        self._followers, self._sent_at, self._sent = followers, 0.0, ""
+        self._submitters, self._sent_at, self._sent = submitters, 0.0, ""
 
     def line(self, name: str, text: str) -> None:
         self._view.line(name, text)
 
     def note(self, text: str) -> None:
         self.here(text)
-        self._followers.tell_followers(text)
+        self._submitters.tell_followers(text)
 
     def news(self, text: str) -> None:
         self._view.news(text)
-        self._followers.tell_followers(text)
+        self._submitters.tell_followers(text)
 
     def here(self, text: str) -> None:
-        """What who follows knows already."""
+        """Print a message on the controller's terminal only."""
         self._view.note(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
@@ -50,34 +50,34 @@ class Followed:
         self._view.close()
 
     def progress(self, status: Mapping[str, Any], seconds: float, share: float | None = None) -> None:
-        """Clocks and logged values, to who follows, unless nothing of it is new."""
+        """Send a progress line to the submitter if the clocks or metrics have changed."""
         text = summary(status, seconds, share)
-        news = text.partition(", ")[2]  # without the time
-        if news != self._sent and any(worker["state"] != "expected" for worker in status["workers"]):
-            self._sent = news
-            self._followers.tell_followers(text, progress=True)
+        content = text.partition(", ")[2]  # drop the elapsed time
+        if content != self._sent and any(worker["state"] != "expected" for worker in status["workers"]):
+            self._sent = content
+            self._submitters.tell_followers(text, progress=True)
 
 
 class Missing:
-    """Names who is not there yet, until all have been. hint: how to start them, where one would not guess."""
+    """A reporter of servers and workers that have not joined yet. `hint` is appended to each reminder."""
 
     def __init__(self, hint: str = "") -> None:
-        self._hint, self._told_at = hint, time.monotonic()
+        self._hint, self._reported_at = hint, time.monotonic()
         self._complete = False
-        self._said = False  # that somebody is missing
+        self._reported_missing = False
 
     def tell(self, status: dict[str, Any], now: float, view: View) -> None:
-        """A line every MISSING_EVERY_S, and one when all are there."""
+        """Periodically list the missing processes, and announce once when all have joined."""
         stopped = status["stopped"] is not None
-        if self._complete or (stopped and not self._said):
+        if self._complete or (stopped and not self._reported_missing):
             return
-        names = [f"server {one['shard']}" for one in status["servers"] if one["state"] == "expected"]
-        names += [f"worker {one['rank']}" for one in status["workers"] if one["state"] == "expected"]
+        names = [f"server {server['shard']}" for server in status["servers"] if server["state"] == "expected"]
+        names += [f"worker {worker['rank']}" for worker in status["workers"] if worker["state"] == "expected"]
         if not names:
             self._complete = True
-            view.note("all servers and workers are there")
-        elif now - self._told_at >= MISSING_EVERY_S and not stopped:
-            self._told_at, self._said = now, True
+            view.note("All servers and workers have joined.")
+        elif now - self._reported_at >= MISSING_EVERY_S and not stopped:
+            self._reported_at, self._reported_missing = now, True
             agents = len(status.get("agents", ())) if status.get("submitted") is None else 0
-            idle = f"; agents that wait for a job (psctl submit): {agents}" if agents else ""
-            view.note(f"waiting for {', '.join(names)}{idle}{self._hint}")
+            idle = f"; idle agents waiting for psctl submit: {agents}" if agents else ""
+            view.note(f"Waiting for {', '.join(names)}{idle}{self._hint}")

@@ -1,4 +1,4 @@
-"""What one sees while a run goes on: a live view on a terminal, plain lines without one, words of the launcher."""
+"""Console output of a run: a live table on a terminal, or plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -13,36 +13,36 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-PLAIN_EVERY_S = 5.0  # between plain lines of progress
-BAR = 30  # characters
-METRICS = 8  # of those that a script logs; run.jsonl has all
+PLAIN_EVERY_S = 5.0  # interval between progress lines
+BAR = 30  # progress bar width in characters
+METRICS = 8  # maximum number of metrics displayed; run.jsonl has all of them
 
 
 class View(Protocol):
-    """Called by two threads: what is printed comes from the one that reads the children's pipes."""
+    """A display for a run's output. It is called from both the main thread and the output reader thread."""
 
     def line(self, name: str, text: str) -> None:
-        """A line that a child printed."""
+        """Show a line of output from child process `name`."""
 
     def note(self, text: str) -> None:
-        """Words of the launcher itself."""
+        """Show a launcher message, even with `--quiet`."""
 
     def news(self, text: str) -> None:
-        """Those that --quiet does without: all is as it was asked for."""
+        """Show an informational launcher message, unless `--quiet` is set."""
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
-        """Where the run is; share: how much of --stop-after is done, None without it."""
+        """Refresh the progress display. `share` is the fraction of `--stop-after` reached, or None if unset."""
 
     def close(self) -> None:
-        """Leaves the terminal as it was."""
+        """Restore the terminal."""
 
 
 class Plain:
-    """Lines on stdout, words of the launcher on stderr, a line of progress every few seconds."""
+    """A line-based view: child output goes to stdout, and launcher messages and periodic progress go to stderr."""
 
     def __init__(self, quiet: bool = False, every_s: float = PLAIN_EVERY_S) -> None:
         self._quiet, self._every_s = quiet, every_s
-        self._told_at = 0.0
+        self._printed_at = 0.0
         self._lock = threading.Lock()
 
     def line(self, name: str, text: str) -> None:
@@ -56,8 +56,8 @@ class Plain:
             self.note(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
-        if not self._quiet and seconds - self._told_at >= self._every_s:
-            self._told_at = seconds
+        if not self._quiet and seconds - self._printed_at >= self._every_s:
+            self._printed_at = seconds
             self._write(sys.stderr, f"ps: {summary(status, seconds, share)}")
 
     def close(self) -> None:
@@ -69,7 +69,7 @@ class Plain:
 
 
 def write(file: Any, text: str) -> None:
-    """A reader that went away (`psctl run ... | head`) or a full disk must not end the run: its lines are dropped."""
+    """Print a line, dropping it on I/O errors so that a closed pipe or full disk cannot end the run."""
     with suppress(OSError):
         try:
             try:
@@ -77,26 +77,25 @@ def write(file: Any, text: str) -> None:
             except UnicodeEncodeError:
                 print(text.encode("ascii", "backslashreplace").decode(), file=file, flush=True)
         except BlockingIOError:
-            pass  # a slow reader gets the rest with the next line
+            pass  # the rest stays buffered and is flushed with the next line
         except OSError:
-            _drop(file)
+            _discard_buffer(file)
 
 
-def _drop(file: Any) -> None:
-    """Empties the buffer of a file that takes nothing: else Python tries again at its exit, complains and gives 120."""
-    kept, nowhere = os.dup(file.fileno()), os.open(os.devnull, os.O_WRONLY)
+def _discard_buffer(file: Any) -> None:
+    """Discard the buffer of an unwritable file. Otherwise Python retries at shutdown and exits with code 120."""
+    original_fd, null_fd = os.dup(file.fileno()), os.open(os.devnull, os.O_WRONLY)
     try:
-        os.dup2(nowhere, file.fileno())
+        os.dup2(null_fd, file.fileno())
         file.flush()
     finally:
-        os.dup2(kept, file.fileno())  # there may be room again later
-        os.close(kept)
-        os.close(nowhere)
+        os.dup2(original_fd, file.fileno())  # the file may become writable again
+        os.close(original_fd)
+        os.close(null_fd)
 
 
 class Live:
-    """A table that stays at the bottom of the terminal; everything else scrolls above it. A terminal that was closed
-    takes nothing more."""
+    """A view with a status table pinned below the scrolling output. Writes to a closed terminal are ignored."""
 
     def __init__(self, console: Console) -> None:
         from rich.live import Live as RichLive
@@ -106,7 +105,7 @@ class Live:
         self._live.start()
 
     def line(self, name: str, text: str) -> None:
-        from rich.text import Text  # loaded with the console
+        from rich.text import Text  # already loaded by the console
 
         prefix = Text(f"[{name}] ", style="cyan" if name.startswith("worker") else "magenta")
         with suppress(OSError):
@@ -129,43 +128,43 @@ class Live:
 
 
 def open_view(quiet: bool) -> View:
-    """The one that fits: live on a terminal that can move its cursor, plain otherwise."""
+    """Return the live view if stdout is a capable terminal and `quiet` is false, otherwise the plain view."""
     if quiet or not sys.stdout.isatty() or os.environ.get("TERM", "dumb") in ("dumb", "unknown"):
         return Plain(quiet)
-    from rich.console import Console  # 40 ms, for those who look; it respects NO_COLOR
+    from rich.console import Console  # imported lazily: takes 40 ms; honors NO_COLOR
 
     return Live(Console(highlight=False))
 
 
 def summary(status: Mapping[str, Any], seconds: float, share: float | None) -> str:
-    """`12 s, clocks 40 to 44, loss=0.31`: of several workers' values the mean."""
+    """Format a progress line such as `12 s, clocks 40 to 44, loss=0.31`, with metrics averaged over workers."""
     clocks = [worker["clock"] for worker in status["workers"] if worker["state"] != "lost"] or [0]
     span = f"clock {clocks[0]}" if min(clocks) == max(clocks) else f"clocks {min(clocks)} to {max(clocks)}"
     lost = [str(worker["rank"]) for worker in status["workers"] if worker["state"] == "lost"]
-    parts = [f"{seconds:.0f} s", span]
-    parts += [f"{share:.0%} done"] if share is not None else []
-    parts += metrics(means(status))
-    parts += [f"lost: worker {', '.join(lost)}"] if lost else []
-    return ", ".join(parts)
+    fields = [f"{seconds:.0f} s", span]
+    fields += [f"{share:.0%} done"] if share is not None else []
+    fields += metrics(means(status))
+    fields += [f"lost: worker {', '.join(lost)}"] if lost else []
+    return ", ".join(fields)
 
 
 def metrics(values: Mapping[str, float]) -> list[str]:
-    """`loss=0.31`, `acc=0.9`, and of many the first."""
+    """Format the first few metrics as `name=value`, followed by a count of any omitted ones."""
     texts = [f"{name}={value:.4g}" for name, value in islice(values.items(), METRICS)]
     return texts + ([f"{len(values) - METRICS} more"] if len(values) > METRICS else [])
 
 
 def means(status: Mapping[str, Any]) -> dict[str, float]:
-    """Each metric's mean over the workers that logged it, of their latest values."""
+    """Average the latest value of each metric over the workers that logged it."""
     values: dict[str, list[float]] = {}
     for worker in status["workers"]:
         for name, value in worker["logged"].items():
             values.setdefault(name, []).append(value)
-    return {name: sum(found) / len(found) for name, found in values.items()}
+    return {name: sum(samples) / len(samples) for name, samples in values.items()}
 
 
 def table(status: Mapping[str, Any], seconds: float, share: float | None, rows: int) -> RenderableType:
-    """The live view; at most so many workers are shown, the slowest first when there are more."""
+    """Render the live status table. If there are more than `rows` workers, show only the slowest."""
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
@@ -175,17 +174,17 @@ def table(status: Mapping[str, Any], seconds: float, share: float | None, rows: 
         title += f"  {'━' * round(BAR * share)}{'╌' * (BAR - round(BAR * share))} {share:.0%}"
     if status["stopped"]:
         title += f"  {str(status['stopped']).partition(chr(10))[0]}"
-    made = Table("", "", "", "", box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
+    grid = Table("", "", "", "", box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
     workers = list(status["workers"])
     if len(workers) > rows:
         workers = sorted(workers, key=lambda worker: int(worker["clock"]))[:rows]
     for worker in workers:
         logged = "  ".join(metrics(worker["logged"]))
-        made.add_row(f"worker {worker['rank']}", worker["state"], f"clock {worker['clock']}", logged)
+        grid.add_row(f"worker {worker['rank']}", worker["state"], f"clock {worker['clock']}", logged)
     if len(workers) < len(status["workers"]):
-        made.add_row("...", "", "", f"{len(status['workers']) - len(workers)} more, further on than these")
+        grid.add_row("...", "", "", f"{len(status['workers']) - len(workers)} more (slowest shown)")
     states: dict[str, int] = {}
     for server in status["servers"]:
         states[server["state"]] = states.get(server["state"], 0) + 1
-    made.add_row("servers", ", ".join(f"{count} {state}" for state, count in states.items()), "", "")
-    return Group(Text(title, style="bold", no_wrap=True, overflow="ellipsis"), made)
+    grid.add_row("servers", ", ".join(f"{count} {state}" for state, count in states.items()), "", "")
+    return Group(Text(title, style="bold", no_wrap=True, overflow="ellipsis"), grid)

@@ -1,4 +1,4 @@
-"""The end of a child process as a descriptor, so that one `select` waits for ends, output and messages."""
+"""File descriptors that signal a child's exit, so that one `select` can wait for both exits and I/O."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from contextlib import suppress
 
 
 def exit_fd(pid: int) -> int:
-    """Can be read once this child has ended. Whoever asks closes it, and still waits for the child."""
+    """Return a descriptor that becomes readable when the child exits. The caller must close it and reap the child."""
     try:
         return os.pidfd_open(pid)
-    except (AttributeError, OSError):  # a Python built for older kernels; a kernel or a sandbox without the call
-        return _told_by_thread(pid)
+    except (AttributeError, OSError):  # some Python builds, kernels and sandboxes lack pidfd_open
+        return _emulate_pidfd(pid)
 
 
 def has_pidfd() -> bool:
-    """Whether no thread is needed for that."""
+    """Return whether `os.pidfd_open` works on this system."""
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):
@@ -24,15 +24,15 @@ def has_pidfd() -> bool:
     return True
 
 
-def _told_by_thread(pid: int) -> int:
-    ours, theirs = os.pipe()
+def _emulate_pidfd(pid: int) -> int:
+    read_fd, write_fd = os.pipe()
 
     def wait() -> None:
-        with suppress(ChildProcessError):  # somebody has waited for it
+        with suppress(ChildProcessError):  # already reaped
             os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         with suppress(BrokenPipeError):
-            os.write(theirs, b"\0")  # not only closed: a fork may hold this end, too
-        os.close(theirs)
+            os.write(write_fd, b"\0")  # closing is not enough: a forked process may also hold this end
+        os.close(write_fd)
 
-    threading.Thread(target=wait, name=f"waits for process {pid}", daemon=True).start()
-    return ours
+    threading.Thread(target=wait, name=f"ps waitid {pid}", daemon=True).start()
+    return read_fd

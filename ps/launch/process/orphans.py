@@ -1,14 +1,14 @@
-"""Two tiny programs that keep a run from leaving processes behind when its supervisor is SIGKILLed.
+"""Two helper programs that prevent orphaned processes when the supervisor is killed with SIGKILL.
 
-`guard.py watch` reads `+GROUP` and `-GROUP` lines from stdin; when stdin ends, because the supervisor is gone, it
-kills every group it still knows: grandchildren too, as long as they stay in their group.
+`orphans.py watch` is the guard. It reads `+GROUP` and `-GROUP` lines from stdin. When the supervisor dies and stdin
+closes, it kills every registered process group, including grandchildren that stayed in their group.
 
-`guard.py start PARENT COMMAND ...` asks the kernel to be killed with PARENT, then becomes COMMAND. It stands for the
-time before the guard knows the group, and for a guard that was killed as well. SIGKILL in both cases: the controller
-is gone with its supervisor, so there is nothing left to end in order.
+`orphans.py start PARENT COMMAND ...` asks the kernel to kill it when PARENT dies, then executes COMMAND. This covers
+the time before the group is registered, and the case that the guard is killed too. Both use SIGKILL: the controller
+died with the supervisor, so a graceful shutdown is impossible.
 
-Run as a file under `python -I -S`, which takes about 15 ms: a `preexec_fn` would run Python between fork and exec of a
-process with threads, which may deadlock and warns from Python 3.12 on.
+They run as a plain file under `python -I -S`, which takes about 15 ms. A `preexec_fn` would instead run Python between
+fork and exec in a multithreaded process, which can deadlock and warns since Python 3.12.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import sys
 from contextlib import suppress
 
 PR_SET_PDEATHSIG = 1  # <linux/prctl.h>
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)  # the guard outlives what ends the rest
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)  # ignored, so that the guard exits last
 
 
 def watch() -> None:
-    """Knows groups until stdin ends, then kills them."""
+    """Track the process groups announced on stdin, and kill them when stdin closes."""
     for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     groups: set[int] = set()
@@ -39,17 +39,17 @@ def watch() -> None:
 
 
 def start(parent: int, command: list[str]) -> None:
-    """Becomes `command`, killed by the kernel as soon as the thread of `parent` that started it ends."""
-    import ctypes  # here: the guard does not need it
+    """Execute `command` such that the kernel kills it when the parent thread that started it exits."""
+    import ctypes  # imported lazily: the guard does not need it
 
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)  # kept through exec
-    if os.getppid() != parent:  # it ended before prctl
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)  # preserved across exec
+    if os.getppid() != parent:  # the parent exited before prctl
         os.kill(os.getpid(), signal.SIGKILL)
     try:
         os.execvp(command[0], command)
     except OSError as error:
         print(f"cannot start {command[0]}: {error}", file=sys.stderr)
-        os._exit(127)  # as a shell does
+        os._exit(127)  # shell convention for "command not found"
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What children print: one thread reads all of it, line by line, for the terminal, a log file each, and the end."""
+"""Capture of child process output for the terminal, per-process log files and failure reports."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
-LINE_BYTES = 64 * 1024  # a longer line is shown in pieces
-CHUNK_BYTES = 64 * 1024  # what a pipe holds
-SO_FAR_S = 5.0  # a line that does not end is shown so often as it stands: a progress bar, dots
-SO_FAR_BYTES = 1024  # a longer one is text that is still under way
-TAIL_LINES = 200  # of each child, in memory: the last words do not depend on a disk
+LINE_BYTES = 64 * 1024  # longer lines are split
+CHUNK_BYTES = 64 * 1024  # pipe capacity
+SO_FAR_S = 5.0  # interval for showing an unterminated line, such as a progress bar
+SO_FAR_BYTES = 1024  # longer unterminated lines are assumed to be text still being written
+TAIL_LINES = 200  # kept in memory per child, so that failure reports work without log files
 
 _TRACEBACK = "Traceback (most recent call last):"
-_JOINTS = ("The above exception was the direct cause", "During handling of the above exception")
+_CHAIN_MARKERS = ("The above exception was the direct cause", "During handling of the above exception")
 
 
 class LogFile:
-    """A file that may fail (full disk, no rights): then it says so once and takes nothing more."""
+    """An append-only log file that warns once and discards further writes after an I/O error."""
 
     def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
         self.path, self._warn = path, warn
@@ -30,73 +30,73 @@ class LogFile:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o666)
         except OSError as error:
-            self._give_up(error)
+            self._disable(error)
 
     def write(self, data: bytes) -> None:
-        """Appends, unbuffered: a log that is followed is never late."""
+        """Append `data` without buffering, so that `tail -f` shows it immediately."""
         try:
             while data and self._fd >= 0:
                 data = data[os.write(self._fd, data) :]
         except OSError as error:
-            self._give_up(error)
+            self._disable(error)
 
     def close(self) -> None:
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
-    def _give_up(self, error: OSError) -> None:
+    def _disable(self, error: OSError) -> None:
         self.close()
-        self._warn(f"{self.path} is not written any further: {error.strerror or error}; the run goes on")
+        self._warn(f"Cannot write {self.path}: {error.strerror or error}. The run continues without this log.")
 
 
 class Stream:
-    """One child's output."""
+    """The output of one child process, split into lines."""
 
     def __init__(self, name: str, fd: int, log: LogFile | None) -> None:
         self.name, self.fd, self.log = name, fd, log
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         self.ended = threading.Event()
-        self._rest = b""
-        self._begun_at = self._told_at = float("-inf")  # a line that has not ended; when one was shown as it stood
+        self._partial = b""
+        self._started_at = self._shown_at = float("-inf")  # both refer to the unterminated line
 
     def lines(self, data: bytes) -> list[str]:
-        """The lines that `data` completes; `b""` is the end and completes what is left."""
-        *whole, self._rest = (self._rest + data).split(b"\n")
-        if (not data and self._rest) or len(self._rest) > LINE_BYTES:
-            whole.append(self._rest)
-            self._rest = b""
-        if whole:
-            self._begun_at = float("-inf")
-        pieces = [line[i : i + LINE_BYTES] for line in whole for i in range(0, max(1, len(line)), LINE_BYTES)]
-        # A progress bar overwrites its line: only its last state counts, as on a terminal.
-        found = [piece.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace") for piece in pieces]
-        self.tail.extend(found)
-        before, _, last = self._rest.rstrip(b"\r").rpartition(b"\r")
-        if before:  # nobody will see it
-            self._rest = b"\r" + last + b"\r" * self._rest.endswith(b"\r")
-        return found
+        """Consume `data` and return the completed lines. Empty `data` means end of file and flushes the remainder."""
+        *complete, self._partial = (self._partial + data).split(b"\n")
+        if (not data and self._partial) or len(self._partial) > LINE_BYTES:
+            complete.append(self._partial)
+            self._partial = b""
+        if complete:
+            self._started_at = float("-inf")
+        pieces = [line[i : i + LINE_BYTES] for line in complete for i in range(0, max(1, len(line)), LINE_BYTES)]
+        # Keep only the text after the last carriage return, as a terminal would for a progress bar.
+        decoded = [piece.rstrip(b"\r").rpartition(b"\r")[2].decode(errors="replace") for piece in pieces]
+        self.tail.extend(decoded)
+        overwritten, _, last = self._partial.rstrip(b"\r").rpartition(b"\r")
+        if overwritten:  # discard overwritten text
+            self._partial = b"\r" + last + b"\r" * self._partial.endswith(b"\r")
+        return decoded
 
     def so_far(self, now: float) -> str | None:
-        """The line that has not ended, when it is time to show it: at once if it is a bar, which overwrites itself."""
-        if not self._rest:
-            self._begun_at = float("-inf")
+        """Return the unterminated line if it is due for display, or None. A new progress bar is due immediately."""
+        if not self._partial:
+            self._started_at = float("-inf")
             return None
-        if self._begun_at == float("-inf"):
-            self._begun_at = now
-        since = self._told_at if self._rest.startswith(b"\r") else max(self._told_at, self._begun_at)
-        text = self._rest.strip(b"\r").decode(errors="replace")
-        if now - since < SO_FAR_S or len(self._rest) > SO_FAR_BYTES or not text.strip():
+        if self._started_at == float("-inf"):
+            self._started_at = now
+        since = self._shown_at if self._partial.startswith(b"\r") else max(self._shown_at, self._started_at)
+        text = self._partial.strip(b"\r").decode(errors="replace")
+        if now - since < SO_FAR_S or len(self._partial) > SO_FAR_BYTES or not text.strip():
             return None
-        self._told_at = now
+        self._shown_at = now
         return text
 
 
 class Output:
-    """Reads every child's pipe in a thread of its own, so that no child ever waits for this process."""
+    """A background thread that drains all children's pipes, so that no child blocks on its output."""
 
     def __init__(self, show: Callable[[str, str], None]) -> None:
-        """show(name, line) is called in the reading thread."""
+        """Start the reader thread, which calls `show(name, line)` for every line."""
         self._show = show
         self._new: deque[Stream] = deque()
         self._closing = False
@@ -107,14 +107,14 @@ class Output:
         self._thread.start()
 
     def add(self, name: str, fd: int, log: LogFile | None) -> Stream:
-        """Takes over `fd` and `log`, until the last holder of the pipe's other end is gone."""
+        """Start reading a child's pipe. Takes ownership of `fd` and `log` and closes them at end of file."""
         stream = Stream(name, fd, log)
         self._new.append(stream)
         os.write(self._wake_w, b".")
         return stream
 
     def close(self) -> None:
-        """Ends the thread; what is not read yet is lost."""
+        """Stop the reader thread and discard unread output."""
         if not self._closing:
             self._closing = True
             os.write(self._wake_w, b".")
@@ -135,7 +135,7 @@ class Output:
                     self._read(key.data)
         for key in list(self._selector.get_map().values()):
             if key.data is not None:
-                self._end(key.data)
+                self._close_stream(key.data)
 
     def _read(self, stream: Stream) -> None:
         data = os.read(stream.fd, CHUNK_BYTES)
@@ -143,12 +143,12 @@ class Output:
             stream.log.write(data)
         for line in stream.lines(data):
             self._show(stream.name, line)
-        if (line_so_far := stream.so_far(time.monotonic())) is not None:
-            self._show(stream.name, line_so_far)
+        if (partial_line := stream.so_far(time.monotonic())) is not None:
+            self._show(stream.name, partial_line)
         if not data:
-            self._end(stream)
+            self._close_stream(stream)
 
-    def _end(self, stream: Stream) -> None:
+    def _close_stream(self, stream: Stream) -> None:
         self._selector.unregister(stream.fd)
         os.close(stream.fd)
         if stream.log is not None:
@@ -157,16 +157,18 @@ class Output:
 
 
 def last_words(tail: list[str], lines: int = 20) -> list[str]:
-    """The last traceback with the ones it followed from, and all after it; without one, the last lines."""
+    """Return the output from the last traceback onward, including chained exceptions, or else the last `lines`
+    lines.
+    """
     starts = [number for number, line in enumerate(tail) if is_traceback([line])]
     if not starts:
         return tail[-lines:]
     start = starts.pop()
-    while starts and any(line.startswith(_JOINTS) for line in tail[max(0, start - 3) : start]):
+    while starts and any(line.startswith(_CHAIN_MARKERS) for line in tail[max(0, start - 3) : start]):
         start = starts.pop()
     return tail[start:]
 
 
 def is_traceback(lines: list[str]) -> bool:
-    """They begin with one."""
+    """Return whether `lines` start with a Python traceback."""
     return bool(lines) and lines[0].startswith(_TRACEBACK)

@@ -1,4 +1,4 @@
-"""A process that is asked to end by a signal, and would say by whom before it does."""
+"""Handling of termination signals in server processes, including identification of the sender."""
 
 from __future__ import annotations
 
@@ -11,72 +11,74 @@ from pathlib import Path
 from types import FrameType, TracebackType
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
-LOOK_S = 0.5  # its thread looks so often whether it is still needed
+LOOK_S = 0.5  # interval at which the watcher thread checks whether to exit
 
 
 class Asked:
-    """While it is entered, the first SIGTERM or SIGINT becomes words; the second has its usual effect.
+    """A context manager that records the first SIGTERM or SIGINT and its sender, to allow a graceful shutdown.
 
-    For the main thread, entered before others are made. Until there is a `wake`, which another thread calls, there is
-    nobody to say anything to: the process ends. It does so whenever the process `obeys` asks, which knows why.
+    Enter it in the main thread before other threads start. A signal calls `wake`, possibly from another thread. The
+    process exits immediately instead if `wake` is not set yet, or if the sender is `launcher_pid`, which needs no
+    explanation. After `restore_handlers`, a second signal has its usual effect.
     """
 
     def __init__(self, obeys: int = -1) -> None:
-        self._obeys = obeys
-        self.by = ""  # "SIGTERM from pid 7 (bash) on host4"; empty: nobody has asked
+        self._launcher_pid = obeys
+        self.by = ""  # such as "SIGTERM from pid 7 (bash) on host4"; empty until a signal arrives
         self.number = 0
-        self.is_failing = False  # it is ending already, with an exit code that is to be seen
+        self.is_failing = False  # if true, ignore signals to preserve the failure's exit code
         self.wake: Callable[[], None] | None = None
-        self._left = threading.Event()
-        self._before: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
+        self._exited = threading.Event()
+        self._previous_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
 
     def __enter__(self) -> Asked:
-        # Blocked here and in all threads that are made from now on, the signal waits for the one thread that learns its
-        # sender. A library's older thread may take it instead: then the handler hears of it, without a sender.
-        self._before = {number: signal.signal(number, self._handle) for number in SIGNALS}
+        # Block the signals here and in all future threads, so that only the watcher receives them and learns the
+        # sender. A library thread that already exists may still receive one; the handler then records it without a
+        # sender.
+        self._previous_handlers = {number: signal.signal(number, self._handle) for number in SIGNALS}
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         threading.Thread(target=self._watch, name="ps signals", daemon=True).start()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
-        self._left.set()
+        self._exited.set()
         if not self.is_failing:
             self.give_back()
 
     def give_back(self) -> None:
-        """The next signal has its usual effect."""
-        for number, handler in self._before.items():
+        """Restore the previous signal handlers and unblock the signals."""
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        self._before = {}
+        self._previous_handlers = {}
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def _handle(self, number: int, _: FrameType | None) -> None:
-        self._told(number, "")
+        self._record_signal(number, "")
 
     def _watch(self) -> None:
-        while not self._left.is_set() and not self.by:
-            found = signal.sigtimedwait(SIGNALS, LOOK_S)
-            if found is not None and found.si_signo in SIGNALS:  # a debugger that attaches leaves anything there
-                if found.si_pid == self._obeys and not self.is_failing:
-                    os._exit(128 + found.si_signo)
-                self._told(found.si_signo, f" from {sender(found.si_pid)}")
+        while not self._exited.is_set() and not self.by:
+            info = signal.sigtimedwait(SIGNALS, LOOK_S)
+            if info is not None and info.si_signo in SIGNALS:  # attaching a debugger can yield a garbage result
+                if info.si_pid == self._launcher_pid and not self.is_failing:
+                    os._exit(128 + info.si_signo)
+                self._record_signal(info.si_signo, f" from {sender(info.si_pid)}")
 
-    def _told(self, number: int, whom: str) -> None:
+    def _record_signal(self, number: int, origin: str) -> None:
         if not self.by and not self.is_failing:
             self.number = int(number)
-            self.by = f"{signal.Signals(number).name}{whom} on {socket.gethostname()}"
+            self.by = f"{signal.Signals(number).name}{origin} on {socket.gethostname()}"
             if self.wake is None:
                 os._exit(128 + self.number)
             self.wake()
 
 
 def sender(pid: int) -> str:
-    """`pid 7 (bash)`."""
+    """Describe the sender of a signal, as in `pid 7 (bash)`."""
     if pid == 0:
         return "the kernel (a terminal's Ctrl-C) or outside of this container"
     if pid == os.getpid():
         return f"itself, pid {pid}"
     try:
         return f"pid {pid} ({Path(f'/proc/{pid}/comm').read_text().strip()})"
-    except OSError:  # it has ended
+    except OSError:  # the sender has exited
         return f"pid {pid}"

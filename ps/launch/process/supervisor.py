@@ -1,7 +1,7 @@
-"""Child processes done right: a process group each, no orphans, no polling, exit codes in words.
+"""Supervision of child processes: one process group each, event-driven exit detection and no orphans.
 
-Everything here is called by one thread, which must live as long as the children (the main thread): the kernel takes
-the end of the thread that started a child for the end of its parent.
+All calls must come from one thread that outlives the children, normally the main thread. The kernel sends the
+parent-death signal when the thread that started a child exits.
 """
 
 from __future__ import annotations
@@ -23,28 +23,28 @@ from ps.launch.process import orphans as guard
 from ps.launch.process.exit_fd import exit_fd
 from ps.launch.process.output import LogFile, Output, Stream
 
-GRACE_S = 5.0  # from SIGTERM to SIGKILL
-CLOSE_S = 10.0  # from SIGKILL to the end: only a process that hangs in the kernel needs longer
-DRAIN_S = 1.0  # for what an ended child has left in its pipe; a process that escaped its group may hold it open
-CATCH = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # each of them ends the run
+GRACE_S = 5.0  # delay between SIGTERM and SIGKILL
+CLOSE_S = 10.0  # maximum wait after SIGKILL; only a process stuck in the kernel takes longer
+DRAIN_S = 1.0  # maximum wait for an exited child's output; a process that left its group may hold the pipe open
+CATCH = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that stop the run
 
 _GUARD = (sys.executable, "-I", "-S", guard.__file__)
 
 
 @dataclass(frozen=True)
 class Exit:
-    """How a child ended."""
+    """The exit status, resource usage and last output of a child process."""
 
     name: str
-    code: int  # below 0: the signal that killed it
-    asked: bool  # it was told to end
-    cpu_s: float  # user + system, its own waited-for children included
-    tail: list[str]  # its last lines
-    peak_mb: float = 0.0  # the most memory that it had, 10^6 bytes; 0: not known
+    code: int  # negative: killed by that signal
+    asked: bool  # whether the supervisor requested the exit
+    cpu_s: float  # user + system time, including reaped descendants
+    tail: list[str]  # last lines of output
+    peak_mb: float = 0.0  # peak resident memory in 10^6 bytes; 0 if unknown
 
     @property
     def words(self) -> str:
-        """`exit code 1`, `killed by SIGKILL`."""
+        """A description such as `exit code 1` or `killed by SIGKILL`."""
         if self.code >= 0:
             return f"exit code {self.code}"
         try:
@@ -54,29 +54,29 @@ class Exit:
 
     @property
     def shell_code(self) -> int:
-        """As shells give it: 128 + signal."""
+        """The exit code in shell convention: 128 + signal for a killed process."""
         return self.code if self.code >= 0 else 128 - self.code
 
 
 @dataclass(eq=False)
 class Child:
-    """A running child."""
+    """A running child process."""
 
     name: str
     process: subprocess.Popen[bytes]
-    ended: int  # a descriptor that can be read then
+    ended: int  # descriptor that becomes readable on exit
     stream: Stream
     asked: bool = False
     kill_at: float = float("inf")
 
     def signal(self, number: int) -> None:
-        """To its whole group. The group exists: its leader is not reaped yet."""
-        with suppress(ProcessLookupError, PermissionError):  # PermissionError: one that changed its user
+        """Signal the child's process group. The group id is valid because its leader has not been reaped."""
+        with suppress(ProcessLookupError, PermissionError):  # PermissionError: the child changed its user id
             os.killpg(self.process.pid, number)
 
 
 class Supervisor:
-    """Starts children, collects their ends, ends them all. A context manager: nothing is left at its exit."""
+    """A context manager that starts, reaps and terminates child processes, and kills any that remain on exit."""
 
     def __init__(
         self,
@@ -86,42 +86,50 @@ class Supervisor:
         grace_s: float = GRACE_S,
         drain_s: float = DRAIN_S,
     ) -> None:
-        """show(name, line) gets each line and warn(text) what goes wrong with logs, both in a thread of their own.
+        """Start the output reader and the orphan guard, and install signal handlers.
 
-        log_dir: None for no log files.
+        Args:
+            show: Called in the reader thread with the child's name and each line of its output.
+            warn: Called with warnings, such as log file errors, possibly in the reader thread.
+            log_dir: Directory for per-child log files, or None to write none.
+            grace_s: Delay between SIGTERM and SIGKILL.
+            drain_s: Maximum wait for the remaining output of an exited child.
         """
         self.signals: list[int] = []  # caught so far
-        self.ended: list[Exit] = []  # in that order
+        self.ended: list[Exit] = []  # in order of exit
         self._warn, self._log_dir, self._grace_s, self._drain_s = warn, log_dir, grace_s, drain_s
         self._children: dict[str, Child] = {}
         self._output = Output(show)
         self._selector = selectors.DefaultSelector()
-        self._before: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
-        self._wake_r = self._wake_w = self._wake_before = -1
+        self._previous_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
+        self._wake_r = self._wake_w = self._previous_wakeup_fd = -1
         self._guard = subprocess.Popen(
             [*_GUARD, "watch"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True
         )
-        self._catch()
+        self._install_handlers()
 
     @property
     def running(self) -> Collection[str]:
-        """Names of the children that have not ended."""
+        """The names of the children that have not been reaped yet."""
         return self._children.keys()
 
     def start(self, name: str, argv: Sequence[str], env: Mapping[str, str]) -> int:
-        """Starts a child in a group of its own, its output prefixed by `name`; gives its pid.
+        """Start a child in its own process group and return its pid.
 
-        Raises: OSError when no process can be made. An argv[0] that cannot be run is an exit with code 127.
+        If `argv[0]` cannot be executed, the child exits with code 127.
+
+        Raises:
+            OSError: The process could not be created.
         """
-        assert name not in self._children, f"{name} runs already"
+        assert name not in self._children, f"{name} is already running"
         read, write = os.pipe()
         try:
             process = subprocess.Popen(
                 [*_GUARD, "start", str(os.getpid()), *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=write,
-                stderr=write,  # one pipe for both: the order in which it was written
-                env={**env, "PYTHONIOENCODING": "utf-8"},  # as its lines are read, whatever the terminal has
+                stderr=write,  # a shared pipe preserves the order of writes
+                env={**env, "PYTHONIOENCODING": "utf-8"},  # the reader decodes UTF-8 regardless of the locale
                 process_group=0,
             )
         except OSError:
@@ -129,7 +137,7 @@ class Supervisor:
             raise
         finally:
             os.close(write)
-        self._tell_guard(f"+{process.pid}\n")
+        self._notify_guard(f"+{process.pid}\n")
         log = None if self._log_dir is None else LogFile(self._log_dir / f"{name.replace(' ', '-')}.log", self._warn)
         child = Child(name, process, exit_fd(process.pid), self._output.add(name, read, log))
         self._children[name] = child
@@ -137,7 +145,7 @@ class Supervisor:
         return process.pid
 
     def wait(self, timeout: float) -> list[Exit]:
-        """The children that ended, as soon as there is one; empty after `timeout` seconds or a caught signal."""
+        """Wait until a child exits and return the new exits. Return an empty list on timeout or a caught signal."""
         deadline = time.monotonic() + timeout
         while True:
             now = time.monotonic()
@@ -155,39 +163,39 @@ class Supervisor:
                 return [self._reap(child) for child in ended]
 
     def terminate(self, names: Collection[str] | None = None) -> None:
-        """SIGTERM to these (all without names); SIGKILL to their groups after the grace time. Does not wait."""
-        for child in self._chosen(names):
+        """Send SIGTERM to the named children (default: all). `wait` sends SIGKILL after the grace period."""
+        for child in self._select_children(names):
             if not child.asked:
                 child.asked, child.kill_at = True, time.monotonic() + self._grace_s
                 child.signal(signal.SIGTERM)
-                child.signal(signal.SIGCONT)  # a stopped one hears nothing else
+                child.signal(signal.SIGCONT)  # a stopped process cannot handle SIGTERM
 
     def kill(self, names: Collection[str] | None = None) -> None:
-        """SIGKILL, at once."""
-        for child in self._chosen(names):
+        """Send SIGKILL to the named children (default: all)."""
+        for child in self._select_children(names):
             child.asked = True
             child.signal(signal.SIGKILL)
 
     def signal(self, name: str, number: int) -> None:
-        """To a child and its group, as if it came from elsewhere; nothing where it has ended."""
+        """Signal a running child's process group without marking its exit as requested."""
         if name in self._children:
             self._children[name].signal(number)
 
     def close(self) -> None:
-        """Kills what is left, reaps it, gives the signals back."""
+        """Kill and reap the remaining children and restore the signal handlers."""
         self.kill()
         deadline = time.monotonic() + CLOSE_S
-        while self._children and (left := deadline - time.monotonic()) > 0:
-            self.wait(left)
+        while self._children and (remaining_s := deadline - time.monotonic()) > 0:
+            self.wait(remaining_s)
         if self._children:
-            self._warn(f"{', '.join(self._children)}: SIGKILL has not ended it in {CLOSE_S:g} s; it is left behind")
+            self._warn(f"{', '.join(self._children)}: Still running {CLOSE_S:g} s after SIGKILL; giving up.")
         self._output.close()
         assert self._guard.stdin is not None
         with suppress(OSError):
             self._guard.stdin.close()
         self._guard.wait()
         self._selector.close()
-        self._give_back()
+        self._restore_handlers()
 
     def __enter__(self) -> Supervisor:
         return self
@@ -195,16 +203,16 @@ class Supervisor:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _chosen(self, names: Collection[str] | None) -> list[Child]:
+    def _select_children(self, names: Collection[str] | None) -> list[Child]:
         return [child for name, child in self._children.items() if names is None or name in names]
 
     def _reap(self, child: Child) -> Exit:
-        """What is left of the group is killed first: a leader that is not reaped keeps its number from others."""
+        """Kill the rest of an exited child's process group, then reap it. This order prevents reuse of the group id."""
         child.signal(signal.SIGKILL)
-        self._tell_guard(f"-{child.process.pid}\n")
+        self._notify_guard(f"-{child.process.pid}\n")
         _, status, usage = os.wait4(child.process.pid, 0)
         code = os.waitstatus_to_exitcode(status)
-        child.process.returncode = code  # else Popen warns of a process that nobody waited for
+        child.process.returncode = code  # prevents Popen's ResourceWarning
         self._selector.unregister(child.ended)
         os.close(child.ended)
         del self._children[child.name]
@@ -213,33 +221,33 @@ class Supervisor:
         self.ended.append(exit := Exit(child.name, code, child.asked, cpu_s, list(child.stream.tail), peak_mb))
         return exit
 
-    def _tell_guard(self, line: str) -> None:
+    def _notify_guard(self, line: str) -> None:
         assert self._guard.stdin is not None
-        with suppress(OSError):  # it was killed: the kernel's own signal to the children remains
+        with suppress(OSError):  # the guard was killed; the parent-death signal still covers the children
             self._guard.stdin.write(line.encode())
             self._guard.stdin.flush()
 
     # ---- signals ----------------------------------------------------------------------------------------------------
 
-    def _catch(self) -> None:
-        """Signals become entries of `signals` and end a `wait`, which an exception in mid-air would not do safely."""
+    def _install_handlers(self) -> None:
+        """Install handlers that append to `signals` and wake `wait`, instead of raising at an arbitrary point."""
         if threading.current_thread() is not threading.main_thread():
-            return  # Python gives signals to the main thread only
+            return  # only the main thread can install handlers
         self._wake_r, self._wake_w = os.pipe()
         os.set_blocking(self._wake_r, False)
         os.set_blocking(self._wake_w, False)
-        self._wake_before = signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         self._selector.register(self._wake_r, selectors.EVENT_READ, None)
         for number in CATCH:
             if number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
-                continue  # under nohup: it outlives its terminal
-            self._before[number] = signal.signal(number, lambda number, _: self.signals.append(number))
+                continue  # respect nohup
+            self._previous_handlers[number] = signal.signal(number, lambda number, _: self.signals.append(number))
 
-    def _give_back(self) -> None:
+    def _restore_handlers(self) -> None:
         if self._wake_r >= 0:
-            for number, handler in self._before.items():
+            for number, handler in self._previous_handlers.items():
                 signal.signal(number, handler)
-            signal.set_wakeup_fd(self._wake_before)
+            signal.set_wakeup_fd(self._previous_wakeup_fd)
             os.close(self._wake_r)
             os.close(self._wake_w)
             self._wake_r = -1

@@ -1,4 +1,4 @@
-"""A server process that follows another one, until it has to lead."""
+"""Main loop of a follower, which replicates a shard's primary until it is promoted."""
 
 from __future__ import annotations
 
@@ -19,60 +19,64 @@ from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, PeerId, server_peer
 from ps.web.probes import Own
 
-ASK_S = 0.2  # who has nothing yet asks again after this
+ASK_S = 0.2  # retry interval for the initial sync request
 IDLE_S = 0.5
 
 
-def follow(port: ClusterPort, welcome: Welcome, asked: Asked | None, own: Own) -> Server | None:
-    """The server that it becomes, once the one that leads its shard has died; None: the job was over before."""
+def follow(port: ClusterPort, welcome: Welcome, signals: Asked | None, probes: Own) -> Server | None:
+    """Replicate the primary until failover and return the promoted server, or None if this process must stop first."""
     shard, config = welcome.shard, welcome.config
-    leader, asked_at = server_peer(shard), 0.0
-    receiving = Receiving(shard, welcome.seat, partial(build_follower, config, port.empty))
+    primary, requested_at = server_peer(shard), 0.0
+    receiver = Receiving(shard, welcome.seat, partial(build_follower, config, port.empty))
     port.is_known_as(PeerId(f"follower:{welcome.seat}"))
     port.follows(shard, welcome.servers[shard])
-    lacks = partial(_lacks, receiving)
-    own.joined(f"follower of server {shard}", lacks=lacks, idle_s=lambda: port.link.idle_s)
-    early: list[tuple[PeerId, Message]] = []  # from workers who have heard sooner than we that we lead
-    while not (asked is not None and asked.by) and not _is_over(port, leader, config.timeout_s):
+    not_ready = partial(_not_ready_reason, receiver)
+    probes.joined(f"follower of server {shard}", lacks=not_ready, idle_s=lambda: port.link.idle_s)
+    early: list[tuple[PeerId, Message]] = []  # from workers that learned of the failover before this server
+    while not (signals is not None and signals.by) and not _should_exit(port, primary, config.timeout_s):
         port.link.is_at_work()
-        if receiving.follower is None and time.monotonic() - asked_at > ASK_S:
-            asked_at = time.monotonic()
-            _say(port, shard, receiving.asks())
-        item = port.transport.recv(ASK_S if receiving.follower is None else IDLE_S)
+        if receiver.follower is None and time.monotonic() - requested_at > ASK_S:
+            requested_at = time.monotonic()
+            _send_to_primary(port, shard, receiver.asks())
+        item = port.transport.recv(ASK_S if receiver.follower is None else IDLE_S)
         if item is None:
             continue
         sender, message = item
         try:
             first, *rest = wire.decode(message.header, welcome.job)
-        except FrameError:  # from a stranger
+        except FrameError:  # not from a member of this job
             message.release()
             continue
-        if sender not in (CONTROLLER, leader):
+        if sender not in (CONTROLLER, primary):
             early.append(item)
             continue
         if isinstance(first, Lead):
-            assert receiving.follower is not None, "it has told nobody that it could lead"
+            assert receiver.follower is not None, "promoted before the initial sync"
             port.leads(shard)
-            server = build_server(config, shard, welcome.job, port.send_nowait, led=receiving.follower)
-            for other, said in [(CONTROLLER, Message(wire.encode(welcome.job, *rest))), *early]:
-                server.receive(other, said, time.monotonic())
+            server = build_server(config, shard, welcome.job, port.send_nowait, led=receiver.follower)
+            for peer, pending in [(CONTROLLER, Message(wire.encode(welcome.job, *rest))), *early]:
+                server.receive(peer, pending, time.monotonic())
             return server
         if isinstance(first, Fed):
-            _say(port, shard, receiving.take(first, message.buffers))
+            _send_to_primary(port, shard, receiver.take(first, message.buffers))
         message.release()
     return None
 
 
-def _lacks(receiving: Receiving) -> str:
-    return "" if receiving.is_whole else "it has not got a copy of all values yet"
+def _not_ready_reason(receiver: Receiving) -> str:
+    return "" if receiver.is_whole else "initial sync is not complete"
 
 
-def _is_over(port: ClusterPort, leader: PeerId, timeout_s: float) -> bool:
-    """Without a controller it is when nobody leads any more, after some time in which both may come back."""
+def _should_exit(port: ClusterPort, primary: PeerId, timeout_s: float) -> bool:
+    """Return whether the follower should exit.
+
+    After losing the controller, it exits once the primary is unreachable too. If the controller may restart, it first
+    waits `timeout_s`.
+    """
     if port.end is None or not port.end.gone:
         return port.end is not None
     try:
-        port.send_nowait(leader, Message(wire.encode(port.transport.job, Probe(0))))  # asks for nothing
+        port.send_nowait(primary, Message(wire.encode(port.transport.job, Probe(0))))  # connectivity check
     except Unreachable:
         return not port.end.stays or time.monotonic() - port.ended_at > timeout_s
     except OutboxFull:
@@ -80,7 +84,7 @@ def _is_over(port: ClusterPort, leader: PeerId, timeout_s: float) -> bool:
     return False
 
 
-def _say(port: ClusterPort, shard: int, body: Follow | Had) -> None:
-    """What is lost is noticed by a gap."""
+def _send_to_primary(port: ClusterPort, shard: int, body: Follow | Had) -> None:
+    """Send a message to the primary, ignoring failures. A lost message is detected later as a sequence gap."""
     with suppress(Unreachable, OutboxFull):
         port.send_nowait(server_peer(shard), Message(wire.encode(port.transport.job, body)))

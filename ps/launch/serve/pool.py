@@ -1,4 +1,4 @@
-"""A machine that holds several shards: one server process for each, and some that wait to be needed."""
+"""A pool of server processes on one machine (`psctl server --processes`), each serving a shard or on standby."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from ps.launch.job.terminal import write
 from ps.launch.process.supervisor import Supervisor
 
 LOOK_S = 1.0
-MOVE_S = 60.0  # after a signal the shards have so long to move to other machines
+MOVE_S = 60.0  # time allowed for shards to migrate to other machines after a signal
 
 
 def serve_many(count: int, host: str, flags: list[str]) -> int:
-    """Runs so many servers until the job is over: the exit code. One that dies is started again; the first signal lets
-    their shards move away, the second ends them."""
+    """Run `count` servers until the job ends, restarting killed ones, and return the exit code.
+
+    The first signal lets their shards migrate to other machines. A second signal kills the servers.
+    """
     command = [sys.executable, "-P", "-m", "ps.cli.main", "server", "--listen", f"{host}:0", *flags]
     codes = [0]
     with Supervisor(_show, lambda text: write(sys.stderr, f"psctl server: {text}"), None, MOVE_S) as supervisor:
@@ -24,7 +26,7 @@ def serve_many(count: int, host: str, flags: list[str]) -> int:
         while supervisor.running:
             for exit in supervisor.wait(LOOK_S):
                 if exit.code < 0 and not supervisor.signals:
-                    write(sys.stderr, f"psctl server: {exit.name} was {exit.words}; another one takes its place")
+                    write(sys.stderr, f"psctl server: {exit.name} was {exit.words}. Starting a replacement.")
                     supervisor.start(exit.name, command, os.environ)
                 codes.append(exit.code)
             if supervisor.signals:

@@ -1,4 +1,4 @@
-"""What a server process does between its Hello and the controller's goodbye."""
+"""Main loop of a server process: join the cluster, serve a shard as its primary, and shut down."""
 
 from __future__ import annotations
 
@@ -26,48 +26,50 @@ from ps.transport.key import key_of_environment
 from ps.types import PeerId, server_peer, worker_peer
 from ps.web.probes import Own, own_of_process
 
-SPARE_S = 1.0  # a server that is not needed asks again after this
-SPARE_JOIN_S = 20.0  # and takes it for the end when nobody answers for so long
-IDLE_S = 0.5  # an idle server looks so often whether it is still needed
-RETRY_S = 0.005  # what a slow reader had no room for is tried again so often
-METRICS_S = 1.0  # the controller hears so often what was measured, unless PS_FIGURES_S is less
+SPARE_S = 1.0  # interval at which a standby server tries to join again
+SPARE_JOIN_S = 20.0  # a standby server exits if the controller is unreachable for this long
+IDLE_S = 0.5  # interval at which an idle server checks whether to exit
+RETRY_S = 0.005  # retry interval for messages blocked by a slow receiver
+METRICS_S = 1.0  # interval for reporting metrics to the controller, unless PS_FIGURES_S is shorter
 
 
-def serve_shard(listen: str, advertise: str, asked: Asked | None, record: Path | None) -> LinkEnd | None:
-    """See `ps.launch.server.serve`. Where another server has taken its place this one begins anew; while it is not
-    needed it asks again and again, until the job is over. Its flags were checked by who has started it."""
-    own, told = own_of_process(key_of_environment(), insecure=True), ""
+def serve_shard(listen: str, advertise: str, signals: Asked | None, record: Path | None) -> LinkEnd | None:
+    """Serve until the job ends, rejoining after being replaced and retrying while on standby.
+
+    See `ps.launch.server.serve` for the arguments, which the caller must have validated.
+    """
+    probes, logged_reason = own_of_process(key_of_environment(), insecure=True), ""
     while True:
-        if asked is not None:
-            asked.wake = None
-        own.left()
+        if signals is not None:
+            signals.wake = None
+        probes.left()
         try:
-            end = _serve_once(listen, advertise, asked, record, own, SPARE_JOIN_S if told else JOIN_S)
-            if end is None or not end.again or (asked is not None and asked.by):
+            end = _serve_once(listen, advertise, signals, record, probes, SPARE_JOIN_S if logged_reason else JOIN_S)
+            if end is None or not end.again or (signals is not None and signals.by):
                 return end
-            why = f"{end.reason}; it joins again as a new one"
+            reason = f"{end.reason.rstrip('.')}. Rejoining as a new server."
         except NotNeeded as error:
-            why = str(error)
+            reason = str(error)
             time.sleep(SPARE_S)
         except (StoppedError, DeadlineError) as error:
-            if not told:
+            if not logged_reason:
                 raise
             failed = isinstance(error, Over) and error.failed
             return LinkEnd(str(error), failed, gone=isinstance(error, DeadlineError))
-        if why != told:
-            print(f"ps server: {why}", file=sys.stderr, flush=True)
-        told = why
+        if reason != logged_reason:
+            print(f"ps server: {reason}", file=sys.stderr, flush=True)
+        logged_reason = reason
 
 
 def _serve_once(
-    listen: str, advertise: str, asked: Asked | None, record: Path | None, own: Own, join_s: float
+    listen: str, advertise: str, signals: Asked | None, record: Path | None, probes: Own, join_s: float
 ) -> LinkEnd | None:
     port = ClusterPort(PeerId("server"), key_of_environment())
     try:
-        place = port.transport.listen(listen if "://" in listen else f"tcp://{listen}")
+        endpoint = port.transport.listen(listen if "://" in listen else f"tcp://{listen}")
         if advertise:
-            place = f"tcp://{advertise}:{place.rpartition(':')[2]}"
-        hello = Hello("server", data_address=place, shard=number("PS_SHARD", -1))
+            endpoint = f"tcp://{advertise}:{endpoint.rpartition(':')[2]}"
+        hello = Hello("server", data_address=endpoint, shard=number("PS_SHARD", -1))
         address, hello, _ = named(hello)
         welcome = port.join(address, hello, join_s)
     except BaseException:
@@ -75,64 +77,68 @@ def _serve_once(
         raise
     config = welcome.config
     try:
-        if asked is not None:
-            asked.wake = port.transport.wake
-        if welcome.servers.get(welcome.shard, place) != place:  # another one leads this shard
-            server = follow(port, welcome, asked, own)
+        if signals is not None:
+            signals.wake = port.transport.wake
+        if welcome.servers.get(welcome.shard, endpoint) != endpoint:  # the shard already has a primary
+            server = follow(port, welcome, signals, probes)
         else:
             job, send = welcome.job, port.send_nowait
             server = build_server(config, welcome.shard, job, send, record=record, empty=port.empty)
         if server is not None:
-            own.joined(
-                server_peer(welcome.shard), server.metrics, partial(_lacks, server, config), lambda: port.link.idle_s
+            probes.joined(
+                server_peer(welcome.shard),
+                server.metrics,
+                partial(_not_ready_reason, server, config),
+                lambda: port.link.idle_s,
             )
-            _work(port, server, config, asked)
+            _serve_loop(port, server, config, signals)
             server.close()
     except Exception as error:
-        if asked is not None:
-            asked.is_failing = True
+        if signals is not None:
+            signals.is_failing = True
         _fail(port, error)
     finally:
         port.close()
     return port.end
 
 
-def _lacks(server: Server, config: RunConfig) -> str:
-    """Why it would be a loss if this process ended, where it need not be one."""
-    return "nobody has a copy of its values yet" if config.replicas > 1 and server.is_alone else ""
+def _not_ready_reason(server: Server, config: RunConfig) -> str:
+    """Return why the readiness probe fails (replication is on, but no follower is in sync), or "" if ready."""
+    return "no follower is in sync yet" if config.replicas > 1 and server.is_alone else ""
 
 
-def _work(port: ClusterPort, server: Server, config: RunConfig, asked: Asked | None) -> None:
-    metrics_s, told_at = figures_s(METRICS_S), 0.0
-    heard_at = time.monotonic()  # with a controller any silence is fine
+def _serve_loop(port: ClusterPort, server: Server, config: RunConfig, signals: Asked | None) -> None:
+    metrics_s, reported_at = figures_s(METRICS_S), 0.0
+    active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = float("inf")
-    while not _is_over(port.end, server, time.monotonic() - heard_at > config.timeout_s):
-        if asked is not None and asked.by and leave_at == float("inf"):
+    while not _should_exit(port.end, server, time.monotonic() - active_at > config.timeout_s):
+        if signals is not None and signals.by and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
-            _say_why(port, asked)
+            _announce_shutdown(port, signals)
         if time.monotonic() >= leave_at or (leave_at < float("inf") and port.end is not None):
             return
         item = port.transport.recv(RETRY_S if server.has_unsent else min(IDLE_S, metrics_s))
         now = time.monotonic()
         port.link.is_at_work()
-        is_life = item is not None and not item[0].startswith("follower:")  # which only asks whether this one lives
-        if is_life or port.end is None or (now - heard_at > config.timeout_s and _has_workers(port, server)):
-            heard_at = now
+        is_activity = item is not None and not item[0].startswith("follower:")  # followers' probes are not activity
+        if is_activity or port.end is None or (now - active_at > config.timeout_s and _has_workers(port, server)):
+            active_at = now
         if item is None:
             server.retry_unsent()
         else:
             server.receive(*item, now)
-        if now - told_at >= metrics_s:
-            told_at = now
+        if now - reported_at >= metrics_s:
+            reported_at = now
             server.measure_tables()
             port.measured(server.metrics)
 
 
 def _has_workers(port: ClusterPort, server: Server) -> bool:
-    """Whether one that takes part is still connected: it may say nothing for long, as it computes."""
+    """Return whether any live worker is still connected. A worker may be silent for a long time while computing."""
     for rank in [rank for rank, is_live in enumerate(server.shard.ledger.live_W) if is_live]:
         try:
-            port.send_nowait(worker_peer(rank), Message(wire.encode(port.transport.job, Probe(0))))  # asks for nothing
+            # connectivity check
+            port.send_nowait(worker_peer(rank), Message(wire.encode(port.transport.job, Probe(0))))
         except Unreachable:
             continue
         except OutboxFull:
@@ -142,8 +148,10 @@ def _has_workers(port: ClusterPort, server: Server) -> bool:
 
 
 def _fail(port: ClusterPort, error: Exception) -> NoReturn:
-    """A mistake in a plug-in of the user's, or of ours. It is printed before the controller hears of it, which ends all
-    processes. Raises: SystemExit."""
+    """Print a fatal error, report it to the controller and raise SystemExit.
+
+    Printing comes first, because the report causes all processes to be terminated.
+    """
     if isinstance(error, Error):
         print(f"ps server: {error}", file=sys.stderr, flush=True)
     else:
@@ -153,15 +161,20 @@ def _fail(port: ClusterPort, error: Exception) -> NoReturn:
     raise SystemExit(1) from None
 
 
-def _say_why(port: ClusterPort, asked: Asked) -> None:
-    """The controller then ends the job, names what is lost, and says goodbye. One that was asked to end as well has the
-    values saved first."""
-    asked.give_back()  # a second signal ends this process at once
+def _announce_shutdown(port: ClusterPort, signals: Asked) -> None:
+    """Notify the controller that this server received a termination signal.
+
+    The controller fails over or ends the job. If it was signaled too, it saves the parameters first.
+    """
+    signals.give_back()  # a second signal terminates the process immediately
     with suppress(Unreachable, OutboxFull):
-        port.link.leaving(f"it was asked to stop by {asked.by}")
+        port.link.leaving(f"it was asked to stop by {signals.by}")
 
 
-def _is_over(end: LinkEnd | None, server: Server, silent: bool) -> bool:
-    """Without a controller nobody says when all is over; a server must not be left behind for ever. One that may come
-    back is waited for, as it may have values to save."""
+def _should_exit(end: LinkEnd | None, server: Server, silent: bool) -> bool:
+    """Return whether the server should exit.
+
+    After losing the controller, it exits when the workers have timed out or left. If the controller may restart, it
+    always waits for the timeout, because the parameters may still have to be saved.
+    """
     return end is not None and (not end.gone or silent or not (end.stays or any(server.shard.ledger.live_W)))

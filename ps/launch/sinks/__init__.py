@@ -1,4 +1,4 @@
-"""Where logged values go: `--log-to jsonl,tensorboard,wandb,mlflow`."""
+"""Metric sinks, the destinations selected with `--log-to jsonl,tensorboard,wandb,mlflow`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from ps.launch.sinks.tensorboard import TensorBoard
 from ps.launch.sinks.wandb import WandB
 
 SINKS: dict[str, type[Sink]] = {"jsonl": JsonLines, "tensorboard": TensorBoard, "wandb": WandB, "mlflow": MLflow}
-LOG_TO = "jsonl"  # unless --log-to says otherwise
+LOG_TO = "jsonl"  # default for --log-to
 
 
 def sinks_of(text: str) -> dict[str, Sink]:
-    """The sinks that a text names, not begun. Raises: ConfigError for unknown names, and packages that are missing."""
-    made: dict[str, Sink] = {}
-    for name in (part.strip() for part in text.split(",")):
+    """Create the sinks in a comma-separated list. Raise ConfigError if one is unknown, repeated or not installed."""
+    sinks: dict[str, Sink] = {}
+    for name in (item.strip() for item in text.split(",")):
         if name not in SINKS:
-            raise ConfigError(f"--log-to: expected some of {', '.join(SINKS)}, with commas between them, got {name!r}")
-        if name in made:
+            raise ConfigError(f"--log-to: expected a comma-separated list of {', '.join(SINKS)}, got {name!r}")
+        if name in sinks:
             raise ConfigError(f"--log-to: expected each name once, got {name!r} twice")
         package = SINKS[name].package
         if package and not _is_installed(package):
@@ -29,12 +29,12 @@ def sinks_of(text: str) -> dict[str, Sink]:
                 f"--log-to: {name} needs the package {package}, which is not installed; run pip install "
                 f"'paramserver[{name}]'"
             )
-        made[name] = SINKS[name]()
-    return made
+        sinks[name] = SINKS[name]()
+    return sinks
 
 
 def _is_installed(package: str) -> bool:
-    """A folder of this name in the current one is not: wandb leaves such a folder where it runs."""
+    """Return whether a package is installed, ignoring plain directories such as the `wandb/` that wandb creates."""
     spec = find_spec(package)
     return spec is not None and spec.origin is not None
 

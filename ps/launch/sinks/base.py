@@ -1,4 +1,4 @@
-"""A sink: where a run's config, its logged values and its outcome go. One file for each system."""
+"""The plug-in interface for metric sinks, which receive a run's config, metrics and outcome."""
 
 from __future__ import annotations
 
@@ -13,41 +13,60 @@ from ps.launch.stop_rules import RUN, Report
 
 @dataclass(frozen=True)
 class Started:
-    """What a run is."""
+    """Metadata of a run, passed to `Sink.start`."""
 
-    name: str  # of its own: TIME-JOB
-    folder: Path | None  # of its logs; None: it could not be made
+    name: str  # unique run name: timestamp and job id prefix
+    folder: Path | None  # log directory, or None if it could not be created
     script: str
     args: tuple[str, ...]
-    config: Mapping[str, Any]  # builtin types
-    began: float  # time.time(); the seconds of a report count from here
+    config: Mapping[str, Any]  # built-in types only
+    began: float  # start of the run as Unix time; report times are relative to it
 
 
 class Sink(ABC):
-    """Called by one thread of its own (`ps.launch.sinks.queued`), so it may block. What it raises ends it, not the run.
+    """Base class for a destination of logged metrics.
 
-    Imports of what it stands for belong into `start`: nobody else pays for them.
+    Each sink runs in its own thread, so its methods may block. An exception disables the sink but does not stop the
+    run. Import third-party libraries in `start`, so that runs without this sink do not load them.
     """
 
-    package: ClassVar[str] = ""  # to be imported; its extra of `paramserver` has the sink's name
+    package: ClassVar[str] = ""  # required package, installed by the `paramserver` extra named after the sink
 
     @abstractmethod
     def start(self, run: Started) -> None:
-        """First of all."""
+        """Open the sink. Called once, before any other method.
+
+        Args:
+            run: The run's name, log directory, script and config.
+        """
 
     @abstractmethod
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
-        """`psctl controller` has got its job."""
+        """Record that a job was submitted to `psctl controller`.
+
+        Args:
+            script: Path of the submitted script.
+            args: The script's arguments.
+            by: Description of the submitter.
+        """
 
     @abstractmethod
     def logged(self, reports: Iterable[Report]) -> None:
-        """Values that are new, of all workers and of the run, by time."""
+        """Write a batch of new metric values.
+
+        Args:
+            reports: Per-worker and run-level values, in time order.
+        """
 
     @abstractmethod
     def end(self, outcome: Mapping[str, Any]) -> None:
-        """Last: reason, exit_code, seconds, clocks, restarts; not called after a failure."""
+        """Record the run's outcome and close the sink. Not called if an earlier method of this sink raised.
+
+        Args:
+            outcome: Includes `reason`, `exit_code`, `seconds`, `clocks` and `restarts`.
+        """
 
 
 def by_worker(report: Report) -> str:
-    """`loss/worker_0`, or the plain name of what belongs to the run: for systems that have one table of names."""
+    """Return a metric name that includes the rank, such as `loss/worker_0`. Run-level names are unchanged."""
     return report.name if report.rank == RUN else f"{report.name}/worker_{report.rank}"

@@ -1,4 +1,4 @@
-"""`run.jsonl`: one JSON object a line; first the config, then every value, last the outcome."""
+"""The JSON Lines sink: writes the config, every metric value and the outcome to `run.jsonl`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ps.strict_json import json_text
 
 
 class JsonLines(Sink):
-    """Written as it happens, unbuffered: who follows the file is never late."""
+    """A sink that appends to `run.jsonl` without buffering, so that the file can be followed live."""
 
     def __init__(self) -> None:
         self._file: FileIO | None = None
@@ -24,20 +24,20 @@ class JsonLines(Sink):
 
         import ps
 
-        if run.folder is not None:  # else it has been said
+        if run.folder is not None:  # otherwise the launcher has already warned
             self._file = (run.folder / "run.jsonl").open("ab", buffering=0)
         versions = {"ps": ps.__version__, "python": platform.python_version(), "numpy": np.__version__}
-        at = time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(run.began))
-        what = {"script": run.script, "args": list(run.args), "config": run.config}
-        self._write({"event": "start", "at": at, **what, **versions})
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(run.began))
+        job = {"script": run.script, "args": list(run.args), "config": run.config}
+        self._write({"event": "start", "at": timestamp, **job, **versions})
 
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._write({"event": "submitted", "script": script, "args": list(args), "by": by})
 
     def logged(self, reports: Iterable[Report]) -> None:
         for seconds, rank, clock, name, value in reports:
-            whose = None if rank == RUN else rank
-            self._write({"time": round(seconds, 3), "rank": whose, "clock": clock, "name": name, "value": value})
+            worker = None if rank == RUN else rank
+            self._write({"time": round(seconds, 3), "rank": worker, "clock": clock, "name": name, "value": value})
 
     def end(self, outcome: Mapping[str, Any]) -> None:
         self._write({"event": "end", **outcome})

@@ -1,4 +1,7 @@
-"""MLflow: one run, metric `loss/worker_0` beside `loss/worker_1`, steps are clocks. MLFLOW_* variables are its own."""
+"""The MLflow sink: logs per-worker metrics such as `loss/worker_0` to one MLflow run, with the clock as the step.
+
+Configure it with the usual MLFLOW_* environment variables.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +14,15 @@ from typing import Any
 from ps.launch.sinks.base import Sink, Started, by_worker
 from ps.launch.stop_rules import Report
 
-EXPERIMENT = "ps"  # unless MLFLOW_EXPERIMENT_NAME says otherwise
-METRICS_MAX = 1000  # of one request
-PARAM_MAX = 500  # characters of a parameter, in every release
-NAME_MAX = 250  # bytes of a metric's name: so many characters, and a file's name in a store of files
-_STRANGE = re.compile(r"[^\w\-. ]|^\.+|^$")  # refused in a part of a metric's name, or taken for a folder
+EXPERIMENT = "ps"  # default for MLFLOW_EXPERIMENT_NAME
+METRICS_MAX = 1000  # per request
+PARAM_MAX = 500  # parameter length that every MLflow release accepts
+NAME_MAX = 250  # bytes; satisfies both MLflow's name limit and the file store's file name limit
+_INVALID = re.compile(r"[^\w\-. ]|^\.+|^$")  # text in a name component that MLflow rejects or treats as a path
 
 
 class MLflow(Sink):
-    """Through a client of its own: MLflow's global active run stays the user's."""
+    """A sink that logs through its own MlflowClient and leaves MLflow's global active run untouched."""
 
     package = "mlflow"
 
@@ -27,13 +30,13 @@ class MLflow(Sink):
         from mlflow import MlflowClient
         from mlflow.entities import Metric, Param
 
-        self._client, self._metric, self._began = MlflowClient(), Metric, run.began
+        self._client, self._metric, self._started_at = MlflowClient(), Metric, run.began
         name = os.environ.get("MLFLOW_EXPERIMENT_NAME", EXPERIMENT)
-        found = self._client.get_experiment_by_name(name)
-        experiment = self._client.create_experiment(name) if found is None else found.experiment_id
+        existing = self._client.get_experiment_by_name(name)
+        experiment = self._client.create_experiment(name) if existing is None else existing.experiment_id
         self._id = self._client.create_run(experiment, run_name=run.name).info.run_id
-        told = {**run.config, "script": run.script, "args": list(run.args)}
-        params = [Param(key, str(value)[:PARAM_MAX]) for key, value in told.items()]
+        settings = {**run.config, "script": run.script, "args": list(run.args)}
+        params = [Param(key, str(value)[:PARAM_MAX]) for key, value in settings.items()]
         self._client.log_batch(self._id, params=params)
 
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
@@ -41,8 +44,10 @@ class MLflow(Sink):
 
     def logged(self, reports: Iterable[Report]) -> None:
         metrics = [
-            self._metric(_fitting(by_worker(one)), one.value, self._milliseconds(one.seconds), one.clock)
-            for one in reports
+            self._metric(
+                _sanitize_name(by_worker(report)), report.value, self._milliseconds(report.seconds), report.clock
+            )
+            for report in reports
         ]
         for start in range(0, len(metrics), METRICS_MAX):
             self._client.log_batch(self._id, metrics=metrics[start : start + METRICS_MAX])
@@ -52,13 +57,13 @@ class MLflow(Sink):
         self._client.set_terminated(self._id, "FAILED" if outcome["exit_code"] else "FINISHED")
 
     def _milliseconds(self, seconds: float) -> int:
-        return round(1000 * (self._began + seconds))
+        return round(1000 * (self._started_at + seconds))
 
 
-def _fitting(name: str) -> str:
-    """A name that MLflow takes. A long one keeps its end, which says the worker, behind a digest of all of it."""
-    fits = "/".join(_STRANGE.sub("_", part) for part in name.split("/"))
-    if len(fits.encode()) <= NAME_MAX:
-        return fits
+def _sanitize_name(name: str) -> str:
+    """Return a valid MLflow metric name. A long name becomes a hash plus its tail, which identifies the worker."""
+    sanitized = "/".join(_INVALID.sub("_", component) for component in name.split("/"))
+    if len(sanitized.encode()) <= NAME_MAX:
+        return sanitized
     digest = sha256(name.encode()).hexdigest()[:8] + "-"
-    return digest + fits.encode()[len(digest) - NAME_MAX :].decode(errors="ignore")
+    return digest + sanitized.encode()[len(digest) - NAME_MAX :].decode(errors="ignore")

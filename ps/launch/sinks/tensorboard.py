@@ -1,4 +1,4 @@
-"""TensorBoard event files in the run's log folder, a run for each worker: `tensorboard --logdir ps-logs`."""
+"""The TensorBoard sink: writes event files to the log directory. View them with `tensorboard --logdir ps-logs`."""
 
 from __future__ import annotations
 
@@ -11,46 +11,49 @@ from ps.strict_json import json_text
 
 
 class TensorBoard(Sink):
-    """Scalars (float32) by clock, under `worker_0`, ... and `run`; config and outcome are texts of `run`."""
+    """A sink that writes float32 scalars by clock, with one TensorBoard run per worker.
+
+    An additional run named `run` holds run-level metrics, and the config and outcome as text.
+    """
 
     package = "tensorboard"
 
     def start(self, run: Started) -> None:
         if run.folder is None:
-            raise OSError("there is no log folder to write to")
-        self._folder, self._began = run.folder / "tensorboard", run.began
-        self._files: dict[int, Any] = {}  # rank -> EventFileWriter
-        self._text("config", run.config, 0.0)
+            raise OSError("The run has no log directory.")
+        self._folder, self._started_at = run.folder / "tensorboard", run.began
+        self._writers: dict[int, Any] = {}  # rank -> EventFileWriter
+        self._add_text("config", run.config, 0.0)
 
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
-        self._text("submitted", {"script": script, "args": args, "by": by}, 0.0)
+        self._add_text("submitted", {"script": script, "args": args, "by": by}, 0.0)
 
     def logged(self, reports: Iterable[Report]) -> None:
         for seconds, rank, clock, name, value in reports:
             self._add(rank, clock, seconds, tag=name, simple_value=value)
-        for file in self._files.values():
-            file.flush()
+        for writer in self._writers.values():
+            writer.flush()
 
     def end(self, outcome: Mapping[str, Any]) -> None:
-        self._text("outcome", outcome, outcome["seconds"])
-        for file in self._files.values():
-            file.close()
+        self._add_text("outcome", outcome, outcome["seconds"])
+        for writer in self._writers.values():
+            writer.close()
 
-    def _text(self, tag: str, told: Mapping[str, Any], seconds: float) -> None:
+    def _add_text(self, tag: str, content: Mapping[str, Any], seconds: float) -> None:
         from tensorboard.compat.proto.tensor_pb2 import TensorProto
         from tensorboard.plugins.text.metadata import create_summary_metadata
 
-        markdown = "\n".join(f"    {line}" for line in json_text(dict(told), indent=1).splitlines())
+        markdown = "\n".join(f"    {line}" for line in json_text(dict(content), indent=1).splitlines())
         tensor = TensorProto(dtype="DT_STRING", string_val=[markdown.encode()])
         self._add(RUN, 0, seconds, tag=tag, metadata=create_summary_metadata(tag, ""), tensor=tensor)
-        self._files[RUN].flush()
+        self._writers[RUN].flush()
 
     def _add(self, rank: int, clock: int, seconds: float, **value: Any) -> None:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        if rank not in self._files:
-            self._files[rank] = EventFileWriter(str(self._folder / ("run" if rank == RUN else f"worker_{rank}")))
+        if rank not in self._writers:
+            self._writers[rank] = EventFileWriter(str(self._folder / ("run" if rank == RUN else f"worker_{rank}")))
         summary = Summary(value=[Summary.Value(**value)])
-        self._files[rank].add_event(Event(wall_time=self._began + seconds, step=clock, summary=summary))
+        self._writers[rank].add_event(Event(wall_time=self._started_at + seconds, step=clock, summary=summary))

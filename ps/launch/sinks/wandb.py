@@ -1,4 +1,7 @@
-"""Weights & Biases: one run, `loss/worker_0` beside `loss/worker_1`, over `clock`. WANDB_* variables are its own."""
+"""The Weights & Biases sink: logs per-worker metrics such as `loss/worker_0` to one W&B run.
+
+Configure it with the usual WANDB_* environment variables.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,10 @@ from ps.launch.stop_rules import Report
 
 
 class WandB(Sink):
-    """Workers are at different clocks, which wandb's own steps cannot be: so `clock` is a value, and every x axis."""
+    """A sink that logs to W&B with `clock` as a custom x axis.
+
+    W&B's built-in step must increase monotonically, but workers can be at different clocks.
+    """
 
     package = "wandb"
 
@@ -19,13 +25,13 @@ class WandB(Sink):
         import wandb
 
         if wandb.setup().settings.mode == "online" and not wandb.login(prompt=False, verify=False):
-            raise OSError("not logged in; run `wandb login` first, or set WANDB_API_KEY or WANDB_MODE=offline")
+            raise OSError("Not logged in. Run `wandb login` first, or set WANDB_API_KEY or WANDB_MODE=offline")
         self._run = wandb.init(
             project=os.environ.get("WANDB_PROJECT", "ps"),
             name=run.name,
             dir=run.folder,
             config={**run.config, "script": run.script, "args": list(run.args)},
-            settings=wandb.Settings(console="off", quiet=True),  # the terminal is ours
+            settings=wandb.Settings(console="off", quiet=True),  # the launcher owns the terminal
         )
         self._run.define_metric("clock", hidden=True)
         self._run.define_metric("*", step_metric="clock")
@@ -41,4 +47,4 @@ class WandB(Sink):
     def end(self, outcome: Mapping[str, Any]) -> None:
         self._run.summary.update(dict(outcome))
         self._run.finish(exit_code=outcome["exit_code"])
-        self._teardown()  # its process
+        self._teardown()  # stops wandb's service process

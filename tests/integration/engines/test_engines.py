@@ -105,7 +105,7 @@ def test_a_run_outlives_its_server_and_a_worker(tmp_path: Path, lab: Lab) -> Non
 def test_a_server_that_hangs_elsewhere_is_ended_and_replaced(tmp_path: Path, lab: Lab) -> None:
     script = TRAIN.replace('os.kill(server["pid"], signal.SIGKILL)', 'os.kill(server["pid"], signal.SIGSTOP)')
     said = said_by_whole_run(tmp_path, lab, script)
-    assert "another one follows in its place" in said
+    assert "Starting a replacement." in said
     assert left_in(tmp_path) == []
 
 
@@ -139,12 +139,12 @@ def test_a_host_that_does_not_answer_is_named_before_anything_starts(tmp_path: P
     (tools / "ssh").chmod(0o755)
     done = psctl_run(tmp_path, lab._replace(env={"PATH": f"{tools}:{os.environ['PATH']}"}), FAIL)
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == "psctl run: --on ssh: here: expected ps to start there as here, got: no route to it\n"
+    assert done.stderr == "psctl run: --on ssh: here: Could not start ps on the host: no route to it\n"
 
 
 @pytest.mark.parametrize("lab", ["kubernetes"], indirect=True)
 def test_an_image_that_is_not_there_is_named(tmp_path: Path, lab: Lab) -> None:
     done = psctl_run(tmp_path, lab._replace(env={**lab.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
     assert (done.returncode, done.stdout) == (2, "")
-    why = "expected 2 places that reach this machine, got: ErrImagePull: no such image"
+    why = "Only 0 of 2 tasks connected to this machine: ErrImagePull: no such image"
     assert done.stderr == f"psctl run: --on kubernetes: {why}\n"

@@ -62,8 +62,8 @@ def browser() -> Iterator[Chrome]:
 
 def address(run: Running) -> str:
     """Of the page, as the run has printed it."""
-    wait_until("it names its page", lambda: "page: http" in run.said(), 30.0)
-    return re.findall(r"page: (\S+)", run.said())[0]
+    wait_until("it names its page", lambda: "Dashboard: http" in run.said(), 30.0)
+    return re.findall(r"Dashboard: (\S+)", run.said())[0]
 
 
 def texts(browser: Chrome, selector: str) -> list[str]:
@@ -123,6 +123,6 @@ def test_a_straggler_is_seen_and_what_is_logged_stays_text(stage: Stage, browser
     browser.find_element(By.CSS_SELECTOR, "input[value='1']").click()
     assert last().isdecimal(), "clocks"
     run.process.terminate()
-    until(lambda _: texts(browser, "#state")[0].endswith("over: interrupted"))
+    until(lambda _: texts(browser, "#state")[0].endswith("ended: interrupted"))
     run.wait()
     assert not [one for one in browser.get_log("browser") if "ERR_CONNECTION" not in one["message"]]

@@ -43,7 +43,7 @@ def test_training_goes_on_when_servers_die_or_hang(stage: Stage, consistency: st
         gone.append(servers()[one])
         os.kill(gone[-1], how)
     code, _, err = run.wait(60.0)
-    assert code == 0 and err.count("another one follows in its place") == 2, err
+    assert code == 0 and err.count("Starting a replacement.") == 2, err
     for rank in range(WORKERS):
         for name, array in stage.result(f"values-{rank}").items():
             np.testing.assert_array_equal(array, WORKERS * UNTIL * (UNTIL + 1) / 2, err_msg=name)

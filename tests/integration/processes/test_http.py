@@ -97,9 +97,9 @@ def test_who_has_used_the_link_of_a_run_gets_another(stage: Stage, tmp_path: Pat
     stage.gate("0")
     run = stage.psctl("sums.py", CLOCKS, "0:2:after", http="127.0.0.1:0", key=tmp_path / "key")
     stage.sign("held 0", run)
-    command = re.findall(r"another link of the page: psctl (.*)", run.said())[0]
+    command = re.findall(r"To get a new dashboard link, run: psctl (.*)", run.said())[0]
     said = subprocess.run([*PSCTL, *command.split()], capture_output=True, text=True, timeout=DEADLINE_S).stdout
-    address = re.findall(r"page \(.*\): http://([^/]+)/", run.said())[0]
+    address = re.findall(r"Dashboard \(.*\): http://([^/]+)/", run.said())[0]
     assert said.startswith(f"http://{address}/?pass=") and said not in run.said()
     stage.open_gate("0")
     assert run.wait().code == 0
@@ -110,7 +110,7 @@ def test_a_server_is_ready_only_while_its_values_have_a_copy(stage: Stage) -> No
     stage.gate("0")
     cluster = Cluster(stage, "--replicas", 2)
     leader, at = cluster.start("server", name="first")
-    wait_until("it leads", lambda: get(at, "/ready") == (503, "nobody has a copy of its values yet\n"), 30.0)
+    wait_until("it leads", lambda: get(at, "/ready") == (503, "no follower is in sync yet\n"), 30.0)
     assert get(at, "/alive") == (200, "yes\n")
     other, other_at = cluster.start("server", name="second")
     worker, _ = cluster.start("worker", SCRIPTS / "sums.py", stage.folder, CLOCKS, "0:2:after")

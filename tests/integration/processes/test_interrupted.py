@@ -28,7 +28,7 @@ def test_an_interrupted_run_saves_its_values(stage: Stage, everybody: bool) -> N
         os.kill(pid, number)
     code, _, err = run.wait()
     assert code == 128 + number, err
-    assert err.endswith(f"interrupted; the values are saved in {target}\n"), err
+    assert err.endswith(f"interrupted; parameters saved to {target}\n"), err
     right = [total({0: 1, 1: 1}), *([total({0: 2, 1: 1})] if everybody else [])]
     saved = load_file(target)
     assert saved.keys() == right[0].keys()

@@ -51,10 +51,10 @@ def test_the_last_checkpoint_of_a_run_has_the_best_point_so_far(stage: Stage) ->
     run = stage.psctl("minimise.py", SEED, 100, workers=1, checkpoint_dir=folder)
     stage.sign("held 0", run)  # in its fourth pass
     os.kill(run.pid, signal.SIGINT)
-    wait_until("it is to be written", lambda: "writing a last checkpoint" in run.said())
+    wait_until("it is to be written", lambda: "Writing a final checkpoint" in run.said())
     stage.open_gate("0")
     code, _, err = run.wait()
-    assert code == 130 and "checkpoint 1 is written: clock 1" in err, err
+    assert code == 130 and "Wrote checkpoint 1: clock 1" in err, err
     made, _ = Series(Store(str(folder))).newest()
     assert made is not None and made.clocks == {0: 1}
     assert stage.result("found-0")["passes"] == 3

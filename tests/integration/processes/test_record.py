@@ -64,7 +64,7 @@ def test_a_killed_server_leaves_what_it_had(stage: Stage, tape: Path) -> None:
     assert run.wait().code == 128 + signal.SIGKILL
     code, out, err = replay(stage, tape)
     assert (code, err) == (0, ""), out
-    assert re.search(r"server 0: .* commits in .*; ends at record \d+; the rest is missing", out), out
+    assert re.search(r"server 0: .* commits in .*; recording truncated after record \d+", out), out
 
 
 def test_a_full_disk_is_one_warning_and_the_run_goes_on(stage: Stage, tape: Path) -> None:
@@ -84,7 +84,7 @@ def test_a_full_disk_is_one_warning_and_the_run_goes_on(stage: Stage, tape: Path
     assert code == 0 and f"sum {8.0 * (1 << 16)}" in out, err
     assert out.count("File too large; training goes on") == 1 and out.count("the recording") == 1, out
     code, out, err = replay(stage, tape)
-    assert code == 0 and "2 commits in" in out and "the rest is missing" in out, out + err
+    assert code == 0 and "2 commits in" in out and "recording truncated" in out, out + err
 
 
 def test_an_existing_folder_is_refused_before_anything_starts(stage: Stage, tape: Path) -> None:

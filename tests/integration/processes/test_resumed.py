@@ -39,7 +39,7 @@ def test_the_same_command_goes_on_where_it_was(stage: Stage, consistency: str) -
     code, _, err = second.wait(60.0)
     assert code == 130 and f"goes on from checkpoint {begun.number} in {folder}" in err, err
     last, _ = series.newest()
-    assert last is not None and f"checkpoint {last.number} is written: clock {last.clock}" in err, err
+    assert last is not None and f"Wrote checkpoint {last.number}: clock {last.clock}" in err, err
 
     until = max(last.clocks.values()) + 10
     (stage.folder / "until").write_text(str(until))
@@ -59,6 +59,8 @@ def test_a_lost_server_is_no_end_where_there_are_checkpoints(stage: Stage) -> No
     wait_until("there is a checkpoint", lambda: len(series.numbers()) > 0, 60.0)
     os.kill(next(pid for pid in descendants(run.pid) if is_server(pid)), signal.SIGKILL)
     code, _, err = run.wait(60.0)
-    assert code == 0 and "was lost" in err and "restart 1 of 1, of all, from the last checkpoint" in err, err
+    assert (
+        code == 0 and "was lost" in err and "Restarting all processes from the last checkpoint (restart 1 of 1)." in err
+    ), err
     for rank in range(WORKERS):
         np.testing.assert_array_equal(stage.result(f"values-{rank}")["w"], WORKERS * 400 * 401 / 2)

@@ -39,7 +39,7 @@ def test_the_traceback_of_a_worker_that_raises_in_its_third_step_is_the_last_tha
     train.write_text(ADDS.replace("INSERT", "assert (step, client.rank) != (2, 1), 'a mistake in step 3'"))
     code, out, err = stage.psctl(train, workers=2, servers=2, optimizer="add").wait(30.0)
     assert code == 1
-    last = err[err.index("[worker 1] exit code 1; its last lines:") :].splitlines()
+    last = err[err.index("[worker 1] exit code 1; last output:") :].splitlines()
     assert last[1] == "Traceback (most recent call last):"
     assert f'File "{train}", line 8, in <module>' in last[2]
     assert last[-1] == "AssertionError: a mistake in step 3"
@@ -65,7 +65,7 @@ def test_the_exception_that_has_ended_a_server_is_the_last_that_one_sees(stage: 
     run = stage.psctl(train, workers=2, consistency="async", optimizer="own_optimizer:Raises")
     code, _, err = run.wait()
     assert code == 1 and ": server 0 was lost (ZeroDivisionError: mine)" in err, err
-    assert "\n[server 0] exit code 1; its last lines:\nTraceback" in err, err
+    assert "\n[server 0] exit code 1; last output:\nTraceback" in err, err
     assert err.endswith("\nZeroDivisionError: mine\n")
 
 
@@ -91,10 +91,10 @@ def test_a_log_folder_that_cannot_be_made_costs_one_warning(stage: Stage, train:
     (stage.folder / "occupied").write_text("a file")
     code, out, err = stage.psctl(train, optimizer="add", log_dir=stage.folder / "occupied").wait()
     assert code == 0 and "[worker 0] sum 5.0 5.0 5.0" in out
-    assert [line for line in err.splitlines() if "cannot be made" in line or "written" in line] == [
-        line for line in err.splitlines() if line.startswith("ps: no logs and no run.jsonl: ")
+    assert [line for line in err.splitlines() if "Cannot create" in line or "Cannot write" in line] == [
+        line for line in err.splitlines() if line.startswith("ps: Log files are disabled. Cannot create ")
     ]
-    assert err.count("no logs") == 1, err
+    assert err.count("Log files are disabled") == 1, err
 
 
 def test_a_disk_that_is_full_costs_one_warning_for_each_log(stage: Stage, train: Path) -> None:
@@ -106,7 +106,7 @@ def test_a_disk_that_is_full_costs_one_warning_for_each_log(stage: Stage, train:
     code, _, err = run.wait()
     assert code == 0, err
     (worker_log,) = logs.glob("*/worker-0.log")
-    assert err == f"ps: {worker_log} is not written any further: File too large; the run goes on\n"
+    assert err == f"ps: Cannot write {worker_log}: File too large. The run continues without this log.\n"
 
 
 def test_two_clusters_on_one_host_do_not_meet(stage: Stage, tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def test_the_traceback_of_a_script_that_raises_is_the_last_that_who_submits_sees
         cluster.agent(stage.folder)
     done = cluster.submit("train.py").wait()
     assert done.code == 1
-    lines = done.err[done.err.index("[worker 1] exit code 1; its last lines:") :].splitlines()
+    lines = done.err[done.err.index("[worker 1] exit code 1; last output:") :].splitlines()
     assert lines[1] == "Traceback (most recent call last):" and lines[-1] == "AssertionError: a mistake in step 3"
     assert f'File "{stage.folder / "train.py"}", line 8, in <module>' in lines[2]
     assert "worker 1 failed at clock 2" in done.err
@@ -119,7 +119,9 @@ def test_a_script_outside_of_the_agents_directory_is_not_run(stage: Stage) -> No
     cluster = Cluster(stage, workers=1)
     agent = cluster.agent(stage.folder / "scripts")
     done = cluster.submit("link.py").wait()
-    assert done.code == 2 and f"got 'link.py', which is {stage.folder / 'secret.py'}; put it there" in last(done)
+    assert done.code == 2 and f"got 'link.py', which resolves to {stage.folder / 'secret.py'}; put it there" in last(
+        done
+    )
     assert f"worker 0: the agent on {os.uname().nodename}: SCRIPT: expected a Python file in its directory" in last(
         done
     )
@@ -162,7 +164,7 @@ def test_without_an_agent_that_is_killed_the_others_finish_and_it_is_said(stage:
     done = submit.wait()
     assert done.code == 1, done.err
     words = rf"worker 1: its agent on .*, pid {victim.pid} was lost; the others"
-    assert re.search(rf"{words} (go on without it|have finished)", done.err), done.err
+    assert re.search(rf"{words} (continue without it|have finished)", done.err), done.err
     assert re.search(rf"ps: failed after \d+\.\d s: {words} have finished", last(done)), done.err
     assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
     assert sorted(cluster.codes()) == [-signal.SIGKILL, 0, 0, 0]
@@ -178,7 +180,7 @@ def test_another_agent_takes_the_place_of_a_lost_one_that_is_waited_for(stage: S
     os.kill(victim.pid, signal.SIGKILL)
     cluster.agent(SCRIPTS)
     done = submit.wait()
-    assert done.code == 0 and "waiting 60 s for another agent to take its place" in done.err, done.err
+    assert done.code == 0 and "waiting 60 s for another agent to replace it" in done.err, done.err
     assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
     assert sorted(cluster.codes()) == [-signal.SIGKILL, 0, 0, 0, 0]
 

@@ -31,8 +31,8 @@ def test_the_table_says_what_is_there(capsys: pytest.CaptureFixture[str], place:
     code, out, _ = psctl(capsys, "checkpoints", place)
     head, *rows = out.splitlines()
     assert code == 0 and head.split()[0] == "number" and [row.split()[0] for row in rows] == ["1", "2", "3", "4"]
-    assert rows[2].split()[3:] == ["3,000", "6.0", "MB", "6", "1,500,025", "whole"]
-    assert rows[3].endswith("not finished: it is being written, or its run ended before")
+    assert rows[2].split()[3:] == ["3,000", "6.0", "MB", "6", "1,500,025", "ok"]
+    assert rows[3].endswith("incomplete (in progress or interrupted)")
 
 
 def test_check_reads_every_byte(capsys: pytest.CaptureFixture[str], place: str) -> None:
@@ -48,19 +48,21 @@ def test_parameters_are_exported(capsys: pytest.CaptureFixture[str], place: str,
     target = tmp_path / "model.safetensors"
     for clock, more in ((3000, ()), (1000, ("--number", "1"))):
         code, out, _ = psctl(capsys, "checkpoints", place, "--export", str(target), *more)
-        assert code == 0 and out == f"{target}: the parameters of checkpoint {clock // 1000}, clock {clock}\n"
+        assert (
+            code == 0 and out == f"{target}: Exported the parameters of checkpoint {clock // 1000} (clock {clock}).\n"
+        )
         assert load_file(target)["steps"].tolist() == some_values(clock)["steps"].tolist()
     code, _, err = psctl(capsys, "checkpoints", place, "--export", str(target), "--number", "2")
     assert code == 2 and "00000002/shard-0.safetensors: expected the checksum" in err
 
 
 def test_mistakes_are_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
-    assert psctl(capsys, "checkpoints", str(tmp_path)) == (1, f"no checkpoints in {tmp_path}\n", "")
+    assert psctl(capsys, "checkpoints", str(tmp_path)) == (1, f"No checkpoints in {tmp_path}\n", "")
     for words, expected in (
         ((f"{tmp_path}/slip",), "expected a folder with checkpoints, got none"),
-        ((str(tmp_path), "--number", "1"), "--number: expected --export FILE beside it, got none"),
+        ((str(tmp_path), "--number", "1"), "--number: This option requires --export FILE."),
         ((str(tmp_path), "--export", f"{tmp_path}/no/x"), "--export: expected a file in a folder that exists"),
-        ((str(tmp_path), "--export", f"{tmp_path}/x"), "expected a checkpoint that is whole, got none"),
+        ((str(tmp_path), "--export", f"{tmp_path}/x"), "No intact checkpoint found."),
     ):
         code, out, err = psctl(capsys, "checkpoints", *words)
         assert (code, out, err.count("\n")) == (2, "", 1) and expected in err

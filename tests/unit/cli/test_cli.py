@@ -61,7 +61,7 @@ def test_a_flag_of_ours_behind_the_script_is_told(
     script.write_text('parser.add_argument("--seed")')
     words = ["--seed", "1", "--workers=2", "--epochs", "3", "--", "--servers", "2"]
     _, _, err = psctl(capsys, "run", str(script), *words)
-    assert err.startswith(f"psctl run: --workers behind {script} went to the script; ") and err.count("\n") == 1
+    assert err.startswith(f"psctl run: Passing --workers to {script}. ") and err.count("\n") == 1
     assert asked[0].args == tuple(words)
 
 
@@ -91,38 +91,38 @@ def test_every_option_of_a_run_is_a_flag(capsys: pytest.CaptureFixture[str], ask
         (["server", "--controller", "h:1", "--listen", "h:0"], "psctl server: --listen: expected a loopback address"),
         (
             ["server", "--controller", "h:1", "--listen", "0.0.0.0:0", "--insecure"],
-            "psctl server: --advertise: expected the host that others dial, as --listen 0.0.0.0:0 is none; name it",
+            "psctl server: --advertise: This option is required because --listen 0.0.0.0:0 is a wildcard address.",
         ),
-        (["server"], "psctl server: --controller: expected host:port of a controller, got none; give it, or set PS_"),
+        (["server"], "psctl server: --controller: No controller address. Pass --controller HOST:PORT or set PS_"),
         (["worker", "--controller", "h:1", "no_such.py"], "psctl worker: SCRIPT: expected a Python file, got"),
-        (["worker"], "psctl worker: --controller: expected host:port of a controller, got none; give it, or set PS_"),
+        (["worker"], "psctl worker: --controller: No controller address. Pass --controller HOST:PORT or set PS_"),
         (["worker", "--controller", "h"], "psctl worker: --controller: expected host:port of a controller, got 'h'"),
         (
             ["worker", "--controller", "h:1", "--directory", "none"],
-            "psctl worker: --directory: expected a folder with scripts, got 'none', which is none",
+            "psctl worker: --directory: 'none' is not a directory.",
         ),
         (
             ["worker", "--controller", "h:1", "--directory", ".", __file__],
-            "psctl worker: --directory: expected no SCRIPT beside it, as it is for an agent, got ",
+            "psctl worker: --directory: This option is only for agents and cannot be combined with a SCRIPT (",
         ),
         (
             ["worker", "--controller", "h:1", "--", "torchrum", "train.py"],
-            "psctl worker: COMMAND: expected a program in PATH or a path to one, got 'torchrum', which is none; a",
+            "psctl worker: COMMAND: Cannot find the executable 'torchrum'. To run a Python script",
         ),
         (
             ["worker", "--controller", "h:1", "--", "/"],
-            "psctl worker: COMMAND: expected a program in PATH or a path to",
+            "psctl worker: COMMAND: Cannot find the executable '/'.",
         ),
         (["worker", "--controller", "h:1", "--"], "psctl worker: Invalid value: expected a command after --, got none"),
         (
             ["worker", "--controller", "h:1", "--log-dir", "x", "--", "true"],
-            "psctl worker: --log-dir: expected no COMMAND beside it, as it is for an agent, got 'true'; leave one of",
+            "psctl worker: --log-dir: This option is only for agents and cannot be combined with a COMMAND ('true').",
         ),
         (
             ["worker", "--controller", "h:1", "none.py", "--", "true"],
             "psctl worker: SCRIPT: expected a Python file, got",
         ),
-        (["submit", "train.py"], "psctl submit: --controller: expected host:port of a controller, got none; give it,"),
+        (["submit", "train.py"], "psctl submit: --controller: No controller address. Pass --controller HOST:PORT"),
         (["submit", "--controller", "h:x", "train.py"], "psctl submit: --controller: expected host:port of a contr"),
         (["submit", "--controller", "h:1"], "psctl submit: Missing argument 'SCRIPT'; see psctl submit --help"),
         (["submit", "--detatch", "train.py"], "psctl submit: No such option: --detatch"),

@@ -94,8 +94,8 @@ def test_flags_of_a_controller_win(
         ('\noptimizer = "sdg"', ":2: optimizer: expected one of adagrad, "),
         ('optimizer = "sgd:lr=0.1,lr=2"', ":1: optimizer: 'sgd:lr=0.1,lr=2': option 'lr' stands twice; keep one\n"),
         ('stop_after = "5"', ":1: stop_after: expected 10epochs, 5000clocks or 600s, got '5'\n"),
-        ("servers = ", ":1:11: expected TOML, got none: Invalid value\n"),
-        ("servers = \u201c1\u201d", ":1:11: expected TOML, got none: Invalid value at '\u201c', U+201C\n"),
+        ("servers = ", ":1:11: Invalid TOML: Invalid value\n"),
+        ("servers = \u201c1\u201d", ":1:11: Invalid TOML: Invalid value at '\u201c', U+201C\n"),
         (
             'workers = 1\n[[parameters]]\nmatch = "*"\n\nseed = 3',
             ":2: parameters.0.seed: expected seed above the first [table] of the file, got it below [parameters]; "
@@ -202,8 +202,8 @@ def test_a_file_for_an_agent(capsys: pytest.CaptureFixture[str], monkeypatch: py
             "controler = 1",
             ":1: controler: expected controller, or another of controller, directory, http, key, ",
         ),
-        ("worker", "directory = ", ":1:13: expected TOML, got none: Invalid value\n"),
-        ("worker", 'controller = "h:1"\ndirectory = "none"', ":2: directory: expected a folder with scripts, got "),
+        ("worker", "directory = ", ":1:13: Invalid TOML: Invalid value\n"),
+        ("worker", 'controller = "h:1"\ndirectory = "none"', ":2: directory: 'none' is not a directory."),
         ("worker", "[worker]", ":1: worker: expected one of controller, directory, http, key, log_dir, got an unknown"),
         ("server", 'controller = "h:1"\nkey = "none"', ":2: key: none: expected a key file, got No such file or d"),
         ("worker", 'controller = "h:1"\nkey = "none"', ":2: key: none: expected a key file, got No such file or d"),

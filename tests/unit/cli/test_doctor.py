@@ -60,7 +60,7 @@ def test_a_terminal_sees_what_is_looked_at(
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     _, out, err = doctor(capsys)
     assert out == "ok       port 7070: free\n" + KEYLESS
-    assert err.startswith("\r\x1b[Klooking at everything ...\r\x1b[K") and err.endswith("\r\x1b[K")
+    assert err.startswith("\r\x1b[KChecking everything ...\r\x1b[K") and err.endswith("\r\x1b[K")
 
 
 def test_the_controller_is_named_by_flag_or_variable(

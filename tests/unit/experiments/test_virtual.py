@@ -66,7 +66,7 @@ def test_untriggered_fault_fails_run(tmp_path: Path, capsys: pytest.CaptureFixtu
     result = simulate(tmp_path, "", (10, "worker:1"), (500, "worker:0"))
     assert (result["exit_code"], result["restarts"]) == (1, {1: 1})
     assert result["reason"].startswith(
-        "faults: expected all to happen, 1 of 2 has not: kill worker:0 at clock 500; the run ended at clocks 20 to "
+        "faults: 1 of 2 not injected: kill worker:0 at clock 500. The run ended at clocks 20 to "
     )
     assert result["reason"] in capsys.readouterr().err
 

@@ -33,11 +33,14 @@ def test_scripts_of_its_directory(home: Path) -> None:
 @pytest.mark.parametrize(
     ("script", "words"),
     [
-        ("../other.py", "with a `..`; name it from that directory"),
-        ("deep/../train.py", "with a `..`; name it from that directory"),
-        ("/etc/passwd", "got '/etc/passwd', which is /etc/passwd; put it there, or start the agent with another --dir"),
-        ("outside.py", "got 'outside.py', which is "),
-        ("up/other.py", "got 'up/other.py', which is "),
+        ("../other.py", "with a `..`; use a path relative to that directory"),
+        ("deep/../train.py", "with a `..`; use a path relative to that directory"),
+        (
+            "/etc/passwd",
+            "got '/etc/passwd', which resolves to /etc/passwd; put it there, or start the agent with another --dir",
+        ),
+        ("outside.py", "got 'outside.py', which resolves to "),
+        ("up/other.py", "got 'up/other.py', which resolves to "),
         ("round.py", "got 'round.py' "),
         ("deep", "got the folder '"),
         ("trian.py", "which does not exist; did you mean "),

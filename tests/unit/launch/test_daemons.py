@@ -115,8 +115,8 @@ def test_a_cluster_by_hand(at: Place) -> None:
     ]
     assert [end(process) for process in servers] == [(0, "psctl server: all workers are done\n")] * 2
     code, out = end(controller)
-    assert code == 0 and out.endswith("ps: the job has ended: all workers are done\n"), out
-    assert "ps: all servers and workers are there\n" in out or "waiting for" not in out
+    assert code == 0 and out.endswith("ps: Job ended: all workers are done\n"), out
+    assert "ps: All servers and workers have joined.\n" in out or "Waiting for" not in out
 
 
 def test_a_failed_job_fails_everywhere(at: Place) -> None:
@@ -125,7 +125,7 @@ def test_a_failed_job_fails_everywhere(at: Place) -> None:
     code, out = end(worker)
     assert code == 1 and out.endswith("ValueError: on purpose\n")
     code, out = end(controller)
-    assert code == 1 and "ps: the job has failed: worker 0 failed at clock 3:" in out
+    assert code == 1 and "ps: Job failed: worker 0 failed at clock 3:" in out
     assert end(server)[0] == 1
 
 
@@ -169,7 +169,7 @@ def test_a_signal_to_the_controller_stops_the_job(at: Place, number: signal.Sign
     controller.send_signal(number)
     assert end(worker)[0] == 0 and end(server)[0] == 0
     code, out = end(controller)
-    assert code == 0 and out.endswith(f"ps: the job has ended: interrupted, as its controller got {number.name}\n"), out
+    assert code == 0 and out.endswith(f"ps: Job ended: interrupted by {number.name} to the controller\n"), out
 
 
 def test_a_second_signal_does_not_wait_for_workers(at: Place) -> None:
@@ -188,7 +188,7 @@ def test_a_second_signal_does_not_wait_for_workers(at: Place) -> None:
     wait_until("all are told", lambda: fetch_status(at.address)["stopped"] is not None)
     controller.send_signal(signal.SIGTERM)
     code, out = end(controller)
-    assert "ps: not waiting any longer for worker 0\n" in out and code == 0
+    assert "ps: No longer waiting for worker 0.\n" in out and code == 0
     assert end(server)[0] == 0
     os.close(write)
     os.close(read)
@@ -206,7 +206,7 @@ def test_a_server_that_is_asked_to_stop_says_by_whom_and_what_is_lost(at: Place,
     code, out = end(server)
     assert code == 128 + number and re.fullmatch(f"psctl server: {lost}", out), out
     code, out = end(controller)
-    assert code == 1 and re.search(f"ps: the job has failed: {lost}", out), out
+    assert code == 1 and re.search(f"ps: Job failed: {lost}", out), out
     code, out = end(worker)
     assert code == 0 or "it was asked to stop by" in out, out  # it looks at should_stop, if its call does not raise
 
@@ -234,7 +234,7 @@ def test_when_everything_is_asked_to_end_at_once_the_values_are_saved(at: Place)
     for process in (worker, server, controller):
         process.send_signal(signal.SIGTERM)
     code, out = end(controller)
-    assert code == 0 and "ps: the values are saved in model.st\n" in out, out
+    assert code == 0 and "ps: Parameters saved to model.st\n" in out, out
     assert load_file(at.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
     assert [end(process)[0] for process in (worker, server)] == [0, 128 + signal.SIGTERM]
 
@@ -247,7 +247,7 @@ def test_values_that_cannot_be_saved_fail_the_job(at: Place) -> None:
     (at.folder / "models").rmdir()
     ask_stop(at.address, "enough")
     code, out = end(controller)
-    assert code == 1 and "ps: the job has failed: the values could not be saved\n" in out, out
+    assert code == 1 and "ps: Job failed: Could not save the parameters\n" in out, out
     assert out.splitlines()[-1].startswith("save: models/model.st: "), out
     assert end(worker)[0] == 0 and end(server)[0] == 0
 
@@ -257,7 +257,7 @@ def test_stop_rules_hold_here_too(at: Place) -> None:
     _, worker = at.server(), at.worker("endless")
     assert end(worker)[0] == 0
     code, out = end(controller)
-    assert code == 0 and out.endswith("ps: the job has ended: --stop-after 5clocks is reached\n")
+    assert code == 0 and out.endswith("ps: Job ended: --stop-after 5clocks is reached\n")
 
 
 def test_without_its_controller_and_workers_a_server_is_not_left_behind(at: Place) -> None:
@@ -295,14 +295,14 @@ def test_who_is_missing_is_named(capsys: pytest.CaptureFixture[str], monkeypatch
         "stopped": None,
     }
     missing, view = Missing(), Plain()
-    now = missing._told_at
+    now = missing._reported_at
     for later in (1.0, MISSING_EVERY_S, MISSING_EVERY_S + 1):
         missing.tell(status, now + later, view)
-    assert capsys.readouterr().err == "ps: waiting for server 1, worker 0\n"
+    assert capsys.readouterr().err == "ps: Waiting for server 1, worker 0\n"
     status["stopped"] = "all workers are done"  # all between two looks
     missing.tell(status, now + 2 * MISSING_EVERY_S, view)
     assert capsys.readouterr().err == "", "who has not come by now will not"
     status["servers"][1]["state"] = status["workers"][0]["state"] = "done"  # type: ignore[index]
     for _ in range(2):
         missing.tell(status, now + 100, view)
-    assert capsys.readouterr().err == "ps: all servers and workers are there\n"
+    assert capsys.readouterr().err == "ps: All servers and workers have joined.\n"

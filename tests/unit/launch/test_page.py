@@ -87,7 +87,7 @@ def test_sums_that_only_grow_are_shown_per_second_over_all_workers() -> None:
 def test_curves_of_the_script_come_first_and_are_not_endless() -> None:
     board = Board()
     board.logged([Report(1.0, RUN, 1, "ps/staleness_p95", 4.0), Report(1.0, 0, 1, "loss", 2.0)])
-    assert list(board.courses()) == ["loss", "staleness, 95th percentile"]
+    assert list(board.courses()) == ["loss", "staleness p95"]
     board.logged([Report(1.0, 0, 1, f"name {number}", 2.0) for number in range(2 * NAMES_MAX)])
     assert len(board.courses()) == NAMES_MAX
 
@@ -221,7 +221,7 @@ def test_the_end_after_a_restart_is_waited_for_as_that_of_the_first_run() -> Non
     for _ in range(2):
         board.start(STARTED)
         board.end({"reason": "done", "exit_code": 0})
-        assert not board._has_told_end.is_set()
+        assert not board._outcome_fetched.is_set()
         assert board.now()["outcome"] == "done"
         board.let_end_be_seen()
 

@@ -65,7 +65,7 @@ def test_the_saved_values_are_the_trained_ones_and_the_evaluator_sees_them(tmp_p
     np.testing.assert_array_equal(saved["w"], np.arange(6, dtype=np.float32) - 3.75)
     np.testing.assert_array_equal(saved["b"], np.full((2, 3), -2.75, np.float32))
     assert "[evaluator] last look -2.75\n" in done.stdout
-    assert done.stderr.endswith("s: all workers are done\n") and "goes on without it" not in done.stderr
+    assert done.stderr.endswith("s: all workers are done\n") and "without it" not in done.stderr
     (folder,) = (tmp_path / "logs").iterdir()
     rows = [json.loads(line) for line in (folder / "run.jsonl").read_text().splitlines()][1:-1]
     for rank in (0, 1):

@@ -84,7 +84,7 @@ say("clock", 3); say("log loss", 0.5); say("done")
         assert f"[worker {rank}] {names}\n" in launch.out
         assert f"[worker {rank}] 2 {rank} True ['--servers', 'x']\n" in launch.out
         assert f"[server {rank}] shard {rank}\n" in launch.out
-    assert "ps: PS_OPTIMIZER is not used; give --optimizer to psctl run\n" in launch.err
+    assert "ps: PS_OPTIMIZER is ignored. Pass --optimizer to psctl run instead.\n" in launch.err
     assert "ps: ended after " in launch.err and launch.err.endswith(" s: all workers are done\n")
     first, *logged, last = launch.journal
     assert first["config"]["workers"] == 2 and first["args"] == ["--servers", "x"] and "ps" in first
@@ -114,7 +114,7 @@ except ZeroDivisionError as error:
     assert launch(script, workers=3) == 1
     tail = launch.err[launch.err.index("ps: failed after") :].splitlines()
     assert tail[0].endswith(" s: worker 1 failed at clock 1:")
-    assert tail[1] == "[worker 1] exit code 1; its last lines:"
+    assert tail[1] == "[worker 1] exit code 1; last output:"
     assert tail[2] == "Traceback (most recent call last):" and "ZeroDivisionError: division by zero" in tail
     assert tail[-1] == "ValueError: mine"
     assert launch.journal[-1]["exit_code"] == 1
@@ -132,7 +132,7 @@ def test_failed_worker_is_identified_regardless_of_message_text(
 @pytest.mark.parametrize(
     ("script", "code", "text"),
     [
-        ("raise SystemExit(0)", 1, "ended without joining the cluster; expected its script to call ps.connect()"),
+        ("raise SystemExit(0)", 1, "exited without joining the cluster; the script must call ps.connect()"),
         ("import no_such_module", 1, "exit code 1 before it joined the cluster"),
         ("say('done'); raise SystemExit(9)", 9, "exit code 9 after its last clock"),
         ("say('clock 1'); os.kill(os.getpid(), 9)", 137, "worker 0 was lost (killed by SIGKILL without leaving"),
@@ -143,7 +143,7 @@ def test_ends_without_a_word(launch: Launch, script: str, code: int, text: str) 
     assert launch(script) == code
     assert text in launch.err
     last = launch.err.splitlines()[-1]
-    assert (last.startswith("[worker 0] ") and last.endswith("; it printed nothing")) or "no_such_module" in last
+    assert (last.startswith("[worker 0] ") and last.endswith("; no output")) or "no_such_module" in last
 
 
 def test_under_drop_the_others_finish_and_the_code_is_the_lost_ones(launch: Launch) -> None:
@@ -156,7 +156,7 @@ while say("clock", 2) != "ok" or "lost" not in say("states?"):
 say("done")
 """
     assert launch(script, workers=2) == 137
-    assert "worker 0: killed by SIGKILL without leaving the cluster; the others go on without it" in launch.err
+    assert "worker 0: killed by SIGKILL without leaving the cluster; the others continue without it" in launch.err
     assert launch.journal[-1]["clocks"] == [1, 2]
 
 
@@ -191,7 +191,7 @@ def test_a_server_that_dies_is_named(launch: Launch) -> None:
     server = (sys.executable, "-c", "import os, signal; print('bad sector', flush=True); os.kill(os.getpid(), 9)")
     assert launch('say("clock", 1); until_stopped()', server=server) == 137
     assert "s: server 0 was lost (killed by SIGKILL) with the only copy of its slices\n" in launch.err
-    assert launch.err.endswith("[server 0] killed by SIGKILL; its last lines:\nbad sector\n")
+    assert launch.err.endswith("[server 0] killed by SIGKILL; last output:\nbad sector\n")
 
 
 @pytest.mark.parametrize("makes_one", [True, False])
@@ -220,7 +220,7 @@ def test_after_a_lost_server_all_go_on_from_the_newest_checkpoint(
     own = {"log_dir": str(tmp_path), "grace_s": 2.0, "http": "127.0.0.1:0"}
     asked = RunOptions(str(tmp_path / "train.py"), config=config, max_restarts=1, **own)
     assert run_cluster(asked, make_control=Keeping, server=dies) == 137
-    event.assert_any_call("restart 1 of 1, of all, from the last checkpoint")
+    event.assert_any_call("Restarting all processes from the last checkpoint (restart 1 of 1).")
     assert began == ["1", "2" if makes_one else "1"]
 
 
@@ -237,7 +237,7 @@ until_stopped()
 """
     assert launch(script, args=(str(ready),), server=(sys.executable, "-c", dies)) == 137
     assert "s: server 0 was lost (its connection ended) with the only copy of its slices\n" in launch.err
-    assert launch.err.endswith("[server 0] killed by SIGKILL; it printed nothing\n")
+    assert launch.err.endswith("[server 0] killed by SIGKILL; no output\n")
 
 
 def test_stop_when(launch: Launch) -> None:
@@ -254,7 +254,7 @@ def test_a_stop_rule_that_holds_is_nothing_that_quiet_would_say(launch: Launch) 
 def test_a_rule_whose_metric_nobody_logs_is_told(launch: Launch) -> None:
     script = 'say("clock", 1); say("log accuracy", 0.98); say("done")'
     assert launch(script, stop_when="acuracy>=0.97", patience="accuracy:9") == 0
-    assert "ps: --stop-when: no worker has logged acuracy; did you mean accuracy?\n" in launch.err
+    assert "ps: --stop-when: No worker logged the metric acuracy. Did you mean accuracy?\n" in launch.err
     assert "--patience" not in launch.err
 
 
@@ -262,7 +262,7 @@ def test_what_was_lost_on_its_way_is_said(launch: Launch, monkeypatch: pytest.Mo
     status = FakeControl.status
     monkeypatch.setattr(FakeControl, "status", lambda self: {**status(self), "dropped_logs": 7, "rejected": 0})
     assert launch('say("done")') == 0
-    assert "ps: 7 calls of client.log came faster" in launch.err and "messages to" not in launch.err
+    assert "ps: 7 client.log calls were dropped" in launch.err and "messages to" not in launch.err
 
 
 def test_stop_when_misses_no_value_between_two_looks(launch: Launch) -> None:
@@ -279,7 +279,7 @@ until_stopped(); say("done")
 def test_a_worker_that_does_not_see_the_end_is_ended(launch: Launch) -> None:
     script = 'say("clock", 5)\nsignal.pause()'
     assert launch(script, stop_after="5clocks") == 0, launch.err
-    assert "worker 0: not ended 1 s after the job, so it is made to; expected its loop to look at" in launch.err
+    assert "worker 0: Still running 1 s after the job ended; terminating. The training loop should check" in launch.err
 
 
 def test_the_evaluator_is_not_counted_and_its_cost_is_told(launch: Launch) -> None:
@@ -288,9 +288,9 @@ def test_the_evaluator_is_not_counted_and_its_cost_is_told(launch: Launch) -> No
         "print('here', flush=True)\nsignal.pause()\n"
     )
     assert launch('say("done")', evaluator=str(launch.folder / "evaluate.py")) == 0, launch.err
-    assert "the evaluator has not ended 1 s after the job, so it is made to\n" in launch.err
+    assert "The evaluator is still running 1 s after the job ended; terminating.\n" in launch.err
     assert launch.control is not None and launch.control.released
-    assert "ps: the evaluator used 0." in launch.err and launch.journal[-1]["processes"]["evaluator"]["cpu_s"] >= 0
+    assert "ps: The evaluator used 0." in launch.err and launch.journal[-1]["processes"]["evaluator"]["cpu_s"] >= 0
 
 
 def test_an_evaluator_that_fails_ends_nothing_but_is_told(launch: Launch) -> None:
@@ -303,13 +303,16 @@ while not any("KeyError" in log.read_text() for log in logs.glob("*/evaluator.lo
 say("done")
 """
     assert launch(script, evaluator=str(launch.folder / "evaluate.py")) == 1
-    assert "the evaluator has failed (exit code 1); the run goes on without it" in launch.err
+    assert "The evaluator failed (exit code 1). The run continues without it" in launch.err
     assert launch.err.endswith("KeyError: 'evaluator'\n")
 
 
 def test_no_log_dir_no_matter(launch: Launch) -> None:
     assert launch('print("hello"); say("done")', log_dir="/proc/nowhere") == 0
-    assert launch.err.count("no logs and no run.jsonl: /proc/nowhere/") == 1 and "[worker 0] hello" in launch.out
+    assert (
+        launch.err.count("Log files are disabled. Cannot create /proc/nowhere/") == 1
+        and "[worker 0] hello" in launch.out
+    )
 
 
 @pytest.mark.parametrize(
@@ -358,7 +361,7 @@ def test_one_signal_does_not_end_the_saving_and_the_second_leaves_nothing(
     assert launch('say("clock", 1); say("done")', save=str(target)) == 128 + numbers[0]
     saved = len(numbers) == 1
     assert [path.name for path in launch.folder.iterdir() if "model" in path.name] == [target.name] * saved
-    words = f"the values are saved in {target}" if saved else f"nothing is saved in {target}"
+    words = f"parameters saved to {target}" if saved else f"nothing was saved to {target}"
     assert launch.err.endswith(f" s: interrupted; {words}\n"), launch.err
 
 
@@ -390,7 +393,10 @@ def test_a_module_with_relative_imports(
     assert run_cluster(asked, make_control=FakeControl, server=SERVER) == 0
     assert {row["value"] for row in launch.journal if row.get("name") == "loss"} == {0.5}
     assert run_cluster(replace(asked, script="project/train.py", module=False), make_control=FakeControl, server=SERVER)
-    assert "ps: the script is part of a package: psctl run ... -m project.train\n" in capfd.readouterr().err
+    assert (
+        "ps: The script uses relative imports. Run it as a module: psctl run ... -m project.train\n"
+        in capfd.readouterr().err
+    )
     for name in ("project", "project.none", "none.train", "project/train.py"):
         with pytest.raises(ConfigError, match="SCRIPT: expected a module that python -m can run from here, got"):
             replace(asked, script=name).check()
@@ -401,13 +407,13 @@ def test_a_worker_starts_no_cluster(launch: Launch, monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("PS_JOB", "00" * 16)
     monkeypatch.setenv("PS_RANK", "3")
     assert launch('say("done")') == 2 and launch.control is None
-    assert "got PS_RANK=3: this is a worker already" in launch.err
+    assert "Cannot start a cluster from inside a worker (PS_RANK=3)" in launch.err
 
 
 def test_a_run_that_fails_says_that_nothing_is_saved(launch: Launch) -> None:
     target = launch.folder / "model.safetensors"
     assert launch('say("clock", 1); os.kill(os.getpid(), 9)', save=str(target)) == 137
-    assert f"; nothing is saved in {target}\n" in launch.err
+    assert f"; nothing was saved to {target}\n" in launch.err
 
 
 DRIVE = """
@@ -434,7 +440,7 @@ def test_interrupt(tmp_path: Path, times: int) -> None:
         started = [next(line for line in process.stdout if line.startswith("[worker")) for _ in range(2)]
         process.send_signal(signal.SIGINT)
         if times == 2:
-            next(line for line in process.stderr if "interrupted; ending everything" in line)
+            next(line for line in process.stderr if "Interrupted. Stopping all processes" in line)
             process.send_signal(signal.SIGINT)
         assert process.wait(DEADLINE_S) == 130
         assert "ps: ended after " in process.stderr.read()
@@ -451,6 +457,6 @@ def test_a_run_that_ends_before_one_of_its_faults_fails(launch: Launch, tmp_path
     )
     script = 'say("clock", 60)\nwhile not os.path.exists(sys.argv[1]): say("states?")\nsay("done")\n'
     assert launch(script, args=(str(happened),), faults=faults, quiet=True) == 1
-    words = "faults: expected all to happen, 1 of 2 has not: kill at clock 500; the run ended at clock 60: "
+    words = "faults: 1 of 2 not injected: kill at clock 500. The run ended at clock 60: "
     assert launch.journal[-1]["reason"] == words + "all workers are done"
     assert words in launch.err

@@ -229,9 +229,7 @@ def test_a_sink_that_raises_is_named_once_and_the_others_go_on(call: str, error:
 
     bad, good = Taker(at), Taker()
     words = {RuntimeError: "no", SystemExit: "3", KeyError: "KeyError"}[type(error)]
-    assert told({"bad": bad, "good": good}, None) == [
-        f"--log-to bad: {words}; nothing more goes there, the run goes on"
-    ]
+    assert told({"bad": bad, "good": good}, None) == [f"--log-to bad: {words}. The run continues without this sink."]
     calls = ["start", "submitted", "logged", "end"]
     assert good.calls == calls and good.reports == REPORTS
     assert bad.calls == calls[: calls.index(call) + 1]
@@ -253,7 +251,7 @@ def test_a_sink_that_blocks_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> 
     bad, good = Taker(at), Taker(at_good)
     try:
         warnings = told({"bad": bad, "good": good}, None)
-        assert warnings[0] == "--log-to bad: it has not ended in time; 5 values may be missing there"
+        assert warnings[0] == "--log-to bad: Flushing timed out; 5 values may be missing."
         assert good_ended.wait(20), "while the bad one blocks"
         assert good.reports == REPORTS and bad.calls in ([], ["start"])
     finally:
@@ -277,10 +275,10 @@ def test_what_does_not_fit_is_left_out_and_counted() -> None:
         queue.put(handing_over(report), 1)
     queue.put(lambda sink: sink.end(OUTCOME), last=True)
     (late,) = queue.warnings()
-    assert late.startswith("--log-to slow: it is behind; ")
+    assert late.startswith("--log-to slow: The sink is too slow, ")
     go.set()
     queue.close(time.monotonic() + 20)
-    assert queue.warnings() == ["--log-to slow: 2 values were left out"]
+    assert queue.warnings() == ["--log-to slow: 2 values were dropped."]
     assert sink.reports == REPORTS[:3] and sink.calls[-1] == "end"
 
 
@@ -288,21 +286,21 @@ def test_a_full_disk_ends_jsonl_only(tmp_path: Path) -> None:
     (tmp_path / "run.jsonl").symlink_to("/dev/full")
     good = Taker()
     assert told({**sinks_of("jsonl"), "good": good}, tmp_path) == [
-        "--log-to jsonl: [Errno 28] No space left on device; nothing more goes there, the run goes on"
+        "--log-to jsonl: [Errno 28] No space left on device. The run continues without this sink."
     ]
     assert good.reports == REPORTS
 
 
 def test_without_a_folder_jsonl_is_silent_and_tensorboard_says_so() -> None:
     (warning,) = told(sinks_of("jsonl,tensorboard"), None)
-    assert warning.startswith("--log-to tensorboard: there is no log folder to write to; ")
+    assert warning.startswith("--log-to tensorboard: The run has no log directory. ")
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("json", "expected some of jsonl, tensorboard, wandb, mlflow, with commas between them, got 'json'"),
-        ("", "expected some of jsonl, tensorboard, wandb, mlflow, with commas between them, got ''"),
+        ("json", "expected a comma-separated list of jsonl, tensorboard, wandb, mlflow, got 'json'"),
+        ("", "expected a comma-separated list of jsonl, tensorboard, wandb, mlflow, got ''"),
         ("jsonl, jsonl", "expected each name once, got 'jsonl' twice"),
     ],
 )

@@ -50,7 +50,7 @@ def test_patience_counts_reports_without_a_better_one() -> None:
     assert [rule.reason(here, [report("val_loss", value)]) for value in (1.0, 1.5, 0.9, 0.9)] == [None] * 4
     assert rule.reason(here, [report("val_acc", 0.0)]) is None
     reason = rule.reason(here, [report("val_loss", 2.0)])
-    assert reason == "--patience val_loss:2: 2 reports brought none better than 0.9"
+    assert reason == "--patience val_loss:2: no improvement on 0.9 in 2 reports"
 
 
 def test_patience_takes_higher_for_better_unless_the_name_is_of_a_loss_or_an_error() -> None:

@@ -50,10 +50,10 @@ def test_a_script_that_hears_of_the_stop_by_its_error_is_fine() -> None:
 def test_last_words_of_a_failure() -> None:
     trace = ["Traceback (most recent call last):", "ValueError: 2"]
     assert Failure("why", exit_with(1, "hello", *trace)).last_words() == [
-        "[worker 0] exit code 1; its last lines:", *trace,
+        "[worker 0] exit code 1; last output:", *trace,
     ]  # fmt: skip
     assert Failure("why:\nTraceback", exit_with(1, "hello")).last_words()[1:] == ["Traceback"]
-    assert Failure("why", exit_with(-9)).last_words() == ["[worker 0] killed by SIGKILL; it printed nothing"]
+    assert Failure("why", exit_with(-9)).last_words() == ["[worker 0] killed by SIGKILL; no output"]
     assert Failure("why").last_words() == [] and Failure("why").code == 1
     assert Failure("why", exit_with(0)).code == 1 and Failure("why", exit_with(-15)).code == 143
 

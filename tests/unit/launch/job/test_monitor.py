@@ -47,4 +47,4 @@ def test_workers_that_log_no_epochs_are_named_where_others_do() -> None:
     watch.look()
     watch.look()
     [note] = notes
-    assert "every worker logs client.log(epoch=finished); worker 0 has not so far" in note
+    assert "Every worker must call client.log(epoch=finished), but worker 0 has not." in note

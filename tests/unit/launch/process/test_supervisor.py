@@ -209,7 +209,7 @@ def test_a_log_that_fails_warns_once_and_the_child_goes_on() -> None:
     full = LogFile(Path("/dev/full"), notes.append)
     for _ in range(3):
         full.write(b"line\n")
-    assert notes == ["/dev/full is not written any further: No space left on device; the run goes on"]
+    assert notes == ["Cannot write /dev/full: No space left on device. The run continues without this log."]
     nowhere = LogFile(Path("/dev/null/logs/a.log"), notes.append)
     nowhere.write(b"line\n")
     assert len(notes) == 2 and "/dev/null/logs/a.log" in notes[1]

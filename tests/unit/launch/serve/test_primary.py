@@ -44,7 +44,7 @@ def test_without_a_controller_it_stays_as_long_as_a_worker_is_connected(monkeypa
         with closing(ZmqTransport(WORKER, b"", {SERVER: place}.get)) as worker:
             send(worker, SERVER, numbered(0))
             receive(port.transport)  # it is connected
-            working = pool.submit(primary._work, port, server, RunConfig(timeout_s=0.01), None)
+            working = pool.submit(primary._serve_loop, port, server, RunConfig(timeout_s=0.01), None)
             for _ in range(5):
                 receive(worker)  # it has looked whether somebody is there
             assert not working.done()
