@@ -286,3 +286,14 @@ def test_netlab_run_survives_partition(tmp_path: Path, servers: str) -> None:
     [folder] = cells(tmp_path).values()
     assert (outcome(folder)["links"], outcome(folder)["reason"]) == ("netlab", "all workers are done")
     assert time.monotonic() - start < DEADLINE_S
+
+
+@pytest.mark.parametrize(
+    ("world", "peer"), [("virtual", "server:0"), ("processes", "server:0"), ("processes", "worker:1")]
+)
+def test_run_that_fails_from_injected_kill_is_a_valid_result(tmp_path: Path, world: str, peer: str) -> None:
+    text = real_time_experiment(world).replace('"bsp", "async"', '"bsp"').replace("[12]", "[100]")
+    result = sweep(tmp_path, text + f'[[faults]]\nclock = 2\nkill = "{peer}"\n')
+    assert result.returncode == 0, result.stderr
+    [folder] = cells(tmp_path).values()
+    assert outcome(folder)["exit_code"] != 0

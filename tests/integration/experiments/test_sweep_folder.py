@@ -83,10 +83,14 @@ def test_missing_environment_file_is_written_on_resume(tmp_path: Path) -> None:
         environment_path.unlink()
 
 
-def write_to_full_disk(path: Path, text: str) -> None:
-    """Imitate `Path.write_text` on a full disk."""
-    path.open("w").close()
-    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+def fill_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make atomic writes fail with ENOSPC and leave their temporary file behind, as a killed process would."""
+
+    def fsync(fd: int) -> None:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(Path, "unlink", lambda path, missing_ok=False: None)
 
 
 @pytest.mark.parametrize("is_new", [True, False])
@@ -97,7 +101,7 @@ def test_prepare_succeeds_after_full_disk_is_cleared(
         with closing(make_sweep(tmp_path)) as sweep:
             sweep.prepare()
     with closing(make_sweep(tmp_path)) as sweep, monkeypatch.context() as patched:
-        patched.setattr(Path, "write_text", write_to_full_disk)
+        fill_disk(patched)
         with pytest.raises(ConfigError, match="Cannot write to this folder: No space left on device"):
             sweep.prepare()
     with closing(make_sweep(tmp_path)) as sweep:
@@ -108,7 +112,7 @@ def test_prepare_succeeds_after_full_disk_is_cleared(
 def test_sweep_stays_readable_after_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(make_sweep(tmp_path)) as sweep, monkeypatch.context() as patched:
         sweep.prepare()
-        patched.setattr(Path, "write_text", write_to_full_disk)
+        fill_disk(patched)
         assert not sweep.run()
     [cell] = (tmp_path / "sweep" / "cells").iterdir()
     assert list(cell.iterdir()), "the cell must have been started"
