@@ -1,9 +1,9 @@
-"""How messages become bytes and back: a versioned MessagePack tuple, every field bounded and checked.
+"""Message serialization: a versioned MessagePack tuple in which every field is bounded and validated.
 
-What goes to one peer at one time travels under one header: (version, job, (code, field, ...), (code, field, ...), ...).
+Messages sent to one peer together share a header: (version, job, (code, field, ...), (code, field, ...), ...).
 
-A message class lists its fields with their kinds, see `ps.wire_fields`. Nothing is ever unpickled, and who does not name the
-job first gets no memory for a long header.
+Message classes declare their field types with `ps.wire_fields`. Nothing is unpickled, and a long header is parsed only
+if it starts with this job's id.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from ps.wire_fields import LAYOUTS, pack_fields, short, unpack_fields, unpacked
 WIRE_VERSION = 9
 HEADER_BYTES_MAX = 64 << 20
 JOB_BYTES = 16
-BUFFERS_MAX = 64 << 10  # of one message
-STRANGER_BYTES_MAX = 4 << 10  # of a header that does not begin as this job's do: read only to say what is wrong
-PART_BYTES = 4 << 20  # larger payloads travel in several messages: one is worked on while the next is under way
-LEAST_BYTES = 2 * PART_BYTES // BUFFERS_MAX  # what a slice counts for in a part, however few travel of it
+BUFFERS_MAX = 64 << 10  # per message
+STRANGER_BYTES_MAX = 4 << 10  # longest header without this job's id that is parsed, only to report a precise error
+PART_BYTES = 4 << 20  # larger payloads are split into chunks, so that processing overlaps with transfer
+LEAST_BYTES = 2 * PART_BYTES // BUFFERS_MAX  # minimum size charged per slice, which bounds the buffers per chunk
 
 M = TypeVar("M")
 
@@ -32,7 +32,7 @@ CODE_OF: dict[type[Any], int] = {}
 
 
 def message(code: int) -> Callable[[type[M]], type[M]]:
-    """Class decorator: gives a message class its number on the wire."""
+    """Return a class decorator that registers a message class under a wire code."""
 
     def register(cls: type[M]) -> type[M]:
         assert code not in CODES, (code, cls)
@@ -44,28 +44,32 @@ def message(code: int) -> Callable[[type[M]], type[M]]:
 
 
 def encode(job: bytes, *bodies: Any) -> bytes:
-    """Header bytes of messages of the job with this 16-byte id, in order. Buffers behind it belong to the last."""
+    """Serialize messages, in order, into one header with the 16-byte job id. Any buffers belong to the last message."""
     packed: bytes
     try:
-        packed = msgpack.packb([WIRE_VERSION, job, *[LAYOUTS[type(b)].pack(CODE_OF[type(b)], b) for b in bodies]])
-    except TypeError:  # a scalar of NumPy
-        packed = msgpack.packb([WIRE_VERSION, job, *[[CODE_OF[type(b)], *pack_fields(b)] for b in bodies]])
+        packed = msgpack.packb(
+            [WIRE_VERSION, job, *[LAYOUTS[type(body)].pack(CODE_OF[type(body)], body) for body in bodies]]
+        )
+    except TypeError:  # a field holds a NumPy scalar
+        packed = msgpack.packb([WIRE_VERSION, job, *[[CODE_OF[type(body)], *pack_fields(body)] for body in bodies]])
     return packed
 
 
 def claimed_job(header: bytes) -> bytes:
-    """The job id that a header names, in which its sender can be answered; zeros where it names none."""
+    """Extract the job id from a header, for use in a reply to its sender. Return zeros if there is none."""
     first = header[:1]
-    at = 1 if b"\x90" <= first <= b"\x9f" else {b"\xdc": 3, b"\xdd": 5}.get(first, 0)  # behind the tuple's length
-    job = header[at + 1 : at + 3 + JOB_BYTES]  # behind the version
-    is_there = at and len(job) == 2 + JOB_BYTES and job[:2] == bytes((0xC4, JOB_BYTES))
-    return job[2:] if is_there else bytes(JOB_BYTES)
+    offset = 1 if b"\x90" <= first <= b"\x9f" else {b"\xdc": 3, b"\xdd": 5}.get(first, 0)  # skip the tuple's length
+    job = header[offset + 1 : offset + 3 + JOB_BYTES]  # skip the version
+    has_job_id = offset and len(job) == 2 + JOB_BYTES and job[:2] == bytes((0xC4, JOB_BYTES))
+    return job[2:] if has_job_id else bytes(JOB_BYTES)
 
 
 def decode(header: bytes, job: bytes) -> list[Any]:
-    """The messages that `header` holds, at least one; all or none.
+    """Deserialize all messages in a header, which holds at least one.
 
-    Raises: FrameError naming the field, what was expected and what came; never anything else, for any bytes.
+    Raises:
+        FrameError: The header or one of its messages is invalid. The error names the field. No input causes any other
+            exception.
     """
     if len(header) > HEADER_BYTES_MAX:
         raise FrameError(f"header: expected at most {HEADER_BYTES_MAX} bytes, got {len(header)}")
@@ -77,25 +81,25 @@ def decode(header: bytes, job: bytes) -> list[Any]:
         raise FrameError(f"header: expected one MessagePack tuple, got {error}") from None
     if type(values) is not list or len(values) < 3:
         raise FrameError(f"header: expected a tuple (version, job, message, ...), got {short(values)}")
-    version, theirs = values[:2]
+    version, header_job = values[:2]
     if version != WIRE_VERSION:
         raise FrameError(f"wire version: expected {WIRE_VERSION}, got {short(version)}; run one release everywhere")
-    if theirs != job:
-        got = theirs.hex()[:8] if type(theirs) is bytes else short(theirs)
+    if header_job != job:
+        got = header_job.hex()[:8] if type(header_job) is bytes else short(header_job)
         raise FrameError(f"job id: expected this job's, got {got}...; the peer belongs to another job")
-    return [_message_of(message) for message in values[2:]]
+    return [_decode_message(message) for message in values[2:]]
 
 
-def _message_of(values: Any) -> Any:
-    """What is right is read at once; of the rest it is said what is wrong."""
+def _decode_message(values: Any) -> Any:
+    """Decode one message with the generated fast path, and fall back to the path that reports errors."""
     try:
-        made = LAYOUTS[CODES[values[0]]].read(values) if type(values) is list and type(values[0]) is int else None
+        decoded = LAYOUTS[CODES[values[0]]].read(values) if type(values) is list and type(values[0]) is int else None
     except (KeyError, IndexError, TypeError, ValueError, struct.error):
-        made = None
-    return _checked(values) if made is None else made
+        decoded = None
+    return _decode_checked(values) if decoded is None else decoded
 
 
-def _checked(values: Any) -> Any:
+def _decode_checked(values: Any) -> Any:
     if type(values) is not list or not values:
         raise FrameError(f"message: expected a tuple (code, field, ...), got {short(values)}")
     code = values[0]

@@ -1,8 +1,8 @@
-"""Kinds of fields: how a value becomes what MessagePack takes, and how what arrives is checked.
+"""Field types for wire messages: conversion to MessagePack values and validation of received ones.
 
-A dataclass lists its fields with a kind (`clock: Annotated[int, COUNT]`). Lists of numbers travel as little-endian
-bytes. What comes with every step is read by a function made for its class alone, if it is right; all else by the
-general way, which words the error.
+A dataclass annotates each field with its type, as in `clock: Annotated[int, COUNT]`. Integer lists are packed as
+little-endian bytes. Messages on the hot path are decoded by a function generated for their class. All other messages,
+and invalid ones, take the generic path, which produces the error text.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from ps.errors import FrameError
 
 M = TypeVar("M")
 
-SHORT_BYTES = 512  # of a header, whose claims of lengths can take no memory worth a look ahead
+SHORT_BYTES = 512  # a header this short cannot claim enough memory to need a length pre-scan
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """One kind of field: how it is packed, and how what arrives is checked. `expected` is its wording in errors.
+    """The packing and validation rules for one type of message field.
 
-    quickly: the same in code, on a value `{0}`, for what comes with every step: a test that only what is right passes,
-    what is made of it, and how it is packed.
+    Attributes:
+        expected: Description of the valid values, for error messages.
+        fast_path: Source templates over a value `{0}` for generated code: (validity test, unpack, pack).
     """
 
     expected: str
@@ -45,8 +46,8 @@ def _integer(low: int, high: int) -> Kind:
             raise ValueError
         return value
 
-    quickly = f"type({{0}}) is int and {low} <= {{0}} <= {high}", "{0}", "{0}"
-    return Kind(f"an integer in [{low}, {high}]", int, unpack, quickly)
+    fast_path = f"type({{0}}) is int and {low} <= {{0}} <= {high}", "{0}", "{0}"
+    return Kind(f"an integer in [{low}, {high}]", int, unpack, fast_path)
 
 
 def _real(value: Any) -> float:
@@ -62,7 +63,7 @@ def _flag(value: Any) -> bool:
 
 
 def text(bytes_max: int) -> Kind:
-    """A UTF-8 string of at most `bytes_max` bytes."""
+    """Return the field type for a UTF-8 string of at most `bytes_max` bytes."""
 
     def unpack(value: Any) -> str:
         if type(value) is not str or len(value.encode()) > bytes_max:
@@ -72,38 +73,38 @@ def text(bytes_max: int) -> Kind:
     return Kind(f"text of at most {bytes_max} bytes", str, unpack)
 
 
-NOT_NEGATIVE = bytes(range(128))  # what the last byte of a little-endian number may be
+NOT_NEGATIVE = bytes(range(128))  # valid last bytes of a non-negative little-endian integer
 
 
-class _Forms(dict[int, struct.Struct]):
-    """How so many numbers lie one after the other."""
+class _Int64Formats(dict[int, struct.Struct]):
+    """A cache of `struct` formats for packed int64 lists, keyed by list length."""
 
     def __missing__(self, count: int) -> struct.Struct:
-        form = struct.Struct(f"<{count}q")
-        if count <= FORMS_MAX:  # who says how many may be a stranger
-            self[count] = form
-        return form
+        packer = struct.Struct(f"<{count}q")
+        if count <= FORMS_MAX:  # bound the cache: the count may come from an unauthenticated peer
+            self[count] = packer
+        return packer
 
 
-FORMS, FORMS_MAX = _Forms(), 4096
+FORMS, FORMS_MAX = _Int64Formats(), 4096
 
 
 def _unpack_numbers(value: Any) -> list[int]:
-    """They are as expected when all bytes that have a sign are allowed: far cheaper than min()."""
+    """Unpack a list of non-negative int64 values. Checking the sign bytes is much faster than calling min()."""
     if type(value) is not bytes or value[7::8].strip(NOT_NEGATIVE) or len(value) % 8:
         raise ValueError
     return list(FORMS[len(value) // 8].unpack(value))
 
 
 def _unpack_array(value: Any) -> Any:
-    """As `_unpack_numbers`."""
+    """Unpack non-negative int64 values into a NumPy array."""
     if type(value) is not bytes or value[7::8].strip(NOT_NEGATIVE):
         raise ValueError
-    return np.frombuffer(value, "<i8").astype(np.int64, copy=False)  # raises ValueError for half a number
+    return np.frombuffer(value, "<i8").astype(np.int64, copy=False)  # raises ValueError for a truncated integer
 
 
-def _small(expected: str, allowed: bytes) -> Kind:
-    """A list of numbers that take a byte each."""
+def _byte_list(expected: str, allowed: bytes) -> Kind:
+    """Return the field type for a list of one-byte integers drawn from `allowed`."""
 
     def unpack(value: Any) -> list[int]:
         if type(value) is not bytes or value.strip(allowed):
@@ -111,17 +112,17 @@ def _small(expected: str, allowed: bytes) -> Kind:
         return list(value)
 
     literal = repr(allowed).replace("{", "{{").replace("}", "}}")
-    quickly = f"type({{0}}) is bytes and not {{0}}.strip({literal})", "list({0})", "bytes({0})"
-    return Kind(f"packed |u1 {expected}", bytes, unpack, quickly)
+    fast_path = f"type({{0}}) is bytes and not {{0}}.strip({literal})", "list({0})", "bytes({0})"
+    return Kind(f"packed |u1 {expected}", bytes, unpack, fast_path)
 
 
 INT64 = _integer(-(2**63), 2**63 - 1)
 COUNT_MAX = 2**62
-COUNT = _integer(0, COUNT_MAX)  # clocks, versions, numbers, ids: one more is still an int64
-RANK = _integer(-1, 2**31 - 1)  # -1: nobody in particular
+COUNT = _integer(0, COUNT_MAX)  # clocks, versions, sequence numbers and ids; adding 1 cannot overflow int64
+RANK = _integer(-1, 2**31 - 1)  # -1 means no specific worker
 REAL = Kind("a finite float", float, _real, ("type({0}) is float and isfinite({0})", "{0}", "float({0})"))
 FLAG = Kind("a boolean", bool, _flag, ("type({0}) is bool", "{0}", "{0}"))
-COUNTS_E = Kind(  # a list: most have few entries
+COUNTS_E = Kind(  # decoded as a Python list, because most are short
     "packed <i8 >= 0",
     lambda value: FORMS[len(value)].pack(*value),
     _unpack_numbers,
@@ -131,16 +132,15 @@ COUNTS_E = Kind(  # a list: most have few entries
         "FORMS[len({0})].pack(*{0})",
     ),
 )
-IDS_E = COUNTS_E  # slice ids, ascending order is the sender's business
-ARRAY = Kind(
-    "an array of packed <i8 >= 0", lambda value: np.asarray(value, "<i8").tobytes(), _unpack_array
-)  # for very many
-CODES_E = _small(">= 1 and <= 3", bytes((1, 2, 3)))
-CODECS_K = _small(">= 0", bytes(range(256)))
+IDS_E = COUNTS_E  # slice ids; their order is not validated
+# Like COUNTS_E, but decoded as a NumPy array, for long lists.
+ARRAY = Kind("an array of packed <i8 >= 0", lambda value: np.asarray(value, "<i8").tobytes(), _unpack_array)
+CODES_E = _byte_list(">= 1 and <= 3", bytes((1, 2, 3)))
+CODECS_K = _byte_list(">= 0", bytes(range(256)))
 
 
-def listing(of: type[Any], count_max: int) -> Kind:
-    """A list of at most `count_max` dataclasses of one class, each packed as a tuple of its own fields."""
+def listing(item_type: type[Any], count_max: int) -> Kind:
+    """Return the field type for at most `count_max` instances of a dataclass, each packed as a tuple of its fields."""
 
     def pack(value: Any) -> list[Any]:
         return [pack_fields(item) for item in value]
@@ -148,50 +148,56 @@ def listing(of: type[Any], count_max: int) -> Kind:
     def unpack(value: Any) -> tuple[Any, ...]:
         if type(value) is not list or len(value) > count_max:
             raise ValueError
-        return tuple(unpack_fields(of, item) for item in value)
+        return tuple(unpack_fields(item_type, item) for item in value)
 
-    return Kind(f"a list of at most {count_max} {of.__name__}", pack, unpack)
+    return Kind(f"a list of at most {count_max} {item_type.__name__}", pack, unpack)
 
 
-def table(of: type[Any], count_max: int) -> Kind:
-    """As `listing`, for very many that are alike but for their first field: what many of them share travels once.
+def table(item_type: type[Any], count_max: int) -> Kind:
+    """Return the field type for a long list of dataclass instances that mostly differ only in their first field.
 
-    Many peers send the same one, so the last that came is read once.
+    Each distinct combination of the other fields is sent once. The last decoded list is cached, because many peers send
+    the same one.
     """
 
     def pack(value: Any) -> bytes:
-        first, *rest = LAYOUTS[of].names
-        form_of, firsts = attrgetter(*rest), attrgetter(first)
-        forms: dict[Any, int] = {}
-        form_P = np.array([forms.setdefault(form_of(item), len(forms)) for item in value], "<i4")
-        shown = {number: item for item, number in zip(value, form_P.tolist(), strict=True)}
-        alike = [pack_fields(shown[number])[1:] for number in range(len(forms))]
-        packed: bytes = msgpack.packb([[firsts(item) for item in value], alike, form_P.tobytes()])
+        first, *rest = LAYOUTS[item_type].names
+        get_variant, first_fields = attrgetter(*rest), attrgetter(first)
+        variants: dict[Any, int] = {}
+        variant_P = np.array([variants.setdefault(get_variant(item), len(variants)) for item in value], "<i4")
+        examples = {number: item for item, number in zip(value, variant_P.tolist(), strict=True)}
+        packed_variants = [pack_fields(examples[number])[1:] for number in range(len(variants))]
+        packed: bytes = msgpack.packb([[first_fields(item) for item in value], packed_variants, variant_P.tobytes()])
         return packed
 
     @lru_cache(maxsize=1)
     def read(packed: bytes) -> tuple[Any, ...]:
-        firsts, alike, places = unpacked(packed)
-        form_P = np.frombuffer(places, "<i4")
-        if not type(firsts) is type(alike) is list or not len(form_P) == len(firsts) <= count_max:
+        first_fields, packed_variants, indices = unpacked(packed)
+        variant_P = np.frombuffer(indices, "<i4")
+        if (
+            not type(first_fields) is type(packed_variants) is list
+            or not len(variant_P) == len(first_fields) <= count_max
+        ):
             raise ValueError
-        if len(form_P) and not 0 <= form_P.min() <= form_P.max() < len(alike):
+        if len(variant_P) and not 0 <= variant_P.min() <= variant_P.max() < len(packed_variants):
             raise ValueError
-        layout = LAYOUTS[of]
-        forms = [_unpack_each(of, layout.names[1:], layout.kinds[1:], form) for form in alike]
-        names = _unpack_each(of, layout.names[:1] * len(firsts), layout.kinds[:1] * len(firsts), firsts)
-        return tuple(of(name, *forms[number]) for name, number in zip(names, form_P.tolist(), strict=True))
+        layout = LAYOUTS[item_type]
+        variants = [_unpack_each(item_type, layout.names[1:], layout.kinds[1:], variant) for variant in packed_variants]
+        names = _unpack_each(
+            item_type, layout.names[:1] * len(first_fields), layout.kinds[:1] * len(first_fields), first_fields
+        )
+        return tuple(item_type(name, *variants[number]) for name, number in zip(names, variant_P.tolist(), strict=True))
 
     def unpack(value: Any) -> tuple[Any, ...]:
         if type(value) is not bytes:
             raise ValueError
         return read(value)
 
-    return Kind(f"a table of at most {count_max} {of.__name__}", pack, unpack)
+    return Kind(f"a table of at most {count_max} {item_type.__name__}", pack, unpack)
 
 
 def optional(kind: Kind) -> Kind:
-    """None, or a value of `kind`."""
+    """Return a field type that accepts None or a value of `kind`."""
     return Kind(
         f"none or {kind.expected}",
         lambda value: None if value is None else kind.pack(value),
@@ -200,7 +206,7 @@ def optional(kind: Kind) -> Kind:
 
 
 def tuple_of(kind: Kind, count_max: int) -> Kind:
-    """A tuple of at most `count_max` values of `kind`."""
+    """Return the field type for a tuple of at most `count_max` values of `kind`."""
 
     def unpack(value: Any) -> tuple[Any, ...]:
         if type(value) is not list or len(value) > count_max:
@@ -212,22 +218,24 @@ def tuple_of(kind: Kind, count_max: int) -> Kind:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """What is known of a message class: its fields with their kinds, and which of them are parallel.
+    """The wire layout of a message class: field names, field types and length constraints.
 
-    pack: gives a list of a code and its fields. read: makes an instance of such a list, None where some is not right.
+    Attributes:
+        pack: Converts a code and a message to the list [code, field, ...].
+        read: Builds a message from such a list, or returns None if the generic path must handle it.
     """
 
     names: tuple[str, ...]
     kinds: tuple[Kind, ...]
-    parallel: tuple[tuple[int, ...], ...]  # places of fields that must agree in length
-    per_entry: tuple[int, ...]  # places of fields with as many entries as the slices (`_E`), or none
-    entries: int  # place of a field with one entry per slice, or -1
+    parallel: tuple[tuple[int, ...], ...]  # groups of field indices whose lengths must be equal
+    per_entry: tuple[int, ...]  # indices of `_K` fields, which are empty or have one entry per slice
+    entries: int  # index of a field with one entry per slice, or -1
     pack: Callable[[int, Any], list[Any]]
     read: Callable[[Any], Any]
 
 
 class _Layouts(dict[type[Any], Layout]):
-    """Shared by the threads of a process: each entry is set once, whole."""
+    """A lazy cache of message layouts. It is thread-safe because only complete entries are stored."""
 
     def __missing__(self, cls: type[Any]) -> Layout:
         self[cls] = _layout(cls)
@@ -238,23 +246,23 @@ LAYOUTS = _Layouts()
 
 
 def _layout(cls: type[Any]) -> Layout:
-    """What the annotations of a message class say.
+    """Derive the wire layout of a message class from its annotations.
 
-    A field whose name ends in `_E` (one entry per slice) or `_P` is parallel to all others of that ending; one that
-    ends in `_K` is as long as those of `_E`, or empty.
+    All `_E` fields (one entry per slice) must have the same length, and so must all `_P` fields. A `_K` field is empty
+    or as long as the `_E` fields.
     """
     hints = get_type_hints(cls, include_extras=True)
     names = tuple(f.name for f in fields(cls))
     kinds = tuple(hints[name].__metadata__[0] for name in names)
     assert all(isinstance(kind, Kind) for kind in kinds), cls
-    places = {axis: tuple(i for i, name in enumerate(names) if name.endswith(axis)) for axis in ("_E", "_P", "_K")}
-    assert places["_E"] or not places["_K"], cls
-    parallel = tuple(places[axis] for axis in ("_E", "_P") if len(places[axis]) > 1)
-    axes = parallel, places["_K"], places["_E"][0] if places["_E"] else -1
-    return Layout(names, kinds, *axes, *_made_for(cls, names, kinds, *axes))
+    indices = {axis: tuple(i for i, name in enumerate(names) if name.endswith(axis)) for axis in ("_E", "_P", "_K")}
+    assert indices["_E"] or not indices["_K"], cls
+    parallel = tuple(indices[axis] for axis in ("_E", "_P") if len(indices[axis]) > 1)
+    axes = parallel, indices["_K"], indices["_E"][0] if indices["_E"] else -1
+    return Layout(names, kinds, *axes, *_generate_functions(cls, names, kinds, *axes))
 
 
-def _made_for(
+def _generate_functions(
     cls: type[Any],
     names: tuple[str, ...],
     kinds: tuple[Kind, ...],
@@ -262,41 +270,41 @@ def _made_for(
     per_entry: tuple[int, ...],
     entries: int,
 ) -> tuple[Callable[[int, Any], list[Any]], Callable[[Any], Any]]:
-    """`Layout.pack` and `Layout.read`: one call for a message, where a call for each field would take most of the time.
+    """Generate the `pack` and `read` functions of a message class, avoiding the cost of one call per field.
 
-    A class with a field that is not checked quickly is read the general way.
+    If any field has no fast path, `read` always returns None, so the generic path is used.
     """
-    known: dict[str, Any] = {f"pack_{i}": kind.pack for i, kind in enumerate(kinds)}
-    known |= {"cls": cls, "isfinite": math.isfinite, "NOT_NEGATIVE": NOT_NEGATIVE, "FORMS": FORMS}
+    namespace: dict[str, Any] = {f"pack_{i}": kind.pack for i, kind in enumerate(kinds)}
+    namespace |= {"cls": cls, "isfinite": math.isfinite, "NOT_NEGATIVE": NOT_NEGATIVE, "FORMS": FORMS}
     packed = [
         (kind.quickly[2] if kind.quickly else f"pack_{i}({{0}})").format(f"message.{name}")
         for i, (name, kind) in enumerate(zip(names, kinds, strict=True))
     ]
     lines = [f"def pack(code, message): return [code, {', '.join(packed)}]", "def read(values):"]
     if kinds and all(kind.quickly for kind in kinds):
-        each = [(f"v{i}", *kind.quickly) for i, kind in enumerate(kinds) if kind.quickly]
-        lengths = [" == ".join(f"len(v{place})" for place in places) for places in parallel]
-        lengths += [f"(not v{place} or len(v{place}) == len(v{entries}))" for place in per_entry]
-        given = ", ".join(name for name, *_ in each)
+        templates = [(f"v{i}", *kind.quickly) for i, kind in enumerate(kinds) if kind.quickly]
+        lengths = [" == ".join(f"len(v{index})" for index in indices) for indices in parallel]
+        lengths += [f"(not v{index} or len(v{index}) == len(v{entries}))" for index in per_entry]
+        variables = ", ".join(name for name, *_ in templates)
         lines += [
-            f" _, {given} = values",
-            f" if {' and '.join(test.format(name) for name, test, _, _ in each)}:",
-            *(f"  {name} = {make.format(name)}" for name, _, make, _ in each if make != "{0}"),
-            f"  if {' and '.join(lengths) or True}: return cls({given})",
+            f" _, {variables} = values",
+            f" if {' and '.join(test.format(name) for name, test, _, _ in templates)}:",
+            *(f"  {name} = {make.format(name)}" for name, _, make, _ in templates if make != "{0}"),
+            f"  if {' and '.join(lengths) or True}: return cls({variables})",
         ]
     lines.append(" return None")
-    exec("\n".join(lines), known)  # of nothing but the names and kinds of fields
-    return known["pack"], known["read"]
+    exec("\n".join(lines), namespace)  # the source is built only from field names and field types
+    return namespace["pack"], namespace["read"]
 
 
 def pack_fields(message: Any) -> list[Any]:
-    """What MessagePack takes of a dataclass whose fields have kinds; `unpack_fields` makes it of that again."""
+    """Convert the fields of an annotated dataclass to a list of MessagePack values."""
     layout = LAYOUTS[type(message)]
     return [kind.pack(getattr(message, name)) for name, kind in zip(layout.names, layout.kinds, strict=True)]
 
 
 def unpack_fields(cls: type[M], values: Any) -> M:
-    """The inverse of `pack_fields`. Raises: FrameError naming class and field, what was expected and what came."""
+    """Validate the output of `pack_fields` and rebuild the dataclass. Raise FrameError naming an invalid field."""
     layout = LAYOUTS[cls]
     checked = _unpack_each(cls, layout.names, layout.kinds, values)
     _check_lengths(cls, layout, checked)
@@ -312,41 +320,45 @@ def _unpack_each(cls: type[Any], names: Sequence[str], kinds: Sequence[Kind], va
             checked.append(kind.unpack(value))
     except (ValueError, TypeError):
         bad = len(checked)
-        what = f"{cls.__name__}.{names[bad]}: expected {kinds[bad].expected}, got {short(values[bad])}"
-        raise FrameError(what) from None
+        problem = f"{cls.__name__}.{names[bad]}: expected {kinds[bad].expected}, got {short(values[bad])}"
+        raise FrameError(problem) from None
     return checked
 
 
 def _check_lengths(cls: type[Any], layout: Layout, values: list[Any]) -> None:
-    for places in layout.parallel:
-        length = len(values[places[0]])
-        for place in places:
-            if len(values[place]) != length:
-                lengths = {layout.names[place]: len(values[place]) for place in places}
+    for indices in layout.parallel:
+        length = len(values[indices[0]])
+        for index in indices:
+            if len(values[index]) != length:
+                lengths = {layout.names[index]: len(values[index]) for index in indices}
                 raise FrameError(f"{cls.__name__}: expected arrays of equal length, got {lengths}")
-    for place in layout.per_entry:
-        length, entries = len(values[place]), len(values[layout.entries])
+    for index in layout.per_entry:
+        length, entries = len(values[index]), len(values[layout.entries])
         if length not in (0, entries):
-            raise FrameError(f"{cls.__name__}.{layout.names[place]}: expected 0 or {entries} entries, got {length}")
+            raise FrameError(f"{cls.__name__}.{layout.names[index]}: expected 0 or {entries} entries, got {length}")
 
 
 def short(value: Any) -> str:
+    """Describe a value briefly for an error message, regardless of its size."""
     if isinstance(value, bytes | list | dict):
         return f"{type(value).__name__} of length {len(value)}"
     return repr(value[:60] if isinstance(value, str) else value)[:60]
 
 
 def unpacked(packed: bytes) -> Any:
-    """Raises: ValueError naming what msgpack raises: many kinds, all meaning the same here."""
+    """Parse untrusted MessagePack bytes.
+
+    Any parse failure raises ValueError with the name of the original exception.
+    """
     if len(packed) <= SHORT_BYTES:
         try:
             return msgpack.unpackb(packed, strict_map_key=True, use_list=True)
         except Exception:
             pass
     try:
-        walk = msgpack.Unpacker(max_buffer_size=max(len(packed), 1))
-        walk.feed(packed)
-        walk.skip()  # lengths that are claimed and not there end here, before anything is made of them
+        scanner = msgpack.Unpacker(max_buffer_size=max(len(packed), 1))
+        scanner.feed(packed)
+        scanner.skip()  # fails on a length that exceeds the data, before memory is allocated for it
         return msgpack.unpackb(packed, strict_map_key=True, use_list=True)
     except Exception as error:
         raise ValueError(type(error).__name__) from None

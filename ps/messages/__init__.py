@@ -1,11 +1,11 @@
-"""Every message that passes between worker, shard and controller, one class each.
+"""The protocol messages exchanged by workers, servers and the controller, one class per message.
 
-`_E` lists are parallel: entry i belongs to slice `slice_E[i]` (an id in the cluster-wide list); `_K` lists are like
-them or empty, which means a zero for each slice. Payloads travel beside the header as raw buffers, one per slice, in
-the order of `slice_E`; a push may bring more behind them, which its frames share.
+`_E` lists are parallel: entry i describes slice `slice_E[i]`, a cluster-wide slice id. A `_K` list is either parallel
+to them or empty, which means zero for every slice. Payloads follow the header as raw buffers, one per slice, in the
+order of `slice_E`. A push may append further buffers that several of its frames share.
 
-`data`, `workers`, `shards` and `mail` hold them by who talks to whom, `minimising` those of one call, `fields` what
-they are made of.
+`data`, `workers`, `shards` and `p2p` group the messages by sender and receiver. `lbfgs` holds the messages of
+`client.minimize`, and `fields` defines the field types.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Between workers (or readers) and shards: values, gradients, clocks."""
+"""Data-plane messages between workers or readers and servers: pushes, pulls and clock ticks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from ps.wire_fields import CODES_E, INT64, RANK
 @message(1)
 @frozen
 class Join:
-    """A worker (or its new incarnation) asks to take part; answered by Welcome."""
+    """A request to add a worker, or its new incarnation, to a shard. The reply is `JoinReply`."""
 
     worker: Worker
     incarnation: Number
@@ -35,7 +35,7 @@ class Join:
 @message(2)
 @frozen
 class Init:
-    """Initial values of new slices, one buffer each; answered by InitDone. A slice keeps the first that came."""
+    """Initial values for new slices, one buffer each. The first values received win. The reply is `InitDone`."""
 
     worker: Worker
     incarnation: Number
@@ -45,10 +45,15 @@ class Init:
 @message(3)
 @frozen
 class Push:
-    """Gradients or deltas of one clock, one frame per slice. seq_E: gapless push numbers per (worker, slice), from 1.
+    """Gradients or parameter deltas from one clock, one frame per slice.
 
-    base_E: the versions they were computed on. weight: examples behind them. codec_K: what each frame is encoded with.
-    shared_K: which of the buffers behind those of the slices belongs to each frame, too; from 1, 0: none.
+    Attributes:
+        weight: Number of examples that the gradients were computed from.
+        seq_E: Sequence numbers, consecutive from 1 for each (worker, slice).
+        base_E: Slice versions that the gradients were computed on.
+        codec_K: Codec id of each frame.
+        shared_K: 1-based index of the shared buffer that each frame needs, or 0 for none. Shared buffers follow the
+            per-slice buffers.
     """
 
     worker: Worker
@@ -65,9 +70,13 @@ class Push:
 @message(4)
 @frozen
 class Tick:
-    """The worker has finished `clock`; on each slice all its pushes of it are numbered <= seq_E. Answered by Ticked.
+    """A notification that a worker has finished `clock`. The reply is `TickAck`.
 
-    base_E: the versions it worked on. Slices that are not named got no push.
+    Slices that are not listed received no push.
+
+    Attributes:
+        seq_E: Sequence number of the worker's last push to each slice.
+        base_E: Slice versions that the worker computed on.
     """
 
     worker: Worker
@@ -81,11 +90,14 @@ class Tick:
 @message(5)
 @frozen
 class Pull:
-    """Asks for values at a clock, once the own pushes numbered <= seq_E have a verdict; answered by Values.
+    """A worker's request for parameter values at a clock. The reply is `PullReply`.
 
-    oldest: the least id this worker still waits for: anything below is a late copy. late: a tick of the clock before
-    came too late for a round, so the worker reads what there is: whoever waits for its push must not be waited for.
-    mark_K: of the view that it holds of each slice, 0: none (see Values).
+    Attributes:
+        oldest: Lowest pull id that the worker is still waiting for. Pulls with a lower id are stale duplicates.
+        late: The previous tick missed its round. The worker then reads the current values, so that it does not wait for
+            workers that are waiting for its push.
+        seq_E: The server replies only after the worker's pushes up to these sequence numbers have a result.
+        mark_K: Version of the worker's view of each slice, or 0 if it has none. See `PullReply`.
     """
 
     worker: Worker
@@ -102,9 +114,10 @@ class Pull:
 @message(6)
 @frozen
 class Read:
-    """A reader asks for the current values; no clock, no gate. Answered by Values.
+    """A reader's request for the current values, which bypasses the consistency model. The reply is `PullReply`.
 
-    mark_K: of the version that it holds of each slice, plus 1; 0: none. What is still that one is answered by SAME.
+    Attributes:
+        mark_K: The slice version that the reader holds plus 1, or 0 for none. Unchanged slices are answered with SAME.
     """
 
     id: Number
@@ -115,7 +128,7 @@ class Read:
 @message(7)
 @frozen
 class Leave:
-    """The worker has finished for good and leaves the clock minimum. Answered by LeaveDone."""
+    """A notification that a worker has finished, so the shard stops waiting for its clock. The reply is `LeaveDone`."""
 
     worker: Worker
     incarnation: Number
@@ -124,7 +137,7 @@ class Leave:
 @message(8)
 @frozen
 class Ask:
-    """What became of these pushes? They have arrived, their final verdict has not come back. Answered by Verdicts."""
+    """A request for the final results of pushes that the server has already received. The reply is `PushResults`."""
 
     worker: Worker
     incarnation: Number
@@ -138,15 +151,19 @@ class Ask:
 @message(20)
 @frozen
 class Welcome:
-    """Where the worker stands on each slice: last push number with a final verdict, finished clock.
+    """A shard's reply to `Join`, with the position from which the worker resumes.
 
-    joined: it was not a member before; it starts at the largest clock that any shard names. ahead: pushes of
-    unfinished clocks that an earlier incarnation got applied, one entry each: they are not pushed again.
+    Attributes:
+        joined: The worker is a new member. It starts at the highest clock that any shard reports.
+        seq_E: Sequence number of the worker's last push with a final result, per slice.
+        clock_E: Number of clocks that the worker has finished, per slice.
+        ahead_slice_P: With `ahead_clock_P`, one entry for each push of an earlier incarnation that was applied in an
+            unfinished clock. The worker does not repeat these pushes.
     """
 
     incarnation: Number
     joined: Flag
-    clock: AtClock  # of the shard as a whole, for shards that hold no slices
+    clock: AtClock  # shard-wide clock, needed when the shard holds no slices
     slice_E: Ids
     seq_E: Counts
     clock_E: Counts
@@ -157,13 +174,19 @@ class Welcome:
 @message(21)
 @frozen
 class InitDone:
+    """An acknowledgment that the listed slices have initial values."""
+
     slice_E: Ids
 
 
 @message(22)
 @frozen
 class Verdicts:
-    """What became of pushes. version_E: the version that holds it (APPLIED), or that it came too late for (LATE)."""
+    """The status of a worker's pushes, per slice.
+
+    Attributes:
+        version_E: The slice version that includes the push (APPLIED) or was committed without it (LATE).
+    """
 
     incarnation: Number
     slice_E: Ids
@@ -175,7 +198,7 @@ class Verdicts:
 @message(23)
 @frozen
 class Gap:
-    """Pushes are missing: the last number taken is seq_E; send again from there."""
+    """A request to retransmit lost pushes. `seq_E` is the last sequence number that each slice accepted."""
 
     incarnation: Number
     slice_E: Ids
@@ -185,7 +208,7 @@ class Gap:
 @message(24)
 @frozen
 class Ticked:
-    """late: it came after a round was committed without it, on some slice."""
+    """An acknowledgment of `Tick`. `late` is set if a slice had already committed the round without this worker."""
 
     incarnation: Number
     clock: AtClock
@@ -195,13 +218,20 @@ class Ticked:
 @message(25)
 @frozen
 class Values:
-    """Values, one buffer per slice, each exactly one version. lr: the rate in force (error feedback rescales by it).
+    """Parameter values in reply to `Pull` or `Read`: one buffer per slice, each from exactly one version.
 
-    rate: what models that apply on arrival multiply it with. Where pulls are compressed, codec_K says what a buffer is:
-    the view whole (RAW), nothing new (SAME), or a frame that takes the view from mark - 1 to mark_K. So it is where
-    workers have each other's factors: FACTORS is a frame that says which of them to add, and how; the view whole has
-    the state of the optimizer behind it. Readers get RAW or SAME; their version_E are those of the last commits that
-    may have changed a value.
+    With pull compression or factor broadcast, `codec_K` gives the content of each buffer:
+
+    - RAW: the full view. With factor broadcast, the optimizer state follows it.
+    - SAME: nothing, because the view is unchanged.
+    - FACTORS: a step descriptor, which lists the factors to apply and how.
+    - Any other codec: a delta that advances the view from version `mark_K - 1` to `mark_K`.
+
+    Readers receive only RAW or SAME, and their `version_E` is the last commit that may have changed a value.
+
+    Attributes:
+        lr: Current learning rate, which error feedback uses to rescale residuals.
+        rate: Learning-rate multiplier for asynchronous updates.
     """
 
     id: Number
@@ -217,11 +247,13 @@ class Values:
 @message(26)
 @frozen
 class Waiting:
-    """The pull is parked; asked again, the shard says for whom: a worker, its clock, its last sign of life.
+    """A reply to a repeated request that is still blocked, identifying the worker that it is waiting for.
 
-    The controller says so of a barrier, or of a batch that has no initial values: `id` is its number, `slice` -1.
+    Servers send it for parked pulls. The controller sends it for barriers and for registrations that lack initial
+    values; `id` is then the barrier or registration number and `slice` is -1.
 
-    silent_s: seconds since then, -1: it was never heard of.
+    Attributes:
+        silent_s: Seconds since the blocking worker's last message, or -1 if it has never sent one.
     """
 
     id: Number
@@ -234,13 +266,15 @@ class Waiting:
 @message(27)
 @frozen
 class LeaveDone:
+    """An acknowledgment of `Leave`."""
+
     incarnation: Number
 
 
 @message(28)
 @frozen
 class Rejected:
-    """The peer's message was refused; fatal for this incarnation when `fenced`."""
+    """A notification that a peer's message was rejected. If `fenced` is set, that incarnation must stop."""
 
     incarnation: Number
     reason: Text
@@ -253,6 +287,6 @@ class Rejected:
 @message(64)
 @frozen
 class Probe:
-    """Worker -> shard, which sends it back with the same buffer: the time it takes measures the link."""
+    """A bandwidth probe: the server echoes it with the same buffer, and the worker times the round trip."""
 
     id: Number

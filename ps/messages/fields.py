@@ -1,4 +1,4 @@
-"""What messages are made of: kinds of fields, verdicts, one parameter."""
+"""Building blocks of messages: field types, push statuses and parameter specs."""
 
 from __future__ import annotations
 
@@ -33,30 +33,30 @@ Number: TypeAlias = Annotated[int, COUNT]
 AtClock: TypeAlias = Annotated[Clock, COUNT]
 Ids: TypeAlias = Annotated[list[int], IDS_E]
 Counts: TypeAlias = Annotated[list[int], COUNTS_E]
-Array64: TypeAlias = Annotated[Int64, ARRAY]  # as Counts, where there can be very many
+Array64: TypeAlias = Annotated[Int64, ARRAY]  # like Counts, but a NumPy array, for long lists
 Text: TypeAlias = Annotated[str, text(TEXT_MAX)]
 Flag: TypeAlias = Annotated[bool, FLAG]
 Real: TypeAlias = Annotated[float, REAL]
 Codecs: TypeAlias = Annotated[list[int], CODECS_K]
 
-RATE_MAX = 1e15  # positions of a data set per second
+RATE_MAX = 1e15  # upper bound on a reported throughput, in examples per second
 IN_ORDER: Int64 = np.empty(0, np.int64)
 
 
 class Code(IntEnum):
-    """What became of a push on a slice: the verdict."""
+    """The status of a push to one slice."""
 
-    GATHERED = 1  # it is here and waits for its commit; frames are kept, a crash may ask for them again
-    APPLIED = 2  # it is in version `version`
-    LATE = 3  # refused: its round was committed without it; with error feedback it goes back into the residual
+    GATHERED = 1  # received but not committed; the worker keeps the frame in case the server crashes
+    APPLIED = 2  # included in the reported version
+    LATE = 3  # rejected because its round was already committed; error feedback returns it to the residual
 
 
-_options = lru_cache(Options)  # few stand for very many parameters
+_options = lru_cache(Options)  # many parameters share a few distinct option sets
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedSpec:
-    """One registered parameter, as recordings have it."""
+    """The description of a registered parameter in the layout that replay logs store."""
 
     name: Annotated[str, text(NAME_BYTES_MAX)]
     shape: Annotated[tuple[int, ...], tuple_of(COUNT, 64)]
@@ -69,23 +69,38 @@ class RecordedSpec:
     slice_elements: Number
 
     @classmethod
-    def of(cls, p: Parameter) -> Self:
-        """A table has a little more to say."""
-        o = p.options
-        more: dict[str, Any] = {} if cls is RecordedSpec else {name: getattr(p, name) for name in OF_TABLES}
-        both = o.push_compression, o.pull_compression
-        return cls(p.name, p.shape, p.dtype, o.lr_scale, o.weight_decay, *both, o.frozen, o.slice_elements, **more)
+    def of(cls, parameter: Parameter) -> Self:
+        """Build the spec for a parameter, including the embedding-table fields if this class has them."""
+        options = parameter.options
+        table_fields: dict[str, Any] = (
+            {} if cls is RecordedSpec else {name: getattr(parameter, name) for name in OF_TABLES}
+        )
+        codecs = options.push_compression, options.pull_compression
+        return cls(
+            parameter.name,
+            parameter.shape,
+            parameter.dtype,
+            options.lr_scale,
+            options.weight_decay,
+            *codecs,
+            options.frozen,
+            options.slice_elements,
+            **table_fields,
+        )
 
     def parameter(self) -> Parameter:
-        """Raises: ConfigError when the claim is not a parameter we can hold."""
-        both = self.push_compression, self.pull_compression
-        options = _options(self.lr_scale, self.weight_decay, *both, self.frozen, self.slice_elements)
+        """Convert the spec to a `Parameter`. Raise ConfigError if it describes an invalid one."""
+        codecs = self.push_compression, self.pull_compression
+        options = _options(self.lr_scale, self.weight_decay, *codecs, self.frozen, self.slice_elements)
         return Parameter(self.name, self.shape, self.dtype, options)
 
 
 @dataclass(frozen=True, slots=True)
 class Spec(RecordedSpec):
-    """The same on the wire, where it may be a table."""
+    """The wire description of a registered parameter: a `RecordedSpec` plus embedding-table options.
+
+    `first` is the table's row initializer. Checkpoint manifests store these field names.
+    """
 
     buckets: Number = 0
     first: Annotated[str, text(NAME_BYTES_MAX)] = ""
@@ -95,12 +110,12 @@ class Spec(RecordedSpec):
     rowwise: Flag = False
 
     def parameter(self) -> Parameter:
-        """Raises: as of an array."""
+        """Convert the spec to a `Parameter` with its table options. Raise ConfigError if it is invalid."""
         plain = RecordedSpec.parameter(self)
         return replace(plain, **{name: getattr(self, name) for name in OF_TABLES}) if self.buckets else plain
 
 
-OF_TABLES = tuple(one.name for one in fields(Spec)[len(fields(RecordedSpec)) :])
-BATCH_MAX = 1 << 20  # parameters that are registered together
+OF_TABLES = tuple(field.name for field in fields(Spec)[len(fields(RecordedSpec)) :])
+BATCH_MAX = 1 << 20  # maximum number of parameters in one registration
 Specs: TypeAlias = Annotated[tuple[Spec, ...], table(Spec, BATCH_MAX)]
 RecordedSpecs: TypeAlias = Annotated[tuple[RecordedSpec, ...], listing(RecordedSpec, BATCH_MAX)]

@@ -1,6 +1,6 @@
-"""Of `client.minimise`: portions of the data to workers, vector operations to shards, and what comes back of both.
+"""Messages of distributed L-BFGS (`client.minimize`): work items for workers and vector operations for servers.
 
-A point is a set of values at which workers compute; the controller counts them.
+A point is a set of parameter values at which workers evaluate the loss. The controller numbers the points.
 """
 
 from __future__ import annotations
@@ -12,17 +12,22 @@ from ps.types import frozen
 from ps.wire import message
 from ps.wire_fields import REAL, listing, optional, tuple_of
 
-MEMORY_MAX = 100  # pairs
-VALUES, POINT, SUM = 0, 1, 2  # vectors that a shard has by itself: its values, the point, the gradients summed there
+MEMORY_MAX = 100  # maximum L-BFGS history size, in curvature pairs
+VALUES, POINT, SUM = 0, 1, 2  # ids of a shard's built-in vectors: parameters, current point, gradient sum there
 
 
 @message(100)
 @frozen
 class Seek:
-    """Worker -> controller: it wants a part of the work. Answered by Portion or Found; asked again, by Waiting.
+    """Worker -> controller: a request for the next L-BFGS work item.
 
-    clock: of the call. The fields from `examples` to `tolerance` are the same of all workers. rows: of a portion; 0:
-    the controller chooses. shown: what the first row gives, nearly the same where all have the same data.
+    The reply is `WorkItem` or `MinimizeResult`, or `Waiting` if the request is repeated. All workers must agree on the
+    fields from `examples` to `tolerance`.
+
+    Attributes:
+        clock: Clock at which `minimize` was called.
+        rows: Rows per work item, or 0 to let the controller choose.
+        fingerprint: A value computed from the first row. It is nearly equal on workers that have the same data.
     """
 
     worker: Worker
@@ -34,19 +39,19 @@ class Seek:
     memory: Number
     tolerance: Real
     shown: Real
-    number: Number  # of the question, which grows
-    waits: Flag  # it has nothing to compute
+    number: Number  # increasing request id
+    waits: Flag  # the worker is idle
 
 
 @message(101)
 @frozen
 class Portion:
-    """Controller -> worker: the loss and the gradients of rows start to stop are wanted, at this point.
+    """Controller -> worker: an assignment to compute the loss and gradients of rows [start, stop) at a point.
 
-    steps, loss: where the call is; no loss before the first pass is over.
+    `steps` and `loss` report the solver's progress. `loss` is None until the first pass over the data is complete.
     """
 
-    number: Number  # of the question
+    number: Number  # request id
     point: Number
     portion: Number
     start: Number
@@ -58,8 +63,10 @@ class Portion:
 @message(102)
 @frozen
 class Summed:
-    """Worker -> controller: every shard has the gradients of this portion. loss: None where something is not finite,
-    and then no shard has got any."""
+    """Worker -> controller: a work item is complete, and every shard has its gradients.
+
+    If the loss or a gradient is not finite, `loss` is None and no gradients were sent.
+    """
 
     worker: Worker
     incarnation: Number
@@ -71,19 +78,19 @@ class Summed:
 @message(103)
 @frozen
 class Found:
-    """Controller -> worker: the call is over, and this point the best that it has come to."""
+    """Controller -> worker: minimization has ended, and `point` is the best point found."""
 
-    number: Number  # of the question
+    number: Number  # request id
     point: Number
     steps: Number
-    loss: Annotated[float | None, optional(REAL)]  # None: it was stopped before the first was known
+    loss: Annotated[float | None, optional(REAL)]  # None if stopped before the first loss was computed
     passes: Number
     why: Text
 
 
 @frozen
 class Term:
-    """A vector times a factor, as a part of the vector `into`."""
+    """One term of a linear combination: vector `source` times `factor`, summed into vector `into`."""
 
     into: Number
     factor: Real
@@ -93,10 +100,13 @@ class Term:
 @message(104)
 @frozen
 class Combine:
-    """Controller -> shard: makes vectors, one after the other, then gives dot products. Answered by Combined.
+    """Controller -> shard: compute linear combinations of vectors in order, then reply with `DotProducts`.
 
-    terms: those of one vector stand together. point: the number of the new one; 0: it stays. portions: whose gradients
-    come for it. ends: of all vectors only the point is needed from now on.
+    Attributes:
+        point: Number of the new point, or 0 if the point is unchanged.
+        portions: Number of work items that will send gradients for the new point.
+        terms: Terms of the linear combinations, grouped by destination vector.
+        ends: Minimization is over, so every vector except the point can be freed.
     """
 
     number: Number
@@ -111,7 +121,7 @@ class Combine:
 @message(105)
 @frozen
 class Combined:
-    """Shard -> controller: its part of the dot products."""
+    """Shard -> controller: this shard's contribution to the requested dot products."""
 
     shard: Number
     number: Number
@@ -121,7 +131,7 @@ class Combined:
 @message(106)
 @frozen
 class WantPoint:
-    """Worker -> shard. Answered by Point."""
+    """Worker -> shard: a request for the parameter values at an L-BFGS point. The reply is `PointReply`."""
 
     point: Number
 
@@ -129,7 +139,7 @@ class WantPoint:
 @message(107)
 @frozen
 class Point:
-    """Shard -> worker: its part of the point is in the buffer, in float32 or float64; without a buffer: it is over."""
+    """Shard -> worker: the shard's values at a point, as float32 or float64. An obsolete point has no buffer."""
 
     point: Number
 
@@ -137,8 +147,7 @@ class Point:
 @message(108)
 @frozen
 class Gradients:
-    """Worker -> shard: the summed gradients of one portion are in the buffer, in the dtype of the point. Answered by
-    Counted."""
+    """Worker -> shard: the summed gradients of one work item, in the point's dtype. The reply is `GradientsAck`."""
 
     point: Number
     portion: Number
@@ -147,7 +156,10 @@ class Gradients:
 @message(109)
 @frozen
 class Counted:
-    """Shard -> worker: it has this portion, from whomever. Controller -> worker: all of them have."""
+    """An acknowledgment that a work item's gradients have arrived from some worker.
+
+    A shard sends it for itself; the controller sends it once all shards have the gradients.
+    """
 
     point: Number
     portion: Number

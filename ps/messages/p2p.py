@@ -1,4 +1,4 @@
-"""Between workers: arrays in named mailboxes, factors of gradients; and what the controller says of who is there."""
+"""Worker-to-worker messages (pipeline arrays and gradient factors) and the controller's peer notifications."""
 
 from __future__ import annotations
 
@@ -14,8 +14,10 @@ from ps.wire_fields import COUNT, text, tuple_of
 @message(82)
 @frozen
 class Mail:
-    """The array in the buffer behind it is number `place` of those that its sender puts in this box in this clock.
-    Answered by MailHad."""
+    """An array sent to a named mailbox of another pipeline stage. The reply is `P2PAck`.
+
+    `place` is the array's index among those that the sender has put in this mailbox during this clock.
+    """
 
     worker: Worker
     incarnation: Number
@@ -29,8 +31,12 @@ class Mail:
 @message(83)
 @frozen
 class MailHad:
-    """It has arrived; taken: the script has it. over: of earlier clocks this worker needs nothing again, even if it is
-    started anew."""
+    """An acknowledgment that a p2p message has arrived.
+
+    Attributes:
+        taken: The receiver's script has consumed the array.
+        closed_clock: The receiver will never need messages from before this clock again, even after a restart.
+    """
 
     worker: Worker
     incarnation: Number
@@ -44,8 +50,7 @@ class MailHad:
 @message(84)
 @frozen
 class Partner:
-    """Controller -> worker: another one has begun to which it sends something. place: where that is dialled, between
-    processes."""
+    """Controller -> worker: a peer worker has started. In a multi-process run, `place` is its address."""
 
     worker: Worker
     incarnation: Number
@@ -55,8 +60,12 @@ class Partner:
 @message(85)
 @frozen
 class PartnerOver:
-    """Controller -> worker: this one sends nothing more. clock: the one that it has not ended. lost: it was a part of
-    the replica, so this one is to leave, too."""
+    """Controller -> worker: a peer worker will send no more messages.
+
+    Attributes:
+        clock: The first clock that the peer did not finish.
+        lost: The peer was a stage of the receiver's pipeline and has failed, so the receiver must leave too.
+    """
 
     worker: Worker
     clock: AtClock
@@ -67,7 +76,10 @@ class PartnerOver:
 @message(86)
 @frozen
 class Missed:
-    """Worker -> controller: it waits for mail. Answered by Waiting. by: from whom; -1: whoever is furthest behind."""
+    """Worker -> controller: a request for the status of the pipeline stage that the worker is waiting for.
+
+    `blocked_on` is that stage's rank, or -1 for the stage with the lowest clock. The reply is `Waiting`.
+    """
 
     worker: Worker
     incarnation: Number
@@ -91,10 +103,10 @@ class BlockedOnReceive:
 @message(110)
 @frozen
 class Factored:
-    """What its sender has pushed as factors, with the frames that servers get. Nobody answers: who lacks it asks a
-    server for the values.
+    """Worker -> worker: a copy of the factored gradients that the sender pushed to the servers.
 
-    seq_E, shared_K: as in Push.
+    There is no acknowledgment: a worker that misses the factors pulls the full values instead. `seq_E` and `shared_K`
+    are as in `Push`.
     """
 
     worker: Worker

@@ -1,4 +1,4 @@
-"""Between the controller and shards: placement, commits, losses, learning rates."""
+"""Control messages for servers: slice placement, commits, worker failures, replication and checkpoints."""
 
 from __future__ import annotations
 
@@ -10,18 +10,20 @@ from ps.wire import message
 @message(44)
 @frozen
 class Place:
-    """Controller -> shard: a batch of parameters and where each of its slices lives. Answered by Placed."""
+    """Controller -> shard: newly registered parameters and the shard of each slice. The reply is `SlicesPlaced`."""
 
     batch: Number
     specs: Specs
     epoch: Number
     shard_E: Array64
-    optimizer: Text = ""  # the script's, which takes the place of the run's
+    optimizer: Text = ""  # optimizer requested by the script; replaces the run's optimizer
 
 
 @message(45)
 @frozen
 class Placed:
+    """Shard -> controller: an acknowledgment of `PlaceSlices`."""
+
     shard: Number
     epoch: Number
 
@@ -29,7 +31,7 @@ class Placed:
 @message(47)
 @frozen
 class Committed:
-    """Shard -> controller: all its slices have committed the rounds that end up to this clock."""
+    """Shard -> controller: every slice of the shard has committed all rounds up to this clock."""
 
     shard: Number
     clock: Number
@@ -38,7 +40,7 @@ class Committed:
 @message(48)
 @frozen
 class CommittedByAll:
-    """Controller -> shard: every shard has committed the rounds up to this clock; versions from before may go."""
+    """Controller -> shard: every shard has committed all rounds up to this clock, so older versions can be freed."""
 
     clock: Number
 
@@ -46,7 +48,7 @@ class CommittedByAll:
 @message(52)
 @frozen
 class Lost:
-    """Controller -> shard: this worker is gone. wait: its place is kept for a new incarnation."""
+    """Controller -> shard: a worker has failed. If `wait` is set, its rank is reserved for a restart."""
 
     worker: Worker
     incarnation: Number
@@ -56,7 +58,7 @@ class Lost:
 @message(61)
 @frozen
 class Rate:
-    """Controller -> shard: the learning rate from a clock on. Answered by Confirmed."""
+    """Controller -> shard: use this learning rate from `at_clock` onward. The reply is `CommandAck`."""
 
     order: Number
     lr: Real
@@ -66,8 +68,10 @@ class Rate:
 @message(62)
 @frozen
 class Rest:
-    """Controller -> shard: the worker waits for others and pushes nothing meanwhile, or it goes on. Answered by
-    Confirmed."""
+    """Controller -> shard: a worker has paused pushing to wait for others, or has resumed.
+
+    The reply is `CommandAck`.
+    """
 
     order: Number
     worker: Worker
@@ -77,7 +81,7 @@ class Rest:
 @message(63)
 @frozen
 class Confirmed:
-    """Shard -> controller: this order is carried out."""
+    """Shard -> controller: the command numbered `order` has been executed."""
 
     shard: Number
     order: Number
@@ -86,17 +90,17 @@ class Confirmed:
 @message(75)
 @frozen
 class Led:
-    """Controller -> workers and readers: another server leads this shard from now on."""
+    """Controller -> workers and readers: a shard has a new primary server."""
 
     shard: Number
-    seat: Number  # see `ps.controller.core.replica_roles`
-    place: Text = ""  # where it listens, between processes
+    seat: Number  # replica id; see `ps.controller.core.replica_roles`
+    place: Text = ""  # the new primary's address in a multi-process run
 
 
 @message(76)
 @frozen
 class Lead:
-    """Controller -> follower: you lead this shard from now on. What comes under the same header is for its server."""
+    """Controller -> follower: become the shard's primary. Later messages in the same header go to the new primary."""
 
     shard: Number
 
@@ -104,8 +108,10 @@ class Lead:
 @message(77)
 @frozen
 class Copied:
-    """Leading server -> controller: the follower in this seat has all, and may lead; or it has lost something or has
-    long been silent, and may not."""
+    """Primary -> controller: whether the follower with replica id `seat` is eligible for failover.
+
+    `in_sync` is false if the follower has missed data or has been unresponsive for too long.
+    """
 
     shard: Number
     seat: Number
@@ -115,7 +121,7 @@ class Copied:
 @message(78)
 @frozen
 class Followed:
-    """Controller -> leading server: the server in this seat may follow it, and no other one. 0: nobody does."""
+    """Controller -> primary: accept only the follower with replica id `seat`, or none if `seat` is 0."""
 
     shard: Number
     seat: Number
@@ -124,9 +130,10 @@ class Followed:
 @message(79)
 @frozen
 class Follow:
-    """Follower -> leading server: it asks for all that there is. Answered by Fed, from position 1 on.
+    """Follower -> primary: a request for the shard's full state, sent as `ReplicationEntry` messages from position 1.
 
-    stream: of which it has lost something; 0: it has seen none.
+    Attributes:
+        stream: The replication stream in which the follower missed an entry, or 0 for the initial sync.
     """
 
     shard: Number
@@ -137,9 +144,10 @@ class Follow:
 @message(80)
 @frozen
 class Fed:
-    """Leading server -> follower: the next of its stream; what it is stands in the buffers (`ps.server.replication.stream`).
+    """Primary -> follower: the next entry of the replication stream.
 
-    stream: counts those that this server has begun.
+    The buffers hold its content; see `ps.server.replication.stream`. `stream` numbers the streams that this primary has
+    started.
     """
 
     stream: Number
@@ -149,7 +157,7 @@ class Fed:
 @message(81)
 @frozen
 class Had:
-    """Follower -> leading server: it has all up to here."""
+    """Follower -> primary: all replication entries up to `position` have arrived."""
 
     stream: Number
     position: Number
@@ -158,8 +166,10 @@ class Had:
 @message(73)
 @frozen
 class Cut:
-    """Controller -> shard: each slice belongs to this checkpoint as it is once every worker has finished so many clocks
-    on it. Answered by Written or Passed."""
+    """Controller -> shard: checkpoint each slice once every worker has reached its clock in `clock_W` on that slice.
+
+    The reply is `CheckpointFileWritten` or `CutMissed`.
+    """
 
     cut: Number
     number: Number
@@ -169,7 +179,7 @@ class Cut:
 @message(74)
 @frozen
 class Passed:
-    """Shard -> controller: the cut came too late, some slice is beyond it."""
+    """Shard -> controller: a checkpoint cut arrived too late, because a slice had already advanced past it."""
 
     shard: Number
     cut: Number

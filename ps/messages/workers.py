@@ -1,4 +1,4 @@
-"""Between workers and the controller: ranks, parameters, barriers, epochs, examples, rates, the end."""
+"""Messages between workers and the controller: enrollment, registration, barriers, data leases and shutdown."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from ps.types import frozen
 from ps.wire import message
 from ps.wire_fields import INT64, REAL, text, tuple_of
 
-LOG_VALUES_MAX = 256  # that one `Log` takes
+LOG_VALUES_MAX = 256  # maximum number of metrics in one `LogMetrics` message
 
 
 @message(40)
 @frozen
 class Enroll:
-    """Worker or reader -> controller: rank -1 asks for any free one. Answered by Enrolled.
+    """Worker or reader -> controller: a request to join the job. The reply is `EnrollReply`.
 
-    nonce: another for each start of a process, so that nobody takes the answer to one that died at its address.
-    place: where other parts of its replica dial it, between processes.
+    Attributes:
+        rank: Requested rank, or -1 for any free rank.
+        nonce: Unique per process start, so that a reply to a dead process at the same address is ignored.
+        place: Address at which other workers connect to this one in a multi-process run.
     """
 
     rank: Worker
@@ -32,15 +34,18 @@ class Enroll:
 @message(41)
 @frozen
 class Enrolled:
-    """The controller's word on rank, incarnation and run. The server is the authority: config is the run's own JSON.
+    """Controller -> worker or reader: the assigned rank and incarnation, and the state of the run.
 
-    barriers: opened so far. epochs: data epochs that have ended. passed: barriers that an earlier incarnation has been
-    through before its first clock; this one is not held up there again.
+    Attributes:
+        config: The authoritative run configuration as JSON.
+        barriers: Number of barriers released so far.
+        epochs: Number of data epochs that have ended.
+        passed: Number of barriers that an earlier incarnation passed before its first clock. This one skips them.
     """
 
     rank: Worker
     incarnation: Number
-    nonce: Number  # of the Enroll
+    nonce: Number  # copied from the `Enroll` request
     size: Number
     config: Annotated[str, text(1 << 20)]
     barriers: Number = 0
@@ -51,40 +56,47 @@ class Enrolled:
 @message(42)
 @frozen
 class Register:
-    """A batch of parameters; all workers register the same batches, one after the other. Answered by Registered.
+    """Worker -> controller: a request to register parameters. The reply is `RegisterReply`.
 
-    specs: empty where another part of the replica holds them; then Place says first what they are.
+    All workers make the same registrations in the same order.
+
+    Attributes:
+        batch: Registration number.
+        specs: Empty if another pipeline stage owns the parameters. A `PlaceSlices` then describes them before the
+            reply.
     """
 
     worker: Worker
     incarnation: Number
     batch: Number
     specs: Specs
-    link: Real = 0.0  # bytes per second that this worker has measured to a server, where the run asks for it
-    optimizer: Text = ""  # the server optimizer that the script asks for, where the run names none
+    link: Real = 0.0  # measured bandwidth to a server in bytes per second, if the run needs it
+    optimizer: Text = ""  # server optimizer requested by the script, if the run configures none
 
 
 @message(43)
 @frozen
 class Registered:
-    """Where the batch lives. initialise: this worker's values are the initial ones: it sends them to the shards, says
-    BatchReady, and is answered once more, like all others then."""
+    """Controller -> worker: the shard assigned to each slice of a registration.
+
+    If `initialize` is set, this worker must send the initial values to the servers and report `RegistrationReady`. It
+    then receives a second reply, together with all other workers.
+    """
 
     batch: Number
     initialise: Flag
     epoch: Number
     shard_E: Array64
-    compression: Text = ""  # what `auto` has become for this batch, and why
+    compression: Text = ""  # the codec that `auto` selected for this registration
     why: Text = ""
-    order_P: Array64 = field(
-        default_factory=lambda: IN_ORDER
-    )  # places in this worker's own batch, in the order that is in force; empty: the same
+    # Permutation from this worker's parameter order to the cluster's order; empty if they are the same.
+    order_P: Array64 = field(default_factory=lambda: IN_ORDER)
 
 
 @message(59)
 @frozen
 class BatchReady:
-    """Worker -> controller: the shards have the initial values of this batch."""
+    """Worker -> controller: the servers have the initial values for this registration."""
 
     worker: Worker
     incarnation: Number
@@ -94,7 +106,7 @@ class BatchReady:
 @message(68)
 @frozen
 class BatchAsked:
-    """Worker -> controller: it still waits for this batch. Answered by Waiting, which says for whom."""
+    """Worker -> controller: a status request for a pending registration. The `Waiting` reply names the blocker."""
 
     worker: Worker
     incarnation: Number
@@ -104,7 +116,7 @@ class BatchAsked:
 @message(46)
 @frozen
 class Progress:
-    """Worker -> controller: a heartbeat that carries progress, not mere life."""
+    """Worker -> controller: a heartbeat with the worker's current clock."""
 
     worker: Worker
     incarnation: Number
@@ -114,7 +126,10 @@ class Progress:
 @message(49)
 @frozen
 class Barrier:
-    """Worker -> controller: it has come to this barrier. begun: it has finished a clock in this incarnation."""
+    """Worker -> controller: the worker has reached a barrier.
+
+    `has_ticked` is set if this incarnation has finished a clock.
+    """
 
     worker: Worker
     incarnation: Number
@@ -125,13 +140,15 @@ class Barrier:
 @message(50)
 @frozen
 class BarrierOpen:
+    """Controller -> workers: all live workers have reached this barrier and may continue."""
+
     number: Number
 
 
 @message(54)
 @frozen
 class EpochDone:
-    """Worker -> controller: it has been through its part of this data epoch."""
+    """Worker -> controller: the worker has finished its data shard for this epoch."""
 
     worker: Worker
     incarnation: Number
@@ -141,7 +158,7 @@ class EpochDone:
 @message(55)
 @frozen
 class EpochEnd:
-    """Controller -> workers: enough workers have finished this data epoch; go on to the next."""
+    """Controller -> workers: enough workers have finished this data epoch, so all move to the next one."""
 
     epoch: Number
 
@@ -149,7 +166,7 @@ class EpochEnd:
 @message(56)
 @frozen
 class Skipped:
-    """Worker -> controller: examples of this epoch that it left out because of EpochEnd."""
+    """Worker -> controller: the number of examples that the worker skipped because `EpochEnd` ended the epoch early."""
 
     worker: Worker
     incarnation: Number
@@ -160,9 +177,11 @@ class Skipped:
 @message(69)
 @frozen
 class Blocked:
-    """Worker -> controller: it waits for another worker, as it has just been told; said again while that is so.
+    """Worker -> controller: a periodic report that the worker is waiting for another one, for deadlock detection.
 
-    by: that one; -1: it waits for nobody any more. why: for whom, and where, in words.
+    Attributes:
+        blocked_on: Rank of the other worker, or -1 if the wait has ended.
+        why: Human-readable description of the wait.
     """
 
     worker: Worker
@@ -174,13 +193,18 @@ class Blocked:
 @message(65)
 @frozen
 class Lease:
-    """Worker -> controller: it asks for its next examples of a data set. Answered by Leased, once there are any; else
-    by Withheld, each time it is asked.
+    """Worker -> controller: a request for the next examples of a dataset, with a report of completed ones.
 
-    Positions run over all epochs: place p of epoch e is e * examples + p. id: grows with each question of this
-    incarnation. clock: its own. size: positions asked for at most; 0: no question, only news. waits: it pushes nothing
-    until it has an answer, and closes no clock. rate: positions that it computes per second, waits left out; 0: not
-    known yet. start_P, stop_P: what it is through with.
+    The reply is `LeaseGranted` once examples are available. Until then, each request gets `LeaseDeferred`. Positions
+    span all epochs: index p of epoch e is position e * examples + p.
+
+    Attributes:
+        id: Request id, increasing within an incarnation.
+        clock: The worker's current clock.
+        size: Maximum number of positions to lease, or 0 to report progress only.
+        waits: The worker will neither push nor tick until it has a reply.
+        rate: Throughput in positions per second, excluding waits, or 0 if unknown.
+        start_P: With `stop_P`, the ranges of positions that the worker has completed.
     """
 
     worker: Worker
@@ -200,10 +224,14 @@ class Lease:
 @message(66)
 @frozen
 class Leased:
-    """Positions [start, stop), of one epoch, are this worker's; none: all are done. floor: all below is done.
+    """Controller -> worker: a lease on positions [start, stop) of one epoch. An empty range means the data is
+    exhausted.
 
-    pace, share: its rate over the mean of all workers' and over the largest; 1 while that is not known. until: where
-    all is done, the clock at which every worker ends.
+    Attributes:
+        floor: All positions below this one are complete.
+        pace: The worker's throughput relative to the mean of all workers, or 1 if unknown.
+        share: The worker's throughput relative to the fastest worker, or 1 if unknown.
+        until: Once the data is exhausted, the clock at which every worker ends.
     """
 
     data: Annotated[str, text(NAME_BYTES_MAX)]
@@ -219,9 +247,13 @@ class Leased:
 @message(67)
 @frozen
 class Withheld:
-    """Nothing is free: others still hold the rest. worker: one that does; its clock, its last sign of life.
+    """Controller -> worker: no examples are available, because other workers hold the remaining leases.
 
-    asked: the clock of the question. The worker may close it, and no further one before it has asked again.
+    Attributes:
+        request_clock: The requester may finish this clock, but must ask again before it finishes another.
+        worker: One of the lease holders.
+        clock: That holder's clock.
+        silent_s: Seconds since that holder's last message.
     """
 
     data: Annotated[str, text(NAME_BYTES_MAX)]
@@ -235,7 +267,7 @@ class Withheld:
 @message(57)
 @frozen
 class SetLr:
-    """Worker -> controller: from `at_clock` on the learning rate is `lr`. Answered by LrSet."""
+    """Worker -> controller: set the learning rate to `lr` from `at_clock` onward. The reply is `LrSet`."""
 
     worker: Worker
     incarnation: Number
@@ -247,7 +279,7 @@ class SetLr:
 @message(60)
 @frozen
 class LrSet:
-    """The change of this id is in force on every shard."""
+    """Controller -> worker: every shard has applied the learning-rate change with this id."""
 
     id: Number
 
@@ -255,7 +287,9 @@ class LrSet:
 @message(58)
 @frozen
 class Log:
-    """Worker -> controller: metrics of one clock, logged `ago` seconds before: for the view, stop rules, sweeps."""
+    """Worker -> controller: metrics that the script logged `ago` seconds earlier, for display, stop rules and
+    sweeps.
+    """
 
     worker: Worker
     incarnation: Number
@@ -268,7 +302,10 @@ class Log:
 @message(53)
 @frozen
 class Done:
-    """Worker -> controller: train() returned (error empty) or raised. leaves: it was asked to; others go on."""
+    """Worker -> controller: the training function has returned, or has raised `error`.
+
+    `leaves` is set if the worker was asked to leave while the job continues.
+    """
 
     worker: Worker
     incarnation: Number
@@ -279,8 +316,12 @@ class Done:
 @message(70)
 @frozen
 class KeepState:
-    """Controller -> worker: its state belongs to this checkpoint, as it is when `clock` clocks are finished; 0: after
-    the next one. cut: another for each try. Answered by StateKept."""
+    """Controller -> worker: capture the worker's state for checkpoint `number`. The reply is `StateCaptured`.
+
+    Attributes:
+        cut: Unique id of this checkpoint attempt.
+        clock: Capture after this many clocks have finished, or after the next clock if 0.
+    """
 
     cut: Number
     number: Number
@@ -290,7 +331,10 @@ class KeepState:
 @message(71)
 @frozen
 class StateKept:
-    """Worker -> controller: it has taken its state at this clock; a later one than was asked for: it was too late."""
+    """Worker -> controller: the clock at which the worker captured its checkpoint state.
+
+    A clock later than the requested one means that the request arrived too late.
+    """
 
     worker: Worker
     incarnation: Number
@@ -301,7 +345,7 @@ class StateKept:
 @message(72)
 @frozen
 class Written:
-    """Worker or shard -> controller: its part of a checkpoint. why: it could not be written; empty: it is."""
+    """Worker or shard -> controller: the result of writing a checkpoint file. `why` is the error, empty on success."""
 
     cut: Number
     name: Annotated[str, text(NAME_BYTES_MAX)]
@@ -313,7 +357,7 @@ class Written:
 @message(51)
 @frozen
 class Stop:
-    """Anyone -> controller, controller -> all: the job ends; failed: as an error."""
+    """A request to the controller to end the job, which it forwards to all peers. `failed` marks an error."""
 
     reason: Text
     failed: Flag

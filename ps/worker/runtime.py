@@ -1,4 +1,4 @@
-"""One worker of a run: joins, and turns the calls of its script into clocks. Runs in the caller's thread."""
+"""The worker runtime, which joins a job and executes the script's pushes, pulls and ticks in the caller's thread."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ from ps.worker.ops.push import Pushed, Pushing
 from ps.worker.ops.registration import Registration
 from ps.worker.ops.step_timer import Pace
 
-Lookups: TypeAlias = Mapping[str, Lookup]  # rows of tables, by name
+Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
 NO_LOOKUPS: Lookups = {}
 
 
 class Worker(Engine):
-    """Puts the parts of a worker together. Each takes what lies below it: `Shared`, the `Engine`, or a part."""
+    """A complete worker: the event loop, the push and pull operations, and the features that the run enables."""
 
-    def __init__(self, port: Port, job: bytes, rank: int, timeout_s: float = 60.0) -> None:
+    def __init__(self, driver: Port, job: bytes, rank: int, timeout_s: float = 60.0) -> None:
         metrics = Metrics()
-        outbox = Outbox(port.send_nowait, metrics, job)
-        enrolled = enroll(port, outbox, job, rank, timeout_s)
-        port.is_known_as(worker_peer(enrolled.rank))
+        outbox = Outbox(driver.send_nowait, metrics, job)
+        enrolled = enroll(driver, outbox, job, rank, timeout_s)
+        driver.is_known_as(worker_peer(enrolled.rank))
         try:
-            super().__init__(port, outbox, metrics, job, enrolled)
+            super().__init__(driver, outbox, metrics, job, enrolled)
             self._join()
-        except Exception as error:  # others may wait for this worker already
+        except Exception as error:  # other workers may already be waiting for this one
             outbox.post(CONTROLLER, Done(enrolled.rank, enrolled.incarnation, str(error)[:1000]))
             outbox.flush()
             raise
@@ -57,7 +57,7 @@ class Worker(Engine):
         self.keeping = Keeping(self, None if folder is None else Writer(folder, self.port.waits_for_files))
         self.notes = Notes(self)
         self.pushing = Pushing(self, self.notes, self.schemes, self.unfinished)
-        self._ahead = Ahead(self) if self.session.cadence.overlap else None
+        self._overlapped_sync = Ahead(self) if self.session.cadence.overlap else None
         self.perform(self.session.join(self.port.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.missing.silent_shards)
 
@@ -72,36 +72,39 @@ class Worker(Engine):
         timeout_s: float,
         lookups: Lookups = NO_LOOKUPS,
     ) -> PullFuture:
-        """One clock. Tick and pull go ahead of the push, so that values come back while the rest still leaves."""
-        session, pushing = self.session, self.pushing
+        """Push gradients, finish the clock and start a pull.
+
+        When possible, the tick and the pull are sent before the push, so that downloads overlap with the upload.
+        """
+        session, pusher = self.session, self.pushing
         if session.cadence.accumulates or session.cadence.lazy or (self.mail is not None and self.mail.must_arrive):
-            pushing.push(grads, weight, True, timeout_s)
+            pusher.push(grads, weight, True, timeout_s)
             self.tick(timeout_s)
             return self.pull_later(names, outputs, timeout_s, lookups)
-        ready = pushing.ready(grads, weight, True, timeout_s)
-        ids, _ = pushing.hold(ready)
-        pushing.let_go()
-        entry, parts = session.push(ids, weight, self.port.now(), ready.thin)
+        prepared = pusher.ready(grads, weight, True, timeout_s)
+        ids, _ = pusher.hold(prepared)
+        pusher.let_go()
+        entry, chunks = session.push(ids, weight, self.port.now(), prepared.thin)
         self._end_clock()
         pull = self._begin_pull(names, outputs, timeout_s, lookups)  # no poll: the push has no frames yet
         try:
-            self.sending.send(entry, parts, ready.take)
+            self.sending.send(entry, chunks, prepared.take)
         except BaseException:
             pull.end()
             raise
-        self.outbox.flush()  # servers that no part of the push was for
+        self.outbox.flush()  # reach the servers that received no chunk of the push
         return pull
 
     def pull(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> None:
-        """Fills `outputs`: from the shards what has to travel, the rest from the replica."""
+        """Fill `outputs` from the servers, or from the cache where the consistency model allows it."""
         self.pull_later(names, outputs, timeout_s, lookups).now()
 
     def pull_later(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> PullFuture:
-        """Begins a pull, which somebody has to wait for, or to end."""
+        """Start a pull. The caller must wait for the returned future or cancel it."""
         self.poll()
         pull = self._begin_pull(names, outputs, timeout_s, lookups)
         self.outbox.flush()
@@ -113,31 +116,31 @@ class Worker(Engine):
         arrays, ids = self.arrays, self.keyspace.slice_ids(names)
         self.unfinished.fetches()
         self.pushing.before_pull(ids)
-        travelling = self.session.travelling(ids)
+        to_fetch = self.session.travelling(ids)
         rows = PulledRows(self.keyspace, lookups, self.session.by_version) if lookups else NOTHING
-        wanted = sorted([*travelling, *rows.slices]) if lookups else travelling
-        entry = self.ask_for(wanted, outputs, rows=rows) if wanted else None
-        if len(travelling) < len(ids):
-            for slice_id in sorted(set(ids).difference(travelling)):
+        requested = sorted([*to_fetch, *rows.slices]) if lookups else to_fetch
+        entry = self.ask_for(requested, outputs, rows=rows) if requested else None
+        if len(to_fetch) < len(ids):
+            for slice_id in sorted(set(ids).difference(to_fetch)):
                 arrays.deliver(slice_id, arrays.replica[slice_id], outputs)
         return PullFuture(self, entry, outputs, timeout_s, lookups)
 
     def tick(self, timeout_s: float) -> None:
-        """Finishes the clock; what was accumulated travels with the last clock of its round."""
+        """Finish the current clock, and send the accumulated updates if it ends a round."""
         self.poll()
-        travels = self.session.push_travels
-        if travels:
+        ends_round = self.session.push_travels
+        if ends_round:
             self.session.skip_to_travelling_clock()
-        if self._ahead is not None:  # before what is sent: clocks that were passed over count, too
-            self._ahead.take_in(timeout_s)
-        if travels and self.arrays.summed:
+        if self._overlapped_sync is not None:  # merge before sending; skipped clocks count toward the overlap
+            self._overlapped_sync.take_in(timeout_s)
+        if ends_round and self.arrays.summed:
             self.pushing.send_accumulated(timeout_s)
         self.pushing.let_go()
         if self.mail is not None and self.mail.must_arrive:
             self.deliver(timeout_s)
         self._end_clock()
-        if travels and self._ahead is not None:
-            self._ahead.begin(timeout_s)
+        if ends_round and self._overlapped_sync is not None:
+            self._overlapped_sync.begin(timeout_s)
         self.outbox.flush()
 
     def _end_clock(self) -> None:
@@ -146,46 +149,52 @@ class Worker(Engine):
         self.unfinished.ticked()
 
     def deliver(self, timeout_s: float) -> None:
-        """Waits until the others have what this worker has sent them: who is gone sends nothing again."""
+        """Wait until peers have acknowledged all p2p messages, which this worker cannot resend once it has exited."""
         if self.mail is None:
             return
-        mail, self.behind = self.mail, None
+        p2p, self.behind = self.mail, None
 
-        def is_over() -> bool:
-            return mail.owed() < 0 or self.stopped is not None
+        def is_done() -> bool:
+            return p2p.owed() < 0 or self.stopped is not None
 
-        self.wait(is_over, timeout_s, self.missing.at_mail, lambda: mail.ask(mail.owed()))
+        self.wait(is_done, timeout_s, self.missing.at_mail, lambda: p2p.ask(p2p.owed()))
 
     def stay(self, timeout_s: float) -> None:
-        """Until the others can do without what this worker has sent them: one that dies would need it again."""
-        if self.mail is None or self.leaves:  # it comes back, or its replica ends
+        """Wait until no peer would need this worker's p2p messages again after a restart."""
+        if self.mail is None or self.leaves:  # this worker will be restarted, or its whole pipeline is ending
             return
-        mail, self.behind = self.mail, None
-        mail.end()
+        p2p, self.behind = self.mail, None
+        p2p.end()
 
-        def ask() -> None:
-            mail.remind(mail.needed_by())
-            mail.ask(mail.needed_by())
+        def retry() -> None:
+            p2p.remind(p2p.needed_by())
+            p2p.ask(p2p.needed_by())
 
-        def is_over() -> bool:
-            return mail.needed_by() < 0 or self.stopped is not None
+        def is_done() -> bool:
+            return p2p.needed_by() < 0 or self.stopped is not None
 
-        self.wait(is_over, timeout_s, self.missing.at_close, ask)
+        self.wait(is_done, timeout_s, self.missing.at_close, retry)
 
     def finish(self, timeout_s: float) -> None:
-        """Sends what is accumulated in rounds that this worker will not end. Raises: ConfigError, see `Unfinished`."""
+        """Flush the updates of unfinished rounds before closing.
+
+        Raise ConfigError if the script pushed but never ticked.
+        """
         if self.leaves and self.config.parts > 1 and self.config.keep_versions:
-            return  # its next process does the clocks since the last exchange again: the others have not ended them
+            return  # the other stages have not finished this round, so the next incarnation repeats it
         self.deliver(timeout_s)
         if self.unfinished.counts():
             self.tick(timeout_s)
         while self.arrays.summed:
             self.session.skip_to_travelling_clock()
             self.tick(timeout_s)
-        if self._ahead is not None:
-            self._ahead.end()
+        if self._overlapped_sync is not None:
+            self._overlapped_sync.end()
 
     def settle(self, call: str, timeout_s: float) -> None:
-        """Waits until the servers have all that was pushed. Raises: DeadlineError naming what is missing."""
+        """Wait until the servers have acknowledged all pushes and ticks.
+
+        On timeout, raise DeadlineError naming `call`.
+        """
         self.pushing.let_go()
         self.wait(lambda: self.session.is_settled, timeout_s, lambda: f"{call}: {self.missing.verdicts()}")

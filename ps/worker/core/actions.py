@@ -1,4 +1,4 @@
-"""What a session tells its runtime to do, in order; and what of it is not finished yet."""
+"""The actions that a worker session returns to its event loop, and its records of in-flight pushes and pulls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ps.types import Clock, PeerId, frozen
 
 @frozen
 class Send:
-    """A message; `push`: with the frames of this push for its slices; `init`: with initial values."""
+    """An action that sends a message, attaching the frames of push `push` or, if `init` is set, initial values."""
 
     to: PeerId
     body: Any
@@ -22,14 +22,17 @@ class Send:
 
 @frozen
 class Deliver:
-    """The message in hand holds wanted values."""
+    """An action that copies the values in the message being handled to the destination of a pull."""
 
     pull: int
 
 
 @frozen
 class Settled:
-    """The final verdicts of a push, by slice: (code, version). Its frames may go; LATE: refund them first."""
+    """An action that reports the final results of a push as (status, version) per slice.
+
+    The frames of those slices can be released. A LATE frame must first be returned to the error-feedback residual.
+    """
 
     push: int
     final: dict[int, tuple[Code, int]]
@@ -39,40 +42,40 @@ Action: TypeAlias = Send | Deliver | Settled
 
 
 class Thin(NamedTuple):
-    """What travels of a slice that is pushed as factors."""
+    """The wire size of a slice's frame when it is not a dense gradient, such as factors or table rows."""
 
     nbytes: int
-    group: int  # slices of one group share a buffer: of one shard they travel in one message
+    group: int  # slices in one group share a buffer, so each shard receives them in one message
 
 
 @dataclass(slots=True)
 class PushEntry:
-    """A push that is not settled everywhere."""
+    """A push that still lacks a final result for at least one slice."""
 
     id: int
     clock: Clock
     series: int  # see `priority_of`
     weight: float
-    open: dict[int, tuple[int, int]]  # slice -> (number, base version): no final verdict yet
-    of_shard: dict[int, list[int]]  # shard -> all slices of the push that live there
-    gathered: set[int] = field(default_factory=set)  # of the open ones: arrived, not yet committed
-    thin: Mapping[int, Thin] = field(default_factory=dict)  # slices whose frames are factors
-    left_out: Sequence[int] = ()  # slices of which an earlier incarnation has pushed this clock
+    open: dict[int, tuple[int, int]]  # slice -> (sequence number, base version), until its result is final
+    of_shard: dict[int, list[int]]  # shard -> the slices of this push that it owns
+    gathered: set[int] = field(default_factory=set)  # open slices that the server has received but not committed
+    thin: Mapping[int, Thin] = field(default_factory=dict)  # sizes of the frames that are not dense
+    left_out: Sequence[int] = ()  # slices skipped because an earlier incarnation pushed them in this clock
 
 
 @dataclass(slots=True)
 class PullEntry:
-    """A pull that waits for some shards."""
+    """A pull that at least one shard has not fully answered."""
 
     id: int
     clock: Clock
-    missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, own push numbers that must be in)
-    note: Waiting | None = None  # what a shard last said about the wait
+    missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
+    note: Waiting | None = None  # the latest reason that a shard gave for the delay
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Left:
-    """A push that has left, and the final verdicts of its slices: (code, version). Kept while a future holds it."""
+    """A handle that collects the final (status, version) of each slice of a sent push, while a future references it."""
 
     push: int
     final: dict[int, tuple[Code, int]] = field(default_factory=dict)

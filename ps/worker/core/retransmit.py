@@ -1,4 +1,4 @@
-"""When what is unanswered is sent again: ever later, and not while it moves."""
+"""Retransmission timers with exponential backoff, postponed while a transfer is making progress."""
 
 from __future__ import annotations
 
@@ -8,36 +8,36 @@ from typing import Any, TypeAlias
 
 from ps.buffers import UnderWay
 
-BACKOFF_MAX = 5  # resends wait resend_s * 2^0 ... 2^5
+BACKOFF_MAX = 5  # the delay grows from resend_s * 2^0 to resend_s * 2^5
 INIT = -1
 
-Key: TypeAlias = tuple[Any, ...]  # (kind, shard, ...); the last part names a push, or INIT
+Key: TypeAlias = tuple[Any, ...]  # (kind, shard, ...); for payloads, the last element is a push id or INIT
 
 
 @dataclass(slots=True)
 class Due:
-    """When something unanswered is sent again."""
+    """The retransmission schedule of one unacknowledged message."""
 
     at: float
     tries: int = 0
-    sent: float = 0.0  # when it was handed over last
-    held_s: float = 0.0  # after that the transport still had it, when we last looked
+    sent: float = 0.0  # when the message was last passed to the transport
+    held_s: float = 0.0  # how long the transport had held it at the last check
 
 
 class Resends:
-    """The timers of a session, by what they are for."""
+    """The retransmission timers of all unacknowledged messages, keyed by message."""
 
     def __init__(self, resend_s: float) -> None:
         self.resend_s = resend_s
-        self.sending = UnderWay()  # (push or INIT, shard)
-        self._due: dict[Key, Due] = {}
-        self.earliest = float("inf")  # `take_due` has nothing before
+        self.sending = UnderWay()  # payloads that the transport still holds, as (push id or INIT, shard)
+        self._timers: dict[Key, Due] = {}
+        self.earliest = float("inf")  # no timer expires before this time
 
     def sent(self, key: Key, now: float) -> None:
-        """It has just been handed over."""
-        due = self._due.get(key)
+        """Record that a message was sent, and schedule its retransmission with backoff."""
+        due = self._timers.get(key)
         if due is None:
-            due = self._due[key] = Due(now)
+            due = self._timers[key] = Due(now)
         due.at = at = now + self.resend_s * (1 << min(due.tries, BACKOFF_MAX))
         due.tries += 1
         due.sent, due.held_s = now, 0.0
@@ -45,47 +45,54 @@ class Resends:
             self.earliest = at
 
     def moves(self, key: Key, now: float) -> None:
-        """A part of it has just left or been answered: on a slow link the rest only takes its time."""
-        due = self._due.get(key)
+        """Postpone a retransmission because part of the message was just sent or acknowledged."""
+        due = self._timers.get(key)
         if due is not None:
             due.at = max(due.at, now + self.resend_s)
 
     def at_once(self, key: Key, now: float) -> None:
-        """It is known to be missing."""
-        self._due.setdefault(key, Due(now)).at = self.earliest = now
+        """Make a message that is known to be lost due immediately."""
+        self._timers.setdefault(key, Due(now)).at = self.earliest = now
 
     def waits(self, key: Key) -> None:
-        """It was not sent, as something else has to come first."""
-        self._due[key].tries = 0
+        """Reset the backoff of a message that was held back because another must be sent first."""
+        self._timers[key].tries = 0
 
     def anew(self, shard: int, now: float) -> None:
-        """Another server has taken this shard's place: all that is unanswered there is due, as if never sent."""
-        for key in self._due:
+        """Make all unacknowledged messages to a shard due immediately, with backoff reset, after a failover."""
+        for key in self._timers:
             if key[1] == shard:
-                self._due[key] = Due(now)
+                self._timers[key] = Due(now)
         self.earliest = now
 
     def answered(self, key: Key) -> None:
-        """It need not be sent again."""
-        self._due.pop(key, None)
+        """Cancel the retransmission of a message."""
+        self._timers.pop(key, None)
 
     def take_due(self, now: float, is_open: Callable[[Key], bool]) -> list[Key]:
-        """What is to be sent again now."""
+        """Return the keys that are due for retransmission, and drop the timers for which `is_open` is false."""
         if now < self.earliest:
             return []
-        for key in [key for key in self._due if not is_open(key)]:
-            del self._due[key]
-        due = [key for key, one in self._due.items() if one.at <= now and not self._travels(key, one, now)]
-        self.earliest = min((one.at for one in self._due.values() if one.at > now), default=float("inf"))
-        return due  # they are sent now, which sets their next time
+        for key in [key for key in self._timers if not is_open(key)]:
+            del self._timers[key]
+        due = [
+            key
+            for key, timer in self._timers.items()
+            if timer.at <= now and not self._postpone_if_in_transit(key, timer, now)
+        ]
+        self.earliest = min((timer.at for timer in self._timers.values() if timer.at > now), default=float("inf"))
+        return due  # the caller sends these, which reschedules them
 
-    def _travels(self, key: Key, one: Due, now: float) -> bool:
-        """It is under way, or was until just now. Its last bytes then are still in the kernel's buffers, and the answer
-        comes behind them: on a slow link that takes seconds, but less than all of it has taken."""
-        if not one.tries:  # whoever has it under way is gone
+    def _postpone_if_in_transit(self, key: Key, timer: Due, now: float) -> bool:
+        """Postpone a timer and return True if its message may still be in transit.
+
+        After the transport releases a message, its last bytes are still in kernel buffers. On a slow link, draining
+        them takes seconds, but less time than the transport held the message.
+        """
+        if not timer.tries:  # the transfer in progress was to a server that has failed
             return False
         if (key[-1], key[1]) in self.sending:
-            one.held_s, one.at = now - one.sent, now + self.resend_s
-        elif one.held_s:
-            one.held_s, one.at = 0.0, now + max(self.resend_s, one.held_s)
-        return one.at > now
+            timer.held_s, timer.at = now - timer.sent, now + self.resend_s
+        elif timer.held_s:
+            timer.held_s, timer.at = 0.0, now + max(self.resend_s, timer.held_s)
+        return timer.at > now

@@ -1,6 +1,7 @@
-"""One worker's decisions: what it sends, what it waits for, what it sends again. No I/O, no arrays of values.
+"""The worker's protocol state machine, which decides what to send, wait for and retransmit.
 
-Calls of the training loop and messages in, actions out. S: all registered slices by id; E: slices of one message.
+It takes training-loop calls and server messages and returns actions. It does no I/O and holds no parameter values.
+Shape suffixes: S is all registered slices, indexed by id; E is the slices of one message.
 """
 
 from __future__ import annotations
@@ -36,16 +37,16 @@ from ps.worker.core.progress import Progress
 from ps.worker.core.retransmit import INIT, Key, Resends
 
 GATHERED = int(Code.GATHERED)
-VERDICTS = {int(code): code for code in Code}  # `Code(1)` takes ten times as long
+VERDICTS = {int(code): code for code in Code}  # ten times faster than calling the enum
 NOTHING_THIN: Mapping[int, Thin] = {}
-NO_VERSION = 1 << 62  # as the base of a tick: whatever round is open, it is not delivered
-PUSHES_IN_FLIGHT_MAX = 32  # per slice, from the oldest without a verdict; the shard keeps more verdicts than that
+NO_VERSION = 1 << 62  # base version for a tick that must not count toward any open round
+PUSHES_IN_FLIGHT_MAX = 32  # per slice, counted from the oldest unsettled push; shards retain more results than this
 
 
 class Session(Progress):
-    """The worker's side of every exchange with the shards.
+    """The worker's side of the protocol with all shards.
 
-    Lists that it is given, and those that it gives, are in messages and entries: nobody changes them.
+    Lists passed in or returned are shared with messages and entries, so callers must not modify them.
     """
 
     def __init__(
@@ -62,37 +63,38 @@ class Session(Progress):
         self.rank, self.incarnation = WorkerId(rank), incarnation
         self.inflight_clocks = inflight_clocks
         self.lr, self.rate = 0.0, 1.0
-        self.late_clock = -1  # last clock that some shard closed too late for a round
+        self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.pushes: dict[int, PushEntry] = {}
         self.pulls: dict[int, PullEntry] = {}
         self.fenced: str | None = None
-        self.heard: dict[int, float] = {}  # shard -> last sign of life
+        self.heard: dict[int, float] = {}  # shard -> time of its last message
         self._peers = [server_peer(shard) for shard in range(shards)]
-        self._push_of: dict[tuple[int, int], PushEntry] = {}  # (slice, number) -> its push
+        self._push_by_seq: dict[tuple[int, int], PushEntry] = {}  # (slice, sequence number) -> push
         self.resends = Resends(resend_s)
-        self._ticks: dict[tuple[int, int], Tick] = {}  # (shard, clock)
-        self._last_tick: dict[int, Tick] = {}  # by shard, after its Ticked, too
-        self._inits: dict[int, set[int]] = {}  # shard -> slices whose values are not confirmed
-        self._left: set[int] = set()
-        self._next_id = (incarnation << 32) + 1  # a late answer to an earlier incarnation meets no id of this one
-        self._series, self._in_series = 1, set[int]()  # pushes that may overtake each other, and their slices
-        self._met = 0  # pulls with a lower id were asked for before all workers were last at one place
+        self._ticks: dict[tuple[int, int], Tick] = {}  # unacknowledged ticks by (shard, clock)
+        self._last_tick: dict[int, Tick] = {}  # by shard; retained after acknowledgment, for failover
+        self._inits: dict[int, set[int]] = {}  # shard -> slices whose initial values are unacknowledged
+        self._left_shards: set[int] = set()
+        self._next_id = (incarnation << 32) + 1  # ids differ between incarnations, so stale replies never match
+        # a series is a run of pushes to disjoint slices, which may be reordered
+        self._series, self._in_series = 1, set[int]()
+        self._first_id_after_barrier = 0  # pulls with a lower id were issued before the last barrier
 
     # ---- joining and slices -----------------------------------------------------------------------------------------
 
     def join(self, now: float) -> list[Action]:
-        """Asks every shard where this worker stands."""
-        return [send for shard in range(self.shards) for send in self._again(("join", shard), now)]
+        """Send Join to every shard to learn where this worker starts or resumes."""
+        return [send for shard in range(self.shards) for send in self._transmit(("join", shard), now)]
 
     @property
     def is_joined(self) -> bool:
         return len(self.welcomed) == self.shards
 
     def init(self, slice_ids: Iterable[int], now: float) -> list[Action]:
-        """Sends the initial values of these slices."""
+        """Send the initial values of the given slices."""
         for slice_id in slice_ids:
             self._inits.setdefault(self.shard_S[slice_id], set()).add(slice_id)
-        return [send for shard in sorted(self._inits) for send in self._again(("init", shard, INIT), now)]
+        return [send for shard in sorted(self._inits) for send in self._transmit(("init", shard, INIT), now)]
 
     @property
     def is_initialised(self) -> bool:
@@ -101,26 +103,28 @@ class Session(Progress):
     # ---- the training loop ------------------------------------------------------------------------------------------
 
     def priority(self, send: Send) -> int:
-        """That of a part of a push, see `Message`."""
+        """Return the transport priority of a push chunk; see `Message`."""
         return priority_of(self.pushes[send.push].series, send.body.slice_E[0])
 
     def must_wait(self, slice_ids: list[int]) -> bool:
-        """Too many frames are unsettled: pushing now would keep more than `inflight_clocks` of them."""
+        """Return whether a push to these slices must wait because too many clocks or pushes are in flight."""
         if not self.pushes:
             return False
-        oldest = next(iter(self.pushes.values()))  # no other is of an earlier clock
-        late = self.late_clock == self.clock - 1  # others may wait for this very push
+        oldest = next(iter(self.pushes.values()))  # pushes are stored in clock order
+        late = self.late_clock == self.clock - 1  # other workers may be waiting for this push
         if oldest.clock <= self.clock - self.inflight_clocks and not late:
             return True
         return self._is_full(slice_ids, 0)
 
     def is_full_until_tick(self, slice_ids: list[int]) -> bool:
-        """As many pushes as can be in flight wait for the end of this clock: no verdict comes before."""
+        """Return whether the in-flight window is full of pushes that cannot be committed before this worker ticks."""
         return self.gathers and self._is_full(slice_ids, self.clock)
 
     def _is_full(self, slice_ids: list[int], since: int) -> bool:
-        """One of these slices has a push without final verdict, of clock `since` or later, and so many behind it that
-        its shard would soon forget what became of it."""
+        """Return whether a slice has reached its in-flight limit, counting unsettled pushes from clock `since` onward.
+
+        Beyond the limit, the shard could discard the oldest result before this worker has received it.
+        """
         if not self.pushes or self._next_id - next(iter(self.pushes)) < PUSHES_IN_FLIGHT_MAX:
             return False
         oldest: dict[int, int] = {}
@@ -132,36 +136,43 @@ class Session(Progress):
     def push(
         self, slice_ids: list[int], weight: float, now: float, thin: Mapping[int, Thin] = NOTHING_THIN
     ) -> tuple[PushEntry, list[Action]]:
-        """Gives out the push numbers; what an earlier incarnation has pushed of this clock is left out.
+        """Assign sequence numbers to a push, and return its entry and the messages to send.
 
-        thin: what travels of the slices that are pushed as factors.
+        Slices that an earlier incarnation already pushed in this clock are skipped. `frame_sizes` gives the wire size
+        of each frame that is not dense.
         """
         ids, left_out = slice_ids, list[int]()
-        if weight and (self.is_back or self.ahead):  # notes may come twice
+        if weight and (self.is_back or self.ahead):  # overrides have weight 0 and are safe to repeat
             ids = [i for i in slice_ids if self.finished_S[i] <= self.clock and not self._is_repeated(i)]
-            kept = set(ids)
-            left_out = [i for i in slice_ids if i not in kept]
-        of_shard = self._by_shard(ids)
+            included = set(ids)
+            left_out = [i for i in slice_ids if i not in included]
+        ids_by_shard = self._by_shard(ids)
         if not self._in_series.isdisjoint(ids):
             self._begin_series()
         self._in_series.update(ids)
-        entry = PushEntry(self._take_id(), self.clock, self._series, weight, {}, of_shard, set(), thin, left_out)
-        seq_S, base_S, wrote_S, still, push_of = self.seq_S, self.base_S, self.wrote_S, entry.open, self._push_of
+        entry = PushEntry(self._take_id(), self.clock, self._series, weight, {}, ids_by_shard, set(), thin, left_out)
+        seq_S, base_S, wrote_S, open_slices, push_by_seq = (
+            self.seq_S,
+            self.base_S,
+            self.wrote_S,
+            entry.open,
+            self._push_by_seq,
+        )
         for slice_id in ids:
             seq_S[slice_id] = seq = seq_S[slice_id] + 1
             wrote_S[slice_id] = True
-            still[slice_id] = (seq, base_S[slice_id])
-            push_of[slice_id, seq] = entry
+            open_slices[slice_id] = (seq, base_S[slice_id])
+            push_by_seq[slice_id, seq] = entry
         if ids:
             self.pushes[entry.id] = entry
         sends: list[Action] = []
-        for shard in sorted(of_shard):
+        for shard in sorted(ids_by_shard):
             self.resends.sent(("push", shard, entry.id), now)
             sends += self._push_messages(shard, entry)
         return entry, sends
 
     def tick(self, now: float) -> list[Action]:
-        """This worker has finished a clock. Told to every shard when a push or pull may follow."""
+        """Finish the current clock, and notify every shard if a push or pull can follow it."""
         cadence = self.cadence
         clock, self.clock = self.clock, Clock(self.clock + 1)
         self._begin_series()
@@ -178,150 +189,153 @@ class Session(Progress):
         return sends
 
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
-        """Asks the shards for these slices."""
-        seq_S, of_shard = self.seq_S, self._by_shard(slice_ids)
+        """Start a pull of the given slices, and return its entry and the messages to send."""
+        seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
         entry = PullEntry(self._take_id(), self.told, {})
         self.pulls[entry.id] = entry
         sends: list[Action] = []
-        for shard in sorted(of_shard):
-            ids = of_shard[shard]
+        for shard in sorted(ids_by_shard):
+            ids = ids_by_shard[shard]
             entry.missing[shard] = (ids, [seq_S[i] for i in ids])
             self.resends.sent(("pull", shard, entry.id), now)
             sends.append(self._pull_message(shard, entry))
         return entry, sends
 
     def take_back(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
-        """These answers could not be read: they are asked for again, whole."""
-        self._set_marks(dict.fromkeys(slice_ids, 0))
+        """Reopen a pull whose reply could not be decoded, and request those slices uncompressed."""
+        self._set_view_versions(dict.fromkeys(slice_ids, 0))
         self.pulls[pull.id] = pull
-        for shard, here in sorted(self._by_shard(slice_ids).items()):
+        for shard, shard_slices in sorted(self._by_shard(slice_ids).items()):
             ids, seq_E = pull.missing.get(shard, ([], []))
-            pull.missing[shard] = (ids + here, seq_E + [self.seq_S[i] for i in here])
+            pull.missing[shard] = (ids + shard_slices, seq_E + [self.seq_S[i] for i in shard_slices])
             self.resends.at_once(("pull", shard, pull.id), now)
 
     def ask_whole(self, shard: int, answer: Values, now: float) -> None:
-        """This answer is of no use: what of it is still missing is asked for again, whole."""
+        """Discard an unusable pull reply, and request its outstanding slices uncompressed."""
         entry = self.pulls.get(answer.id)
         if entry is not None and shard in entry.missing:
             missing = set(entry.missing[shard][0])
-            self._set_marks(dict.fromkeys(missing.intersection(answer.slice_E), 0))
+            self._set_view_versions(dict.fromkeys(missing.intersection(answer.slice_E), 0))
             self.resends.at_once(("pull", shard, answer.id), now)
 
     def ask_again(self, now: float) -> None:
-        """What is not answered of all pulls is asked for at the next chance: a shard then says for whom it waits."""
+        """Schedule all pending pulls for immediate retransmission, which makes shards report what blocks them."""
         for entry in self.pulls.values():
             for shard in entry.missing:
                 self.resends.at_once(("pull", shard, entry.id), now)
 
     def abandon(self, pull: PullEntry) -> None:
-        """Nobody waits for this pull any more."""
+        """Cancel a pull and its retransmissions."""
         self.pulls.pop(pull.id, None)
         for shard in pull.missing:
             self.resends.answered(("pull", shard, pull.id))
 
     @property
     def is_settled(self) -> bool:
-        """Every push has a verdict (gathered is one) and every tick is known."""
+        """Whether the servers have acknowledged every push and tick, whether or not the pushes are committed."""
         return not self._ticks and all(len(e.gathered) == len(e.open) for e in self.pushes.values())
 
     @property
     def closed(self) -> Clock:
-        """Every shard has all of the clocks below this one: a new incarnation would not begin before it."""
+        """The first clock that not all shards have acknowledged. A restarted worker would not resume before it."""
         return min([Clock(clock) for _, clock in self._ticks], default=self.told)
 
     def has_closed(self, clock: Clock) -> bool:
-        """This clock is finished, and every shard has all that was pushed up to its end."""
+        """Return whether every shard has acknowledged the end of `clock`, and with it all pushes up to then."""
         return clock < self.closed
 
     def met(self, unsent: Iterable[int]) -> None:
-        """All workers have been at one place: what was in hand before is old, and the next pull fetches.
+        """Invalidate the cache after a barrier, so that the next pull fetches from the servers.
 
-        Not where it has steps of this worker in it that the servers do not know: unsent are such slices.
+        The slices in `unsent` stay valid, because they contain local steps that the servers have not received.
         """
-        self._met = self._next_id
+        self._first_id_after_barrier = self._next_id
         self.old_S = [self.cadence.carries == "gradient"] * len(self.old_S)
         for slice_id in unsent:
             self.old_S[slice_id] = False
         self.has_old = any(self.old_S)
 
     def moved(self, shard: int, now: float) -> None:
-        """Another server leads this shard from now on. It has all that had a final verdict; what was gathered, and the
-        clocks that this closed, it hears again."""
+        """Schedule the retransmissions that a shard's new primary needs after a failover.
+
+        The new primary has every push with a final result, but lacks uncommitted pushes and the ticks that followed
+        them.
+        """
         for entry in self.pushes.values():
             entry.gathered.difference_update(entry.of_shard.get(shard, ()))
-        if (tick := self._last_tick.get(shard)) is not None and shard not in self._left:
+        if (tick := self._last_tick.get(shard)) is not None and shard not in self._left_shards:
             self._ticks[shard, tick.clock] = tick
             self.resends.sent(("tick", shard, tick.clock), now)
         if not self.gathers:
-            self._set_marks(dict.fromkeys(self.ids_of[shard], 0))  # views of its own are lost with a server
+            self._set_view_versions(dict.fromkeys(self.ids_of[shard], 0))  # per-worker views are not replicated
         self.resends.anew(shard, now)
 
     def leave(self, now: float) -> list[Action]:
-        """Leaves the clock minimum of every shard."""
-        return [send for shard in range(self.shards) for send in self._again(("leave", shard), now)]
+        """Tell every shard to stop waiting for this worker's clock."""
+        return [send for shard in range(self.shards) for send in self._transmit(("leave", shard), now)]
 
     @property
     def has_left(self) -> bool:
-        return len(self._left) == self.shards
+        return len(self._left_shards) == self.shards
 
     # ---- messages and time ------------------------------------------------------------------------------------------
 
     def handle(self, shard: int, message: Any, now: float) -> list[Action]:
-        """One message of a shard. What was asked by an earlier incarnation is passed over."""
+        """Process one message from a shard. Replies addressed to an earlier incarnation are ignored."""
         self.heard[shard] = now
         kind = type(message)
-        if kind is Values:  # these three come in every step
-            return self._values(shard, message, now)
+        if kind is Values:  # fast path for the three messages of every step
+            return self._on_pull_reply(shard, message, now)
         if kind is Verdicts:
-            return self._verdicts(message, now) if message.incarnation == self.incarnation else []
+            return self._on_push_results(message, now) if message.incarnation == self.incarnation else []
         if kind is Ticked:
-            return self._ticked(shard, message, now) if message.incarnation == self.incarnation else []
+            return self._on_tick_ack(shard, message, now) if message.incarnation == self.incarnation else []
         match message:
             case Gap(incarnation) if incarnation == self.incarnation:
-                self._gap(message, now)
+                self._on_gap(message, now)
             case Waiting() if message.id in self.pulls:
                 self.pulls[message.id].note = message
             case Welcome(incarnation) if incarnation == self.incarnation:
-                return self._welcome(shard, message, now)
+                return self._on_join_reply(shard, message, now)
             case InitDone(slice_E):
-                left = self._inits.get(shard, set()) - set(slice_E)
-                self._inits[shard] = left
+                unacked = self._inits.get(shard, set()) - set(slice_E)
+                self._inits[shard] = unacked
                 self.resends.moves(("init", shard, INIT), now)
-                if not left:
+                if not unacked:
                     del self._inits[shard]
                     self.resends.answered(("init", shard, INIT))
             case LeaveDone(incarnation) if incarnation == self.incarnation:
-                self._left.add(shard)
+                self._left_shards.add(shard)
             case Rejected() if message.incarnation in (0, self.incarnation):
                 self.fenced = message.reason
         return []
 
     def on_timer(self, now: float) -> list[Action]:
-        """Sends again what has been unanswered for too long."""
+        """Retransmit the messages whose timers have expired."""
         due = self.resends.take_due(now, self._is_open)
-        return [send for key in due for send in self._again(key, now)] if due else []
+        return [send for key in due for send in self._transmit(key, now)] if due else []
 
     def next_timer(self) -> float:
-        """When `on_timer` has something to do; infinity when nothing is unanswered."""
+        """Return when `on_timer` must run next, or infinity if no message is unacknowledged."""
         return self.resends.earliest
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals--------------------------------------------------------------------------------------------------
 
     def _by_shard(self, slice_ids: list[int]) -> dict[int, list[int]]:
-        """These slices by the shard that they live on."""
+        """Group slice ids by their shard."""
         if self.shards == 1:
             return {0: slice_ids} if slice_ids else {}
-        of_shard: dict[int, list[int]] = {}
+        ids_by_shard: dict[int, list[int]] = {}
         for slice_id in slice_ids:
-            of_shard.setdefault(self.shard_S[slice_id], []).append(slice_id)
-        return of_shard
+            ids_by_shard.setdefault(self.shard_S[slice_id], []).append(slice_id)
+        return ids_by_shard
 
     def _begin_series(self) -> None:
         self._series += 1
         self._in_series.clear()
 
-    def _set_marks(self, mark_of: Mapping[int, int]) -> None:
-        for slice_id, mark in mark_of.items():
+    def _set_view_versions(self, versions: Mapping[int, int]) -> None:
+        for slice_id, mark in versions.items():
             self.mark_S[slice_id] = mark
         self.has_marks = any(self.mark_S)
 
@@ -343,58 +357,60 @@ class Session(Progress):
             case ("pull", shard, pull):
                 return pull in self.pulls and shard in self.pulls[pull].missing
             case _:
-                return key[1] not in self._left
+                return key[1] not in self._left_shards
 
-    def _again(self, key: Key, now: float) -> list[Send]:
-        """The message that `key` stands for, in parts where it is large, and the time of its next try."""
+    def _transmit(self, key: Key, now: float) -> list[Send]:
+        """Build the message for a retransmission key, in chunks if it is large, and schedule the next attempt."""
         self.resends.sent(key, now)
         to, rank, incarnation = self._peers[key[1]], self.rank, self.incarnation
         match key:
             case ("join", _):
                 return [Send(to, Join(rank, incarnation))]
             case ("init", shard, _):
-                parts = cut(sorted(self._inits[shard]), self.nbytes_S)
-                return [Send(to, Init(rank, incarnation, part), init=True) for part in parts]
+                chunks = cut(sorted(self._inits[shard]), self.nbytes_S)
+                return [Send(to, Init(rank, incarnation, chunk), init=True) for chunk in chunks]
             case ("push", shard, push):
                 return self._push_messages(shard, self.pushes[push])
             case ("tick", shard, clock):
                 return [Send(to, self._ticks[shard, clock])]
             case ("pull", shard, pull):
                 return [self._pull_message(shard, self.pulls[pull])]
-            case _ if self._owes(key[1]):  # a new primary drops what it has not got by then
+            case _ if self._has_unacked(key[1]):  # delay Leave: a new primary would drop anything that arrives after it
                 self.resends.waits(key)
                 return []
             case _:
                 return [Send(to, Leave(rank, incarnation))]
 
-    def _owes(self, shard: int) -> bool:
-        """This shard lacks a push or a tick of ours."""
+    def _has_unacked(self, shard: int) -> bool:
+        """Return whether the shard has yet to acknowledge a push or tick."""
         if any(key[0] == shard for key in self._ticks):
             return True
-        here = ((one, one.of_shard.get(shard, ())) for one in self.pushes.values())
-        return any(s in one.open and s not in one.gathered for one, ids in here for s in ids)
+        pushes = ((entry, entry.of_shard.get(shard, ())) for entry in self.pushes.values())
+        return any(
+            slice_id in entry.open and slice_id not in entry.gathered for entry, ids in pushes for slice_id in ids
+        )
 
     def _push_messages(self, shard: int, entry: PushEntry) -> list[Send]:
-        """The push itself for slices that have not answered; once all have it, a question for the final verdict."""
+        """Build the chunks of a push for its unacknowledged slices, or a status request if all have arrived."""
         to, rank, incarnation = self._peers[shard], self.rank, self.incarnation
-        still, gathered = entry.open, entry.gathered
+        open_slices, gathered = entry.open, entry.gathered
         ids: list[int] = []
         seq_E: list[int] = []
         base_E: list[int] = []
         for slice_id in entry.of_shard[shard]:
-            if slice_id in still and slice_id not in gathered:
-                seq, base = still[slice_id]
+            if slice_id in open_slices and slice_id not in gathered:
+                seq, base = open_slices[slice_id]
                 ids.append(slice_id)
                 seq_E.append(seq)
                 base_E.append(base)
         if not ids:
-            here = [i for i in entry.of_shard[shard] if i in still]
-            return [Send(to, Ask(rank, incarnation, here, [still[i][0] for i in here]))]
+            shard_slices = [i for i in entry.of_shard[shard] if i in open_slices]
+            return [Send(to, Ask(rank, incarnation, shard_slices, [open_slices[i][0] for i in shard_slices]))]
         fits = self.bytes_of[shard] < PART_BYTES and not entry.thin
         sends, first = [], 0
-        for part in [ids] if fits else cut(ids, self.nbytes_S, entry.thin):
-            last = first + len(part)
-            columns = (part, seq_E[first:last], base_E[first:last])
+        for chunk in [ids] if fits else cut(ids, self.nbytes_S, entry.thin):
+            last = first + len(chunk)
+            columns = (chunk, seq_E[first:last], base_E[first:last])
             sends.append(Send(to, Push(rank, incarnation, entry.clock, entry.weight, *columns), entry.id))
             first = last
         return sends
@@ -407,18 +423,18 @@ class Session(Progress):
         body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
         return Send(self._peers[shard], body)
 
-    def _verdicts(self, message: Verdicts, now: float) -> list[Action]:
+    def _on_push_results(self, message: Verdicts, now: float) -> list[Action]:
         actions: list[Action] = []
-        moved, push_of = None, self._push_of  # the push at hand, and by number all of them
+        current, push_by_seq = None, self._push_by_seq  # consecutive results usually belong to the same push
         final: dict[int, tuple[Code, int]] = {}
         keys = zip(message.slice_E, message.seq_E, strict=True)
         for key, code, version in zip(keys, message.code_E, message.version_E, strict=True):
-            entry = push_of.get(key) if code == GATHERED else push_of.pop(key, None)
+            entry = push_by_seq.get(key) if code == GATHERED else push_by_seq.pop(key, None)
             if entry is None:
                 continue
             slice_id = key[0]
-            if entry is not moved:
-                moved, final = entry, {}
+            if entry is not current:
+                current, final = entry, {}
                 self.resends.moves(("push", self.shard_S[slice_id], entry.id), now)
             if code == GATHERED:
                 entry.gathered.add(slice_id)
@@ -434,23 +450,23 @@ class Session(Progress):
                     self.resends.answered(("push", shard, entry.id))
         return actions
 
-    def _values(self, shard: int, message: Values, now: float) -> list[Action]:
+    def _on_pull_reply(self, shard: int, message: Values, now: float) -> list[Action]:
         entry = self.pulls.get(message.id)
         if entry is None or shard not in entry.missing:
             return []
-        asked, seq_E = entry.missing[shard]
+        requested, seq_E = entry.missing[shard]
         ids = message.slice_E
         if message.mark_K and not self.follows(message):
-            return []  # the view has moved since this pull was sent: it is asked again, with the new mark
-        if asked == ids:
+            return []  # the view has changed since the request; the retry carries the new view version
+        if requested == ids:
             del entry.missing[shard]
             self.resends.answered(("pull", shard, entry.id))
         else:
-            came = set(ids)
-            left = [(i, seq) for i, seq in zip(asked, seq_E, strict=True) if i not in came]
-            if len(asked) - len(left) != len(ids):
-                return []  # a second copy, or one cut at other places: what is missing is asked for again
-            entry.missing[shard] = ([i for i, _ in left], [seq for _, seq in left])
+            received = set(ids)
+            remaining = [(i, seq) for i, seq in zip(requested, seq_E, strict=True) if i not in received]
+            if len(requested) - len(remaining) != len(ids):
+                return []  # a duplicate, or chunked differently; the retry requests what is missing
+            entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
             self.resends.moves(("pull", shard, entry.id), now)
         base_S, min_clock_S, cached_S, wrote_S = self.base_S, self.min_clock_S, self.cached_S, self.wrote_S
         for slice_id, version, min_clock in zip(ids, message.version_E, message.min_clock_E, strict=True):
@@ -458,12 +474,14 @@ class Session(Progress):
             min_clock_S[slice_id] = min_clock
             cached_S[slice_id] = True
             wrote_S[slice_id] = False
-        if self.has_old and entry.id >= self._met:  # else it was asked for before, and may have come late
+        if (
+            self.has_old and entry.id >= self._first_id_after_barrier
+        ):  # a pull issued before the barrier may return older values
             for slice_id in ids:
                 self.old_S[slice_id] = False
             self.has_old = any(self.old_S)
         if message.mark_K:
-            self._set_marks(dict(zip(ids, message.mark_K, strict=True)))
+            self._set_view_versions(dict(zip(ids, message.mark_K, strict=True)))
         if self.steps_locally:
             for slice_id in ids:
                 self.round_S[slice_id] = self._round(slice_id)
@@ -472,28 +490,31 @@ class Session(Progress):
             del self.pulls[entry.id]
         return [Deliver(entry.id)]
 
-    def _ticked(self, shard: int, ticked: Ticked, now: float) -> list[Action]:
+    def _on_tick_ack(self, shard: int, ticked: Ticked, now: float) -> list[Action]:
         for key in [k for k in self._ticks if k[0] == shard and k[1] <= ticked.clock]:
             del self._ticks[key]
             self.resends.answered(("tick", *key))
         if not ticked.late or ticked.clock <= self.late_clock:
             return []
-        self.late_clock = ticked.clock  # the other shards have to know, or workers could wait for one another
+        self.late_clock = ticked.clock  # tell the other shards, or workers could deadlock
         waiting = [entry for entry in self.pulls.values() if entry.clock == ticked.clock + 1]
         keys = [("pull", shard, entry.id) for entry in waiting for shard in entry.missing]
-        return [send for key in keys for send in self._again(key, now)]
+        return [send for key in keys for send in self._transmit(key, now)]
 
-    def _gap(self, gap: Gap, now: float) -> None:
-        """The shard misses pushes of these slices: they are due at once, in order."""
-        last_of = dict(zip(gap.slice_E, gap.seq_E, strict=True))
+    def _on_gap(self, gap: Gap, now: float) -> None:
+        """Schedule the pushes that a shard reports missing for immediate, in-order retransmission."""
+        last_seq = dict(zip(gap.slice_E, gap.seq_E, strict=True))
         for entry in self.pushes.values():
             for slice_id, (seq, _) in entry.open.items():
-                if seq > last_of.get(slice_id, 2**62):
+                if seq > last_seq.get(slice_id, 2**62):
                     entry.gathered.discard(slice_id)
                     self.resends.at_once(("push", self.shard_S[slice_id], entry.id), now)
 
-    def _welcome(self, shard: int, welcome: Welcome, now: float) -> list[Action]:
-        """Once all have answered: a member goes on where it stood, a joiner starts at the latest clock of any shard."""
+    def _on_join_reply(self, shard: int, welcome: Welcome, now: float) -> list[Action]:
+        """Record a shard's reply to Join, and choose the starting clock once all shards have replied.
+
+        A restarted member resumes where it stopped. A new member starts at the highest clock of any shard.
+        """
         if shard in self.welcomed:
             return []
         self.welcomed[shard] = welcome
@@ -502,52 +523,57 @@ class Session(Progress):
         if not self.is_joined:
             return []
         stretch = self.cadence.stretch
-        if not (self.by_version or any(w.joined for w in self.welcomed.values())):
-            return self._goes_on(now)
-        latest = max(max([w.clock, *w.clock_E]) for w in self.welcomed.values())
+        if not (self.by_version or any(reply.joined for reply in self.welcomed.values())):
+            return self._resume(now)
+        latest = max(max([reply.clock, *reply.clock_E]) for reply in self.welcomed.values())
         start = -(-latest // stretch) * stretch
         if start == 0:
             return []
         self.clock = Clock(start - 1)
-        actions = self.tick(now)  # on shards that are behind, it has finished everything before without a push
-        return self._jumps(Clock(start - 1)) if self.by_version else actions
+        actions = self.tick(now)  # on lagging shards, this finishes all earlier clocks without a push
+        return self._skip_to(Clock(start - 1)) if self.by_version else actions
 
-    def _goes_on(self, now: float) -> list[Action]:
-        """From the last exchange that all slices have seen; what was accumulated since then has died.
+    def _resume(self, now: float) -> list[Action]:
+        """Resume from the last exchange that every slice completed. Updates accumulated after it are lost.
 
-        A shard may have missed ticks that meant nothing for its slices: it is told.
+        A shard may have missed ticks that ended no round of its slices, so the last tick is sent again if needed.
         """
         self.clock = self.told = self.last_exchange()
-        holders = [w for w in self.welcomed.values() if w.slice_E]  # nobody waits for ticks of the others
-        if all(w.clock >= self.clock for w in holders):
+        holders = [
+            reply for reply in self.welcomed.values() if reply.slice_E
+        ]  # ticks do not matter on shards without slices
+        if all(reply.clock >= self.clock for reply in holders):
             return []
         self.clock = Clock(self.clock - 1)
         return self.tick(now)
 
-    def _jumps(self, clock: Clock) -> list[Action]:
-        """Where rounds are versions, that delivers nothing: it enters the open round of every slice alike.
+    def _skip_to(self, clock: Clock) -> list[Action]:
+        """Move to `clock` under version-keyed rounds without contributing to the open round of any slice.
 
-        Had it delivered on some, others could wait for it on the rest while it waits for them.
+        Contributing on only some slices could deadlock: other workers would wait for this one on the remaining slices
+        while it waits for them.
         """
-        for shard, w in self.welcomed.items():
-            tick = Tick(self.rank, self.incarnation, clock, w.slice_E, w.seq_E, [NO_VERSION] * len(w.slice_E))
+        for shard, reply in self.welcomed.items():
+            tick = Tick(
+                self.rank, self.incarnation, clock, reply.slice_E, reply.seq_E, [NO_VERSION] * len(reply.slice_E)
+            )
             self._ticks[shard, clock] = self._last_tick[shard] = tick
         return [Send(self._peers[shard], self._ticks[shard, clock]) for shard in self.welcomed]
 
 
 def cut(ids: list[int], nbytes_S: list[int], thin: Mapping[int, Thin] = NOTHING_THIN) -> list[list[int]]:
-    """Cuts a list of slices where their bytes pass PART_BYTES: the shard works on the first while the next come.
+    """Split slice ids into chunks of about CHUNK_BYTES, so that a server can process one while the next arrives.
 
-    Slices that share a buffer stay together: it travels once.
+    Slices that share a buffer stay in one chunk, so that the buffer is sent once.
     """
-    parts: list[list[int]] = []
-    nbytes, before = 0, None  # the slice before, where factors travel of it
+    chunks: list[list[int]] = []
+    nbytes, previous = 0, None  # `previous` is the preceding slice's frame size, unless it is dense
     for slice_id in ids:
-        one, full = thin.get(slice_id), nbytes // PART_BYTES
-        nbytes += max(nbytes_S[slice_id] if one is None else one.nbytes, LEAST_BYTES)
-        shares = one is not None and before is not None and one.group == before.group
-        if not parts or (nbytes // PART_BYTES > full and not shares):
-            parts.append([])
-        parts[-1].append(slice_id)
-        before = one
-    return parts
+        frame, full_chunks = thin.get(slice_id), nbytes // PART_BYTES
+        nbytes += max(nbytes_S[slice_id] if frame is None else frame.nbytes, LEAST_BYTES)
+        shares_buffer = frame is not None and previous is not None and frame.group == previous.group
+        if not chunks or (nbytes // PART_BYTES > full_chunks and not shares_buffer):
+            chunks.append([])
+        chunks[-1].append(slice_id)
+        previous = frame
+    return chunks

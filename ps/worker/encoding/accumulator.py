@@ -1,4 +1,4 @@
-"""What a worker has pushed in a round and not sent yet, of one slice."""
+"""Local accumulation of a slice's gradients between exchanges with the servers."""
 
 from __future__ import annotations
 
@@ -11,45 +11,54 @@ from ps.types import Float, Int64
 
 
 class Sum:
-    """Weights by member of the slice, and where gradients travel the sum of weight * gradient. M: its pieces.
+    """The weighted gradient sum of one slice, and the total weight of each of its M member parameters.
 
-    A gradient counts per clock in which it was pushed: whether parameters come together or one by one changes nothing.
+    Weights are averaged over the clocks in which a member was pushed, so pushing parameters together or one at a time
+    gives the same result.
     """
 
     def __init__(self, item: Slice) -> None:
-        self._item, members = item, len(item.pieces)
-        self.total_N: Float | None = None  # None: the replica has it
-        self._weight_M, self._lost_M = np.zeros(members), np.zeros(members)  # a sum, and what its roundings have lost
+        self._slice, members = item, len(item.pieces)
+        self.total_N: Float | None = None  # None when deltas are sent, because the cache holds the updates
+        self._weight_M, self._error_M = np.zeros(members), np.zeros(members)  # compensated sum and its rounding error
         self._clocks_M = np.zeros(members, np.int64)
         self._last_M = np.full(members, -1)  # clock of the last push
 
-    def count(self, clock: int, weight: float, places: Int64 | None) -> None:
-        """A push of these members, None: of all, in this clock."""
-        which = slice(None) if places is None else places
-        before_M = self._weight_M[which]
+    def count(self, clock: int, weight: float, members: Int64 | None) -> None:
+        """Record the weight of a push in `clock` for the given bundle members, or for all if None."""
+        selection = slice(None) if members is None else members
+        before_M = self._weight_M[selection]
         after_M = before_M + weight
-        self._lost_M[which] += np.where(before_M >= weight, before_M - after_M + weight, weight - after_M + before_M)
-        self._weight_M[which] = after_M
-        self._clocks_M[which] += self._last_M[which] != clock
-        self._last_M[which] = clock
+        self._error_M[selection] += np.where(
+            before_M >= weight, before_M - after_M + weight, weight - after_M + before_M
+        )
+        self._weight_M[selection] = after_M
+        self._clocks_M[selection] += self._last_M[selection] != clock
+        self._last_M[selection] = clock
 
-    def add(self, scaled: Float, part: Int64 | None) -> None:
-        """Adds weight * gradient to these elements, None: to all."""
+    def add(self, scaled: Float, indices: Int64 | None) -> None:
+        """Add an already weighted gradient to the given elements, or to the whole slice if None."""
         if self.total_N is None:
-            self.total_N = np.zeros(self._item.size, scaled.dtype)
-        self.total_N[slice(None) if part is None else part] += scaled
+            self.total_N = np.zeros(self._slice.size, scaled.dtype)
+        self.total_N[slice(None) if indices is None else indices] += scaled
 
     @property
     def weight_M(self) -> Float:
-        """Of a clock, on average: of equal ones exactly that. 0 for members that were not pushed."""
-        weight_M: Float = (self._weight_M + self._lost_M) / np.maximum(self._clocks_M, 1)
+        """The mean weight per clock of each member, or 0 if it was not pushed.
+
+        It is exact when all weights are equal.
+        """
+        weight_M: Float = (self._weight_M + self._error_M) / np.maximum(self._clocks_M, 1)
         return weight_M
 
     def mean(self, out_N: Float) -> None:
-        """out = sum / the mean weight of a clock, of each member its own; finite where nothing came."""
+        """Write each member's gradient sum divided by its mean weight to `out_N`.
+
+        Members without a push stay finite.
+        """
         assert self.total_N is not None
         weight_M = self.weight_M
         kernels.divide(self.total_N, weight_M.max(), out_N)
         for weight in np.unique(weight_M[(weight_M > 0) & (weight_M < weight_M.max())]).tolist():
-            part = elements(self._item, np.flatnonzero(weight_M == weight))
-            out_N[part] = self.total_N[part] / out_N.dtype.type(weight)
+            indices = elements(self._slice, np.flatnonzero(weight_M == weight))
+            out_N[indices] = self.total_N[indices] / out_N.dtype.type(weight)

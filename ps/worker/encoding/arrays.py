@@ -1,4 +1,4 @@
-"""The arrays of one worker: frames that are not settled, the replica, what is accumulated, the residuals."""
+"""A worker's array storage: in-flight frames, cached parameters, accumulated gradients and residuals."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from ps.worker.encoding.encoder import Encoder, Packed
 
 
 class Collected(NamedTuple):
-    """What has come together of one slice in a round."""
+    """The update that one slice has accumulated during a round."""
 
     frame: Buffer
-    weight_M: Float  # of a clock, on average, by member of the slice; 0: it was not pushed
+    weight_M: Float  # mean weight per clock of each member parameter, or 0 if it was not pushed
 
 
 class Arrays:
-    """Everything by slice id; the Session says when."""
+    """A worker's arrays, keyed by slice id, and the arithmetic on them. `Session` decides when it runs."""
 
     def __init__(
         self,
@@ -43,25 +43,27 @@ class Arrays:
         self.pool = Pool(empty)
         self.encoder = Encoder(keyspace, codecs, self.pool, seed)
         self.frames: dict[int, dict[int, Packed]] = {}  # by push, then slice
-        self.view: dict[int, Array] = {}  # what this worker has of slices whose pulls are compressed, or made here
+        self.view: dict[int, Array] = {}  # values reconstructed from compressed pulls or broadcast factors
         self.replica: dict[int, Array] = {}
-        self.own_state: dict[int, list[Array]] = {}  # of the rule that steps the replica, or the view
-        self.shares: dict[int, float] = {}  # of the run's rate, at which servers step a slice's first member
-        self.pulled: dict[int, Array] = {}  # the replica as it was pulled, where deltas travel
+        self.own_state: dict[int, list[Array]] = {}  # local optimizer state for the cache or the view
+        self.shares: dict[int, float] = {}  # learning rate of a slice's first member, relative to the run's
+        self.pulled: dict[int, Array] = {}  # values as last pulled, the baseline for deltas
         self.summed: dict[int, Sum] = {}  # accumulated pushes of the round
 
     # ---- pushing ----------------------------------------------------------------------------------------------------
 
     def gather(self, slice_id: int, grads: Mapping[str, Array], copy: bool, places: Int64 | None = None) -> Buffer:
-        """One slice's gradient in the master dtype, from the arrays of its parameters; no copy only where possible.
+        """Assemble one slice's flat gradient, in the master dtype, from per-parameter arrays.
 
-        places: of a bundle these members alone, one after the other.
+        Args:
+            copy: If false, the result may alias the caller's array.
+            members: Concatenate only these members of a bundle.
         """
         item, parameters = self.keyspace.slices[slice_id], self.keyspace.parameters
         if places is not None:
             names = [parameters[item.pieces[place].parameter].name for place in places.tolist()]
             values = np.concatenate([grads[name] for name in names], axis=None, dtype=item.dtype, casting="unsafe")
-            return Buffer(self.pool, values, lent=True)  # of all lengths: nothing for a pool
+            return Buffer(self.pool, values, lent=True)  # sizes vary, so pooling would not help
         if len(item.pieces) > 1:  # whole parameters, flattened
             buffer = self.pool.take(item.dtype, item.size)
             arrays = [grads[parameters[piece.parameter].name] for piece in item.pieces]
@@ -69,16 +71,17 @@ class Arrays:
             return buffer
         piece = item.pieces[0]
         grad = grads[parameters[piece.parameter].name]
-        part = grad.reshape(-1) if grad.size == item.size else grad.reshape(-1)[piece.start : piece.stop]
-        lends = not (copy or self.cadence.accumulates)
-        if lends and grad.dtype == numpy_dtype(item.dtype) and grad.flags.c_contiguous:  # not of a swapped byte order
-            return Buffer(self.pool, part, lent=True)
+        flat = grad.reshape(-1) if grad.size == item.size else grad.reshape(-1)[piece.start : piece.stop]
+        may_alias = not (copy or self.cadence.accumulates)
+        # the dtype comparison also checks byte order
+        if may_alias and grad.dtype == numpy_dtype(item.dtype) and grad.flags.c_contiguous:
+            return Buffer(self.pool, flat, lent=True)
         buffer = self.pool.take(item.dtype, item.size)
-        buffer.array[:] = part
+        buffer.array[:] = flat
         return buffer
 
     def clip(self, grads: Iterable[Buffer], norm_max: float) -> None:
-        """Scales the whole gradient down to this 2-norm (Pascanu et al., ICML 2013)."""
+        """Clip the gradients in place to a global L2 norm of `norm_max` (Pascanu et al., ICML 2013)."""
         grads = list(grads)
         norm = math.sqrt(sum(kernels.sum_of_squares(buffer.array) for buffer in grads))
         if norm > norm_max:
@@ -86,36 +89,40 @@ class Arrays:
                 kernels.scale_into(buffer.array, norm_max / norm, buffer.array)
 
     def sum_of(self, slice_id: int) -> Sum:
-        """What is accumulated of this slice."""
+        """Return the slice's accumulator, creating it if needed."""
         if slice_id not in self.summed:
             self.summed[slice_id] = Sum(self.keyspace.slices[slice_id])
         return self.summed[slice_id]
 
     def accumulate(
-        self, slice_id: int, grad_N: Float, weight: float, clock: int, places: Int64 | None, part: Int64 | None
+        self, slice_id: int, grad_N: Float, weight: float, clock: int, places: Int64 | None, indices: Int64 | None
     ) -> None:
-        """Takes note of a push that travels later: adds weight * gradient, where gradients travel.
+        """Accumulate a weighted gradient to be sent at the end of the round.
 
-        places, part: of a bundle the members that the gradient is for, and their elements; None: all.
+        For a partial bundle, `members` and `indices` are the members and elements that it covers; otherwise both are
+        None.
         """
         total = self.sum_of(slice_id)
         total.count(clock, weight, places)
-        if self.cadence.carries == "gradient":  # else the replica has it already
+        if self.cadence.carries == "gradient":  # with deltas, the update is already in the cache
             scaled = self.pool.take(grad_N.dtype, grad_N.size)
             kernels.scale_into(grad_N, weight, scaled.array)
-            total.add(scaled.array, part)
+            total.add(scaled.array, indices)
             scaled.release()
 
     def collect(self, slice_ids: Iterable[int]) -> dict[int, Collected]:
-        """What travels of the pushes since the last time: the accumulated gradient, the replica's delta, or a share
-        of its distance from the values."""
+        """Remove and return the updates that the given slices have accumulated since they were last sent.
+
+        Depending on the consistency model, an update is the gradient sum, the change in the cached parameters, or
+        (elastic averaging) a fraction of their distance from the servers' values.
+        """
         collected = {}
         for slice_id in slice_ids:
             total = self.summed.pop(slice_id)
             item = self.keyspace.slices[slice_id]
             weight_M = total.weight_M
             if self.cadence.elastic is not None:
-                weight_M = np.sign(weight_M)  # a move is added as it is
+                weight_M = np.sign(weight_M)  # elastic updates are not weighted
             collected[slice_id] = Collected(self.pool.take(item.dtype, item.size), weight_M)
             frame_N = collected[slice_id].frame.array
             if total.total_N is not None:
@@ -127,42 +134,42 @@ class Arrays:
                 kernels.scale_into(frame_N, self.cadence.elastic, frame_N)
         return collected
 
-    # ---- the replica ------------------------------------------------------------------------------------------------
+    # ---- the cache --------------------------------------------------------------------------------------------------
 
-    def step(self, slice_id: int, grad_N: Float, rule: Optimizer, lr: float, part: Int64 | None = None) -> None:
-        """Steps the replica, or these elements of it, as servers with this rule would if all workers had this gradient.
+    def step(self, slice_id: int, grad_N: Float, rule: Optimizer, lr: float, indices: Int64 | None = None) -> None:
+        """Apply an optimizer step to a cached slice, or to its elements `indices`, as if all workers had this gradient.
 
-        The state of their optimizer is not known here: the replica has one of its own.
+        The cache has its own optimizer state, because the servers' state is not available here.
         """
-        replica = self.replica.get(slice_id)
-        if replica is None:
+        cached = self.replica.get(slice_id)
+        if cached is None:
             return
-        options, share = self.keyspace.slices[slice_id].options, self.shares.get(slice_id, 1.0)
+        options, lr_multiplier = self.keyspace.slices[slice_id].options, self.shares.get(slice_id, 1.0)
         decay = rule.weight_decay if options.weight_decay is None else options.weight_decay
-        if self.cadence.local_lr is not None:  # a rate that is the worker's, not the run's
-            decay, share = 0.0, 1.0
-        state, step = self.own_state.get(slice_id), Step(lr * options.lr_scale * share, decay)
+        if self.cadence.local_lr is not None:  # the run's weight decay and overrides do not apply to a local rate
+            decay, lr_multiplier = 0.0, 1.0
+        state, step = self.own_state.get(slice_id), Step(lr * options.lr_scale * lr_multiplier, decay)
         if state is None:
-            state = self.own_state[slice_id] = [np.zeros_like(replica) for _ in rule.state]
-        if part is None:
-            rule.update(replica, grad_N, state, replica, step)
+            state = self.own_state[slice_id] = [np.zeros_like(cached) for _ in rule.state]
+        if indices is None:
+            rule.update(cached, grad_N, state, cached, step)
             return
-        stepped, *moved = [one[part] for one in (replica, *state)]
-        rule.update(stepped, grad_N, moved, stepped, step)
-        for one, new in zip((replica, *state), (stepped, *moved), strict=True):
-            one[part] = new
+        stepped, *partial_state = [array[indices] for array in (cached, *state)]
+        rule.update(stepped, grad_N, partial_state, stepped, step)
+        for array, new in zip((cached, *state), (stepped, *partial_state), strict=True):
+            array[indices] = new
 
     def store(self, slice_id: int, values_N: Array) -> None:
-        """Fresh values of a slice."""
-        replica_N = self.replica.get(slice_id)
-        if replica_N is None:
+        """Update a slice's cache with pulled values, blending them in if the consistency model requires it."""
+        cached_N = self.replica.get(slice_id)
+        if cached_N is None:
             self.replica[slice_id] = np.array(values_N)
         elif self.cadence.mix and self.keyspace.slices[slice_id].trainable:  # values + mix * (replica - values)
-            np.subtract(replica_N, values_N, out=replica_N)
-            kernels.scale_into(replica_N, self.cadence.mix, replica_N)
-            np.add(replica_N, values_N, out=replica_N)
+            np.subtract(cached_N, values_N, out=cached_N)
+            kernels.scale_into(cached_N, self.cadence.mix, cached_N)
+            np.add(cached_N, values_N, out=cached_N)
         elif self.cadence.elastic is None:
-            np.copyto(replica_N, values_N)
+            np.copyto(cached_N, values_N)
         if self.cadence.carries == "delta":
             if slice_id not in self.pulled:
                 self.pulled[slice_id] = np.empty(values_N.size, values_N.dtype)
@@ -171,7 +178,7 @@ class Arrays:
     # ---- compressed pulls -------------------------------------------------------------------------------------------
 
     def look(self, slice_id: int, codec: int, data: Array) -> Array:
-        """This worker's view of a slice after one more answer. Raises: FrameError for a frame that cannot be one."""
+        """Apply a pull frame to the slice's view and return the view. Raise FrameError if the frame is invalid."""
         item = self.keyspace.slices[slice_id]
         view_N = self.view.get(slice_id)
         if codec == RAW:
@@ -180,7 +187,7 @@ class Arrays:
                 view_N = self.view[slice_id] = np.empty(item.size, item.dtype)
             np.copyto(view_N, values_N)
             if state:
-                self.own_state[slice_id] = [np.array(one) for one in state]
+                self.own_state[slice_id] = [np.array(state_N) for state_N in state]
         elif view_N is None:
             raise FrameError(f"{self.keyspace.describe(slice_id)}: expected values, got a frame; nothing is here yet")
         elif codec != SAME:
@@ -190,16 +197,16 @@ class Arrays:
     # ---- values to the caller ---------------------------------------------------------------------------------------
 
     def outputs(self, names: Iterable[str], out: Mapping[str, Array] | None) -> dict[str, Array]:
-        """The arrays that a pull fills: the caller's, or fresh ones of the registered shape and dtype."""
-        made = {}
+        """Return the destination arrays of a pull, allocating those that `out` does not provide."""
+        arrays = {}
         for name in names:
             parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
-            given = None if out is None else out.get(name)
-            made[name] = np.empty(parameter.shape, numpy_dtype(parameter.dtype)) if given is None else given
-        return made
+            provided = None if out is None else out.get(name)
+            arrays[name] = np.empty(parameter.shape, numpy_dtype(parameter.dtype)) if provided is None else provided
+        return arrays
 
     def deliver(self, slice_id: int, values_N: Array, outputs: Mapping[str, Array]) -> None:
-        """Copies one slice into the arrays of its parameters, as far as they are wanted."""
+        """Copy a slice's values into the matching parameter arrays of `outputs`."""
         parameters = self.keyspace.parameters
         for index, start, stop, offset in self.keyspace.slices[slice_id].pieces:
             target = outputs.get(parameters[index].name)

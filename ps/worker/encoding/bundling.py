@@ -1,4 +1,4 @@
-"""Small parameters that share a slice: what comes of them one by one leaves together, once in a clock."""
+"""Coalescing of separately pushed gradients for a bundle (small parameters sharing a slice) into one push."""
 
 from __future__ import annotations
 
@@ -14,45 +14,47 @@ from ps.worker.core.actions import Left
 
 
 class Some(NamedTuple):
-    """The gradient of some members of a bundle."""
+    """A gradient for a subset of the parameters in a bundle."""
 
     places: Int64
-    part: Int64  # their elements in the slice
-    values: Buffer  # of these elements, in order
-    weights: Float  # of these members
+    part: Int64  # indices of the members' elements within the slice
+    values: Buffer  # gradient values at those indices
+    weights: Float  # one per member
 
 
 class Held:
-    """Gradients of some members of one bundle, which wait for the others. left: the push that they have left with."""
+    """A buffer that holds gradients for part of a bundle until the rest is pushed. `handle` is set once it is sent."""
 
     def __init__(self, item: Slice, buffer: Buffer) -> None:
         self.item, self.buffer = item, buffer
-        self.weight_M = np.zeros(len(item.pieces))  # 0: has not come
+        self.weight_M = np.zeros(len(item.pieces))  # 0 for members that have not been pushed
         self.left: Left | None = None
 
-    def takes(self, places: Int64 | None) -> bool:
-        """A push of these members (None: all) can leave together with what is here."""
-        return places is not None and not self.weight_M[places].any()
+    def takes(self, members: Int64 | None) -> bool:
+        """Return whether a push of these members (None for all) does not overlap the buffered ones."""
+        return members is not None and not self.weight_M[members].any()
 
     def add(self, grad: Some) -> None:
-        """Takes over one more push."""
+        """Copy a partial gradient into the bundle and release its buffer."""
         self.weight_M[grad.places] = grad.weights
         self.buffer.array[grad.part] = grad.values.array
         grad.values.release()
 
     @property
     def is_whole(self) -> bool:
-        """All members have come."""
+        """Whether every member of the bundle has a gradient."""
         return bool(self.weight_M.all())
 
 
-def travelling(item: Slice, whole: Buffer, weight_M: Float) -> Buffer | Some:
-    """What travels of a gradient that is as long as the slice, whose buffer it takes over, given the weight of each
-    member: all of it where they are equal, else those that have one."""
+def travelling(item: Slice, grad: Buffer, weight_M: Float) -> Buffer | Some:
+    """Return a slice's full gradient if all members have equal weight, or else only the members with nonzero weight.
+
+    The function takes ownership of the buffer.
+    """
     if (weight_M == weight_M[0]).all():
-        return whole
-    places = np.flatnonzero(weight_M)
-    part = elements(item, places)
-    values = Buffer(whole.pool, whole.array[part], lent=True)  # of all lengths: nothing for a pool
-    whole.release()
-    return Some(places, part, values, weight_M[places])
+        return grad
+    members = np.flatnonzero(weight_M)
+    indices = elements(item, members)
+    values = Buffer(grad.pool, grad.array[indices], lent=True)  # sizes vary, so pooling would not help
+    grad.release()
+    return Some(members, indices, values, weight_M[members])

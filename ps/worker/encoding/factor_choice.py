@@ -1,4 +1,4 @@
-"""Dense or factors, and to whom: what travels of a gradient that the script gives as factors, by parameter and push."""
+"""Per-push choice of how to send a factored gradient: dense, as factors to servers, or as factors to all workers."""
 
 from __future__ import annotations
 
@@ -22,78 +22,84 @@ WORDS = {"dense": "dense", "factors": "factors to the servers", "workers": "fact
 
 
 class DenseOrFactors:
-    """Chooses for one worker; says what and why when the choice for a parameter is made, and when it changes."""
+    """A selector of the fastest way to send each factored gradient. It logs the first choice and every change."""
 
     def __init__(self, keyspace: Keyspace, session: Session, encoder: Encoder, config: RunConfig) -> None:
         self.keyspace, self.session, self.encoder, self.config = keyspace, session, encoder, config
-        self.machine = cost.Machine(server_flops=cost.SERVER_FLOPS[IN_USE != TWIN])  # servers are taken to be alike
-        self._said: dict[str, tuple[str, str]] = {}  # parameter -> scheme and rule that were logged last
+        # assume that servers use the same kernels as this worker
+        self.machine = cost.Machine(server_flops=cost.SERVER_FLOPS[IN_USE != TWIN])
+        self._logged: dict[str, tuple[str, str]] = {}  # parameter -> last logged (scheme, restriction)
 
     def chosen(self, name: str, factors: Factors) -> Factors | Array:
-        """What to push of a parameter: these factors (fitted to it) as they are, or their product."""
+        """Return the factors unchanged if they should be sent as such, or else their dense product."""
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
         if not factors.is_safe:
-            return factors.product()  # shows whether anything overflows, or was not finite
-        if rule := self._rule(parameter, factors.k):
-            self._say(name, "dense", rule, rule)
+            return factors.product()  # the product exposes any overflow or non-finite value
+        if restriction := self._restriction(parameter, factors.k):
+            self._log_choice(name, "dense", restriction, restriction)
             return factors.product()
-        scheme, why = self._choice(parameter, factors.k)
-        self._say(name, scheme, "cost", why)
+        scheme, reason = self._cheapest_scheme(parameter, factors.k)
+        self._log_choice(name, scheme, "cost", reason)
         return factors.product() if scheme == "dense" else factors
 
     def pay(self, name: str, k: int) -> bool:
-        """Whether factors of k rows of a matrix would travel, if they are finite and nothing is owed."""
+        """Return whether a push would send factors with `k` rows, assuming finite values and no pending residual."""
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
-        rule = self._rule(parameter, k)
-        scheme, why = ("dense", rule) if rule else self._choice(parameter, k)
-        if scheme == "dense" and name not in self._said:  # who asks pushes no factors then: `chosen` never hears of it
-            self._say(name, scheme, rule or "cost", why)
+        restriction = self._restriction(parameter, k)
+        scheme, reason = ("dense", restriction) if restriction else self._cheapest_scheme(parameter, k)
+        if (
+            scheme == "dense" and name not in self._logged
+        ):  # the caller will push dense, so `select` will never log this
+            self._log_choice(name, scheme, restriction or "cost", reason)
         return scheme != "dense"
 
     def sent(self, name: str, k: int) -> int:
-        """What frames of k rows say of who gets them, see `ps.compression.factors`."""
+        """Return the broadcast tag for factors with `k` rows, or 0 if only servers get them.
+
+        See `ps.compression.factors`.
+        """
         if self.config.factors == "server":
             return 0
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
-        return sent_by(self.session.incarnation) if self._choice(parameter, k)[0] == "workers" else 0
+        return sent_by(self.session.incarnation) if self._cheapest_scheme(parameter, k)[0] == "workers" else 0
 
     def owes(self, name: str) -> bool:
-        """Earlier pushes of the parameter have left something, which only travels with a dense one."""
+        """Return whether the parameter has a nonzero residual, which only a dense push can carry."""
         residuals = map(self.encoder.residual, self.keyspace.slices_of[name])
         return any(residual_N is not None and bool(residual_N.any()) for residual_N in residuals)
 
     def thin(self, factors: dict[str, Factors]) -> dict[int, Thin]:
-        """What travels of each slice of these parameters: its frame, and the shared factor with a shard's first one."""
-        thin = {}
-        for name, one in factors.items():
-            group, shards, columns = self.keyspace.index_of[name], set[int](), one.v.shape[1]
+        """Return the wire size of each slice of these factored gradients, counting the shared factor once per shard."""
+        sizes = {}
+        for name, grad in factors.items():
+            group, shards, columns = self.keyspace.index_of[name], set[int](), grad.v.shape[1]
             for slice_id in self.keyspace.slices_of[name]:
                 rows = self.keyspace.slices[slice_id].size // columns
                 shard = self.session.shard_S[slice_id]
-                nbytes = cost.factor_bytes(one.k, rows, columns, int(shard not in shards), 1)
+                nbytes = cost.factor_bytes(grad.k, rows, columns, int(shard not in shards), 1)
                 shards.add(shard)
-                thin[slice_id] = Thin(nbytes, group)
-        return thin
+                sizes[slice_id] = Thin(nbytes, group)
+        return sizes
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals--------------------------------------------------------------------------------------------------
 
-    def _choice(self, parameter: Parameter, k: int) -> tuple[cost.Scheme, str]:
-        """What takes the least time, and the reason for a person."""
+    def _cheapest_scheme(self, parameter: Parameter, k: int) -> tuple[cost.Scheme, str]:
+        """Return the scheme with the lowest estimated time and a human-readable explanation."""
         slices, (m, n) = self.keyspace.slices_of[parameter.name], parameter.shape
         shards, dense = len({self.session.shard_S[i] for i in slices}), sum(map(self._dense_bytes, slices))
         if self.config.factors == "server":
             choice = cost.best_scheme(
                 k, m, n, shards=shards, slices=len(slices), dense_bytes=dense, machine=self.machine
             )
-            return choice.scheme, _costs(k, choice)
+            return choice.scheme, _format_push_costs(k, choice)
         workers = self.config.workers
         step = cost.step_s(
             k, m, n, workers=workers, shards=shards, slices=len(slices), dense_bytes=dense, machine=self.machine
         )
-        return step.scheme, _step_costs(k, step)
+        return step.scheme, _format_step_costs(k, step)
 
-    def _rule(self, parameter: Parameter, k: int) -> str:
-        """Why factors of k rows of this parameter cannot travel in this run, whatever they cost; empty: they can."""
+    def _restriction(self, parameter: Parameter, k: int) -> str:
+        """Return why this parameter cannot be sent as factors regardless of cost, or an empty string if it can."""
         cadence = self.session.cadence
         slices = [self.keyspace.slices[i] for i in self.keyspace.slices_of[parameter.name]]
         if cadence.accumulates:
@@ -115,29 +121,32 @@ class DenseOrFactors:
         return ""
 
     def _dense_bytes(self, slice_id: int) -> int:
-        """Of the frame that would travel instead, at most."""
+        """Return an upper bound on the size of the slice's dense frame after compression."""
         item, codec = self.keyspace.slices[slice_id], self.encoder.codec(slice_id)
         if codec is None or self.session.clock < codec.warmup:
             return item.nbytes
         return min(item.nbytes, codec.bytes_max(item.rows, item.columns))
 
-    def _say(self, name: str, scheme: str, rule: str, why: str) -> None:
-        if self._said.get(name) != (scheme, rule):
-            self._said[name] = scheme, rule
-            log.info("worker %d: %r: %s, %s", self.session.rank, name, scheme, why)
+    def _log_choice(self, name: str, scheme: str, restriction: str, reason: str) -> None:
+        if self._logged.get(name) != (scheme, restriction):
+            self._logged[name] = scheme, restriction
+            log.info("worker %d: %r: %s, %s", self.session.rank, name, scheme, reason)
             if self.config.factors == "workers" and self.session.rank == 0 and self.session.incarnation == 1:
-                print(f"ps: {name}: {WORDS[scheme]}, {why}", file=sys.stderr, flush=True)
+                print(f"ps: {name}: {WORDS[scheme]}, {reason}", file=sys.stderr, flush=True)
 
 
-def _costs(k: int, choice: cost.Choice) -> str:
-    thin, dense = format_bytes(choice.factor_bytes), format_bytes(choice.dense_bytes)
+def _format_push_costs(k: int, choice: cost.Choice) -> str:
+    factored, dense = format_bytes(choice.factor_bytes), format_bytes(choice.dense_bytes)
     seconds = f"{choice.factor_s:.2g} s to send and multiply, {choice.dense_s:.2g} s to send dense"
     if choice.scheme == "factors":
-        return f"{thin} instead of {dense} per push: K = {k}, {seconds}"
-    return f"{dense} per push, {thin} as factors: K = {k}, {seconds}"
+        return f"{factored} instead of {dense} per push: K = {k}, {seconds}"
+    return f"{dense} per push, {factored} as factors: K = {k}, {seconds}"
 
 
-def _step_costs(k: int, step: cost.Step) -> str:
-    """Beside a dense one: a link that all workers have measured at once is faster than it seemed."""
-    shares = [f"{WORDS[scheme]} {one / step.dense:.2g}" for scheme, one in zip(cost.SCHEMES, step, strict=True)]
-    return f"by the time of a step with K = {k}: {', '.join(shares)}"
+def _format_step_costs(k: int, step: cost.Step) -> str:
+    """Format each scheme's estimated step time relative to dense.
+
+    Absolute times would mislead, because workers that probe a link simultaneously underestimate its bandwidth.
+    """
+    ratios = [f"{WORDS[scheme]} {seconds / step.dense:.2g}" for scheme, seconds in zip(cost.SCHEMES, step, strict=True)]
+    return f"by the time of a step with K = {k}: {', '.join(ratios)}"

@@ -1,4 +1,4 @@
-"""Rows of tables in what a worker pushes and pulls: which buckets they touch, and what travels of each."""
+"""Mapping of pushed and pulled embedding-table rows to their bucket slices."""
 
 from __future__ import annotations
 
@@ -16,47 +16,54 @@ from ps.worker.core.actions import Thin
 from ps.worker.encoding.encoder import Packed
 
 
-def buckets_of(edge_B: list[int], of_all: bool) -> list[int]:
-    """All buckets, or those that have a row."""
-    return [bucket for bucket in range(len(edge_B) - 1) if of_all or edge_B[bucket] < edge_B[bucket + 1]]
+def buckets_of(edge_B: list[int], include_empty: bool) -> list[int]:
+    """Return the indices of the non-empty buckets, or of all buckets if `include_empty` is set."""
+    return [bucket for bucket in range(len(edge_B) - 1) if include_empty or edge_B[bucket] < edge_B[bucket + 1]]
 
 
 class PushedRows:
-    """The rows of one push. thin: by slice, what travels of it."""
+    """The embedding-table gradients of one push, split by slice. `frame_sizes` holds each slice's wire size."""
 
-    def __init__(self, keyspace: Keyspace, grads: Mapping[str, Array | Factors | Merged], of_all: bool = True) -> None:
-        """of_all: buckets without a row travel, too: in a round the weight of the push counts in their mean."""
-        self._of: dict[int, tuple[Merged, int]] = {}
+    def __init__(
+        self, keyspace: Keyspace, grads: Mapping[str, Array | Factors | Merged], include_empty: bool = True
+    ) -> None:
+        """Split the gradients by bucket.
+
+        Synchronous rounds need `include_empty`, because the push's weight counts toward the mean of every bucket.
+        """
+        self._by_slice: dict[int, tuple[Merged, int]] = {}
         for name, grad in grads.items():
             if isinstance(grad, Merged):
                 first = keyspace.slices_of[name].start
-                self._of.update((first + bucket, (grad, bucket)) for bucket in buckets_of(grad.edge_B, of_all))
+                self._by_slice.update(
+                    (first + bucket, (grad, bucket)) for bucket in buckets_of(grad.edge_B, include_empty)
+                )
         self._buffer: Buffer | None = None
-        self._used = 0  # bytes of it
-        self.thin = {i: Thin(grad.nbytes(bucket), -1 - i) for i, (grad, bucket) in self._of.items()}
+        self._used = 0  # bytes of the buffer that are filled
+        self.thin = {i: Thin(grad.nbytes(bucket), -1 - i) for i, (grad, bucket) in self._by_slice.items()}
 
     def others(self, grads: Mapping[str, Array | Factors | Merged]) -> Mapping[str, Array | Factors]:
-        """Those that are no rows."""
+        """Return the gradients that do not belong to embedding tables."""
         return {name: grad for name, grad in grads.items() if not isinstance(grad, Merged)}
 
     def packed(self, slice_id: int, pool: Pool) -> Packed:
-        """What travels of this slice, in one buffer with the others."""
+        """Encode one slice's rows into a buffer shared by all table slices of the push."""
         if self._buffer is None:
-            self._buffer = pool.take_least("uint8", sum([aligned(thin.nbytes) for thin in self.thin.values()]))
-        grad, bucket = self._of[slice_id]
+            self._buffer = pool.take_least("uint8", sum([aligned(size.nbytes) for size in self.thin.values()]))
+        grad, bucket = self._by_slice[slice_id]
         packed = Packed(ROWS, self._buffer.hold(), self.thin[slice_id].nbytes, begin=self._used)
         self._used += aligned(packed.data.nbytes)
         grad.encode(bucket, packed.data)
         return packed
 
     def __del__(self) -> None:
-        """All slices that travel are packed."""
+        """Release this object's reference to the shared buffer. Each frame holds its own."""
         if self._buffer is not None:
             self._buffer.release()
 
 
 class NoRows(PushedRows):
-    """Of a run without tables."""
+    """An empty `PushedRows` that skips the filtering in runs without embedding tables."""
 
     def others(self, grads: Mapping[str, Array | Factors | Merged]) -> Mapping[str, Array | Factors]:
         return grads  # type: ignore[return-value]
@@ -66,31 +73,36 @@ NO_ROWS = NoRows(Keyspace(), {})
 
 
 class PulledRows:
-    """The rows that one pull wants."""
+    """The embedding-table lookups of one pull, split by slice."""
 
-    def __init__(self, keyspace: Keyspace, lookups: Mapping[str, Lookup], of_all: bool = False) -> None:
-        """of_all: the versions of all buckets are wanted, also where no row is."""
-        self._of: dict[int, tuple[Lookup, int]] = {}
+    def __init__(self, keyspace: Keyspace, lookups: Mapping[str, Lookup], include_empty: bool = False) -> None:
+        """Split the lookups by bucket.
+
+        With `include_empty`, also fetch the versions of buckets without requested rows.
+        """
+        self._by_slice: dict[int, tuple[Lookup, int]] = {}
         for name, lookup in lookups.items():
             first = keyspace.slices_of[name].start
-            self._of.update((first + bucket, (lookup, bucket)) for bucket in buckets_of(lookup.edge_B, of_all))
+            self._by_slice.update(
+                (first + bucket, (lookup, bucket)) for bucket in buckets_of(lookup.edge_B, include_empty)
+            )
 
     @property
     def slices(self) -> list[int]:
-        """Where they are."""
-        return list(self._of)
+        """The ids of the slices to request."""
+        return list(self._by_slice)
 
     def keys(self, slice_id: int) -> UInt64:
-        """What is asked for of a slice; nothing, where only its version is wanted."""
-        if slice_id not in self._of:
+        """Return the row keys to request from a slice, which are empty if only its version is needed."""
+        if slice_id not in self._by_slice:
             return NO_KEYS
-        lookup, bucket = self._of[slice_id]
+        lookup, bucket = self._by_slice[slice_id]
         return lookup.keys(bucket)
 
     def take(self, slice_id: int, rows: Array) -> None:
-        """The answer."""
-        if slice_id in self._of:
-            lookup, bucket = self._of[slice_id]
+        """Store the rows that a server returned for a slice."""
+        if slice_id in self._by_slice:
+            lookup, bucket = self._by_slice[slice_id]
             lookup.take(bucket, rows)
 
 

@@ -1,4 +1,4 @@
-"""What the parts of a worker share, and lie above: who it is, its numbers and arrays, its line to the others."""
+"""State shared by all components of a worker: identity, configuration, session, arrays and outbox."""
 
 from __future__ import annotations
 
@@ -24,10 +24,7 @@ from ps.worker.io.driver import Port
 
 
 class Shared:
-    """One worker that the controller knows. The session decides, the arrays are its; both say nothing of the network.
-
-    S, E as in `progress`.
-    """
+    """The shared state of an enrolled worker, which connects its I/O-free session and arrays to the network."""
 
     def __init__(self, port: Port, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: Enrolled) -> None:
         self.port, self.outbox, self.metrics, self.job = port, outbox, metrics, job
@@ -47,49 +44,52 @@ class Shared:
             self.config.inflight_clocks,
         )
         self.keyspace = Keyspace()
-        keeps = model.cadence.lazy or model.cadence.steps_locally
+        has_cache = model.cadence.lazy or model.cadence.steps_locally
         seed = encoder_seed(self.config.seed, self.rank)
-        self.arrays = Arrays(self.keyspace, model.cadence, keeps, codecs, seed, port.empty)
+        self.arrays = Arrays(self.keyspace, model.cadence, has_cache, codecs, seed, port.empty)
         self.stopped: Stop | None = None
-        self.behind: Waiting | None = None  # whom a barrier, or a batch without initial values, waits for
-        self.answers = 0  # that have said whom a wait is for
+        self.behind: Waiting | None = None  # the controller's latest report of the worker that blocks this one
+        self.answers = 0  # number of replies that have identified a blocking worker
         self.has_ticked = False
-        self.waited_s = 0.0  # for others, in all calls so far
-        self.link = 0.0  # bytes per second to a server; 0: not measured
-        self.initial: dict[int, Buffer] = {}  # values that are being sent, by slice
-        self.verdicts: dict[int, ref[Left]] = {}  # of pushes, while somebody may ask
-        self.has_notes = False  # some have to leave before anything else is pushed
-        self.late_notes: list[tuple[int, Packed]] = []  # by slice: their round was committed without them
+        self.waited_s = 0.0  # total time spent blocked
+        self.link = 0.0  # bandwidth to a server in bytes per second, or 0 if not measured
+        self.initial: dict[int, Buffer] = {}  # initial values in flight, by slice
+        self.verdicts: dict[int, ref[Left]] = {}  # by push id, while a future references the handle
+        self.has_notes = False  # overrides are queued and must be sent before the next push
+        self.late_notes: list[tuple[int, Packed]] = []  # (slice id, frame) of overrides that missed their round
 
     @property
     def part(self) -> int:
-        """Which part of the model it has, from 0."""
+        """This worker's zero-based pipeline stage."""
         return self.rank % self.config.parts
 
     @property
     def rate(self) -> float:
-        """The rate at which a gradient of this worker enters the values."""
+        """The effective learning rate that servers apply to this worker's gradients."""
         return self.session.lr * self.session.rate
 
     @property
     def busy_s(self) -> float:
-        """Seconds, from any begin, without what was waited for others: for the difference of two."""
+        """A timer, in seconds, that pauses while the worker is blocked. Only differences are meaningful."""
         return self.port.now() - self.waited_s
 
     def followed(self, push: int) -> Left:
-        """What the verdicts of this push come to, noted as long as somebody holds it."""
-        left, verdicts = Left(push), self.verdicts
-        verdicts[push] = ref(left, lambda _: verdicts.pop(push, None))
-        return left
+        """Return a handle that collects the results of a push for as long as the handle is referenced."""
+        handle, handles = Left(push), self.verdicts
+        handles[push] = ref(handle, lambda _: handles.pop(push, None))
+        return handle
 
     def adopt(self, optimizer: str) -> None:
-        """The servers use the script's own optimizer from now on."""
+        """Update the local configuration after the servers have switched to the script's optimizer."""
         self.config = self.config.with_optimizer(optimizer)
         self.rule = self.config.rule()
         self.session.overlays = knows_updates(self.config)
 
     def check_process(self) -> None:
-        """First of all: another process may not even take a lock, its holder can be a thread that it does not have."""
+        """Raise ConfigError in a forked child.
+
+        Call this before taking a lock, whose owner may not exist in the child.
+        """
         if self.pid != os.getpid():
             raise ConfigError(
                 "this client was made before a fork: its connections belong to the parent process; "
@@ -97,12 +97,12 @@ class Shared:
             )
 
     def post(self, to: PeerId, body: Any) -> None:
-        """A message without payload, at once."""
+        """Send a message without a payload immediately."""
         self.check_process()
         self.outbox.post(to, body)
         self.outbox.flush()
 
     def send(self, to: PeerId, message: Message) -> None:
-        """Any message."""
+        """Send an already serialized message, with or without a payload."""
         self.check_process()
         self.outbox.hand_over(to, message)

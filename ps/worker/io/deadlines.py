@@ -1,5 +1,8 @@
-"""How long one call of a worker waits. Others who are at work are waited for, and named now and then; an error is to
-wait for what is silent, or for workers that all wait for each other, as the controller then says."""
+"""Deadlines for a worker's blocking calls.
+
+Without an explicit timeout, a call keeps waiting for live workers and periodically logs which one blocks it. It fails
+if a peer is unresponsive or the controller detects a deadlock.
+"""
 
 from __future__ import annotations
 
@@ -14,69 +17,80 @@ from ps.worker.io.stall_report import Missing
 
 log = logging.getLogger("ps")
 
-NOTICES_MAX = 60  # times `timeout_s`: the last deadline of a call that was given none
-LOOK_S = 2.0  # it is looked so often for whom the wait is, or as often as resend_s or half of timeout_s has it
-ASLEEP_S = 2.0  # who wakes up so much too late was not running, and neither, perhaps, were the others
-WHY_MAX = 500  # characters
+NOTICES_MAX = 60  # hard limit for a call without an explicit timeout, in multiples of `timeout_s`
+LOOK_S = 2.0  # interval between checks for the blocking worker; raised to resend_s, capped at timeout_s / 2
+ASLEEP_S = 2.0  # waking this late means that the process, and possibly the whole job, was suspended
+WHY_MAX = 500  # maximum length of a stall description sent to the controller, in characters
 
 
 class Patience:
-    """One wait. timeout_s: seconds that the caller gave it; infinity: none."""
+    """The deadline of one blocking call. `timeout_s` is the caller's explicit timeout, or infinity if there is none."""
 
-    def __init__(self, worker: Shared, who: Missing, timeout_s: float, missing: Callable[[], str]) -> None:
-        self._worker, self._who, self._timeout_s, self._missing = worker, who, timeout_s, missing
+    def __init__(self, worker: Shared, stalls: Missing, timeout_s: float, describe: Callable[[], str]) -> None:
+        self._worker, self._stalls, self._timeout_s, self._describe = worker, stalls, timeout_s, describe
         now = worker.port.now()
-        self._is_given = timeout_s < float("inf")
-        self._notice_s = timeout_s if self._is_given else worker.config.timeout_s
-        self._deadline, self._last = now + self._notice_s, now + self._notice_s * NOTICES_MAX
-        self._look_s = min(max(LOOK_S, worker.config.resend_s), self._notice_s / 2)  # who was not asked is not silent
-        self._look_at = float("inf") if self._is_given else now + self._look_s
-        self.until = min(self._deadline, self._look_at)  # `check` has nothing to do before
-        self._answers = self._named = worker.answers  # at the last look, and when it was last named
-        self._is_told = False  # the controller has heard for whom it waits
+        self._is_explicit = timeout_s < float("inf")
+        self._first_timeout_s = timeout_s if self._is_explicit else worker.config.timeout_s
+        self._deadline, self._hard_deadline = now + self._first_timeout_s, now + self._first_timeout_s * NOTICES_MAX
+        # poll a peer at least once before declaring it unresponsive
+        self._poll_s = min(max(LOOK_S, worker.config.resend_s), self._first_timeout_s / 2)
+        self._poll_at = float("inf") if self._is_explicit else now + self._poll_s
+        self.until = min(self._deadline, self._poll_at)  # next time that `check` must run
+        self._replies_at_poll = self._replies_at_warning = (
+            worker.answers
+        )  # reply counts at the last poll and the last warning
+        self._is_reported = False  # the controller has been told that this worker is blocked
 
     def check(self) -> None:
-        """Raises: DeadlineError naming who is missing."""
+        """Run any due status poll, and raise DeadlineError describing the stall if the wait has timed out."""
         now = self._worker.port.now()
         if now >= self._deadline:
             self._expire(now)
-        if now >= self._look_at:
-            self._look(now)
-        self.until = min(self._deadline, self._look_at)
+        if now >= self._poll_at:
+            self._poll(now)
+        self.until = min(self._deadline, self._poll_at)
 
     def slept(self, late_s: float) -> None:
-        """It should have gone on so many seconds ago: a paused machine's time counts for nobody."""
-        self._deadline, self._last, self._look_at, self.until = (
-            at + late_s for at in (self._deadline, self._last, self._look_at, self.until)
+        """Extend all deadlines by `late_s`, so that time spent suspended does not count toward a timeout."""
+        self._deadline, self._hard_deadline, self._poll_at, self.until = (
+            at + late_s for at in (self._deadline, self._hard_deadline, self._poll_at, self.until)
         )
 
     def end(self) -> None:
-        """The wait is over."""
-        if self._is_told:
-            self._tell(NOBODY, "")
+        """Tell the controller that the wait is over, if it was reported as blocked."""
+        if self._is_reported:
+            self._report(NOBODY, "")
 
     def _expire(self, now: float) -> None:
-        why, whom = self._who.told(self._missing)
-        waited_s = self._notice_s if self._is_given else now - self._last + self._notice_s * NOTICES_MAX
-        is_answered = whom == self._worker.rank or self._worker.answers > self._named
-        if self._is_given or whom == NOBODY or not is_answered or now >= self._last:
-            more = "" if self._is_given else "; the run's timeout_s (--timeout-s) gives it longer"
-            raise DeadlineError(f"after {waited_s:.4g} s: {why}{more}")
-        log.warning("worker %d has waited for %.0f s, and goes on: %s", self._worker.rank, waited_s, why)
-        self._named = self._worker.answers
-        self._deadline = min(now + waited_s, self._last)  # ever more seldom
+        description, blocker = self._stalls.told(self._describe)
+        waited_s = (
+            self._first_timeout_s
+            if self._is_explicit
+            else now - self._hard_deadline + self._first_timeout_s * NOTICES_MAX
+        )
+        is_answered = blocker == self._worker.rank or self._worker.answers > self._replies_at_warning
+        if self._is_explicit or blocker == NOBODY or not is_answered or now >= self._hard_deadline:
+            hint = "" if self._is_explicit else "; the run's timeout_s (--timeout-s) gives it longer"
+            raise DeadlineError(f"after {waited_s:.4g} s: {description}{hint}")
+        log.warning("worker %d has waited for %.0f s, and goes on: %s", self._worker.rank, waited_s, description)
+        self._replies_at_warning = self._worker.answers
+        self._deadline = min(now + waited_s, self._hard_deadline)  # warn with exponential backoff
 
-    def _look(self, now: float) -> None:
-        """Tells the controller for whom it waits, if it was said since the last look; then asks again."""
+    def _poll(self, now: float) -> None:
+        """Report the blocking worker to the controller if a fresh reply identified one, then query the servers
+        again.
+        """
         worker = self._worker
-        why, whom = self._who.told(self._missing)
-        is_blocked = whom not in (NOBODY, worker.rank) and worker.answers > self._answers
-        if is_blocked or self._is_told:
-            self._tell(whom if is_blocked else NOBODY, why)
-        self._is_told, self._answers, self._look_at = is_blocked, worker.answers, now + self._look_s
+        description, blocker = self._stalls.told(self._describe)
+        is_blocked = blocker not in (NOBODY, worker.rank) and worker.answers > self._replies_at_poll
+        if is_blocked or self._is_reported:
+            self._report(blocker if is_blocked else NOBODY, description)
+        self._is_reported, self._replies_at_poll, self._poll_at = is_blocked, worker.answers, now + self._poll_s
         worker.session.ask_again(now)
 
-    def _tell(self, whom: int, why: str) -> None:
+    def _report(self, blocker: int, description: str) -> None:
         worker = self._worker
-        report = BlockedOnReceive if self._who.in_receive else Blocked
-        worker.post(CONTROLLER, report(WorkerId(worker.rank), worker.incarnation, WorkerId(whom), why[:WHY_MAX]))
+        report = BlockedOnReceive if self._stalls.in_receive else Blocked
+        worker.post(
+            CONTROLLER, report(WorkerId(worker.rank), worker.incarnation, WorkerId(blocker), description[:WHY_MAX])
+        )

@@ -1,4 +1,4 @@
-"""Where a client waits: its one contact with time and the network. Real here; the simulator has its own."""
+"""The driver: a client's only access to time and the network. The simulator substitutes its own implementation."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ from ps.types import Array, PeerId
 
 
 class Port(Protocol):
-    """One peer's transport and clock, as a blocking caller sees them.
+    """The transport and clock that a blocking client runs on.
 
-    waits_for_files: what goes to a disk is there before time goes on. place: where other workers dial this one, if any.
+    Attributes:
+        synchronous_writes: File writes complete before time advances, as simulation requires.
+        address: Where other workers connect to this one, or an empty string.
     """
 
     @property
@@ -26,41 +28,41 @@ class Port(Protocol):
     def place(self) -> str: ...
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
-        """As `own_memory`, for pools from which this peer sends."""
+        """Allocate an uninitialized array for a send buffer, like `own_memory`."""
 
     def is_read_by(self, peer: PeerId) -> bool:
-        """It reads large arrays of this process where they lie: there is no link between the two."""
+        """Return whether `peer` reads this process's large arrays through shared memory instead of the network."""
 
     def now(self) -> float:
-        """Seconds, monotonic."""
+        """Return monotonic time in seconds."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        """As Transport.send_nowait."""
+        """Queue a message without blocking; see `Transport.send_nowait`."""
 
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
-        """The next message, or None at the time `until`; returns at once what is there."""
+        """Return the next message as soon as one is available, or None at time `until`."""
 
     def is_known_as(self, address: PeerId) -> None:
-        """The controller has said what this peer's address is."""
+        """Adopt the peer id that the controller has assigned."""
 
     def is_led(self, shard: int, seat: int, place: str) -> None:
-        """Another server leads this shard: what others of its servers have sent is of no use any more."""
+        """Route a shard's traffic to its new primary, and discard messages from its previous servers."""
 
     def is_reached(self, worker: int, place: str) -> None:
-        """Another worker listens there from now on."""
+        """Record the address at which another worker now listens."""
 
     def measured(self, metrics: Metrics) -> None:
-        """Tells the controller what this peer has measured, if that is another process."""
+        """Send this peer's metrics to the controller, if it runs in another process."""
 
     def spend(self, seconds: float) -> None:
-        """Lets declared compute time pass."""
+        """Sleep for `seconds` of emulated compute time."""
 
     def close(self) -> None:
-        """Ends this peer."""
+        """Close this peer's connections."""
 
 
 class TransportPort:
-    """A port on a real transport and the machine's clock."""
+    """A driver backed by a real transport and the system's monotonic clock."""
 
     waits_for_files = False
     place = ""
@@ -80,16 +82,16 @@ class TransportPort:
         return False
 
     def is_known_as(self, address: PeerId) -> None:
-        """It has its address from the start."""
+        """Do nothing: the transport's peer id is fixed."""
 
     def is_led(self, shard: int, seat: int, place: str) -> None:
-        """Nothing moves here."""
+        """Do nothing: shard addresses do not change with this driver."""
 
     def is_reached(self, worker: int, place: str) -> None:
-        """Everybody reaches everybody here."""
+        """Do nothing: all peers are already reachable."""
 
     def measured(self, metrics: Metrics) -> None:
-        """Whoever wants it has the object."""
+        """Do nothing: readers in this process access the metrics directly."""
 
     def spend(self, seconds: float) -> None:
         time.sleep(seconds)

@@ -1,4 +1,7 @@
-"""Runs a session: hears, waits, and performs in order what it decides. In the caller's thread."""
+"""The worker's event loop, which receives messages, runs timers and executes the session's actions.
+
+It runs in the caller's thread. Optional features attach through `ps.worker.io.features`.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +32,17 @@ from ps.worker.io.stall_report import Missing
 
 
 class Engine(Shared):
-    """A worker that can wait for others."""
+    """A worker context with an event loop, which runs whenever a client call polls or blocks."""
 
-    def __init__(self, port: Port, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: Enrolled) -> None:
-        super().__init__(port, outbox, metrics, job, enrolled)
+    def __init__(self, driver: Port, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: Enrolled) -> None:
+        super().__init__(driver, outbox, metrics, job, enrolled)
         self.rejected: str | None = None
-        self.leaves = False  # it was asked to, while the others go on
+        self.leaves = False  # this worker was asked to leave while the job continues
         self.barriers = self.barrier_opened = enrolled.barriers
-        self.passed = enrolled.passed  # barriers that this one, started again, is not held up at
+        self.passed = enrolled.passed  # barriers to skip because an earlier incarnation passed them
         self.epoch_ended = enrolled.epochs - 1
-        self.lr_asked = self.lr_set = 0  # changes that this worker asked for; the last that is in force
-        self.placed: dict[int, Registered] = {}  # batch -> what the controller has said
+        self.lr_asked = self.lr_set = 0  # ids of the last requested and last applied learning-rate change
+        self.placed: dict[int, Registered] = {}  # the controller's replies, by registration number
         self.features = FeatureRegistry()
         self.request_ids = itertools.count(1)  # never reused, so that features can recognize stale replies
         self.shard_by_peer = {server_peer(shard): shard for shard in range(self.config.servers)}
@@ -55,54 +58,62 @@ class Engine(Shared):
         self,
         done: Callable[[], bool],
         timeout_s: float,
-        missing: Callable[[], str],
-        ask: Callable[[], None] | None = None,
+        describe: Callable[[], str],
+        retry: Callable[[], None] | None = None,
     ) -> None:
-        """Runs the session until `done()`; `ask` is called again and again meanwhile.
+        """Run the event loop until `done()` returns true.
 
-        timeout_s: infinity, where the caller was given none: see `Patience`.
-        Raises: DeadlineError naming who is missing; StoppedError; PeerError; ConfigError where all wait for each other.
+        Args:
+            timeout_s: The caller's explicit timeout, or infinity for the default policy of `WaitDeadline`.
+            describe: Returns a description of the wait for warnings and errors.
+            retry: Called periodically to repeat the request.
+
+        Raises:
+            DeadlineError: The wait timed out.
+            StoppedError: The job has failed.
+            PeerError: This worker has been fenced.
+            ConfigError: A message was rejected, or the workers are deadlocked.
         """
         if done():
             self.outbox.flush()
             return
         self.check_process()
-        before, asked_at = self.waited_s, self.port.now()
-        patience = Patience(self, self.missing, timeout_s, missing)
-        ask_at = math.inf if ask is None else asked_at + min(self.config.resend_s, timeout_s / 2)
+        waited_before, started_at = self.waited_s, self.port.now()
+        deadline = Patience(self, self.missing, timeout_s, describe)
+        retry_at = math.inf if retry is None else started_at + min(self.config.resend_s, timeout_s / 2)
         try:
-            self._run_until(done, patience, ask, ask_at)
+            self._run_until(done, deadline, retry, retry_at)
         finally:
-            patience.end()
-        if self.waited_s > before:
-            self._waits((self.waited_s - before,))
+            deadline.end()
+        if self.waited_s > waited_before:
+            self._waits((self.waited_s - waited_before,))
             if self.metrics.traces:
-                self.metrics.span("blocked", asked_at, self.port.now())
+                self.metrics.span("blocked", started_at, self.port.now())
 
     def _run_until(
-        self, done: Callable[[], bool], patience: Patience, ask: Callable[[], None] | None, ask_at: float
+        self, done: Callable[[], bool], deadline: Patience, retry: Callable[[], None] | None, retry_at: float
     ) -> None:
-        port, outbox, features = self.port, self.outbox, self.features
+        driver, outbox, features = self.port, self.outbox, self.features
         while not done():
-            self._check()
-            now = port.now()
-            if now >= patience.until:
-                patience.check()
-            if now >= ask_at and ask is not None:
-                ask()
-                ask_at = now + self.config.resend_s
+            self._raise_if_failed()
+            now = driver.now()
+            if now >= deadline.until:
+                deadline.check()
+            if now >= retry_at and retry is not None:
+                retry()
+                retry_at = now + self.config.resend_s
             outbox.retry()
             for callback in features.before_wait:
                 callback()
-            until = min(patience.until, ask_at, self.reports.report(now), self.session.next_timer())
+            until = min(deadline.until, retry_at, self.reports.report(now), self.session.next_timer())
             for timer in features.timers:
                 until = min(until, timer.next_timer())
             outbox.flush()
-            item = port.recv(min(until, now + 0.01) if outbox else until)
-            began, now = now, port.now()
-            self.waited_s += now - began
-            if (late_s := now - max(until, began)) > ASLEEP_S:
-                patience.slept(late_s)
+            item = driver.recv(min(until, now + 0.01) if outbox else until)
+            blocked_at, now = now, driver.now()
+            self.waited_s += now - blocked_at
+            if (late_s := now - max(until, blocked_at)) > ASLEEP_S:
+                deadline.slept(late_s)
             if item is not None:
                 self._receive(*item, now)
             self._on_timer(now)
@@ -117,17 +128,17 @@ class Engine(Shared):
             self.perform(self.session.on_timer(now))
 
     def poll(self) -> None:
-        """Takes in what has arrived, without waiting."""
+        """Process the messages that have arrived and the timers that are due, without blocking."""
         self.check_process()
         self.outbox.retry()
         now = self.port.now()
         while (item := self.port.recv(0.0)) is not None:
             self._receive(*item, now)
-        self._check()
+        self._raise_if_failed()
         self._on_timer(now)
         self.outbox.flush()
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self.session.fenced:
             raise PeerError(self.session.fenced)
         if self.rejected is not None:
@@ -142,18 +153,23 @@ class Engine(Shared):
         self,
         slice_ids: list[int],
         outputs: dict[str, Array],
-        aside: dict[int, Array] | None = None,
+        staging: dict[int, Array] | None = None,
         rows: PulledRows = NOTHING,
     ) -> PullEntry:
-        """Begins a pull of these slices. aside: takes the values by slice, in place of the replica. rows: of tables."""
+        """Start a pull of the given slices into `outputs`.
+
+        Args:
+            staging: If given, receives the values by slice id, and the cache is not updated.
+            rows: Embedding-table rows to look up.
+        """
         now = self.port.now()
         entry, actions = self.session.pull(slice_ids, now)
-        self.sending.sinks[entry.id] = Sink(entry, outputs, aside, now, rows)
+        self.sending.sinks[entry.id] = Sink(entry, outputs, staging, now, rows)
         self.perform(actions)
         return entry
 
     def abandon(self, entry: PullEntry) -> None:
-        """Nobody takes what is still to come of this pull."""
+        """Cancel a pull, and ignore any further replies to it."""
         self.session.abandon(entry)
         del self.sending.sinks[entry.id]
 
@@ -162,13 +178,13 @@ class Engine(Shared):
     def _receive(self, sender: PeerId, message: Message, now: float) -> None:
         self._header_bytes.n += len(message.header)
         try:
-            *small, last = wire.decode(message.header, self.job)
+            *leading, last = wire.decode(message.header, self.job)
         except FrameError as error:
             self.reject(sender, error)
             message.release()
             return
         try:
-            for body in small:
+            for body in leading:
                 self._take(sender, body, (), now)
             self._take(sender, last, message.buffers, now)
         finally:
@@ -187,7 +203,7 @@ class Engine(Shared):
             if message_type in features.from_controller:
                 features.from_controller[message_type](sender, body, buffers)
             else:
-                self._hear(body)
+                self._on_controller_message(body)
         elif message_type in features.from_workers:  # anything else from another worker is ignored
             if sender == worker_peer(body.worker):
                 features.from_workers[message_type](sender, body, buffers)
@@ -200,8 +216,8 @@ class Engine(Shared):
         self.metrics.count("rejected_messages")
         self.rejected = f"{sender}: {error}"
 
-    def _hear(self, body: Any) -> None:
-        """What the controller says."""
+    def _on_controller_message(self, body: Any) -> None:
+        """Handle a controller message that no feature has registered for."""
         match body:
             case Registered():
                 self.placed[body.batch] = body
@@ -213,8 +229,8 @@ class Engine(Shared):
                 self.lr_set = max(self.lr_set, number)
             case EpochEnd(epoch):
                 self.epoch_ended = max(self.epoch_ended, epoch)
-            case Led(shard, seat, place):
-                self.port.is_led(shard, seat, place)
+            case Led(shard, replica_id, address):
+                self.port.is_led(shard, replica_id, address)
                 self.session.moved(shard, self.port.now())
             case Stop():
                 self.stopped = body
@@ -222,7 +238,7 @@ class Engine(Shared):
                 self.rejected = body.reason
 
     def perform(self, actions: list[Action], body: Any = None, buffers: Sequence[Array] = ()) -> None:
-        """Performs the session's actions in order."""
+        """Execute the session's actions in order. `body` and `buffers` are the message that caused them, if any."""
         for action in actions:
             if isinstance(action, Settled):
                 self._settle(action)
@@ -236,25 +252,25 @@ class Engine(Shared):
                 self.sending.post(action)
 
     def _settle(self, settled: Settled) -> None:
-        """A push has its final verdict on some slices: their frames may go."""
+        """Record the final results for slices of a push, and release their frames."""
         frames = self.arrays.frames[settled.push]
         released: list[Buffer] = []
         for slice_id, (code, _) in settled.final.items():
             packed = frames.pop(slice_id)
             if code is Code.LATE:
-                self._refused(slice_id, packed)
+                self._on_late_frame(slice_id, packed)
             released.append(packed.buffer)
         if not frames:
             del self.arrays.frames[settled.push]
         self.arrays.pool.release(released)
-        if (found := self.verdicts.get(settled.push)) is not None and (left := found()) is not None:
-            left.final.update(settled.final)
+        if (handle_ref := self.verdicts.get(settled.push)) is not None and (handle := handle_ref()) is not None:
+            handle.final.update(settled.final)
 
-    def _refused(self, slice_id: int, packed: Packed) -> None:
-        """It was too late for its round."""
+    def _on_late_frame(self, slice_id: int, packed: Packed) -> None:
+        """Requeue the content of a frame that missed its round."""
         self.metrics.count("refused_pushes", reason="late")
         if packed.codec in NOTES:
             self.late_notes.append((slice_id, packed))
             self.has_notes = True
-        else:  # it goes back into the residual
+        else:  # return the gradient to the residual
             self.arrays.encoder.refund(slice_id, packed, self.rate * self.arrays.shares.get(slice_id, 1.0))

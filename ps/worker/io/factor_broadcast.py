@@ -1,7 +1,8 @@
-"""Factors that workers send each other beside what they push: who has all of a commit makes its values itself.
+"""Sufficient factor broadcasting (Xie et al., UAI 2016): workers exchange gradient factors and update locally.
 
-Sufficient factor broadcasting (Xie et al., UAI 2016), with servers that have the last word. Nothing of it is answered
-or sent again: who lacks a factor asks the server for the values.
+Workers still push to the servers, which remain authoritative. A worker that has all factors of a commit reproduces it
+instead of downloading the values. Broadcasts are neither acknowledged nor retransmitted; a worker that misses a factor
+pulls the full values.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ from ps.worker.encoding.encoder import shared_by
 from ps.worker.io.event_loop import Engine
 from ps.worker.io.features import Feature
 
-NEAR = 2  # clocks around this worker's own whose factors it may need
-Key: TypeAlias = tuple[int, int, int, int]  # slice, and of the push: worker, sent, number
+NEAR = 2  # factors are retained within this many clocks of the worker's own
+Key: TypeAlias = tuple[int, int, int, int]  # (slice, worker, broadcast tag, sequence number)
 
 
 class Awaited(NamedTuple):
-    """Values that lack factors. until: then they are asked for whole."""
+    """A pull reply that is deferred until its factors arrive.
+
+    At time `until`, the full values are requested instead.
+    """
 
     until: float
     shard: int
@@ -39,16 +43,18 @@ class Awaited(NamedTuple):
 
 
 class Broadcast:
-    """The factors that one worker has: its own, and those of the others."""
+    """A worker's side of factor broadcast, which stores its own and its peers' factors and applies them."""
 
     def __init__(self, worker: Engine) -> None:
         self._worker = worker
         self._peers: set[int] = set()  # ranks of the other live workers
         self._frames: dict[int, dict[Key, Frame]] = {}  # by clock
-        self._awaited: list[Awaited] = []
-        self._travel_s = 0.0  # that the factors of all others need
+        self._deferred: list[Awaited] = []
+        self._transfer_s = 0.0  # estimated time to receive the factors of all peers
         counter = worker.metrics.counter
-        self._sent, self._received = (counter("factor_bytes", direction=way) for way in ("sent", "received"))
+        self._sent, self._received = (
+            counter("factor_bytes", direction=direction) for direction in ("sent", "received")
+        )
         worker.features.enable(
             Feature(
                 from_controller={Partner: self._on_peer_started, PartnerOver: self._on_peer_ended},
@@ -77,7 +83,7 @@ class Broadcast:
             self._receive(body, buffers)
         except FrameError as error:
             self._worker.reject(sender, error)
-        deferred, self._awaited = self._awaited, []
+        deferred, self._deferred = self._deferred, []
         for reply in deferred:
             self._deliver_ready(reply.shard, reply.body, reply.buffers)
 
@@ -91,28 +97,28 @@ class Broadcast:
     # ---- factors ----------------------------------------------------------------------------------------------------
 
     def share(self, entry: PushEntry) -> None:
-        """Sends what of this push is for all workers to the others that are there."""
+        """Send the frames of a push that are tagged for broadcast to all other live workers."""
         worker, packed = self._worker, self._worker.arrays.frames.get(entry.id, {})
-        ids = [i for i, one in packed.items() if one.codec == FACTORS and factors.sent(one.data)]
+        ids = [i for i, frame in packed.items() if frame.codec == FACTORS and factors.sent(frame.data)]
         if not ids:
             return
         frames = [packed[slice_id] for slice_id in ids]
-        shared_K, more = shared_by(frames)
-        who = WorkerId(worker.rank), worker.incarnation
-        body = Factored(*who, entry.clock, ids, [entry.open[i][0] for i in ids], shared_K)
-        self._keep(body, [one.frame for one in frames])
-        self._send(body, [*(one.data for one in frames), *more])
+        shared_K, shared_buffers = shared_by(frames)
+        sender = WorkerId(worker.rank), worker.incarnation
+        body = Factored(*sender, entry.clock, ids, [entry.open[i][0] for i in ids], shared_K)
+        self._store(body, [frame.frame for frame in frames])
+        self._send(body, [*(frame.data for frame in frames), *shared_buffers])
 
     def _send(self, body: Factored, buffers: Sequence[Array]) -> None:
         worker, others = self._worker, sorted(self._peers)
         header, nbytes = wire.encode(worker.job, body), sum([buffer.nbytes for buffer in buffers])
-        self._travel_s = link_s(len(others) * nbytes, worker.link or Machine.link_bytes_per_s)
+        self._transfer_s = link_s(len(others) * nbytes, worker.link or Machine.link_bytes_per_s)
         for rank in others:
             self._sent.n += nbytes
             worker.outbox.hand_over(worker_peer(rank), Message(header, buffers), keep=False)
 
     def _receive(self, body: Factored, buffers: Sequence[Array]) -> None:
-        """Takes copies. Raises: FrameError for what cannot be factors of these slices."""
+        """Validate and copy a peer's factors. Raise FrameError if they do not match their slices."""
         slices, count = self._worker.keyspace.slices, len(body.slice_E)
         self._received.n += sum([buffer.nbytes for buffer in buffers])
         if abs(body.clock - self._worker.session.clock) > NEAR or max(body.slice_E, default=0) >= len(slices):
@@ -124,46 +130,46 @@ class Broadcast:
         frames = [Frame(FACTORS, copies[i], copies[count + number - 1]) for i, number in enumerate(body.shared_K)]
         for slice_id, frame in zip(body.slice_E, frames, strict=True):
             self._worker.arrays.codecs.check_push(slices[slice_id], frame)
-        self._keep(body, frames)
+        self._store(body, frames)
 
-    def _keep(self, body: Factored, frames: Sequence[Frame]) -> None:
+    def _store(self, body: Factored, frames: Sequence[Frame]) -> None:
         for clock in [clock for clock in self._frames if clock < self._worker.session.clock - NEAR]:
             del self._frames[clock]
-        of_clock = self._frames.setdefault(int(body.clock), {})
+        clock_frames = self._frames.setdefault(int(body.clock), {})
         for slice_id, seq, frame in zip(body.slice_E, body.seq_E, frames, strict=True):
-            of_clock[slice_id, int(body.worker), factors.sent(frame.data), seq] = frame
+            clock_frames[slice_id, int(body.worker), factors.sent(frame.data), seq] = frame
 
-    def _found(self, slice_id: int, summands: Sequence[factor_step.Summand]) -> list[Frame]:
-        """The frames of these pushes, as far as they are here."""
-        keys = [(slice_id, one.worker, one.sent, one.seq) for one in summands]
-        return [of_clock[key] for key in keys for of_clock in self._frames.values() if key in of_clock]
+    def _find_frames(self, slice_id: int, summands: Sequence[factor_step.Summand]) -> list[Frame]:
+        """Return the frames that are available locally for the listed pushes."""
+        keys = [(slice_id, summand.worker, summand.sent, summand.seq) for summand in summands]
+        return [clock_frames[key] for key in keys for clock_frames in self._frames.values() if key in clock_frames]
 
     # ---- values -----------------------------------------------------------------------------------------------------
 
     def ready(self, shard: int, body: Values, buffers: Sequence[Array], now: float) -> tuple[Values, Sequence[Array]]:
-        """What of an answer can be had now. The rest waits until its factors are here, as long as some still come."""
-        late = {place for place, codec in enumerate(body.codec_K) if codec == FACTORS}
-        late -= {place for place in late if self._has_all(body.slice_E[place], buffers[place])}
-        if not late:
+        """Return the part of a pull reply that can be applied now, and defer the slices whose factors are missing."""
+        incomplete = {index for index, codec in enumerate(body.codec_K) if codec == FACTORS}
+        incomplete -= {index for index in incomplete if self._has_all(body.slice_E[index], buffers[index])}
+        if not incomplete:
             return body, buffers
-        rest, of_rest = _part(body, buffers, sorted(late))
-        until = now + self._worker.config.resend_s + self._travel_s
-        self._awaited.append(Awaited(until, shard, rest, [buffer.copy() for buffer in of_rest]))
-        return _part(body, buffers, [place for place in range(len(buffers)) if place not in late])
+        rest, rest_buffers = _select_entries(body, buffers, sorted(incomplete))
+        until = now + self._worker.config.resend_s + self._transfer_s
+        self._deferred.append(Awaited(until, shard, rest, [buffer.copy() for buffer in rest_buffers]))
+        return _select_entries(body, buffers, [index for index in range(len(buffers)) if index not in incomplete])
 
     def _has_all(self, slice_id: int, frame: Array) -> bool:
         summands = factor_step.decode(frame).summands
-        return len(self._found(slice_id, summands)) == len(summands)
+        return len(self._find_frames(slice_id, summands)) == len(summands)
 
     def step(self, slice_id: int, frame: Array) -> Float:
-        """This worker's view of a slice after one more commit, which it makes as the server did."""
+        """Reproduce the server's commit from a step descriptor, and return the slice's updated view."""
         worker, (summands, total, step, spec) = self._worker, factor_step.decode(frame)
         arrays, item = worker.arrays, worker.keyspace.slices[slice_id]
         view_N, grad = arrays.view[slice_id], arrays.pool.take(item.dtype, item.size)
-        weights = [one.weight for one in summands]
-        arrays.codecs.mean(item, self._found(slice_id, summands), weights, total, grad.array)
-        if (most := worker.config.clip_value) is not None:
-            np.clip(grad.array, -most, most, out=grad.array)
+        weights = [summand.weight for summand in summands]
+        arrays.codecs.mean(item, self._find_frames(slice_id, summands), weights, total, grad.array)
+        if (limit := worker.config.clip_value) is not None:
+            np.clip(grad.array, -limit, limit, out=grad.array)
         rule = Rule(spec, step.lr).optimizer if spec else worker.rule
         rule.update(view_N, grad.array, arrays.own_state.get(slice_id, ()), view_N, step)
         grad.release()
@@ -172,19 +178,19 @@ class Broadcast:
     # ---- time -------------------------------------------------------------------------------------------------------
 
     def next_timer(self) -> float:
-        """When `on_timer` has something to do; infinity: when something comes."""
-        return min([one.until for one in self._awaited]) if self._awaited else float("inf")
+        """Return when the first deferred reply expires, or infinity if there is none."""
+        return min([reply.until for reply in self._deferred]) if self._deferred else float("inf")
 
     def on_timer(self, now: float) -> None:
-        """Asks for the values whose factors do not come."""
-        for one in [one for one in self._awaited if one.until <= now]:
-            self._awaited.remove(one)
-            self._worker.session.ask_whole(one.shard, one.body, now)
+        """Request the full values for deferred replies whose factors did not arrive in time."""
+        for reply in [reply for reply in self._deferred if reply.until <= now]:
+            self._deferred.remove(reply)
+            self._worker.session.ask_whole(reply.shard, reply.body, now)
 
 
-def _part(body: Values, buffers: Sequence[Array], places: list[int]) -> tuple[Values, list[Array]]:
-    """The answer for the slices at these places alone."""
+def _select_entries(body: Values, buffers: Sequence[Array], indices: list[int]) -> tuple[Values, list[Array]]:
+    """Return a pull reply and its buffers restricted to the entries at `indices`."""
     columns = body.slice_E, body.version_E, body.min_clock_E, body.codec_K, body.mark_K
-    slice_E, version_E, min_clock_E, codec_K, mark_K = ([column[place] for place in places] for column in columns)
-    part = Values(body.id, slice_E, version_E, min_clock_E, body.lr, body.rate, codec_K, mark_K)
-    return part, [buffers[place] for place in places]
+    slice_E, version_E, min_clock_E, codec_K, mark_K = ([column[index] for index in indices] for column in columns)
+    subset = Values(body.id, slice_E, version_E, min_clock_E, body.lr, body.rate, codec_K, mark_K)
+    return subset, [buffers[index] for index in indices]

@@ -1,4 +1,4 @@
-"""The first word of a worker: it asks the controller for its rank, its incarnation and the options of the run."""
+"""Worker enrollment: obtain a rank, an incarnation number and the run configuration from the controller."""
 
 from __future__ import annotations
 
@@ -9,24 +9,27 @@ from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, WorkerId
 from ps.worker.io.driver import Port
 
-RETRY_S = 0.01  # while the controller reads slowly
+RETRY_S = 0.01  # interval between send attempts under backpressure
 
 
-def enroll(port: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float) -> Enrolled:
-    """The answer. rank: a wish; -1: any.
+def enroll(driver: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float) -> Enrolled:
+    """Enroll with the controller, requesting `rank` or any rank if it is -1, and return the reply.
 
-    Raises: DeadlineError; StoppedError; ConfigError where the controller refuses.
+    Raises:
+        DeadlineError: The controller did not reply within `timeout_s`.
+        StoppedError: The job has already stopped.
+        ConfigError: The controller rejected this worker.
     """
-    nonce, until = int(port.now() * 1e9), port.now() + timeout_s
-    outbox.post(CONTROLLER, Enroll(WorkerId(rank), False, nonce, port.place))
+    nonce, until = int(driver.now() * 1e9), driver.now() + timeout_s
+    outbox.post(CONTROLLER, Enroll(WorkerId(rank), False, nonce, driver.place))
     outbox.flush()
-    while port.now() < until:
+    while driver.now() < until:
         outbox.retry()
-        item = port.recv(min(until, port.now() + RETRY_S) if outbox else until)
+        item = driver.recv(min(until, driver.now() + RETRY_S) if outbox else until)
         if item is None:
             continue
         sender, message = item
-        if sender != CONTROLLER:  # a server's word to an earlier incarnation
+        if sender != CONTROLLER:  # a server's reply to an earlier incarnation
             message.release()
             continue
         try:

@@ -1,8 +1,8 @@
-"""Arrays that the workers of one replica send each other: what is under way, what has come, what is needed again.
+"""Reliable point-to-point transfer of arrays between the stages of a pipeline.
 
-An array is known by its box, its sender's clock, and its place among those of that clock. So a worker that was started
-again may do its clock again: what it sends a second time counts once, and what it was sent for that clock the others
-have kept until the servers know that it is through with it.
+A message is identified by its mailbox, the sender's clock and its index within that clock. A restarted worker can
+therefore repeat a clock: receivers discard its duplicates, and senders retain their messages until the servers have
+acknowledged the receiver's tick for that clock.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from ps.worker.io.features import Feature
 
 log = logging.getLogger("ps")
 
-PROMPT_BYTES = 64 << 10  # from this size on an array is not sent again for want of a word: it leaves at once
-MAIL_BYTES_MAX = 1 << 30  # sent to one worker, whose script has not received them; a single array may be larger
+PROMPT_BYTES = 64 << 10  # arrays of at least this size are acknowledged immediately, to avoid retransmission
+MAIL_BYTES_MAX = 1 << 30  # limit on unconsumed bytes per receiver; a single array may exceed it
 FLOATS = "float16", "bfloat16", "float32", "float64", "complex64", "complex128"
 DTYPES = frozenset({"bool", *FLOATS, *(f"{kind}{bits}" for kind in ("int", "uint") for bits in (8, 16, 32, 64))})
-Key: TypeAlias = tuple[str, int, int]  # box, clock, place
+Key: TypeAlias = tuple[str, int, int]  # (mailbox, clock, index)
 
 
 @dataclass(eq=False, slots=True)
 class Letter:
-    """One array that this worker has sent."""
+    """A sent p2p message that is retained for retransmission."""
 
     body: Mail
     data: Buffer
@@ -45,24 +45,24 @@ class Letter:
 
 
 class Mailboxes:
-    """Those of one worker."""
+    """A worker's incoming and outgoing p2p messages, with acknowledgment and retransmission."""
 
     def __init__(self, worker: Engine) -> None:
         self._worker, self._clock = worker, worker.session.clock
-        self._keeps = worker.config.keep_versions  # who is lost comes back, and does its clock again
+        self._retains = worker.config.keep_versions  # failed workers restart and repeat their clock
         self.partners: dict[int, int] = {}  # rank -> incarnation
-        self.over: dict[int, PartnerOver] = {}  # by rank: who sends nothing more, and why
-        self.is_broken = False  # a part of the replica was lost for good
+        self.over: dict[int, PartnerOver] = {}  # peers that have ended, by rank
+        self.is_broken = False  # a stage of this pipeline has failed permanently
         self.sender_of: dict[str, int] = {}  # box -> rank
-        self.waiting_bytes: Counter[int] = Counter()  # rank -> sent there, and not received by its script
+        self.waiting_bytes: Counter[int] = Counter()  # rank -> bytes sent that its script has not consumed
         self._sent: dict[int, dict[Key, Letter]] = {}  # by rank
-        self._came: dict[Key, Array] = {}
-        self._unconfirmed: set[Key] = set()  # of those that came
-        self._put: Counter[tuple[int, str]] = Counter()  # of this clock, by receiver and box
-        self._taken: Counter[str] = Counter()  # of this clock, by box
-        self._taken_before: Counter[str] | None = None  # of the last clock; None: there was none
+        self._inbox: dict[Key, Array] = {}
+        self._unacked: set[Key] = set()  # received but not yet acknowledged
+        self._send_counts: Counter[tuple[int, str]] = Counter()  # messages sent in this clock, by (receiver, mailbox)
+        self._consumed: Counter[str] = Counter()  # messages consumed in this clock, by mailbox
+        self._consumed_before: Counter[str] | None = None  # the same for the previous clock, if there was one
         self._resends = Resends(worker.config.resend_s)
-        self._is_through = False  # it will ask for nothing again
+        self._is_finished = False  # this worker will never need a message again
         worker.features.enable(
             Feature(
                 from_controller={Partner: self._on_peer_started, PartnerOver: self._on_peer_ended},
@@ -75,97 +75,102 @@ class Mailboxes:
     # ---- the script -------------------------------------------------------------------------------------------------
 
     def put(self, to: int, box: str, array: Array) -> None:
-        """Sends a copy of the array to this rank."""
+        """Send a copy of `array` to a mailbox of the worker with rank `to`."""
         worker = self._worker
-        self._follow_clock()
-        place = self._put[to, box]
-        self._put[to, box] += 1
-        who = WorkerId(worker.rank), worker.incarnation
-        body = Mail(*who, box, self._clock, place, array.dtype.name, array.shape)
-        letter = Letter(body, worker.arrays.pool.copy(array.reshape(-1)))
-        self._sent.setdefault(to, {})[box, self._clock, place] = letter
-        self.waiting_bytes[to] += letter.data.array.nbytes
-        if to in self.partners:  # else it leaves when that one is there
-            self._send(to, letter)
+        self._sync_clock()
+        index = self._send_counts[to, box]
+        self._send_counts[to, box] += 1
+        sender = WorkerId(worker.rank), worker.incarnation
+        body = Mail(*sender, box, self._clock, index, array.dtype.name, array.shape)
+        outgoing = Letter(body, worker.arrays.pool.copy(array.reshape(-1)))
+        self._sent.setdefault(to, {})[box, self._clock, index] = outgoing
+        self.waiting_bytes[to] += outgoing.data.array.nbytes
+        if to in self.partners:  # otherwise it is sent when that worker starts
+            self._send(to, outgoing)
 
     def is_here(self, box: str) -> bool:
-        """The next array of this box has come."""
-        self._follow_clock()
-        return (box, self._clock, self._taken[box]) in self._came
+        """Return whether the mailbox's next array has arrived."""
+        self._sync_clock()
+        return (box, self._clock, self._consumed[box]) in self._inbox
 
     @property
     def unread(self) -> list[str]:
-        """Mailboxes with arrays of this clock that the script has not received."""
-        return sorted({box for box, clock, _ in self._came if clock == self._clock})
+        """The mailboxes that hold unconsumed arrays for the current clock."""
+        return sorted({box for box, clock, _ in self._inbox if clock == self._clock})
 
     def is_over(self, box: str) -> bool:
-        """Nothing more comes: its sender is gone, or the replica does not end this clock any more."""
+        """Return whether the mailbox can get no more arrays, because its sender ended or this clock cannot finish."""
         sender, others = self.sender_of.get(box, -1), self._worker.config.parts - 1
         if self.is_broken or sender in self.over or (sender < 0 and len(self.over) == others):
             return True
-        # At a stop some leave at a clock that others have begun: those would wait for each other behind them.
+        # When the job stops, one stage may exit at a clock that others have started. They must not deadlock on it.
         return self._worker.stopped is not None and any(body.clock <= self._clock for body in self.over.values())
 
     def take(self, box: str) -> Array:
-        """It, for good."""
-        key = box, self._clock, self._taken[box]
-        self._taken[box] += 1
-        self._unconfirmed.discard(key)
-        self._answer(self.sender_of[box], key, taken=True)
-        return self._came.pop(key)
+        """Remove and return the mailbox's next array, and acknowledge it as consumed."""
+        key = box, self._clock, self._consumed[box]
+        self._consumed[box] += 1
+        self._unacked.discard(key)
+        self._send_ack(self.sender_of[box], key, taken=True)
+        return self._inbox.pop(key)
 
     @property
     def must_arrive(self) -> bool:
-        """What is sent in a clock is with the others before the servers hear that it is over: once they know, nobody
-        does it again."""
-        if not (self._keeps and self._put):
+        """Whether messages sent in this clock must be acknowledged before the worker ticks.
+
+        Once the servers have the tick, a restarted worker would not send those messages again.
+        """
+        if not (self._retains and self._send_counts):
             return False
-        self._follow_clock()
-        return bool(self._put)
+        self._sync_clock()
+        return bool(self._send_counts)
 
     def owed(self) -> int:
-        """A rank that is still there, and has not got all that was sent to it; -1: none."""
+        """Return the rank of a live peer that has not acknowledged all its messages, or -1 if there is none."""
         sent = (
-            (to, letter) for to, letters in self._sent.items() if to not in self.over for letter in letters.values()
+            (to, outgoing)
+            for to, retained in self._sent.items()
+            if to not in self.over
+            for outgoing in retained.values()
         )
-        return next((to for to, letter in sent if not letter.has_arrived), -1)
+        return next((to for to, outgoing in sent if not outgoing.has_arrived), -1)
 
     def end(self) -> None:
-        """This worker is through: all who have sent it something may forget that."""
-        self._is_through = True
+        """Tell all senders that this worker has finished, so that they can discard the messages retained for it."""
+        self._is_finished = True
         for rank in sorted(set(self.sender_of.values())):
-            self._answer(rank, ("", self._clock, 0), taken=False)
+            self._send_ack(rank, ("", self._clock, 0), taken=False)
 
     def needed_by(self) -> int:
-        """A rank that would need mail of this worker again if it was started anew; -1: none."""
-        return next((to for to, sent in self._sent.items() if self._keeps and sent and to not in self.over), -1)
+        """Return the rank of a peer that would need retained messages if it restarted, or -1 if there is none."""
+        return next((to for to, sent in self._sent.items() if self._retains and sent and to not in self.over), -1)
 
     def remind(self, rank: int) -> None:
-        """It is to say how far it is: the answer to any array does."""
-        self._send(rank, min(self._sent[rank].values(), key=lambda letter: letter.data.array.nbytes))
+        """Resend the smallest retained message to a peer, whose acknowledgment reports its progress."""
+        self._send(rank, min(self._sent[rank].values(), key=lambda outgoing: outgoing.data.array.nbytes))
 
-    def ask(self, by: int) -> None:
-        """The controller is to say where this one stands; -1: the part that is furthest behind."""
+    def ask(self, blocked_on: int) -> None:
+        """Ask the controller for the status of rank `blocked_on`, or of the slowest stage if it is -1."""
         worker = self._worker
-        worker.post(CONTROLLER, Missed(WorkerId(worker.rank), worker.incarnation, WorkerId(by)))
+        worker.post(CONTROLLER, Missed(WorkerId(worker.rank), worker.incarnation, WorkerId(blocked_on)))
 
-    def _follow_clock(self) -> None:
-        """What belongs to a clock that has ended is of no use any more."""
+    def _sync_clock(self) -> None:
+        """Advance to the session's clock, and discard unconsumed messages of earlier clocks."""
         if (clock := self._worker.session.clock) == self._clock:
             return
-        self._taken_before = self._taken if self._worker.has_ticked and clock == self._clock + 1 else None
-        self._clock, self._put, self._taken = clock, Counter(), Counter()
-        for key in [key for key in self._came if key[1] < clock]:
-            if self._worker.has_ticked:  # else an earlier incarnation had it
-                self._waste(*key)
-            del self._came[key]
-            self._unconfirmed.discard(key)
-            self._answer(self.sender_of[key[0]], key, taken=True)  # else it is kept there for ever
+        self._consumed_before = self._consumed if self._worker.has_ticked and clock == self._clock + 1 else None
+        self._clock, self._send_counts, self._consumed = clock, Counter(), Counter()
+        for key in [key for key in self._inbox if key[1] < clock]:
+            if self._worker.has_ticked:  # otherwise an earlier incarnation consumed it
+                self._warn_unconsumed(*key)
+            del self._inbox[key]
+            self._unacked.discard(key)
+            self._send_ack(self.sender_of[key[0]], key, taken=True)  # let the sender release it
 
-    def _waste(self, box: str, clock: int, place: int) -> None:
+    def _warn_unconsumed(self, box: str, clock: int, index: int) -> None:
         log.warning(
             "worker %d: mailbox %r: expected all arrays of clock %d to be received before its tick, got number %d "
-            "left; it is gone", self._worker.rank, box, clock, place,
+            "left; it is gone", self._worker.rank, box, clock, index,
         )  # fmt: skip
 
     # ---- the other workers ------------------------------------------------------------------------------------------
@@ -175,27 +180,30 @@ class Mailboxes:
         rank = int(body.worker)
         self._worker.port.is_reached(rank, body.place)
         self.over.pop(rank, None)
-        self._know(rank, body.incarnation)
+        self._update_incarnation(rank, body.incarnation)
 
     def _on_peer_ended(self, sender: PeerId, body: PartnerOver, buffers: Sequence[Array]) -> None:
         self.over[int(body.worker)] = body
         self.is_broken |= body.lost
         self._worker.leaves |= body.lost
 
-    def _know(self, rank: int, incarnation: int) -> bool:
-        """False: it speaks of an incarnation that is over."""
+    def _update_incarnation(self, rank: int, incarnation: int) -> bool:
+        """Record a peer's incarnation, and resend its messages if it is new.
+
+        Return False for an outdated incarnation.
+        """
         known = self.partners.get(rank, 0)
         if incarnation > known:
             self.partners[rank] = incarnation
-            for letter in self._sent.get(rank, {}).values():
-                if letter.is_taken:
-                    self.waiting_bytes[rank] += letter.data.array.nbytes
-                letter.has_arrived = letter.is_taken = False
-                self._send(rank, letter)
+            for outgoing in self._sent.get(rank, {}).values():
+                if outgoing.is_taken:
+                    self.waiting_bytes[rank] += outgoing.data.array.nbytes
+                outgoing.has_arrived = outgoing.is_taken = False
+                self._send(rank, outgoing)
         return incarnation >= known
 
     def _on_message(self, sender: PeerId, body: Mail | MailHad, buffers: Sequence[Array]) -> None:
-        if not self._know(int(body.worker), body.incarnation):
+        if not self._update_incarnation(int(body.worker), body.incarnation):
             return
         if isinstance(body, Mail):
             try:
@@ -203,102 +211,109 @@ class Mailboxes:
             except FrameError as error:
                 self._worker.reject(sender, error)
         else:
-            self._had(body)
+            self._on_ack(body)
 
-    def _receive(self, mail: Mail, buffers: Sequence[Array]) -> None:
-        self._follow_clock()
-        rank, key = int(mail.worker), (mail.box, int(mail.clock), mail.place)
-        known = self.sender_of.setdefault(mail.box, rank)
+    def _receive(self, message: Mail, buffers: Sequence[Array]) -> None:
+        self._sync_clock()
+        rank, key = int(message.worker), (message.box, int(message.clock), message.place)
+        known = self.sender_of.setdefault(message.box, rank)
         if known != rank:
             raise FrameError(
-                f"mailbox {mail.box!r}: expected arrays of worker {known}, as before, got one of worker {rank}; give "
-                "each sender a name of its own"
+                f"mailbox {message.box!r}: Workers {known} and {rank} both send to this mailbox. "
+                "Use a separate mailbox name for each sender."
             )
-        taken = mail.clock < self._clock or (mail.clock == self._clock and mail.place < self._taken[mail.box])
-        if not taken and key not in self._came:
-            self._came[key] = _array_of(mail, buffers)
-        before = self._taken_before
-        if mail.clock == self._clock - 1 and before is not None and mail.place >= before[mail.box]:
-            self._waste(*key)
-            before[mail.box] = mail.place + 1
+        taken = message.clock < self._clock or (
+            message.clock == self._clock and message.place < self._consumed[message.box]
+        )
+        if not taken and key not in self._inbox:
+            self._inbox[key] = _decode_array(message, buffers)
+        before = self._consumed_before
+        if message.clock == self._clock - 1 and before is not None and message.place >= before[message.box]:
+            self._warn_unconsumed(*key)
+            before[message.box] = message.place + 1
         if taken:
-            self._answer(rank, key, taken)
+            self._send_ack(rank, key, taken)
         else:
-            self._unconfirmed.add(key)
+            self._unacked.add(key)
 
     def _send_acks(self) -> None:
-        """Says what has arrived. The script may take it at once: that is one message less."""
-        if self._unconfirmed:
-            unconfirmed, self._unconfirmed = self._unconfirmed, set()
-            for key in sorted(unconfirmed):
-                self._answer(self.sender_of[key[0]], key, taken=False)
+        """Acknowledge unconsumed arrivals.
 
-    def _answer(self, rank: int, key: Key, taken: bool) -> None:
+        Deferring this until the loop blocks saves a message if the script consumes them first.
+        """
+        if self._unacked:
+            unacked, self._unacked = self._unacked, set()
+            for key in sorted(unacked):
+                self._send_ack(self.sender_of[key[0]], key, taken=False)
+
+    def _send_ack(self, rank: int, key: Key, taken: bool) -> None:
         worker = self._worker
-        who = WorkerId(worker.rank), worker.incarnation
-        box, clock, place = key
-        over = Clock(worker.session.closed + self._is_through)
-        worker.outbox.post(worker_peer(rank), MailHad(*who, box, Clock(clock), place, taken, over))
+        sender = WorkerId(worker.rank), worker.incarnation
+        box, clock, index = key
+        closed_clock = Clock(worker.session.closed + self._is_finished)
+        worker.outbox.post(worker_peer(rank), MailHad(*sender, box, Clock(clock), index, taken, closed_clock))
 
-    def _had(self, had: MailHad) -> None:
-        rank, key = int(had.worker), (had.box, int(had.clock), had.place)
+    def _on_ack(self, ack: MailHad) -> None:
+        rank, key = int(ack.worker), (ack.box, int(ack.clock), ack.place)
         sent = self._sent.get(rank, {})
-        if (letter := sent.get(key)) is not None:
-            letter.has_arrived = True
-            self._resends.answered(("mail", rank, id(letter)))
-            if had.taken:
-                self._is_taken(rank, letter)
-        for key, letter in list(sent.items()):
-            is_over = letter.has_arrived and key[1] < had.over
-            if is_over:  # the answer that said so may be lost
-                self._is_taken(rank, letter)
-            if is_over or (letter.is_taken and not self._keeps):
+        if (outgoing := sent.get(key)) is not None:
+            outgoing.has_arrived = True
+            self._resends.answered(("mail", rank, id(outgoing)))
+            if ack.taken:
+                self._mark_consumed(rank, outgoing)
+        for key, outgoing in list(sent.items()):
+            is_over = outgoing.has_arrived and key[1] < ack.over
+            if is_over:  # the acknowledgment of its consumption may have been lost
+                self._mark_consumed(rank, outgoing)
+            if is_over or (outgoing.is_taken and not self._retains):
                 sent.pop(key).data.release()
 
-    def _is_taken(self, rank: int, letter: Letter) -> None:
-        if not letter.is_taken:
-            letter.is_taken = True
-            self.waiting_bytes[rank] -= letter.data.array.nbytes
+    def _mark_consumed(self, rank: int, outgoing: Letter) -> None:
+        if not outgoing.is_taken:
+            outgoing.is_taken = True
+            self.waiting_bytes[rank] -= outgoing.data.array.nbytes
 
-    def _send(self, to: int, letter: Letter) -> None:
+    def _send(self, to: int, outgoing: Letter) -> None:
         worker, pool = self._worker, self._worker.arrays.pool
-        self._resends.sent(("mail", to, id(letter)), worker.port.now())
-        under_way, key = self._resends.sending, (id(letter), to)
-        under_way.begin(key)
-        data = letter.data.hold()
+        self._resends.sent(("mail", to, id(outgoing)), worker.port.now())
+        in_transport, key = self._resends.sending, (id(outgoing), to)
+        in_transport.begin(key)
+        data = outgoing.data.hold()
         buffers = [data.array] if data.array.size else []
         worker.outbox.send(
-            worker_peer(to), letter.body, buffers, lambda: pool.release((data,)), lambda: under_way.end(key)
+            worker_peer(to), outgoing.body, buffers, lambda: pool.release((data,)), lambda: in_transport.end(key)
         )
 
     # ---- time -------------------------------------------------------------------------------------------------------
 
     def next_timer(self) -> float:
-        """When `on_timer` has something to do; infinity when nothing is unanswered."""
+        """Return when `on_timer` must run next, or infinity if every message is acknowledged."""
         return self._resends.earliest
 
     def on_timer(self, now: float) -> None:
-        """Sends again what has been unanswered for too long."""
-        open_ = {id(letter): (to, letter) for to, sent in self._sent.items() for letter in sent.values()}
-        due = self._resends.take_due(now, lambda key: key[-1] in open_ and not open_[key[-1]][1].has_arrived)
+        """Retransmit the p2p messages whose timers have expired."""
+        by_id = {id(outgoing): (to, outgoing) for to, sent in self._sent.items() for outgoing in sent.values()}
+        due = self._resends.take_due(now, lambda key: key[-1] in by_id and not by_id[key[-1]][1].has_arrived)
         for key in due:
-            to, letter = open_[key[-1]]
+            to, outgoing = by_id[key[-1]]
             if to in self.over:
                 self._resends.answered(key)
             else:
-                self._send(to, letter)
+                self._send(to, outgoing)
 
 
-def _array_of(mail: Mail, buffers: Sequence[Array]) -> Array:
-    """A copy of what came. Raises: FrameError."""
-    what = f"mailbox {mail.box!r}: worker {mail.worker}"
-    if mail.dtype not in DTYPES:
-        raise FrameError(f"{what}: dtype: expected one of {', '.join(sorted(DTYPES))}, got {mail.dtype!r}")
-    dtype, size = numpy_dtype(mail.dtype), math.prod(mail.shape)
+def _decode_array(message: Mail, buffers: Sequence[Array]) -> Array:
+    """Copy the array out of a p2p message. Raise FrameError if its dtype or size is invalid."""
+    source = f"mailbox {message.box!r}: worker {message.worker}"
+    if message.dtype not in DTYPES:
+        raise FrameError(f"{source}: dtype: expected one of {', '.join(sorted(DTYPES))}, got {message.dtype!r}")
+    dtype, size = numpy_dtype(message.dtype), math.prod(message.shape)
     nbytes = sum(buffer.nbytes for buffer in buffers)
     if len(buffers) > 1 or nbytes != size * dtype.itemsize:
-        raise FrameError(f"{what}: expected {size * dtype.itemsize} bytes of {mail.shape} {mail.dtype}, got {nbytes}")
+        raise FrameError(
+            f"{source}: expected {size * dtype.itemsize} bytes of {message.shape} {message.dtype}, got {nbytes}"
+        )
     if not size:
-        return np.empty(mail.shape, dtype)
-    made: Array = buffers[0].reshape(-1).view(np.uint8).copy().view(dtype).reshape(mail.shape)
-    return made
+        return np.empty(message.shape, dtype)
+    array: Array = buffers[0].reshape(-1).view(np.uint8).copy().view(dtype).reshape(message.shape)
+    return array

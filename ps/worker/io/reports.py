@@ -1,4 +1,4 @@
-"""What the controller hears of a worker: progress, logged values, or at least that it lives."""
+"""Periodic worker reports to the controller: progress, logged metrics and heartbeats."""
 
 from __future__ import annotations
 
@@ -10,41 +10,44 @@ from ps.messages import LOG_VALUES_MAX, Log, Progress
 from ps.types import CONTROLLER, Clock, WorkerId
 from ps.worker.io.context import Shared
 
-LEASE_BEATS = 4  # signs of life per lease, while waiting
-REPORT_S = 0.1  # the controller hears of progress, of logged values, and of what is done of a lease, so often
-MEASURED_S = 2.0  # and so often of what this worker has measured, unless it is said otherwise
+LEASE_BEATS = 4  # heartbeats per lease period while the worker is blocked
+REPORT_S = 0.1  # minimum interval between reports of progress, logged metrics and completed examples
+MEASURED_S = 2.0  # default interval between uploads of performance metrics
 
 log = logging.getLogger("ps")
 
 
 class Reports:
-    """Reports of one worker, at most every REPORT_S."""
+    """A rate limiter that batches a worker's reports to the controller, sending at most one every REPORT_S."""
 
     def __init__(self, worker: Shared) -> None:
         self._worker = worker
         self.measured_s = MEASURED_S
-        self._logs: list[tuple[float, Log]] = []  # not yet reported, and when it was logged
-        self._reported = Clock(0)  # what the controller knows
-        self._report_at = 0.0  # not before
-        self._measured_at = 0.0  # not before
-        self._beat_s = worker.config.lease_s / LEASE_BEATS
-        self._beat_at = worker.port.now() + self._beat_s
-        self._refused: set[str] = set()  # names that were said to be too long
+        self._logs: list[tuple[float, Log]] = []  # (time logged, message), not yet sent
+        self._reported = Clock(0)  # last clock sent to the controller
+        self._report_at = 0.0  # earliest time of the next report
+        self._metrics_at = 0.0  # earliest time of the next metrics upload
+        self._heartbeat_s = worker.config.lease_s / LEASE_BEATS
+        self._heartbeat_at = worker.port.now() + self._heartbeat_s
+        self._warned_names: set[str] = set()  # overlong metric names that have already caused a warning
 
     def log(self, names: tuple[str, ...], values: tuple[float, ...]) -> None:
-        """Takes note of what the script logs; it travels with the next report. Too long a name is said once."""
+        """Queue the script's metrics for the next report.
+
+        A metric with an overlong name is dropped with one warning.
+        """
         worker, now = self._worker, self._worker.port.now()
-        fits = [pair for pair in zip(names, values, strict=True) if self._fits(pair[0])]
-        for start in range(0, len(fits), LOG_VALUES_MAX):
-            part_names, part_values = zip(*fits[start : start + LOG_VALUES_MAX], strict=True)
-            about = (WorkerId(worker.rank), worker.incarnation, worker.session.clock, 0.0)
-            self._logs.append((now, Log(*about, part_names, part_values)))
+        valid = [pair for pair in zip(names, values, strict=True) if self._check_name(pair[0])]
+        for start in range(0, len(valid), LOG_VALUES_MAX):
+            chunk_names, chunk_values = zip(*valid[start : start + LOG_VALUES_MAX], strict=True)
+            header = (WorkerId(worker.rank), worker.incarnation, worker.session.clock, 0.0)
+            self._logs.append((now, Log(*header, chunk_names, chunk_values)))
         self.report(now)
 
-    def _fits(self, name: str) -> bool:
+    def _check_name(self, name: str) -> bool:
         length = len(name.encode(errors="replace"))
-        if length > NAME_BYTES_MAX and name not in self._refused:
-            self._refused.add(name)
+        if length > NAME_BYTES_MAX and name not in self._warned_names:
+            self._warned_names.add(name)
             log.warning(
                 "log: expected names of at most %d bytes, got %r... of %d; its values are left out",
                 NAME_BYTES_MAX, name[:40], length,
@@ -52,28 +55,33 @@ class Reports:
         return length <= NAME_BYTES_MAX
 
     def report(self, now: float, at_once: bool = False) -> float:
-        """Tells the controller what is new, when it is time. Without news it hears a sign of life: who waits for others
-        is not lost, its lease runs on. Returns when the next report is due."""
-        due = self._next()
+        """Send a report to the controller if one is due, and return the time of the next one.
+
+        With nothing new, the report serves as a heartbeat, so that a blocked worker keeps its lease.
+        """
+        due = self._next_due()
         if now < due and not at_once:
             return due
         worker = self._worker
-        self._report_at, self._beat_at = now + REPORT_S, now + self._beat_s
+        self._report_at, self._heartbeat_at = now + REPORT_S, now + self._heartbeat_s
         self._reported = worker.session.clock
-        for at, log in self._logs:
-            worker.post(CONTROLLER, replace(log, ago=now - at))
+        for logged_at, log in self._logs:
+            worker.post(CONTROLLER, replace(log, ago=now - logged_at))
         self._logs.clear()
         worker.post(CONTROLLER, Progress(WorkerId(worker.rank), worker.incarnation, self._reported))
-        if at_once or now >= self._measured_at:
-            self._measured_at = now + self.measured_s
+        if at_once or now >= self._metrics_at:
+            self._metrics_at = now + self.measured_s
             worker.metrics.gauge("lr", worker.session.lr)
             worker.port.measured(worker.metrics)
-        return self._next()
+        return self._next_due()
 
-    def _next(self) -> float:
-        """When the next report is due: at once after the first clock, from which the seconds of a run count."""
+    def _next_due(self) -> float:
+        """Return when the next report is due.
+
+        The first tick is reported immediately, because it starts the run's timer.
+        """
         clock = self._worker.session.clock
         if clock > self._reported == 0:
             return 0.0
-        news = bool(self._logs) or clock > self._reported
-        return min(self._beat_at, self._report_at) if news else self._beat_at
+        has_updates = bool(self._logs) or clock > self._reported
+        return min(self._heartbeat_at, self._report_at) if has_updates else self._heartbeat_at

@@ -1,4 +1,4 @@
-"""For whom a worker waits, in words: what every deadline says when it runs out."""
+"""Descriptions of what a blocked worker is waiting for, used in timeout errors, warnings and deadlock reports."""
 
 from __future__ import annotations
 
@@ -11,100 +11,102 @@ from ps.worker.io.context import Shared
 
 
 class Missing:
-    """Names worker, server, slice and clock, and the last sign of life."""
+    """A formatter that describes a stalled call by worker, server, slice, clock and time since the last contact."""
 
     def __init__(self, worker: Shared) -> None:
         self.worker = worker
-        self._whom: int = NOBODY
+        self._blocker: int = NOBODY
         self.in_receive = False  # the last diagnosed wait is a `client.receive`
 
-    def told(self, missing: Callable[[], str]) -> tuple[str, int]:
-        """Why a wait goes on, in words, and the worker that it is for; -1: who is missing is silent, or not known."""
-        self._whom, self.in_receive = NOBODY, False
-        return missing(), self._whom
+    def told(self, describe: Callable[[], str]) -> tuple[str, int]:
+        """Call `describe`, and return its text and the blocking worker's rank (-1 if unknown or unresponsive)."""
+        self._blocker, self.in_receive = NOBODY, False
+        return describe(), self._blocker
 
-    def described(self, note: Waiting | Withheld) -> str:
-        """Whom a wait is for, in words."""
-        if note.silent_s < 0:
-            return f"worker {note.worker}, at clock {note.clock}, which has never joined"
-        self._whom = int(note.worker)
-        return f"worker {note.worker}, at clock {note.clock}, last heard {note.silent_s:.1f} s ago"
+    def described(self, status: Waiting | Withheld) -> str:
+        """Describe the blocking worker in a status reply, and record its rank for `diagnose`."""
+        if status.silent_s < 0:
+            return f"worker {status.worker}, at clock {status.clock}, which has never joined"
+        self._blocker = int(status.worker)
+        return f"worker {status.worker}, at clock {status.clock}, last heard {status.silent_s:.1f} s ago"
 
     def silent_shards(self) -> str:
-        """Servers that have not answered Join or Init."""
+        """Describe the servers that have not answered Join or Init."""
         silent = [
             s
             for s in range(self.worker.config.servers)
             if s not in self.worker.session.welcomed or s in self.worker.session._inits
         ]
-        return f"no answer from {', '.join(f'server {s}{self._last_heard(s)}' for s in silent)}"
+        return f"no answer from {', '.join(f'server {s}{self._last_seen(s)}' for s in silent)}"
 
-    def _last_heard(self, shard: int) -> str:
-        heard = self.worker.session.heard.get(shard)
-        return " (never heard)" if heard is None else f" (last heard {self.worker.port.now() - heard:.1f} s ago)"
+    def _last_seen(self, shard: int) -> str:
+        seen_at = self.worker.session.heard.get(shard)
+        return " (never heard)" if seen_at is None else f" (last heard {self.worker.port.now() - seen_at:.1f} s ago)"
 
     def of_pull(self, entry: PullEntry) -> str:
-        """Which servers have not answered, and for whom they wait."""
-        parts = []
+        """Describe the servers that have not answered a pull, and what each is waiting for."""
+        descriptions = []
         for shard, (ids, _) in entry.missing.items():
             name = self.worker.keyspace.describe(ids[0])
-            note = entry.note
-            if note is None or note.slice not in ids:
-                who = f"has not answered{self._last_heard(shard)}"
-            elif note.worker >= 0:
-                who = f"waits for {self.described(note)}"
-                if note.worker == self.worker.rank:
+            status = entry.note
+            if status is None or status.slice not in ids:
+                state = f"has not answered{self._last_seen(shard)}"
+            elif status.worker >= 0:
+                state = f"waits for {self.described(status)}"
+                if status.worker == self.worker.rank:
                     model = self.worker.config.consistency
-                    who += f": this one; its push is not in yet, or the gate of {model} is closed for all"
+                    state += f": this one; its push is not in yet, or the gate of {model} is closed for all"
             else:
-                who = "has no initial values yet; the lowest live rank must call register"
-            parts.append(f"pull of {name} at clock {entry.clock}: server {shard} {who}")
-        return "; ".join(parts)
+                state = "has no initial values yet; the lowest live rank must call register"
+            descriptions.append(f"pull of {name} at clock {entry.clock}: server {shard} {state}")
+        return "; ".join(descriptions)
 
     def at_barrier(self, barrier: int) -> str:
-        """Which worker has not reached a barrier, in words, as the controller last said."""
+        """Describe the worker that has not reached a barrier, according to the controller's latest reply."""
         if self.worker.behind is None or self.worker.behind.id != barrier:
             return f"barrier {barrier}: the controller has not answered"
         return f"barrier {barrier}: waits for {self.described(self.worker.behind)}"
 
     def at_mail(self, box: str = "", unread: Sequence[str] = ()) -> str:
-        """For whose array this worker waits, or who has not taken one in, as the controller last said."""
-        clock, behind = self.worker.session.clock, self.worker.behind
+        """Describe a wait for an array in mailbox `box` or, without one, for a peer to accept sent arrays."""
+        clock, status = self.worker.session.clock, self.worker.behind
         self.in_receive = bool(box)
-        what = f"mailbox {box!r}: nothing has come at clock {clock} from" if box else "mail has not been taken in by"
+        state = f"mailbox {box!r}: nothing has come at clock {clock} from" if box else "mail has not been taken in by"
         others = ", ".join(map(repr, unread))
-        who = "another part of the model" if behind is None else self.described(behind)
-        return f"{what} {who}{f' (but to {others})' if others else ''}"
+        peer = "another part of the model" if status is None else self.described(status)
+        return f"{state} {peer}{f' (but to {others})' if others else ''}"
 
     def at_close(self) -> str:
-        """Who may need this worker's mail again."""
-        who = "the others" if self.worker.behind is None else self.described(self.worker.behind)
-        return f"close: keeps its mail for {who}"
+        """Describe the peer whose possible restart keeps this worker from closing."""
+        peer = "the others" if self.worker.behind is None else self.described(self.worker.behind)
+        return f"close: keeps its mail for {peer}"
 
-    def at_portion(self, question: int) -> str:
-        """Whose portion of the data `minimise` waits for, in words, as the controller last said."""
-        if self.worker.behind is None or self.worker.behind.id != question:
+    def at_portion(self, request_id: int) -> str:
+        """Describe the worker whose L-BFGS work item is outstanding, according to the controller's latest reply."""
+        if self.worker.behind is None or self.worker.behind.id != request_id:
             return "minimise: the controller has not answered"
         return f"minimise: waits for {self.described(self.worker.behind)}, which computes the last of the data"
 
-    def at_registration(self, batch: int) -> str:
-        """Who has not confirmed a batch, or not sent its initial values."""
-        if self.worker.behind is None or self.worker.behind.id != batch:
-            return f"register: batch {batch} is not placed; some server has not confirmed it"
-        return f"register: batch {batch} waits for {self.described(self.worker.behind)}"
+    def at_registration(self, number: int) -> str:
+        """Describe a registration that is waiting for a server's acknowledgment or for another worker."""
+        if self.worker.behind is None or self.worker.behind.id != number:
+            return f"register: batch {number} is not placed; some server has not confirmed it"
+        return f"register: batch {number} waits for {self.described(self.worker.behind)}"
 
     def verdicts(self) -> str:
-        """Which pushes wait for their verdict, in words."""
-        parts = []
+        """Describe up to three pushes that lack a final result, or else the servers that have not acknowledged a
+        tick.
+        """
+        descriptions = []
         for entry in list(self.worker.session.pushes.values())[:3]:
             slice_id, (seq, _) = next(iter(entry.open.items()))
             shard = self.worker.session.shard_S[slice_id]
-            what = "no verdict"
+            state = "no verdict"
             if slice_id in entry.gathered:
-                what, self._whom = "gathered, its commit waits for other workers", self.worker.rank
-            where = f"server {shard}{self._last_heard(shard)}"
-            parts.append(
-                f"push {seq} of {self.worker.keyspace.describe(slice_id)} at clock {entry.clock}: {what}, {where}"
+                state, self._blocker = "gathered, its commit waits for other workers", self.worker.rank
+            server = f"server {shard}{self._last_seen(shard)}"
+            descriptions.append(
+                f"push {seq} of {self.worker.keyspace.describe(slice_id)} at clock {entry.clock}: {state}, {server}"
             )
         silent = ", ".join(f"server {shard}" for shard in sorted({shard for shard, _ in self.worker.session._ticks}))
-        return "; ".join(parts) or f"{silent} has not confirmed a tick"
+        return "; ".join(descriptions) or f"{silent} has not confirmed a tick"

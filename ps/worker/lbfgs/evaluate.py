@@ -1,4 +1,4 @@
-"""A worker's part of `client.minimise`: gets portions of the data, computes them at the point of the moment."""
+"""The worker loop of `client.minimize`: request work items and evaluate them at the current L-BFGS point."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Compute: TypeAlias = Callable[[Named, Portion], tuple[float | None, Named]]
 
 
 class Plan(NamedTuple):
-    """What all workers say alike: see `Seek`."""
+    """The L-BFGS settings on which all workers must agree; see `WorkRequest`."""
 
     examples: int
     rows: int
@@ -26,98 +26,99 @@ class Plan(NamedTuple):
 
 
 class Minimising:
-    """One call of one worker. While it computes, the next portion and the last answers are under way.
+    """One worker's side of a `minimize` call, which overlaps computation with requests and gradient uploads.
 
-    compute: the loss of a portion, None where something is not finite, and its gradients by name. timeout_s: for each
-    wait.
+    Args:
+        compute: Returns a work item's loss (None if anything is not finite) and its gradients by name.
+        timeout_s: Timeout for each individual wait.
     """
 
     def __init__(self, worker: Worker, plan: Plan, compute: Compute, timeout_s: float) -> None:
         self._worker, self._plan, self._compute, self._timeout_s = worker, plan, compute, timeout_s
-        self._points = Points(worker, timeout_s)
+        self._exchange = Points(worker, timeout_s)
         self._request_id = 0  # of the latest work request
-        self._answer: Portion | Found | None = None  # to the last question
-        self._done: Summed | None = None  # to be told once all shards have the gradients
-        self._over: Counted | None = None  # the last portion of this worker that another one was faster with
+        self._reply: Portion | Found | None = None  # reply to the latest work request
+        self._pending_result: Summed | None = None  # reported once all shards have the gradients
+        self._superseded: Counted | None = None  # the last assigned work item that another worker finished first
 
     def run(self) -> tuple[Found, Named] | None:
-        """To the end of the call, with the values found; None: this worker was asked to leave before."""
-        self._worker.behind = None  # what was said of a barrier
+        """Evaluate work items until the solver ends. Return its result and parameters, or None if asked to leave."""
+        self._worker.behind = None  # discard any status left over from a barrier
         feature = Feature(
-            from_controller={Portion: self._hear, Found: self._hear, Counted: self._hear_counted},
-            from_servers={Point: self._points.hear, Counted: self._points.hear},
+            from_controller={Portion: self._on_reply, Found: self._on_reply, Counted: self._on_superseded},
+            from_servers={Point: self._exchange.hear, Counted: self._exchange.hear},
         )
         self._worker.features.enable(feature)
         try:
-            self._ask()
-            while isinstance(answer := self._take(), Portion):
-                self._ask()
-                if not self._is_over(answer) and self._points.fetch(answer.point):
-                    self._do(answer)
-            if answer is None or not self._points.fetch(answer.point):
+            self._request_work()
+            while isinstance(reply := self._await_reply(), Portion):
+                self._request_work()
+                if not self._is_superseded(reply) and self._exchange.fetch(reply.point):
+                    self._evaluate(reply)
+            if reply is None or not self._exchange.fetch(reply.point):
                 return None
-            return answer, self._points.values
+            return reply, self._exchange.values
         finally:
             self._worker.features.disable(feature)
 
-    def _do(self, portion: Portion) -> None:
-        worker, began = self._worker, self._worker.busy_s
-        loss, sums = self._compute(self._points.values, portion)
-        worker.pace.slow_down(worker.busy_s - began)
+    def _evaluate(self, item: Portion) -> None:
+        worker, started_s = self._worker, self._worker.busy_s
+        loss, grads = self._compute(self._exchange.values, item)
+        worker.pace.slow_down(worker.busy_s - started_s)
         worker.poll()
         self._report()
-        self._done = Summed(WorkerId(worker.rank), worker.incarnation, portion.point, portion.portion, loss)
+        self._pending_result = Summed(WorkerId(worker.rank), worker.incarnation, item.point, item.portion, loss)
         if loss is not None:
-            self._points.send(portion.portion, sums)
+            self._exchange.send(item.portion, grads)
 
     def _report(self) -> None:
-        """The last portion is done, once it is; the controller hears of it with the next question."""
-        if self._done is not None:
-            self._points.settle()
-            self._worker.outbox.post(CONTROLLER, self._done)
-            self._done = None
+        """Wait until the shards have the last work item's gradients, then queue its result for the controller."""
+        if self._pending_result is not None:
+            self._exchange.settle()
+            self._worker.outbox.post(CONTROLLER, self._pending_result)
+            self._pending_result = None
 
-    def _ask(self) -> None:
+    def _request_work(self) -> None:
         self._request_id = next(self._worker.request_ids)
-        self._answer = None
-        self._post(waits=False)
+        self._reply = None
+        self._send_request(waits=False)
 
-    def _post(self, waits: bool) -> None:
+    def _send_request(self, waits: bool) -> None:
         worker, plan = self._worker, self._plan
-        mine = WorkerId(worker.rank), worker.incarnation, Clock(worker.session.clock)
-        worker.post(CONTROLLER, Seek(*mine, **plan._asdict(), number=self._request_id, waits=waits))
+        sender = WorkerId(worker.rank), worker.incarnation, Clock(worker.session.clock)
+        worker.post(CONTROLLER, Seek(*sender, **plan._asdict(), number=self._request_id, waits=waits))
 
-    def _take(self) -> Portion | Found | None:
-        """The answer; None: this worker is to leave."""
-        if self._answer is None:
+    def _await_reply(self) -> Portion | Found | None:
+        """Wait for the reply to the latest work request. Return None if this worker was asked to leave."""
+        if self._reply is None:
             self._report()
-            self._wait(lambda: self._is_told)
-        if self._answer is None:  # others have all that is left, but nothing else is to be done here
-            self._post(waits=True)
+            self._wait(lambda: self._has_status)
+        if self._reply is None:  # other workers hold all remaining items, so report this one as idle
+            self._send_request(waits=True)
             self._wait(lambda: False)
-        return None if self._worker.leaves else self._answer
+        return None if self._worker.leaves else self._reply
 
-    def _wait(self, is_enough: Callable[[], bool]) -> None:
+    def _wait(self, stop_early: Callable[[], bool]) -> None:
         worker = self._worker
         worker.wait(
-            lambda: self._answer is not None or worker.leaves or is_enough(),
+            lambda: self._reply is not None or worker.leaves or stop_early(),
             self._timeout_s,
             lambda: worker.missing.at_portion(self._request_id),
-            lambda: self._post(waits=True),
+            lambda: self._send_request(waits=True),
         )
 
     @property
-    def _is_told(self) -> bool:
-        """The controller has said for whom the answer waits."""
+    def _has_status(self) -> bool:
+        """Whether the controller has reported the worker that blocks the latest request."""
         return self._worker.behind is not None and self._worker.behind.id == self._request_id
 
-    def _is_over(self, portion: Portion) -> bool:
-        """Another worker has done it meanwhile."""
-        return self._over == Counted(portion.point, portion.portion)
+    def _is_superseded(self, item: Portion) -> bool:
+        """Return whether another worker has already completed this work item."""
+        return self._superseded == Counted(item.point, item.portion)
 
-    def _hear_counted(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
-        self._over = body
+    def _on_superseded(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
+        self._superseded = body
 
-    def _hear(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
+    def _on_reply(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
         if body.number == self._request_id:
-            self._answer = body
+            self._reply = body

@@ -1,4 +1,4 @@
-"""What a worker exchanges with the shards in `client.minimise`: points come, sums of gradients go."""
+"""L-BFGS traffic between a worker and the servers: downloading points and uploading gradients."""
 
 from __future__ import annotations
 
@@ -17,85 +17,91 @@ Named: TypeAlias = Mapping[str, Array]
 
 
 class Points:
-    """One exchange at a time. timeout_s: for each wait. values: those of the point in hand, for reading only."""
+    """A worker's L-BFGS requests to all shards, one at a time.
+
+    `values` holds the read-only parameters at the current point. `timeout_s` applies to each individual wait.
+    """
 
     def __init__(self, worker: Engine, timeout_s: float) -> None:
         self._worker, self._timeout_s = worker, timeout_s
         self._slices = worker.keyspace.slices
-        of_shard = [[i for i in sorted(ids) if self._slices[i].trainable] for ids in worker.session.ids_of]
-        self._ids_of = {server_peer(shard): ids for shard, ids in enumerate(of_shard) if ids}
-        self._point, self._has_all = 0, False  # in hand, and whether it was still to be had
-        self._parts: dict[PeerId, Array] = {}  # of it, by shard, as they come
-        self._dtype_of: dict[PeerId, np.dtype[Any]] = {}  # in which each shard has sent its part, and wants gradients
+        ids_by_shard = [[i for i in sorted(ids) if self._slices[i].trainable] for ids in worker.session.ids_of]
+        self._ids_by_server = {server_peer(shard): ids for shard, ids in enumerate(ids_by_shard) if ids}
+        self._point, self._has_all = 0, False  # the current point, and whether every shard still had it
+        self._vectors: dict[PeerId, Array] = {}  # the point's values received so far, by server
+        self._dtypes: dict[PeerId, np.dtype[Any]] = {}  # each server's dtype for points and gradients
         self.values: Named = {}
-        self._awaited: Point | Counted | None = None  # the answer that shards are to give
-        self._missing: set[PeerId] = set()  # who has not given it
+        self._expected_reply: Point | Counted | None = None  # the reply expected from every server
+        self._missing: set[PeerId] = set()  # servers that have not replied
 
     def fetch(self, point: int) -> bool:
-        """Takes this point into hand; False: it is over."""
+        """Download a point into `values` unless it is already there. Return False if the point is obsolete."""
         if point != self._point:
-            self._point, self._parts = point, {}
-            self._tell(WantPoint(point), Point(point), {})
+            self._point, self._vectors = point, {}
+            self._request(WantPoint(point), Point(point), {})
             self.settle()
-            self._has_all = self._parts.keys() == self._ids_of.keys()
+            self._has_all = self._vectors.keys() == self._ids_by_server.keys()
             if self._has_all:
-                self.values = self._joined()
+                self.values = self._assemble()
         return self._has_all
 
-    def send(self, portion: int, sums: Named) -> None:
-        """The gradients of one portion at this point are on their way; `settle` waits until every shard has them."""
-        parts = {peer: self._part(sums, peer) for peer in self._ids_of}
-        self._tell(Gradients(self._point, portion), Counted(self._point, portion), parts)
+    def send(self, item: int, grads: Named) -> None:
+        """Start sending a work item's gradients at the current point.
+
+        Call `settle` to wait for their acknowledgment.
+        """
+        vectors = {peer: self._flatten_for(grads, peer) for peer in self._ids_by_server}
+        self._request(Gradients(self._point, item), Counted(self._point, item), vectors)
 
     def settle(self) -> None:
-        """Until every shard has answered. Raises: DeadlineError naming those that have not."""
-        self._worker.wait(lambda: not self._missing, self._timeout_s, self._silent, lambda: self._say())
+        """Wait until every shard has replied. On timeout, raise DeadlineError naming those that have not."""
+        self._worker.wait(lambda: not self._missing, self._timeout_s, self._describe_stall, lambda: self._transmit())
 
-    def _silent(self) -> str:
+    def _describe_stall(self) -> str:
         return f"minimise: no answer from {', '.join(sorted(self._missing))}"
 
-    def _tell(self, body: Any, answer: Point | Counted, parts: Mapping[PeerId, Array]) -> None:
-        """To every shard, again and again until it answers; not while a copy is still leaving."""
-        self._missing, self._awaited = set(self._ids_of), answer
-        outbox, under_way = self._worker.outbox, UnderWay()
+    def _request(self, body: Any, reply: Point | Counted, vectors: Mapping[PeerId, Array]) -> None:
+        """Send a request to every shard, and set up retries that skip shards with a copy still in transit."""
+        self._missing, self._expected_reply = set(self._ids_by_server), reply
+        outbox, in_transport = self._worker.outbox, UnderWay()
 
-        def say() -> None:
-            for peer in [peer for peer in self._ids_of if peer in self._missing and peer not in under_way]:
-                under_way.begin(peer)
-                buffers = [parts[peer]] if parts else []
-                outbox.send(peer, body, buffers, lambda: None, partial(under_way.end, peer))
+        def transmit() -> None:
+            for peer in [peer for peer in self._ids_by_server if peer in self._missing and peer not in in_transport]:
+                in_transport.begin(peer)
+                buffers = [vectors[peer]] if vectors else []
+                outbox.send(peer, body, buffers, lambda: None, partial(in_transport.end, peer))
 
-        self._say = say
-        say()
+        self._transmit = transmit
+        transmit()
 
     def hear(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
-        """What a shard answers; a second copy is passed over."""
-        if body != self._awaited or sender not in self._missing:
+        """Record a shard's reply, ignoring stale and duplicate ones."""
+        if body != self._expected_reply or sender not in self._missing:
             return
         self._missing.discard(sender)
         for buffer in buffers:
-            size = sum(self._slices[slice_id].size for slice_id in self._ids_of[sender])
-            self._parts[sender] = np.array(buffer.view(np.float64 if buffer.nbytes == 8 * size else np.float32))
+            size = sum(self._slices[slice_id].size for slice_id in self._ids_by_server[sender])
+            self._vectors[sender] = np.array(buffer.view(np.float64 if buffer.nbytes == 8 * size else np.float32))
 
-    def _joined(self) -> Named:
-        """The parts by name, in arrays of their own: the next portions are computed from the same ones."""
+    def _assemble(self) -> Named:
+        """Assemble the shards' vectors into named arrays, which are read-only because later work items reuse them."""
         arrays = self._worker.arrays
         values = arrays.outputs([p.name for p in self._worker.keyspace.parameters if p.trainable], None)
-        for peer, ids in self._ids_of.items():
+        for peer, ids in self._ids_by_server.items():
             begin = 0
             for slice_id in ids:
                 end = begin + self._slices[slice_id].size
-                arrays.deliver(slice_id, self._parts[peer][begin:end], values)
+                arrays.deliver(slice_id, self._vectors[peer][begin:end], values)
                 begin = end
         for value in values.values():
             value.flags.writeable = False
-        self._dtype_of = {peer: part.dtype for peer, part in self._parts.items()}
-        self._parts.clear()
+        self._dtypes = {peer: vector.dtype for peer, vector in self._vectors.items()}
+        self._vectors.clear()
         return values
 
-    def _part(self, sums: Named, peer: PeerId) -> Array:
-        """What this shard gets of them."""
+    def _flatten_for(self, grads: Named, peer: PeerId) -> Array:
+        """Concatenate the gradient elements that belong to one server."""
         parameters = self._worker.keyspace.parameters
-        pieces = [piece for slice_id in self._ids_of[peer] for piece in self._slices[slice_id].pieces]
-        flat = (sums[parameters[index].name].reshape(-1)[start:stop] for index, start, stop, _ in pieces)
-        return np.concatenate(list(flat), dtype=self._dtype_of[peer], casting="same_kind")
+        pieces = [piece for slice_id in self._ids_by_server[peer] for piece in self._slices[slice_id].pieces]
+        flat = (grads[parameters[index].name].reshape(-1)[start:stop] for index, start, stop, _ in pieces)
+        return np.concatenate(list(flat), dtype=self._dtypes[peer], casting="same_kind")

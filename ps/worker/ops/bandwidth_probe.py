@@ -1,4 +1,4 @@
-"""How fast the link to a server is: one buffer there and back."""
+"""Measurement of the bandwidth to a server by timing echoed buffers."""
 
 from __future__ import annotations
 
@@ -16,39 +16,39 @@ from ps.worker.encoding.factor_choice import DenseOrFactors
 from ps.worker.io.event_loop import Engine
 from ps.worker.io.features import Feature
 
-SIZES = (1 << 10, 1 << 20)  # bytes; the first pays for connecting, the difference of the two is the link
-TRIES = 3  # of each size; whatever disturbs one makes it slower
-LINK_MAX = 1e12  # bytes per second; where no time passes at all
-MEMORY = 1e10  # where a server reads what is pushed in this process's memory: about one pass over it
+SIZES = (1 << 10, 1 << 20)  # probe sizes in bytes; subtracting their round-trip times cancels the latency
+TRIES = 3  # per size; the minimum is used, because interference only adds time
+LINK_MAX = 1e12  # bytes per second, reported when the transfer takes no measurable time
+MEMORY = 1e10  # bytes per second assumed for shared memory, about one pass over the data
 
 
 def measure(worker: Engine, schemes: DenseOrFactors, timeout_s: float) -> None:
-    """Once per worker; schemes are chosen by it from then on. Raises: DeadlineError."""
+    """Measure the bandwidth once per worker, and pass it to the factor cost model. Raise DeadlineError on timeout."""
     if not worker.link:
         worker.link = measured(worker, timeout_s)
         schemes.machine = replace(schemes.machine, link_bytes_per_s=worker.link)
 
 
 def measured(worker: Engine, timeout_s: float) -> float:
-    """Bytes per second to server 0 and back. Raises: DeadlineError."""
-    _there_and_back(worker, SIZES[0], timeout_s)  # connects
+    """Return the bandwidth to server 0 in bytes per second. Raise DeadlineError if it does not reply."""
+    _round_trip_s(worker, SIZES[0], timeout_s)  # warm-up, which establishes the connection
     if worker.port.is_read_by(server_peer(0)):
         return MEMORY
-    small_s, large_s = (_least_s(worker, size, timeout_s) for size in SIZES)
-    passed = large_s - small_s
-    return min(2 * (SIZES[1] - SIZES[0]) / passed, LINK_MAX) if passed > 0 else LINK_MAX
+    small_s, large_s = (_min_round_trip_s(worker, size, timeout_s) for size in SIZES)
+    transfer_s = large_s - small_s
+    return min(2 * (SIZES[1] - SIZES[0]) / transfer_s, LINK_MAX) if transfer_s > 0 else LINK_MAX
 
 
-def _least_s(worker: Engine, size: int, timeout_s: float) -> float:
-    """Of some tries; one is enough where it takes long."""
-    least_s = _there_and_back(worker, size, timeout_s)
+def _min_round_trip_s(worker: Engine, size: int, timeout_s: float) -> float:
+    """Return the shortest of several round-trip times, or a single one if the link is slow."""
+    best_s = _round_trip_s(worker, size, timeout_s)
     for _ in range(TRIES - 1):
-        if least_s < worker.config.resend_s:
-            least_s = min(least_s, _there_and_back(worker, size, timeout_s))
-    return least_s
+        if best_s < worker.config.resend_s:
+            best_s = min(best_s, _round_trip_s(worker, size, timeout_s))
+    return best_s
 
 
-def _there_and_back(worker: Engine, size: int, timeout_s: float) -> float:
+def _round_trip_s(worker: Engine, size: int, timeout_s: float) -> float:
     """Return the round-trip time of a probe of `size` bytes. Unanswered probes are retried under a new id."""
     sent_at: dict[int, float] = {}  # by probe id
     in_transport = set[int]()

@@ -1,4 +1,4 @@
-"""This worker's part of a checkpoint: its state, taken between two clocks and written beside the training."""
+"""Worker checkpointing: capture the worker's state between two clocks and write it in the background."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.io.event_loop import Engine
 from ps.worker.io.features import Feature
 
-DATA_PLACE = "ps.data_place"  # the state that a worker takes over that was not there
-TELL_S = 0.05  # at the end it is looked so often whether all is written
+DATA_PLACE = "ps.data_place"  # the only state entry that a newly added rank inherits
+TELL_S = 0.05  # polling interval while waiting for writes at shutdown
 
 
 class Keeping:
-    """Of one worker."""
+    """A worker's side of checkpointing, which serves the controller's capture requests and loads saved state."""
 
     def __init__(self, worker: Engine, writer: Writer | None) -> None:
         self._worker, self._writer = worker, writer
-        self._begun: KeepState | None = None
+        self._active: KeepState | None = None
         self._request: KeepState | None = None  # received, but not yet started
         if writer is not None:
             worker.features.enable(Feature(from_controller={KeepState: self._on_request}))
@@ -33,53 +33,61 @@ class Keeping:
         self._request = body
 
     def resumed(self) -> dict[str, Any]:
-        """The state that this rank goes on from; empty where the run begins. A new one begins in the data where another
-        was."""
+        """Load this rank's state from the checkpoint being resumed, or return an empty dict if there is none.
+
+        A rank that is not in the checkpoint inherits only the data position of the lowest saved rank.
+        """
         config, worker = self._worker.config, self._worker
         if config.checkpoint_dir is None or not config.resume.isdecimal() or worker.incarnation > 1:
             return {}
         store = Store(config.checkpoint_dir)
-        kept = Series(store).open(int(config.resume)).workers  # more files may lie there, of tries that were given up
-        if worker.rank in kept:
-            return read_state(store, kept[worker.rank])
-        return read_state(store, kept[min(kept)], DATA_PLACE)
+        # use the manifest, because aborted attempts may have left other files
+        files = Series(store).open(int(config.resume)).workers
+        if worker.rank in files:
+            return read_state(store, files[worker.rank])
+        return read_state(store, files[min(files)], DATA_PLACE)
 
     @property
     def is_due(self) -> bool:
-        """The state of now is wanted: servers know this clock, and it is the one, or later."""
-        session, asked = self._worker.session, self._request
-        return asked is not None and session.clock == session.told and session.clock >= max(asked.clock, 1)
+        """Whether to capture state now: the requested clock has been reached, and the current one has been sent to the
+        servers.
+        """
+        session, request = self._worker.session, self._request
+        return request is not None and session.clock == session.told and session.clock >= max(request.clock, 1)
 
     def begin(self) -> bool:
-        """Tells the controller at which clock. False: that is too late, and it will choose another."""
-        worker, asked = self._worker, self._request
-        assert asked is not None
+        """Report the capture clock to the controller.
+
+        Return False if it is too late, in which case the controller retries.
+        """
+        worker, request = self._worker, self._request
+        assert request is not None
         self._request, clock = None, worker.session.clock
-        worker.post(CONTROLLER, StateKept(WorkerId(worker.rank), worker.incarnation, asked.cut, clock))
-        self._begun = asked
-        return not asked.clock or clock == asked.clock
+        worker.post(CONTROLLER, StateKept(WorkerId(worker.rank), worker.incarnation, request.cut, clock))
+        self._active = request
+        return not request.clock or clock == request.clock
 
     def write(self, state: Mapping[str, Any]) -> None:
-        """Of the clock at which it was begun."""
-        assert self._begun is not None and self._writer is not None
+        """Start writing `state` to this worker's file of the checkpoint that `begin` accepted."""
+        assert self._active is not None and self._writer is not None
 
         def write(store: Store, name: str) -> Part:
             return write_state(store, name, state)
 
-        self._writer.write(self._begun.cut, worker_file(self._begun.number, self._worker.rank), write)
+        self._writer.write(self._active.cut, worker_file(self._active.number, self._worker.rank), write)
 
     def tell(self) -> None:
-        """Says what has been written meanwhile."""
+        """Report the checkpoint writes that have finished to the controller."""
         for written in () if self._writer is None else self._writer.take_done():
             self._worker.post(CONTROLLER, written)
 
     def close(self) -> None:
-        """This worker is gone."""
+        """Shut down the background writer."""
         if self._writer is not None:
             self._writer.close()
 
     def end(self, seconds: float) -> None:
-        """Waits for what is being written."""
+        """Wait up to `seconds` for pending checkpoint writes, and report them as they finish."""
         until = self._worker.port.now() + seconds
         while self._writer is not None and not self._writer.is_idle and self._worker.port.now() < until:
             self.tell()

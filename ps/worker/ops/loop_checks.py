@@ -1,4 +1,4 @@
-"""The clock at hand as its script goes through it: a forgotten `tick` or `pull` is named before it has cost a run."""
+"""Early detection of training-loop mistakes, such as a missing `tick` or `pull`."""
 
 from __future__ import annotations
 
@@ -13,56 +13,59 @@ REMEDY = "call client.tick() after each step, or client.push_pull(grads), which 
 
 
 class Unfinished:
-    """What one worker has done since its last tick."""
+    """A tracker of the script's calls since the last tick, which warns or raises when one is missing."""
 
     def __init__(self, worker: Shared) -> None:
         self._worker = worker
         session = worker.session
-        # Pushes count with the end of their clock, and nothing shows them before.
-        self._is_hidden = session.gathers and not session.cadence.steps_locally
+        # With synchronous aggregation and no local steps, pushes have no visible effect until the tick.
+        self._needs_tick = session.gathers and not session.cadence.steps_locally
         self._by_version = session.by_version
         self._pushes = 0
-        self._first = ""  # parameter of these pushes
-        self._has_looked = False  # the script has asked for values behind a push
-        self._has_values = True  # it has asked for values since the last tick
-        self._told: set[str] = set()
+        self._first_name = ""  # first parameter pushed in this clock
+        self._pulled_after_push = False  # the script pulled after a push in this clock
+        self._has_pulled = True  # the script has pulled since the last tick
+        self._warned: set[str] = set()
 
     @property
     def has_pushed(self) -> bool:
-        """Something was pushed in this clock."""
+        """Whether the script has pushed in the current clock."""
         return self._pushes > 0
 
     def pushed(self, name: str) -> None:
-        """One more push of this clock, of this parameter and perhaps more.
-
-        Says once where it is a gradient of values that others have moved on from, or where the first clock goes round.
-        """
+        """Record a push whose first parameter is `name`, and warn once if a `tick` or `pull` appears to be missing."""
         self._pushes += 1
-        self._first = self._first or name
-        if self._has_looked and name == self._first and not self._worker.has_ticked:
-            self._tell("client.tick() was never called: others, rates and rounds go by the clocks that it ends", REMEDY)
-        if self._by_version and not self._has_values:
-            self._tell(
+        self._first_name = self._first_name or name
+        if self._pulled_after_push and name == self._first_name and not self._worker.has_ticked:
+            self._warn_once(
+                "client.tick() was never called: others, rates and rounds go by the clocks that it ends", REMEDY
+            )
+        if self._by_version and not self._has_pulled:
+            self._warn_once(
                 "no values were pulled since the last clock, so its pushes are refused as late",
                 "call client.pull() before each gradient",
             )
 
     def ticked(self) -> None:
-        """The clock is finished."""
-        self._pushes, self._first, self._has_looked, self._has_values = 0, "", False, False
+        """Reset the tracking for a new clock."""
+        self._pushes, self._first_name, self._pulled_after_push, self._has_pulled = 0, "", False, False
 
     def fetches(self) -> None:
-        """Values for the next gradient are asked for."""
-        self._has_values = True
+        """Record that parameters were requested for the next gradient."""
+        self._has_pulled = True
 
     def looked(self) -> None:
-        """The script asks for values. Behind a push they should be new ones: says once where they are not."""
-        self._has_looked = self._pushes > 0
-        if self._has_looked and self._is_hidden:
-            self._tell("its pushes of this clock are not in the values yet, they count once it is finished", REMEDY)
+        """Record a pull by the script, and warn once if its result cannot include this clock's pushes."""
+        self._pulled_after_push = self._pushes > 0
+        if self._pulled_after_push and self._needs_tick:
+            self._warn_once(
+                "its pushes of this clock are not in the values yet, they count once it is finished", REMEDY
+            )
 
     def check_room(self, is_full: bool) -> None:
-        """Raises: ConfigError where a push would wait for a tick that only its own script can call."""
+        """Raise ConfigError if the push window is full, because the push would wait forever for the script's own
+        tick.
+        """
         if is_full:
             raise ConfigError(
                 f"push: expected client.tick() after the pushes of clock {self._worker.session.clock}, got "
@@ -70,12 +73,13 @@ class Unfinished:
             )
 
     def counts(self) -> bool:
-        """The script has ended: whether its last pushes need one more tick, without which they do not count.
+        """Return whether the script ended with pushes that need one more tick to be applied.
 
-        Raises: ConfigError where it has never called `tick`, so that nothing was trained.
+        Raises:
+            ConfigError: The script pushed repeatedly but never called `tick`, so nothing was trained.
         """
         worker = self._worker
-        if not (self._pushes and self._is_hidden):
+        if not (self._pushes and self._needs_tick):
             return False
         if self._pushes > 1 and not worker.has_ticked and worker.stopped is None:
             raise ConfigError(
@@ -84,7 +88,7 @@ class Unfinished:
             )
         return True
 
-    def _tell(self, what: str, remedy: str) -> None:
-        if remedy not in self._told:
-            self._told.add(remedy)
-            log.warning("worker %d, clock %d: %s; %s", self._worker.rank, self._worker.session.clock, what, remedy)
+    def _warn_once(self, problem: str, remedy: str) -> None:
+        if remedy not in self._warned:
+            self._warned.add(remedy)
+            log.warning("worker %d, clock %d: %s; %s", self._worker.rank, self._worker.session.clock, problem, remedy)

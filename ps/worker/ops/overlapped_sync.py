@@ -1,4 +1,4 @@
-"""The exchange under way while a worker steps on: asked for when its round ends, taken in some clocks later."""
+"""Synchronization overlapped with local steps: pull when a round ends, and merge the result a few clocks later."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from ps.worker.ops.pull import PullFuture
 
 
 class Ahead:
-    """At most one: it is over before the next begins. When values arrive changes nothing; they enter at their clock."""
+    """A background pull, at most one at a time, that is merged at a fixed clock regardless of when it arrives."""
 
     def __init__(self, worker: Engine) -> None:
         self._worker = worker
         self._pull: PullFuture | None = None
-        self._due = 0  # clock
+        self._due = 0  # clock at which the values are merged
         self._arrived: dict[int, Array] = {}  # by slice
 
     def begin(self, timeout_s: float) -> None:
-        """Asks for what becomes of the slices whose round has just ended."""
+        """Start pulling the slices whose round has just ended."""
         session = self._worker.session
         if ids := session.ended:
             self._arrived = {}
@@ -26,7 +26,7 @@ class Ahead:
             self._due = session.clock + session.cadence.overlap
 
     def take_in(self, timeout_s: float) -> None:
-        """Waits for what is due by the end of this clock, and mixes it into the replica. Raises: DeadlineError."""
+        """Wait for the pull and merge it into the cache if it is due in this clock. Raise DeadlineError on timeout."""
         if self._pull is not None and self._worker.session.clock + 1 >= self._due:
             self._pull.result(timeout_s)
             self._pull = None
@@ -35,7 +35,7 @@ class Ahead:
             self._arrived = {}
 
     def end(self) -> None:
-        """What is still to come is not taken any more."""
+        """Cancel the pending pull, if any."""
         if self._pull is not None:
             self._pull.end()
             self._pull = None

@@ -1,4 +1,4 @@
-"""A pull that was begun: what of it is there, and waiting for what is needed first."""
+"""Futures for asynchronous pulls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from ps.worker.io.event_loop import Engine
 
 
 class PullFuture:
-    """Values under way to the arrays of a `pull_later`. Waiting runs the worker, so use it from the worker's thread."""
+    """The pending result of `client.pull_later`.
+
+    Waiting runs the worker's event loop, so use the future only from the worker's thread.
+    """
 
     def __init__(
         self,
@@ -22,31 +25,53 @@ class PullFuture:
         timeout_s: float,
         lookups: Mapping[str, Lookup] = {},
     ) -> None:
-        """lookups: rows of tables, which are among the outputs once all is there."""
+        """Track a pull. The embedding rows in `lookups` are added to `outputs` when it completes."""
         self._worker, self._outputs, self._timeout_s = worker, outputs, timeout_s
         self._lookups = lookups
-        self._entry = entry  # None: nothing is under way
+        self._entry = entry  # None if no request is in flight
         self._is_done = False
         if entry is None:
             self._complete()
 
     @property
     def is_done(self) -> bool:
-        """All values are there, and nothing writes to the arrays any more."""
+        """Whether the pull has completed, so that its output arrays are no longer being written."""
         return self._is_done
 
     @property
     def is_given_up(self) -> bool:
-        """What is missing does not come any more."""
+        """Whether the pull was canceled before it completed."""
         return self._entry is None and not self._is_done
 
     def wait(self, names: Iterable[str], timeout: float | None = None) -> None:
-        """Until the values of these parameters are there. Raises: ConfigError, DeadlineError, StoppedError."""
+        """Block until the named parameters have arrived. Others may still be in flight.
+
+        Args:
+            names: The parameters to wait for.
+            timeout: Seconds to wait. Defaults to the timeout of the call that started the pull.
+
+        Raises:
+            ConfigError: An argument is invalid, or the pull was canceled.
+            DeadlineError: The values did not arrive in time.
+            StoppedError: The job has failed.
+        """
         ids = set(self._worker.keyspace.slice_ids(names))
         self._wait(ids, timeout)
 
     def result(self, timeout: float | None = None) -> dict[str, Array]:
-        """All of them, by name. Raises: as `wait`."""
+        """Block until the pull completes.
+
+        Args:
+            timeout: Seconds to wait. Defaults to the timeout of the call that started the pull.
+
+        Returns:
+            The pulled arrays by parameter name.
+
+        Raises:
+            ConfigError: The timeout is not positive, or the pull was canceled.
+            DeadlineError: The values did not arrive in time. The call can be repeated.
+            StoppedError: The job has failed.
+        """
         self._wait(None, timeout)
         if not self._is_done:
             self._complete()
@@ -58,20 +83,20 @@ class PullFuture:
         self._is_done = True
 
     def now(self) -> dict[str, Array]:
-        """As `result`, but what has failed is given up. For who began it just now."""
+        """Return `result()`, but cancel the pull if waiting fails. This implements a blocking pull."""
         try:
             return self.result()
         finally:
             self.end()
 
     def end(self) -> None:
-        """What is still to come is not taken any more. Twice is once."""
+        """Cancel the pull if it is still in flight. Repeated calls have no effect."""
         if self._entry is not None:
             self._worker.abandon(self._entry)
             self._entry = None
 
     def _wait(self, ids: set[int] | None, timeout: float | None) -> None:
-        """For these slices, or for all."""
+        """Wait for the given slices, or for all if `ids` is None."""
         if timeout is not None and not timeout > 0:
             raise ConfigError(f"timeout: expected seconds > 0, got {timeout!r}")
         if self._is_done:
@@ -83,13 +108,13 @@ class PullFuture:
             )
         missing = entry.missing.values()
         self._worker.wait(
-            lambda: not missing or (ids is not None and all(ids.isdisjoint(left) for left, _ in missing)),
+            lambda: not missing or (ids is not None and all(ids.isdisjoint(pending) for pending, _ in missing)),
             self._timeout_s if timeout is None else timeout,
             lambda: self._worker.missing.of_pull(entry),
         )
 
 
 def fetch(worker: Engine, slice_ids: list[int], timeout_s: float) -> None:
-    """Fetches what the servers have of these slices now: into the replica where it is to be replaced."""
+    """Pull the given slices from the servers and wait, updating only the worker's versions and cache."""
     if slice_ids:
         PullFuture(worker, worker.ask_for(slice_ids, {}), {}, timeout_s).now()

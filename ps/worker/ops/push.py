@@ -1,4 +1,4 @@
-"""Gradients of a script become frames on their way: gathered, clipped, encoded, or accumulated for later."""
+"""The push path: split a script's gradients into slices, clip them, and send or accumulate them."""
 
 from __future__ import annotations
 
@@ -32,176 +32,200 @@ Pushed: TypeAlias = Mapping[str, Array | Factors | Merged]
 
 
 class Ready(NamedTuple):
-    """A push that can leave."""
+    """A push that has passed flow control and is ready to be encoded and sent."""
 
-    ids: list[int]  # its slices
-    thin: Mapping[int, Thin]  # those that travel as factors
-    some: Mapping[int, Int64]  # bundles of which only these members were given
+    ids: list[int]  # slice ids
+    thin: Mapping[int, Thin]  # wire sizes of the factored and embedding-table slices
+    some: Mapping[int, Int64]  # members that are present, for each partially pushed bundle
     take: Take
 
 
 class Pushing:
-    """Pushes of one worker, which has joined."""
+    """The component that turns a worker's gradients into pushes."""
 
-    def __init__(self, worker: Engine, notes: Notes, schemes: DenseOrFactors, unfinished: Unfinished) -> None:
+    def __init__(self, worker: Engine, overrides: Notes, schemes: DenseOrFactors, loop_checker: Unfinished) -> None:
         self._worker, self._session, self._arrays = worker, worker.session, worker.arrays
-        self.sending, self._notes, self._schemes, self._unfinished = worker.sending, notes, schemes, unfinished
+        self.sending, self._overrides, self._schemes, self._loop_checker = (
+            worker.sending,
+            overrides,
+            schemes,
+            loop_checker,
+        )
         self._cadence = worker.session.cadence
         self._ends_with_clock = self._session.gathers and not self._session.by_version
-        self._held: dict[int, Held] = {}  # by slice
+        self._pending_bundles: dict[int, Held] = {}  # by slice
 
     def push(self, grads: Pushed, weight: float, copy: bool, timeout_s: float) -> tuple[Left | None, dict[int, Held]]:
-        """Encodes and sends (or accumulates) one push.
+        """Encode and send one push, or accumulate it if the consistency model sends less often.
 
-        Returns what has left, if anything, and the bundles of which some members wait for the others.
+        Returns:
+            The handle of the sent push, if any, and the bundles that are held back until their other members are
+                pushed.
         """
         if self._cadence.carries == "delta" and self._cadence.local_lr == 0:
             raise ConfigError(
                 "push: expected local_lr > 0 in the consistency model, at which a worker steps, got 0; or step in the "
                 "script: client.step_to(values)"
             )
-        ready = self.ready(grads, weight, copy, timeout_s)
+        prepared = self.ready(grads, weight, copy, timeout_s)
         if self._cadence.accumulates:
-            for slice_id in ready.ids:
-                self._accumulate(slice_id, ready.take(slice_id), weight)
+            for slice_id in prepared.ids:
+                self._accumulate(slice_id, prepared.take(slice_id), weight)
             return None, {}
-        ids, held = self.hold(ready)
-        left = None
+        ids, held = self.hold(prepared)
+        handle = None
         if ids or not held:
-            entry, parts = self._session.push(ids, weight, self._worker.port.now(), ready.thin)
-            left = self.sending.send(entry, parts, ready.take)
-        return left, held
+            entry, chunks = self._session.push(ids, weight, self._worker.port.now(), prepared.thin)
+            handle = self.sending.send(entry, chunks, prepared.take)
+        return handle, held
 
     def _accumulate(self, slice_id: int, grad: Buffer | Some | Packed, weight: float) -> None:
         assert not isinstance(grad, Packed)  # factors do not accumulate
         self.sending.step_replica(slice_id, grad)
-        clock, some = self._session.clock, grad if isinstance(grad, Some) else None
+        clock, partial = self._session.clock, grad if isinstance(grad, Some) else None
         values = grad.values if isinstance(grad, Some) else grad
-        self._arrays.accumulate(slice_id, values.array, weight, clock, some and some.places, some and some.part)
+        self._arrays.accumulate(
+            slice_id, values.array, weight, clock, partial and partial.places, partial and partial.part
+        )
         values.release()
 
     def step_to(self, values: Mapping[str, Array], weight: float) -> None:
-        """The replica is what the script has made of it in this clock; what has moved travels as that of a push."""
+        """Store locally optimized parameters in the cache. Their change is sent as a delta when the round ends."""
         keyspace, arrays = self._worker.keyspace, self._arrays
-        ids, some = keyspace.slice_ids(values), bundles.incomplete(keyspace, values)
+        ids, partial = keyspace.slice_ids(values), bundles.incomplete(keyspace, values)
         if not self._session.has(ids):
             raise ConfigError("step_to: expected values that were pulled before, got some that were not; pull() first")
         self._worker.poll()
         for slice_id in ids:
-            places = some.get(slice_id)
-            moved = arrays.gather(slice_id, values, copy=True, places=places)
-            part = slice(None) if places is None else bundles.elements(keyspace.slices[slice_id], places)
-            arrays.replica[slice_id][part] = moved.array
-            moved.release()
-            arrays.sum_of(slice_id).count(self._session.clock, weight, places)
+            members = partial.get(slice_id)
+            updated = arrays.gather(slice_id, values, copy=True, places=members)
+            indices = slice(None) if members is None else bundles.elements(keyspace.slices[slice_id], members)
+            arrays.replica[slice_id][indices] = updated.array
+            updated.release()
+            arrays.sum_of(slice_id).count(self._session.clock, weight, members)
 
     def ready(self, pushed: Pushed, weight: float, copy: bool, timeout_s: float) -> Ready:
-        """What travels of these gradients, once this worker may send it."""
+        """Wait until flow control allows a push, then clip the gradients and prepare them for encoding by slice."""
         worker, session, arrays = self._worker, self._session, self._arrays
         if worker.has_notes:
-            self._notes.send(timeout_s)
+            self._overrides.send(timeout_s)
         worker.poll()
         keyspace = worker.keyspace
         tables = PushedRows(keyspace, pushed, session.gathers) if keyspace.tables else NO_ROWS
         grads = tables.others(pushed)
         ids = sorted([*keyspace.slice_ids(grads), *tables.thin]) if tables.thin else keyspace.slice_ids(grads)
-        some = bundles.incomplete(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
+        partial = bundles.incomplete(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
         if not session.has(ids) or (self._cadence.carries == "delta" and session.travelling(ids)):
-            self._unfinished.fetches()
+            self._loop_checker.fetches()
             self.before_pull(ids)
-            fetch(worker, session.travelling(ids), timeout_s)  # else nothing to measure a push against: no version
+            fetch(worker, session.travelling(ids), timeout_s)  # a push needs a base version
         if not self._cadence.accumulates:
-            self._unfinished.check_room(session.is_full_until_tick(ids))
+            self._loop_checker.check_room(session.is_full_until_tick(ids))
             if session.must_wait(ids):
                 worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "push: " + worker.missing.verdicts())
-        self._unfinished.pushed(next(iter(pushed), ""))
+        self._loop_checker.pushed(next(iter(pushed), ""))
         clip_norm = worker.config.clip_norm
-        copy |= clip_norm is not None  # else the caller's arrays are written
-        products: dict[str, Factors] = {}
+        copy |= clip_norm is not None  # clipping must not modify the caller's arrays
+        factored: dict[str, Factors] = {}
         dense: dict[str, Array] = {}
         for name, grad in grads.items():
             if not isinstance(grad, Factors):
                 dense[name] = grad
-            elif self._schemes.owes(name):  # known only now that all news is in
+            elif self._schemes.owes(name):  # checked after polling, because a rejected push leaves a residual
                 dense[name] = grad.product()
             else:
-                products[name] = grad
-        fresh: dict[int, Buffer] = {}
+                factored[name] = grad
+        clipped: dict[int, Buffer] = {}
         if clip_norm is not None:
-            fresh = {i: arrays.gather(i, dense, copy, some.get(i)) for i in ids}
-            arrays.clip(fresh.values(), clip_norm)
-        thin, take_thin = self._thin(products) if products else ({}, None)
+            clipped = {i: arrays.gather(i, dense, copy, partial.get(i)) for i in ids}
+            arrays.clip(clipped.values(), clip_norm)
+        frame_sizes, encode_factored = self._prepare_factored(factored) if factored else ({}, None)
         clock, encodes = session.clock, arrays.encoder.encodes
 
-        def take(slice_id: int) -> Buffer | Some | Packed:
+        def get_gradient(slice_id: int) -> Buffer | Some | Packed:
             if slice_id in tables.thin:
                 return tables.packed(slice_id, arrays.pool)
-            if take_thin is not None and slice_id in thin:
-                return take_thin(slice_id)
-            places, lends = some.get(slice_id), not copy or encodes(slice_id, clock)
-            grad = fresh[slice_id] if fresh else arrays.gather(slice_id, dense, not lends, places)
-            if places is None:
+            if encode_factored is not None and slice_id in frame_sizes:
+                return encode_factored(slice_id)
+            members, may_alias = partial.get(slice_id), not copy or encodes(slice_id, clock)
+            grad = clipped[slice_id] if clipped else arrays.gather(slice_id, dense, not may_alias, members)
+            if members is None:
                 return grad
-            part = bundles.elements(keyspace.slices[slice_id], places)
-            return Some(places, part, grad, np.full(len(places), weight))
+            indices = bundles.elements(keyspace.slices[slice_id], members)
+            return Some(members, indices, grad, np.full(len(members), weight))
 
-        return Ready(ids, {**thin, **tables.thin} if tables.thin else thin, some, take)
+        return Ready(ids, {**frame_sizes, **tables.thin} if tables.thin else frame_sizes, partial, get_gradient)
 
-    def _thin(self, grads: dict[str, Factors]) -> tuple[Mapping[int, Thin], Callable[[int], Packed]]:
-        """What travels of parameters that are pushed as factors, and what gives the frame of each of their slices."""
+    def _prepare_factored(self, grads: dict[str, Factors]) -> tuple[Mapping[int, Thin], Callable[[int], Packed]]:
+        """Return the frame sizes of factored gradients and a function that encodes one of their slices."""
         shared = {name: factors.shared(grad) for name, grad in grads.items()}
-        sent = {name: self._schemes.sent(name, grad.k) for name, grad in grads.items()}
+        tags = {name: self._schemes.sent(name, grad.k) for name, grad in grads.items()}
         owner = {slice_id: name for name in grads for slice_id in self._worker.keyspace.slices_of[name]}
 
-        def take(slice_id: int) -> Packed:
+        def get_gradient(slice_id: int) -> Packed:
             name = owner[slice_id]
-            return self._arrays.encoder.pack_factors(slice_id, grads[name], shared[name], sent[name])
+            return self._arrays.encoder.pack_factors(slice_id, grads[name], shared[name], tags[name])
 
-        return self._schemes.thin(grads), take
+        return self._schemes.thin(grads), get_gradient
 
-    # ---- members of bundles that come one by one ---------------------------------------------------------------------
+    # ---- partially pushed bundles -----------------------------------------------------------------------------------
 
-    def hold(self, ready: Ready) -> tuple[list[int], dict[int, Held]]:
-        """Keeps back what comes of a bundle without the rest; what cannot wait for more leaves before.
+    def hold(self, prepared: Ready) -> tuple[list[int], dict[int, Held]]:
+        """Buffer the partially pushed bundles, first sending any buffered gradient that this push overlaps.
 
-        Returns the slices that leave now, and what is kept of the others.
+        Returns:
+            The ids of the slices to send now, and the pending bundles of the other slices.
         """
-        if not (self._held or ready.some):
-            return ready.ids, {}
-        before = [i for i in self._held if i in ready.ids and not self._held[i].takes(ready.some.get(i))]
-        self.let_go(before)
+        if not (self._pending_bundles or prepared.some):
+            return prepared.ids, {}
+        overlapping = [
+            i
+            for i in self._pending_bundles
+            if i in prepared.ids and not self._pending_bundles[i].takes(prepared.some.get(i))
+        ]
+        self.let_go(overlapping)
         held = {}
-        for slice_id in ready.some:
-            grad, item = ready.take(slice_id), self._worker.keyspace.slices[slice_id]
+        for slice_id in prepared.some:
+            grad, item = prepared.take(slice_id), self._worker.keyspace.slices[slice_id]
             assert isinstance(grad, Some)
-            if slice_id not in self._held:
-                self._held[slice_id] = Held(item, self._arrays.pool.take(item.dtype, item.size))
-            held[slice_id] = self._held[slice_id]
+            if slice_id not in self._pending_bundles:
+                self._pending_bundles[slice_id] = Held(item, self._arrays.pool.take(item.dtype, item.size))
+            held[slice_id] = self._pending_bundles[slice_id]
             held[slice_id].add(grad)
-        self.let_go([slice_id for slice_id, one in held.items() if one.is_whole])
-        return [i for i in ready.ids if i not in held] if held else ready.ids, held
+        self.let_go([slice_id for slice_id, bundle in held.items() if bundle.is_whole])
+        return [i for i in prepared.ids if i not in held] if held else prepared.ids, held
 
     def let_go(self, slice_ids: Iterable[int] | None = None) -> None:
-        """What waits for the rest of its bundle leaves without it: of these slices, or of all, behind the notes."""
+        """Send the buffered bundles of the given slices even if incomplete.
+
+        By default, send overrides and then all bundles.
+        """
         if slice_ids is None and self._worker.has_notes:
-            self._notes.send(self._worker.config.timeout_s)
-        if not self._held:
+            self._overrides.send(self._worker.config.timeout_s)
+        if not self._pending_bundles:
             return
-        chosen = list(self._held) if slice_ids is None else [i for i in slice_ids if i in self._held]
-        going = {slice_id: self._held.pop(slice_id) for slice_id in sorted(chosen)}
-        pushes = self._send_whole({i: (held.buffer, held.weight_M) for i, held in going.items()})
+        chosen = (
+            list(self._pending_bundles) if slice_ids is None else [i for i in slice_ids if i in self._pending_bundles]
+        )
+        flushed = {slice_id: self._pending_bundles.pop(slice_id) for slice_id in sorted(chosen)}
+        pushes = self._send_slices({i: (held.buffer, held.weight_M) for i, held in flushed.items()})
         for slice_id, push in pushes.items():
-            going[slice_id].left = push
+            flushed[slice_id].left = push
 
     def before_pull(self, slice_ids: Iterable[int]) -> None:
-        """Own pushes of these slices are in what is pulled, and no base is newer than its gradient. Where rounds go by
-        clocks neither can be, before the clock ends."""
-        if self._held and not self._ends_with_clock:
+        """Send the buffered bundles of slices that are about to be pulled.
+
+        The pull then includes this worker's pushes, and no gradient is labeled with a newer base version than it was
+        computed on. Clock-keyed rounds do not need this, because nothing is committed before the tick.
+        """
+        if self._pending_bundles and not self._ends_with_clock:
             self.let_go(slice_ids)
 
     def send_accumulated(self, timeout_s: float) -> None:
-        """Sends what slices whose round ends have accumulated in it. What has overflowed is dropped whole, like a bad
-        gradient, and the replica goes on from the values that were pulled."""
+        """Send the accumulated updates of the slices whose round ends with this clock.
+
+        If any update has overflowed, all are dropped, and local steps restart from the last pulled values.
+        """
         worker, session, arrays = self._worker, self._session, self._arrays
         ids = session.ending(sorted(arrays.summed))
         if not ids:
@@ -209,34 +233,31 @@ class Pushing:
         if self._cadence.elastic is not None:
             fetch(worker, ids, timeout_s)
         worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "tick: " + worker.missing.verdicts())
-        fresh = arrays.collect(ids)
-        if not all(kernels.all_finite(one.frame.array) for one in fresh.values()):
+        updates = arrays.collect(ids)
+        if not all(kernels.all_finite(update.frame.array) for update in updates.values()):
             worker.metrics.count("nonfinite_pushes")
             log.warning("worker %d: accumulated push at clock %d dropped: overflow", worker.rank, session.clock)
-            for slice_id, one in fresh.items():
-                one.frame.release()
+            for slice_id, update in updates.items():
+                update.frame.release()
                 if self._cadence.carries == "delta":
                     np.copyto(arrays.replica[slice_id], arrays.pulled[slice_id])
             return
-        self._send_whole(fresh)
+        self._send_slices(updates)
 
-    def _send_whole(self, grads: Mapping[int, tuple[Buffer, Float]]) -> dict[int, Left]:
-        """Sends gradients that are as long as their slices, each with the weight of its members: those that have one.
+    def _send_slices(self, grads: Mapping[int, tuple[Buffer, Float]]) -> dict[int, Left]:
+        """Send full-length slice gradients, omitting members with zero weight, and return each slice's push handle."""
+        slices, cache, handles = self._worker.keyspace.slices, self._arrays.replica, {}
 
-        Returns by slice what it has left with.
-        """
-        slices, replica, left = self._worker.keyspace.slices, self._arrays.replica, {}
-
-        def take(slice_id: int) -> Buffer | Some:
+        def get_gradient(slice_id: int) -> Buffer | Some:
             grad = travelling(slices[slice_id], *grads[slice_id])
-            if self._cadence.elastic is not None:  # what leaves here comes in there
-                part, values = (grad.part, grad.values) if isinstance(grad, Some) else (slice(None), grad)
-                replica[slice_id][part] -= values.array
+            if self._cadence.elastic is not None:  # elastic averaging: subtract locally what the server adds
+                indices, values = (grad.part, grad.values) if isinstance(grad, Some) else (slice(None), grad)
+                cache[slice_id][indices] -= values.array
             return grad
 
-        weight_of = {slice_id: float(weight_M.max()) for slice_id, (_, weight_M) in grads.items()}
-        for weight in dict.fromkeys(weight_of.values()):
-            ids = [slice_id for slice_id, own in weight_of.items() if own == weight]
-            entry, parts = self._session.push(ids, weight, self._worker.port.now())
-            left.update(dict.fromkeys(ids, self.sending.send(entry, parts, take)))
-        return left
+        weights = {slice_id: float(weight_M.max()) for slice_id, (_, weight_M) in grads.items()}
+        for weight in dict.fromkeys(weights.values()):
+            ids = [slice_id for slice_id, slice_weight in weights.items() if slice_weight == weight]
+            entry, chunks = self._session.push(ids, weight, self._worker.port.now())
+            handles.update(dict.fromkeys(ids, self.sending.send(entry, chunks, get_gradient)))
+        return handles

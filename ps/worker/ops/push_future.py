@@ -1,4 +1,4 @@
-"""What became of a push: its future and the verdicts that it gives."""
+"""The future that `client.push` returns, and the per-slice push results that it reports."""
 
 from __future__ import annotations
 
@@ -17,79 +17,98 @@ from ps.worker.ops.push import Pushing
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The push is in this version of the slice."""
+    """A push result: the update is included in `version` of the slice."""
 
     version: int
 
 
 @dataclass(frozen=True, slots=True)
 class Gathered:
-    """The push has arrived and waits for its round to be committed."""
+    """A push result: the server has received the update, but has not yet committed its round."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The push was refused; with error feedback it comes back with the next one."""
+    """A push result: the update was rejected. With error feedback, a late update is added to the next push."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Accumulated:
-    """The gradient stays on the worker until the next push that travels."""
+    """A push result: the gradient was accumulated on the worker and will be sent at the end of the round."""
 
 
 Verdict: TypeAlias = Applied | Gathered | Refused | Accumulated
 
 
 class PushFuture:
-    """The verdicts of one push, slice by slice. Waiting runs the worker, so use it from the worker's thread."""
+    """The pending per-slice results of one push.
+
+    Waiting runs the worker's event loop, so use the future only from the worker's thread.
+    """
 
     def __init__(
         self,
         worker: Engine,
-        pushing: Pushing,
+        pusher: Pushing,
         clock: int,
         left: Left | None = None,
         held: Mapping[int, Held] = {},
         local: Verdict | None = None,
     ) -> None:
-        """left: what of the push has left at once. held: the bundles of which it has brought some members only."""
-        self._worker, self._pushing, self._clock = worker, pushing, clock
-        self._left, self._held, self._local = left, held, local
+        """Track the sent part of a push (`handle`) and its buffered bundles (`held`), or an unsent push's result
+        (`local`).
+        """
+        self._worker, self._pusher, self._clock = worker, pusher, clock
+        self._handle, self._held, self._local = left, held, local
 
     @property
     def is_done(self) -> bool:
-        """Every slice has its final verdict."""
+        """Whether every slice of the push has a final result."""
         pushes = self._worker.session.pushes
-        if self._left is not None and self._left.push in pushes:
+        if self._handle is not None and self._handle.push in pushes:
             return False
-        left = [(slice_id, held.left) for slice_id, held in self._held.items()]
-        return not any(one is None or (one.push in pushes and i in pushes[one.push].open) for i, one in left)
+        handles = [(slice_id, held.left) for slice_id, held in self._held.items()]
+        return not any(
+            handle is None or (handle.push in pushes and i in pushes[handle.push].open) for i, handle in handles
+        )
 
     def verdicts(self) -> dict[str, Verdict]:
-        """What is known now, by slice (named as in messages); slices without any verdict are absent."""
+        """Return the push results that are known so far, without waiting.
+
+        Returns:
+            The results by slice name, as used in error messages. Slices without a result are omitted.
+        """
         if self._local is not None:
             return {"": self._local}
         describe = self._worker.keyspace.describe
-        known: dict[str, Verdict] = {}
-        parts: list[tuple[Left, int | None]] = [] if self._left is None else [(self._left, None)]
-        parts += [(held.left, slice_id) for slice_id, held in self._held.items() if held.left is not None]
-        for left, only in parts:
-            entry = self._worker.session.pushes.get(left.push)
+        results: dict[str, Verdict] = {}
+        handles: list[tuple[Left, int | None]] = [] if self._handle is None else [(self._handle, None)]
+        handles += [(held.left, slice_id) for slice_id, held in self._held.items() if held.left is not None]
+        for handle, only_slice in handles:
+            entry = self._worker.session.pushes.get(handle.push)
             for slice_id in entry.gathered if entry is not None else ():
-                if only in (None, slice_id):
-                    known[describe(slice_id)] = Gathered()
-            for slice_id, (code, version) in left.final.items():
-                if only in (None, slice_id):
+                if only_slice in (None, slice_id):
+                    results[describe(slice_id)] = Gathered()
+            for slice_id, (code, version) in handle.final.items():
+                if only_slice in (None, slice_id):
                     late = Refused(f"late: version {version} was committed without it")
-                    known[describe(slice_id)] = Applied(version) if code == Code.APPLIED else late
-        return known
+                    results[describe(slice_id)] = Applied(version) if code == Code.APPLIED else late
+        return results
 
     def result(self, timeout: float | None = None) -> dict[str, Verdict]:
-        """The final verdict of every slice: Applied or Refused; of a push that did not travel, one under the key "".
+        """Block until every slice of the push has a final result.
 
-        Raises: ConfigError when it cannot come before `tick` (gathering models commit finished clocks); DeadlineError.
+        Args:
+            timeout: Seconds to wait. By default, wait as long as the other workers make progress.
+
+        Returns:
+            `Applied` or `Refused` by slice name. A push that was not sent has a single result under the key "".
+
+        Raises:
+            ConfigError: The timeout is not positive, or the consistency model cannot commit the push before `tick`.
+            DeadlineError: The results did not arrive in time.
         """
         self._worker.check_process()
         session = self._worker.session
@@ -103,6 +122,6 @@ class PushFuture:
             raise ConfigError(f"timeout: expected seconds > 0, got {timeout!r}; `verdicts()` looks without waiting")
         seconds = math.inf if timeout is None else timeout
         if any(held.left is None for held in self._held.values()):
-            self._pushing.let_go()
+            self._pusher.let_go()
         self._worker.wait(lambda: self.is_done, seconds, lambda: "push: " + self._worker.missing.verdicts())
         return self.verdicts()

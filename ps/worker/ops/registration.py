@@ -1,4 +1,4 @@
-"""Parameters of a script become slices on servers: placed by the controller, initialised by one worker."""
+"""Parameter registration: the controller assigns slices to servers, and one worker uploads the initial values."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from ps.worker.io.event_loop import Engine
 from ps.worker.io.features import Feature
 from ps.worker.ops.bandwidth_probe import measure
 
-BATCH_BYTES_MAX = 48 << 20  # of one that travels; servers get a little more, and no header may be above 64 MiB
-LAST_S = 1.0  # after the end of the job an answer may still be under way
+BATCH_BYTES_MAX = 48 << 20  # leaves room for the placement data within the 64 MiB header limit
+LAST_S = 1.0  # grace period for a reply that is in flight when the job stops
 
 
 class Registration:
-    """Batches of parameters of one worker."""
+    """The component that registers a worker's parameters with the controller and the servers."""
 
     def __init__(self, worker: Engine, schemes: DenseOrFactors) -> None:
         self._worker, self._schemes = worker, schemes
         self.batches = 0
-        self.is_alone = False  # the last batch has the values that this worker gave it, and no other may change them
+        self.is_alone = False  # this worker initialized the last registration, and no other worker can change it
         self._other_stages: dict[int, Place] = {}  # parameters of the other pipeline stages, by registration number
         if worker.config.parts > 1:
             worker.features.enable(Feature(from_controller={Place: self._on_placement}))
@@ -44,63 +44,67 @@ class Registration:
         self._other_stages[body.batch] = body
 
     def register(
-        self, batch: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
+        self, values: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
     ) -> None:
-        """One batch of parameters; returns when they are placed and, where it is on us, initialised.
+        """Register parameters, and block until they are placed and any initial values from this worker are uploaded.
 
-        Where a replica has parts each registers its own: they are placed in the order of parts.
+        With pipeline parallelism, each stage registers its own parameters, and they are placed in stage order.
         """
         worker = self._worker
         first, before = not self.batches, len(worker.keyspace.parameters)
-        for part in range(worker.config.parts):
-            if part == worker.part:
-                self._register(batch, options, optimizer, timeout_s)
+        for stage in range(worker.config.parts):
+            if stage == worker.part:
+                self._register(values, options, optimizer, timeout_s)
             else:
-                self._hear_of_others(optimizer, timeout_s)
+                self._register_other_stage(optimizer, timeout_s)
         if first:
             names = [parameter.name for parameter in worker.keyspace.parameters[before:]]
-            self._say(lambda: worker.config.without_effect(names))
+            self._announce(lambda: worker.config.without_effect(names))
 
     def _register(
-        self, batch: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
+        self, values: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
     ) -> None:
-        """What this worker trains."""
+        """Register the parameters that this worker trains."""
         worker = self._worker
         parameters = [
-            one.parameter(name, options[name]) if isinstance(one, Table) else Parameter.of(name, one, options[name])
-            for name, one in batch.items()
+            value.parameter(name, options[name])
+            if isinstance(value, Table)
+            else Parameter.of(name, value, options[name])
+            for name, value in values.items()
         ]
         number = self.batches
         specs = tuple(Spec.of(parameter) for parameter in parameters)
         if worker.config.compression == AUTO:
             measure(worker, self._schemes, timeout_s)
-        who = WorkerId(worker.rank), worker.incarnation
-        worker.send(CONTROLLER, _checked(worker.job, Register(*who, number, specs, worker.link, optimizer)))
-        answer = self._answer(number, timeout_s)
-        if answer.compression:
-            parameters = [replace(p, options=decided(worker.config, p.options, answer.compression)) for p in parameters]
-            self._say(lambda: f"compression {answer.compression}: {answer.why}")
-        if len(answer.order_P):
-            parameters = [parameters[place] for place in answer.order_P.tolist()]
-        ids = self._place(parameters, optimizer, answer)
-        if answer.initialise:
-            self._initialise(ids, batch, timeout_s)
+        sender = WorkerId(worker.rank), worker.incarnation
+        worker.send(
+            CONTROLLER, _encode_registration(worker.job, Register(*sender, number, specs, worker.link, optimizer))
+        )
+        reply = self._await_reply(number, timeout_s)
+        if reply.compression:
+            parameters = [replace(p, options=decided(worker.config, p.options, reply.compression)) for p in parameters]
+            self._announce(lambda: f"compression {reply.compression}: {reply.why}")
+        if len(reply.order_P):
+            parameters = [parameters[index] for index in reply.order_P.tolist()]
+        ids = self._place(parameters, optimizer, reply)
+        if reply.initialise:
+            self._initialize(ids, values, timeout_s)
             worker.post(CONTROLLER, BatchReady(WorkerId(worker.rank), worker.incarnation, number))
-            self._answer(number, timeout_s)
-        steps_here = worker.session.cadence.carries == "delta"  # from what was pulled
-        self.is_alone = answer.initialise and worker.size == 1 and worker.incarnation == 1 and not steps_here
+            self._await_reply(number, timeout_s)
+        steps_locally = worker.session.cadence.carries == "delta"  # local steps need pulled values as their baseline
+        self.is_alone = reply.initialise and worker.size == 1 and worker.incarnation == 1 and not steps_locally
 
-    def _hear_of_others(self, optimizer: str, timeout_s: float) -> None:
-        """What another part of the replica trains: its slices have numbers, but no memory here."""
+    def _register_other_stage(self, optimizer: str, timeout_s: float) -> None:
+        """Learn another pipeline stage's parameters, which take up slice ids but no memory on this worker."""
         worker, number = self._worker, self.batches
         worker.post(CONTROLLER, Register(WorkerId(worker.rank), worker.incarnation, number, (), worker.link, optimizer))
-        answer = self._answer(number, timeout_s)
+        reply = self._await_reply(number, timeout_s)
         parameters = [spec.parameter() for spec in self._other_stages.pop(number).specs]
-        self._place(parameters, optimizer, answer)
+        self._place(parameters, optimizer, reply)
         worker.keyspace.elsewhere.update(parameter.name for parameter in parameters)
 
-    def _place(self, parameters: list[Parameter], optimizer: str, answer: Registered) -> range:
-        """The ids of their slices."""
+    def _place(self, parameters: list[Parameter], optimizer: str, reply: Registered) -> range:
+        """Add placed parameters to the keyspace and the session, and return their slice ids."""
         worker, number = self._worker, self.batches
         if optimizer and not number:
             worker.adopt(optimizer)
@@ -108,26 +112,26 @@ class Registration:
             worker.session.overlays = False
         ids = worker.keyspace.extend(parameters)
         slices = [worker.keyspace.slices[i] for i in ids]
-        copies, shared = replicas(worker.size, worker.config.parts), worker.session.gathers
-        self._say(lambda: summary(slices, worker.arrays.codecs, copies, shared, is_first=not number))
+        pipelines, shared = replicas(worker.size, worker.config.parts), worker.session.gathers
+        self._announce(lambda: summary(slices, worker.arrays.codecs, pipelines, shared, is_first=not number))
         self.batches += 1
-        worker.session.place(answer.shard_E.tolist(), [item.nbytes for item in slices])
+        worker.session.place(reply.shard_E.tolist(), [item.nbytes for item in slices])
         return ids
 
-    def _say(self, what: Callable[[], str]) -> None:
-        """One worker tells the user what holds for all; the others need not put it into words."""
-        if self._worker.rank == 0 and self._worker.incarnation == 1 and (text := what()):
+    def _announce(self, build_text: Callable[[], str]) -> None:
+        """Print a run-wide notice from the first incarnation of rank 0. Other workers do not build the text."""
+        if self._worker.rank == 0 and self._worker.incarnation == 1 and (text := build_text()):
             print(f"ps: {text}", file=sys.stderr, flush=True)
 
-    def _answer(self, number: int, timeout_s: float) -> Registered:
-        """The controller's answer: where the batch lives. Raises: StoppedError where the job has ended before."""
+    def _await_reply(self, number: int, timeout_s: float) -> Registered:
+        """Wait for the controller's reply to a registration. Raise StoppedError if the job stops first."""
         worker = self._worker
         worker.behind = None
 
         def wait(done: Callable[[], bool], seconds: float) -> None:
-            ask = BatchAsked(WorkerId(worker.rank), worker.incarnation, number)
-            missing = worker.missing
-            worker.wait(done, seconds, lambda: missing.at_registration(number), lambda: worker.post(CONTROLLER, ask))
+            poll = BatchAsked(WorkerId(worker.rank), worker.incarnation, number)
+            stalls = worker.missing
+            worker.wait(done, seconds, lambda: stalls.at_registration(number), lambda: worker.post(CONTROLLER, poll))
 
         wait(lambda: number in worker.placed or worker.stopped is not None, timeout_s)
         if worker.stopped is not None:
@@ -137,41 +141,41 @@ class Registration:
                 raise StoppedError(f"register: the job has stopped: {worker.stopped.reason}") from None
         return worker.placed.pop(number)
 
-    def _initialise(self, ids: Iterable[int], batch: Mapping[str, Array | Table], timeout_s: float) -> None:
-        """Sends the initial values; returns when the shards have them."""
+    def _initialize(self, ids: Iterable[int], values: Mapping[str, Array | Table], timeout_s: float) -> None:
+        """Send the initial values, and block until the servers have acknowledged them."""
         worker = self._worker
-        flat = {name: np.ascontiguousarray(one) for name, one in batch.items() if not isinstance(one, Table)}
+        flat = {name: np.ascontiguousarray(value) for name, value in values.items() if not isinstance(value, Table)}
         known = worker.keyspace.tables
-        tables = {name: one.started(known[name]) for name, one in batch.items() if isinstance(one, Table)}
-        mine = {}
+        tables = {name: value.started(known[name]) for name, value in values.items() if isinstance(value, Table)}
+        buffers = {}
         for slice_id in ids:
             item = worker.keyspace.slices[slice_id]
             if item.table is None:
-                mine[slice_id] = worker.arrays.gather(slice_id, flat, copy=True)
+                buffers[slice_id] = worker.arrays.gather(slice_id, flat, copy=True)
             else:
-                mine[slice_id] = _rows_of(tables[item.table.name], item.bucket, worker.arrays.pool)
-        worker.initial |= mine
-        worker.perform(worker.session.init(mine, worker.port.now()))
+                buffers[slice_id] = _encode_initial_rows(tables[item.table.name], item.bucket, worker.arrays.pool)
+        worker.initial |= buffers
+        worker.perform(worker.session.init(buffers, worker.port.now()))
         worker.wait(lambda: worker.session.is_initialised, timeout_s, worker.missing.silent_shards)
-        for slice_id in mine:
+        for slice_id in buffers:
             worker.initial.pop(slice_id).release()
 
 
-def _rows_of(table: Merged | None, bucket: int, pool: Pool) -> Buffer:
-    """What a bucket begins with."""
+def _encode_initial_rows(table: Merged | None, bucket: int, pool: Pool) -> Buffer:
+    """Encode the initial rows of one embedding-table bucket."""
     buffer = Buffer(pool, np.empty(0 if table is None else table.nbytes(bucket), np.uint8), lent=True)  # used once
     if table is not None:
         table.encode(bucket, buffer.array)
     return buffer
 
 
-def _checked(job: bytes, register: Register) -> Message:
-    """The message. Raises: ConfigError for a batch that is too large to travel."""
+def _encode_registration(job: bytes, register: Register) -> Message:
+    """Serialize a registration. Raise ConfigError if it is too large for one message."""
     remedy = "register them in several calls, the same on all workers"
     if (count := len(register.specs)) > BATCH_MAX:
         raise ConfigError(f"register: expected at most {BATCH_MAX} parameters in one call, got {count}; {remedy}")
     header = wire.encode(job, register)
     if len(header) > BATCH_BYTES_MAX:
-        most, got = (f"{nbytes / 2**20:.1f} MiB" for nbytes in (BATCH_BYTES_MAX, len(header)))
-        raise ConfigError(f"register: expected names and shapes of at most {most} in one call, got {got}; {remedy}")
+        limit, actual = (f"{nbytes / 2**20:.1f} MiB" for nbytes in (BATCH_BYTES_MAX, len(header)))
+        raise ConfigError(f"register: expected names and shapes of at most {limit} in one call, got {actual}; {remedy}")
     return Message(header)

@@ -1,4 +1,4 @@
-"""How long the compute of each clock takes: measured, and made longer where the run emulates slower workers."""
+"""Measurement of per-step compute time, and injected delays that emulate stragglers."""
 
 from __future__ import annotations
 
@@ -7,52 +7,55 @@ from ps.worker.io.context import Shared
 
 
 class Pace:
-    """The compute of one worker: from the end of a clock to its next gradient, without what it waited in between."""
+    """A timer for a worker's compute phase, from the end of one clock to the next gradient, excluding blocked time."""
 
     def __init__(self, worker: Shared) -> None:
         config = worker.config
         self._worker = worker
         self._compute_s = config.compute_s
         self._slowdowns = slowdowns(config.stragglers, config.seed or 0)
-        self._is_real = self._compute_s is None and not self._slowdowns.parts
-        self._done = -1  # the last clock whose compute is over
+        self._no_emulation = self._compute_s is None and not self._slowdowns.parts
+        self._computed_clock = -1  # last clock whose compute phase has ended
         self._compute, self._loop = worker.metrics.observer("compute"), worker.metrics.observer("loop")
-        self._began = self._worker.busy_s
-        self._step = (self._worker.session.clock, self._worker.port.now())  # the clock at hand, and its begin
+        self._started_busy_s = self._worker.busy_s
+        self._step = (self._worker.session.clock, self._worker.port.now())  # the current clock and its start time
         self._ticked = False
 
     def computed(self) -> None:
-        """The first gradient of this clock is there, or the clock ends without any: lets the rest of the time pass.
+        """End this clock's compute phase at its first push or its tick, and sleep for any emulated remainder.
 
-        A step takes `compute_s`, or as long as it took, times the slowdown of this worker and clock.
+        The target duration is `compute_s`, or else the measured time, multiplied by the slowdown of this worker and
+        clock.
         """
         clock = self._worker.session.clock
-        if clock == self._done:
+        if clock == self._computed_clock:
             return
-        self._done = clock
-        took = max(self._worker.busy_s - self._began, 0.0)  # rounding can make it less
-        rest = 0.0 if self._is_real else max(self._meant(took, clock) - took, 0.0)
-        if rest:
-            self._worker.port.spend(rest)
-        self._compute((took + rest,))
+        self._computed_clock = clock
+        elapsed_s = max(self._worker.busy_s - self._started_busy_s, 0.0)  # rounding can make the difference negative
+        delay_s = 0.0 if self._no_emulation else max(self._target_s(elapsed_s, clock) - elapsed_s, 0.0)
+        if delay_s:
+            self._worker.port.spend(delay_s)
+        self._compute((elapsed_s + delay_s,))
 
-    def slow_down(self, took: float) -> None:
-        """A part of what this clock computes took so long: lets pass what a slower worker would take on top."""
-        if rest := took * (self._slowdowns.of(self._worker.rank, self._worker.size, self._worker.session.clock) - 1):
-            self._worker.port.spend(rest)
+    def slow_down(self, elapsed_s: float) -> None:
+        """Sleep for the extra time that an emulated straggler would need for work that took `elapsed_s`."""
+        if delay_s := elapsed_s * (
+            self._slowdowns.of(self._worker.rank, self._worker.size, self._worker.session.clock) - 1
+        ):
+            self._worker.port.spend(delay_s)
 
-    def _meant(self, took: float, clock: int) -> float:
+    def _target_s(self, elapsed_s: float, clock: int) -> float:
         factor = self._slowdowns.of(self._worker.rank, self._worker.size, clock)
-        return (took if self._compute_s is None else self._compute_s) * factor
+        return (elapsed_s if self._compute_s is None else self._compute_s) * factor
 
     def begin(self, now: float) -> None:
-        """The compute of the next clock begins: after a tick, a registration, a barrier."""
-        clock, began = self._step
+        """Start timing the next compute phase, after a tick, registration or barrier."""
+        clock, started_at = self._step
         self._step = (self._worker.session.clock, now)
         if self._step[0] > clock:
-            if self._ticked:  # the first clock begins with a registration and the first values
-                self._loop((now - began,))
+            if self._ticked:  # skip the first clock, which includes registration and the initial pull
+                self._loop((now - started_at,))
             self._ticked = True
             if self._worker.metrics.traces:
-                self._worker.metrics.span("step", began, now)
-        self._began = now - self._worker.waited_s
+                self._worker.metrics.span("step", started_at, now)
+        self._started_busy_s = now - self._worker.waited_s

@@ -222,7 +222,7 @@ def test_the_rule_chooses_what_takes_the_least_time_over_links_of_a_declared_spe
         return client.now - began
 
     def seconds(scheme: str) -> float:
-        monkeypatch.setattr(DenseOrFactors, "_choice", lambda *_: (scheme, "as the test says"))
+        monkeypatch.setattr(DenseOrFactors, "_cheapest_scheme", lambda *_: (scheme, "as the test says"))
         about: dict[str, Any] = {"slice_elements": side * side // servers, "factors": "workers"}
         network = Network(worker=Host(rate), server=Host(rate))
         with LocalCluster(servers, workers, seed=1, network=network, **about) as cluster:

@@ -53,7 +53,7 @@ def nothing(*_: Any) -> None:
 
 BUGS: dict[str, tuple[type[Any], str, Any, str, int, str]] = {
     "the last tick is not sent again": (Session, "moved", forgets_the_last_tick, "bsp", 2, "liveness"),
-    "a leave does not wait": (Session, "_owes", lambda self, shard: False, "bsp", 73, "exactly once"),
+    "a leave does not wait": (Session, "_has_unacked", lambda self, shard: False, "bsp", 73, "exactly once"),
     "pushes of who left die": (Membership, "_entrust", nothing, "bsp", 40, "exactly once"),
     "an open clock counts as closed": (Membership, "stays", calls_open_clocks_closed, "quorum:n=2", 67, "reads"),
     "a leave that is known gets no answer": (Shard, "_answer_left", nothing, "ssp:staleness=2", 12, "liveness"),

@@ -1,4 +1,4 @@
-"""A batch that is too large to travel is refused in words, before anybody hears of it."""
+"""Tests that an oversized registration fails with a clear error before it is sent."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ JOB = bytes(16)
 SPEC = Spec("w", (8,), "float32", 1.0, None, None, None, False, 1 << 20)
 
 
-def test_more_parameters_than_one_call_takes() -> None:
+def test_too_many_parameters_are_rejected() -> None:
     with pytest.raises(ConfigError, match="at most 1048576 parameters in one call, got 1048577; register them in sev"):
-        registration._checked(JOB, Register(WorkerId(0), 1, 0, (SPEC,) * (BATCH_MAX + 1)))
+        registration._encode_registration(JOB, Register(WorkerId(0), 1, 0, (SPEC,) * (BATCH_MAX + 1)))
 
 
-def test_names_that_are_too_long_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    register = Register(WorkerId(0), 1, 0, tuple(Spec(f"{i:0500d}", *_rest(SPEC)) for i in range(2200)))
-    assert wire.decode(registration._checked(JOB, register).header, JOB) == [register]
+def test_oversized_registration_header_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    register = Register(WorkerId(0), 1, 0, tuple(Spec(f"{i:0500d}", *_fields_after_name(SPEC)) for i in range(2200)))
+    assert wire.decode(registration._encode_registration(JOB, register).header, JOB) == [register]
     monkeypatch.setattr(registration, "BATCH_BYTES_MAX", 1 << 20)
     with pytest.raises(ConfigError, match=r"names and shapes of at most 1\.0 MiB in one call, got 1\.1 MiB"):
-        registration._checked(JOB, register)
+        registration._encode_registration(JOB, register)
 
 
-def _rest(spec: Spec) -> tuple[object, ...]:
+def _fields_after_name(spec: Spec) -> tuple[object, ...]:
     return tuple(getattr(spec, field.name) for field in fields(spec)[1:])
