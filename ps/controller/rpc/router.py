@@ -226,6 +226,7 @@ class Hub:
             "given_up": [(line.hello.host, line.hello.pid) for line in self._servers.given_up if line.hello],
             "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
             "events": [*self._failover.events, *filter(None, [self._lasting.failed])],
+            "failovers": len(self._failover.events),
             "failed": core.stopped is not None and core.stopped.failed,
             "culprit": core.context.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
             "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,

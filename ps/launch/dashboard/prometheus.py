@@ -31,8 +31,7 @@ def families(dashboard: Board) -> Iterator[Metric]:
     yield from _follower_metrics(dashboard)
     yield from _worker_metrics(dashboard)
     yield from _checkpoint_metrics(dashboard)
-    replaced = sum(event.startswith("server ") for event in status["events"])  # and not: no state can be written
-    yield _counter("ps_servers_replaced", "Server failures that the run has survived.", replaced)
+    yield _counter("ps_servers_replaced", "Server failures that the run has survived.", status["failovers"])
     yield _counter("ps_refused_peers", "Processes that could not join.", status["refused"])
     yield _counter("ps_rejected_frames", "Invalid messages rejected by the controller.", status["rejected"])
     yield _counter("ps_dropped_logs", "client.log calls dropped because the queue was full.", status["dropped_logs"])

@@ -57,6 +57,7 @@ def test_a_server_that_is_asked_to_leave_hands_over_to_its_follower() -> None:
         leader.link.leaving("it was asked to stop by SIGTERM")
         assert follower.expect(Lead).shard == 0
         assert leader.ends.get(timeout=60.0).again
+        assert cluster.server.status()["failovers"] == 1
         [event] = cluster.server.status()["events"]
         assert event == "server 0 was lost (it was asked to stop by SIGTERM); its follower leads, and nothing is lost"
 

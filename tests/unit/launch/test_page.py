@@ -48,7 +48,7 @@ def status(metrics: Mapping[str, Metrics] = {}, **more: Any) -> dict[str, Any]:
     return {
         "workers": workers, "servers": servers, "metrics": told, "stopped": None, "failed": False, "checkpoint": None,
         "checkpoint_error": "", "checkpoint_every_s": 600.0, "refused": 2, "rejected": 0, "dropped_logs": 0,
-        "events": ["server 0 was lost", "no room for the state"], "release": "1",
+        "failovers": 1, "events": ["server 0 was lost", "no room for the state"], "release": "1",
     } | more  # fmt: skip
 
 
