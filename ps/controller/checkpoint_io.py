@@ -72,7 +72,7 @@ def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[s
         if config.resume == "must" or said:  # what was there is not to be passed over in silence
             what = said[0] if said else f"none in {config.checkpoint_dir}"
             raise ConfigError(f"resume: expected a whole checkpoint, got {what}; begin anew: --resume never")
-        return config.model_copy(update={"resume": "never"}, allow_divergent=True), []
+        return config.model_copy(update={"resume": "never"}), []
     _check_same(config, found)
     if records:
         raise ConfigError(
