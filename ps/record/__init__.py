@@ -1,1 +1,1 @@
-"""Recordings: what every server applied, in order, in one file each; and their replay."""
+"""Reading and replaying recordings, the per-server logs of applied updates that `psctl run --record` writes."""

@@ -1,7 +1,7 @@
-"""Replays recordings: the same records and frames through the same ledger and values, so the same bytes.
+"""Replaying a recording through the server's own ledger and optimizer code, with bitwise identical results.
 
-With other options it is an open-loop replay: the same gradients in the same order, met by another server side. That
-gradients would have been computed on other values then is what it cannot know.
+With changed options, the replay is open-loop: it applies the recorded gradients in the recorded order under another
+optimizer, schedule or codec. It cannot account for workers computing different gradients on the changed parameters.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from ps.worker.encoding.encoder import Encoder, Packed, encoder_seed
 
 @dataclass(frozen=True)
 class Changes:
-    """What a replay does otherwise than the run; None: as it was."""
+    """Options that a replay changes. None keeps the recorded run's setting."""
 
     optimizer: str | None = None
     lr: float | None = None
@@ -45,46 +45,50 @@ class Changes:
     compression: str | None = None
 
     def __bool__(self) -> bool:
-        return any(getattr(self, one.name) is not None for one in fields(self))
+        return any(getattr(self, option.name) is not None for option in fields(self))
 
     @property
     def of_rate(self) -> bool:
-        """The rates that were recorded do not hold."""
+        """Whether the changes invalidate the recorded learning rates."""
         return any(change is not None for change in (self.optimizer, self.lr, self.schedule))
 
     def applied_to(self, config: RunConfig) -> RunConfig:
-        """Raises: ConfigError naming the flag, for what does not exist, or does not go with the rest of the run."""
+        """Return `config` with these changes. Raises ConfigError, naming the flag, if the result is invalid."""
         options = config.model_dump()
         for name in ("optimizer", "schedule"):
             options[name] = getattr(self, name) or options[name]
         if self.compression is not None:
             if AUTO in (config.compression, self.compression):
                 raise ConfigError(
-                    f"--compression: expected codecs that are named, got {self.compression} in place of "
-                    f"{config.compression}; auto chooses one for each parameter, by a link that is measured"
+                    f"--compression: Cannot replace {config.compression} with {self.compression} in a replay, "
+                    "because auto picks each parameter's codec from a live bandwidth measurement."
                 )
             options |= {"compression": self.compression, "push_compression": None, "pull_compression": None}
         if self.lr is not None and not 0 < self.lr < float("inf"):
             raise ConfigError(f"--lr: expected a number > 0, got {self.lr}")
         try:
             return RunConfig.check(options)
-        except ConfigError as error:  # the run was one, so it is one of these
+        except ConfigError as error:  # the recorded config was valid, so a changed flag is at fault
             raise ConfigError(f"--{error}") from None
 
     def applied_to_rule(self, rule: Optimizer) -> Optimizer:
-        """The optimizer at the rate that was asked for, however deep in its wrappers."""
+        """Return the optimizer with the requested learning rate, set on the innermost wrapped optimizer."""
         if self.lr is None:
             return rule
         if isinstance(rule, Wrapper):
             return replace(rule, inner=self.applied_to_rule(rule.inner))
         if rule.TAKES == "sum":
-            raise ConfigError(f"--lr: expected an optimizer that has a rate, got {type(rule).__name__}, which adds")
+            raise ConfigError(f"--lr: The {type(rule).__name__} optimizer has no learning rate. Remove --lr.")
         return replace(rule, lr=self.lr)
 
 
 @dataclass
 class Outcome:
-    """What came of one recording. recorded: the server's own checksum, None where the recording ends before it."""
+    """The result of replaying one recording.
+
+    `recorded` is the server's final checksum, or None if the recording is truncated. `replayed` is the replay's
+    checksum.
+    """
 
     shard: int
     records: int = 0
@@ -92,7 +96,7 @@ class Outcome:
     seconds: float = 0.0
     recorded: int | None = None
     replayed: int = 0
-    staleness: Counter[int] = field(default_factory=Counter)  # commits of pushes, by staleness in commits
+    staleness: Counter[int] = field(default_factory=Counter)  # staleness in commits -> number of non-empty commits
 
     @property
     def is_equal(self) -> bool:
@@ -100,21 +104,26 @@ class Outcome:
 
 
 class Replay:
-    """One server's part of a run, once more."""
+    """The replay of one server's recording."""
 
     def __init__(self, recording: Recording, changes: Changes = Changes()) -> None:
-        """Raises: ConfigError for changes that do not go with the run."""
+        """Prepare the replay. Raises ConfigError if the changes are incompatible with the recorded run."""
         self.recording, self.changes = recording, changes
         self.was, self.config = recording.header.config, changes.applied_to(recording.header.config)
         self.follower = build_follower(self.config)
         self.ledger, self.values = self.follower.ledger, self.follower.values
         self.keyspace = Keyspace()
-        self._codecs_were: Codecs = self.was.codecs()
-        self._encoders: dict[int, Encoder] = {}  # by worker, where frames are encoded anew
-        self._use(self.was.rule())
+        self._recorded_codecs: Codecs = self.was.codecs()
+        self._encoders: dict[int, Encoder] = {}  # by worker; used only when re-encoding with another codec
+        self._set_optimizer(self.was.rule())
 
     def run(self, progress: Callable[[int], object] = lambda _: None) -> Outcome:
-        """All of it. progress: is told how many bytes were read. Raises: FrameError, ConfigError."""
+        """Replay the whole recording, calling `progress` with the number of bytes read after each entry.
+
+        Raises:
+            FrameError: The recording is corrupt.
+            ConfigError: The requested changes need data that was not recorded.
+        """
         outcome = Outcome(self.recording.header.shard)
         for entry, seconds, frames in self.recording.entries(progress):
             outcome.seconds = seconds
@@ -125,32 +134,32 @@ class Replay:
             if isinstance(entry, Commit) and entry.contributions:
                 outcome.commits += 1
                 outcome.staleness[entry.staleness] += 1
-            self._take(entry, frames)
+            self._apply(entry, frames)
         outcome.replayed = checksum(self.values.parts())
         return outcome
 
     def write_to(self, arrays: Arrays, outputs: dict[str, Array]) -> None:
-        """Copies the values of this server's slices into the arrays of their parameters."""
+        """Copy this server's slices into the matching regions of the parameter arrays in `outputs`."""
         for slice_id, buffer in zip(self.ledger.ids_S, self.values.current, strict=True):
             arrays.deliver(slice_id, buffer.array, outputs)
 
     # ---- records ----------------------------------------------------------------------------------------------------
 
-    def _use(self, rule: Optimizer) -> None:
-        """The optimizer that the run had; in force is that, or the one that was asked for."""
-        self._rule_was = rule
-        mine = rule if self.changes.optimizer is None else self.config.rule()
-        self.values.optimizer = self.changes.applied_to_rule(mine)
+    def _set_optimizer(self, rule: Optimizer) -> None:
+        """Note the optimizer that the recorded run used, and install it or its requested replacement."""
+        self._recorded_optimizer = rule
+        chosen = rule if self.changes.optimizer is None else self.config.rule()
+        self.values.optimizer = self.changes.applied_to_rule(chosen)
 
-    def _check_rule(self) -> None:
-        """Raises: ConfigError for an optimizer that needs what was not recorded."""
-        if self.values.optimizer.needs_base and not self._rule_was.needs_base:
+    def _check_optimizer(self) -> None:
+        """Raise ConfigError if the optimizer needs delay compensation data that was not recorded."""
+        if self.values.optimizer.needs_base and not self._recorded_optimizer.needs_base:
             raise ConfigError(
-                "--optimizer: expected one that does not compare with what each worker was sent, which this recording "
-                f"lacks, got {self.changes.optimizer}"
+                f"--optimizer: {self.changes.optimizer} needs the values that each worker pulled, which this "
+                "recording lacks. Choose an optimizer without delay compensation."
             )
 
-    def _take(self, entry: Record | Registered, frames: list[Frame]) -> None:
+    def _apply(self, entry: Record | Registered, frames: list[Frame]) -> None:
         new: list[Slice] = []
         payload: list[Array] = []
         match entry:
@@ -159,16 +168,16 @@ class Replay:
                 return
             case Added(ids):
                 new = [self.keyspace.slices[i] for i in ids]
-                self._check_rule()
+                self._check_optimizer()
                 self._check_codecs(ids)
             case Adopted(spec):
-                self._use(optimizer(spec))
+                self._set_optimizer(optimizer(spec))
                 self.ledger.apply(entry)
                 return
-            case LrChanged() if self.changes.of_rate:  # the script's own rates keep their ratio to the optimizer's
-                entry = replace(entry, lr=entry.lr * self.values.optimizer.lr / self._rule_was.lr)
+            case LrChanged() if self.changes.of_rate:  # scale the script's learning rates along with the optimizer's
+                entry = replace(entry, lr=entry.lr * self.values.optimizer.lr / self._recorded_optimizer.lr)
             case Joined(worker):
-                self._encoders.pop(worker, None)  # what a frame has left out died with its process
+                self._encoders.pop(worker, None)  # a restarted worker has lost its error feedback residual
             case Initialised(indices):
                 items = [self.values.slices[i] for i in indices]
                 payload = [frame.data.view(item.dtype) for frame, item in zip(frames, items, strict=True)]
@@ -181,32 +190,37 @@ class Replay:
         item = self.values.slices[commit.slice]
         if len(frames) != len(commit.contributions):
             raise FrameError(f"{self.recording.path}: expected {len(commit.contributions)} frames, got {len(frames)}")
-        for place, frame in enumerate(frames):
+        for position, frame in enumerate(frames):
             if frame.codec != RAW:
-                self._codecs_were.check_push(item, frame)
+                self._recorded_codecs.check_push(item, frame)
             else:
-                frames[place] = Frame(RAW, frame.data.view(item.dtype))
+                frames[position] = Frame(RAW, frame.data.view(item.dtype))
         if self.changes.of_rate:
-            commit = replace(commit, lr=self._rate(commit))
-            frames = [self._retold(item, frame) if frame.codec == RULE else frame for frame in frames]
-        made = self._encoded(commit, frames)
-        self.follower.feed(commit, (), frames=[one.frame if isinstance(one, Packed) else one for one in made])
-        for one in made:
-            if isinstance(one, Packed):
-                one.buffer.release()
+            commit = replace(commit, lr=self._recompute_lr(commit))
+            frames = [self._rescale_overrides(item, frame) if frame.codec == RULE else frame for frame in frames]
+        encoded = self._reencode(commit, frames)
+        self.follower.feed(
+            commit, (), frames=[entry.frame if isinstance(entry, Packed) else entry for entry in encoded]
+        )
+        for entry in encoded:
+            if isinstance(entry, Packed):
+                entry.buffer.release()
 
-    # ---- other rates, other codecs ----------------------------------------------------------------------------------
+    # ---- changed learning rates and codecs ----
 
-    def _retold(self, item: Slice, frame: Frame) -> Frame:
-        """Rates that a script has told keep their ratio to the optimizer's; another optimizer is one for all."""
-        share, rule_M = self.values.optimizer.lr / self._rule_was.lr, list[Rule | None]([None] * len(item.pieces))
-        for places, rule in rules_of(item, frame.data):
-            for place in places.tolist():
-                rule_M[place] = Rule(self.changes.optimizer or rule.spec, rule.lr * share, rule.owner)
+    def _rescale_overrides(self, item: Slice, frame: Frame) -> Frame:
+        """Rescale the learning rates in an override frame. A replacement optimizer applies to all its parameters."""
+        scale, rule_M = (
+            self.values.optimizer.lr / self._recorded_optimizer.lr,
+            list[Rule | None]([None] * len(item.pieces)),
+        )
+        for members, rule in rules_of(item, frame.data):
+            for position in members.tolist():
+                rule_M[position] = Rule(self.changes.optimizer or rule.spec, rule.lr * scale, rule.owner)
         return Frame(RULE, rules_frame(rule_M))
 
-    def _rate(self, commit: Commit) -> float:
-        """The rate that a shard would have given this commit: as in `Arrivals.due` and `Rounds.due`."""
+    def _recompute_lr(self, commit: Commit) -> float:
+        """Recompute a commit's learning rate as `AsyncCommitter` or `SyncCommitter` would under the new options."""
         decision = self.config.model().commit(replicas(self.ledger.sharing, self.config.parts))
         if isinstance(decision, Gather):
             shift = int(self.config.model().cadence.shift_E(np.array([self.ledger.ids_S[commit.slice]]))[0])
@@ -216,29 +230,29 @@ class Replay:
         return rate * self.ledger.lr(clock, self.values.optimizer.lr * self.config.rates().factor(clock))
 
     def _check_codecs(self, ids: list[int]) -> None:
-        """Raises: ConfigError where another codec is asked for than the one that frames have lost something to."""
+        """Raise ConfigError if a different codec is requested for gradients that were recorded compressed."""
         for slice_id in ids:
             item = self.keyspace.slices[slice_id]
-            was = self._codecs_were.of_push(item)
-            if was is not None and was != self.values.codecs.of_push(item):
+            recorded = self._recorded_codecs.of_push(item)
+            if recorded is not None and recorded != self.values.codecs.of_push(item):
                 raise ConfigError(
-                    f"--compression: expected {self._codecs_were.push}, as in the recording, got "
-                    f"{self.values.codecs.push}; only gradients recorded under none are whole, to be encoded otherwise"
+                    f"--compression: Cannot re-encode gradients recorded with {self._recorded_codecs.push} as "
+                    f"{self.values.codecs.push}. Record the run with --compression none to compare codecs."
                 )
 
-    def _encoded(self, commit: Commit, frames: Iterable[Frame]) -> list[Frame | Packed]:
-        """The frames that the workers would have sent under the codec that was asked for."""
+    def _reencode(self, commit: Commit, frames: Iterable[Frame]) -> list[Frame | Packed]:
+        """Return the frames that the workers would have sent with the requested codec."""
         item, slice_id = self.values.slices[commit.slice], self.ledger.ids_S[commit.slice]
-        if self._codecs_were.of_push(item) == self.values.codecs.of_push(item):
+        if self._recorded_codecs.of_push(item) == self.values.codecs.of_push(item):
             return list(frames)
-        made: list[Frame | Packed] = []
+        encoded: list[Frame | Packed] = []
         for push, frame in zip(commit.contributions, frames, strict=True):
-            if frame.codec != RAW:  # factors are exact: they travel as they are
-                made.append(frame)
+            if frame.codec != RAW:  # factored gradients are exact and never compressed
+                encoded.append(frame)
                 continue
             gradient = Buffer(self.values.pool, frame.data, lent=True)
-            made.append(self._encoder(push.worker).pack(slice_id, gradient, push.clock, commit.lr))
-        return made
+            encoded.append(self._encoder(push.worker).pack(slice_id, gradient, push.clock, commit.lr))
+        return encoded
 
     def _encoder(self, worker: int) -> Encoder:
         if worker not in self._encoders:
@@ -248,21 +262,21 @@ class Replay:
 
 
 def final_values(replays: list[Replay]) -> dict[str, Array]:
-    """All parameters, in their registered dtype. Raises: ConfigError where a recording ends before they are there."""
-    keyspace = max((one.keyspace for one in replays), key=lambda keyspace: len(keyspace.parameters))
+    """Assemble the replayed parameters in their registered dtypes. Raises ConfigError if any is uninitialized."""
+    keyspace = max((replay.keyspace for replay in replays), key=lambda keyspace: len(keyspace.parameters))
     arrays = Arrays(keyspace, Cadence(), keeps_replica=False)
-    held = sum(len(one.ledger.ids_S) for one in replays if not one.ledger.unready)
-    if held < len(keyspace.slices) or not held:
-        raise ConfigError("--save: expected recordings with initial values of all parameters, got one that ends before")
+    initialized = sum(len(replay.ledger.ids_S) for replay in replays if not replay.ledger.unready)
+    if initialized < len(keyspace.slices) or not initialized:
+        raise ConfigError("--save: A recording ends before all parameters were initialized, so there is no model.")
     outputs = arrays.outputs(keyspace.index_of, None)
-    for one in replays:
-        one.write_to(arrays, outputs)
+    for replay in replays:
+        replay.write_to(arrays, outputs)
     return outputs
 
 
 def total(replays: list[Replay]) -> int:
-    """One number for all servers: that of `LocalCluster.checksum`."""
+    """Return the checksum over all replayed servers, which is comparable to `LocalCluster.checksum`."""
     crc = 0
-    for one in replays:
-        crc = checksum(one.values.parts(), crc)
+    for replay in replays:
+        crc = checksum(replay.values.parts(), crc)
     return crc

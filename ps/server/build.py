@@ -1,4 +1,4 @@
-"""Servers and followers as a run's config asks for."""
+"""Factories that build shards, servers and followers from a run configuration."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from ps.types import PeerId
 
 
 def build_shard(config: RunConfig, shard: int, ledger: Ledger | None = None) -> Shard:
-    """The shard of this number, empty but for what is in the ledger."""
+    """Build the state machine of one shard, starting from `ledger` if given and empty otherwise."""
     plugins = config.model(), config.rule(), config.rates()
     return Shard(shard, config.workers, *plugins, config.keep_versions, ledger, config.parts)
 
@@ -47,11 +47,25 @@ def build_server(
     led: Follower | None = None,
     empty: Empty = own_memory,
 ) -> Server:
-    """The server that holds the shard of this number, empty; with a follower beside it where one is asked for.
+    """Build the server for one shard.
 
-    record: the folder where it writes down what it applies. files_at_once: checkpoints are there before time goes on.
-    led: a follower that leads from now on. empty: makes the arrays of its pools. Raises: ConfigError when the recording
-    cannot be made, or the checkpoint not be read that the run goes on from.
+    Args:
+        config: The run configuration.
+        shard: The shard number.
+        job: The job id that every message carries.
+        send: Sends a message to a peer without blocking.
+        follower: Whether to attach an in-process follower.
+        defer: Receives commits that the caller will apply later through `Server.finish`. By default they are applied
+            immediately.
+        watch: Called with every log record.
+        clock: The time source for trace spans.
+        record: Directory in which to write the server's recording.
+        blocking_writes: Whether to write checkpoint files synchronously, as virtual time requires.
+        promoted: A follower whose state the server takes over after a failover.
+        empty: The allocator for the server's buffer pools.
+
+    Raises:
+        ConfigError: The recording cannot be created, or the checkpoint to resume from cannot be read.
     """
     writer = None if config.checkpoint_dir is None else Writer(config.checkpoint_dir, files_at_once)
     source = None
@@ -81,9 +95,11 @@ def build_server(
 
 
 def build_follower(config: RunConfig, empty: Empty = own_memory) -> Follower:
-    """A follower for one of its shards."""
+    """Build an empty follower for any shard of the run."""
     decision = config.model().commit(config.workers)
-    gathers = isinstance(decision, Gather)
-    keeps = config.keep_versions and isinstance(decision, Gather) and decision.by == "clock"
-    values = Values(config.rule(), gathers, keeps, config.clip_value, config.codecs(), empty, config.seed or 0)
+    synchronous = isinstance(decision, Gather)
+    keep_versions = config.keep_versions and isinstance(decision, Gather) and decision.by == "clock"
+    values = Values(
+        config.rule(), synchronous, keep_versions, config.clip_value, config.codecs(), empty, config.seed or 0
+    )
     return Follower(config.workers, values)

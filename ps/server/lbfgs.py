@@ -1,6 +1,7 @@
-"""What one shard does for `client.minimise`: vectors as long as its trainable slices, and the sums of gradients.
+"""The server side of distributed L-BFGS (`client.minimize`): vector arithmetic and gradient sums for one shard.
 
-None of it is in the ledger: the values change at the end, by a round as any other, in which all workers write them.
+Each vector spans the shard's trainable slices. This state is not in the ledger: the parameters change only at the end,
+in an ordinary round in which every worker writes the result.
 """
 
 from __future__ import annotations
@@ -27,42 +28,42 @@ FOR_VECTORS = frozenset({Combine, WantPoint, Gradients})
 
 
 class Vectors:
-    """Those of one call, by number; slices lie in them in the order of their ids."""
+    """One shard's part of the numbered vectors of an L-BFGS run, with slices concatenated in id order."""
 
     def __init__(self, shard: int, ledger: Ledger, values: Values, outbox: Outbox) -> None:
         self._shard, self._ledger, self._values, self._outbox = shard, ledger, values, outbox
-        self._made: dict[int, Vector] = {}
-        self._point, self._shown = 0, np.empty(0)  # what workers compute at, in the dtype that travels
+        self._vectors: dict[int, Vector] = {}
+        self._point, self._point_values = 0, np.empty(0)  # id of the evaluation point, and its values in the wire dtype
         self._sum = PairwiseSum(0)
-        self._under_way = UnderWay()
+        self._in_flight = UnderWay()
 
     def hear(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
-        """One message. Raises: PeerError for one that does not fit."""
+        """Process one L-BFGS message. Raises PeerError if it is invalid."""
         match body:
             case Combine():
                 self._combine(body)
-            case WantPoint(point) if point <= self._point and (sender, point) not in self._under_way:
+            case WantPoint(point) if point <= self._point and (sender, point) not in self._in_flight:
                 self._send(sender, point)
-            case Gradients(point, portion) if point <= self._point:
+            case Gradients(point, work_item) if point <= self._point:
                 if point == self._point:
-                    self._sum.add(portion, self._checked(buffers))
-                self._outbox.post(sender, Counted(point, portion))
+                    self._sum.add(work_item, self._decode_gradient(buffers))
+                self._outbox.post(sender, Counted(point, work_item))
 
-    def _combine(self, order: Combine) -> None:
-        for into, terms in groupby(order.terms, key=lambda term: term.into):
-            self._made[into] = self._total(list(terms))
-        if order.point:
-            self._point, self._sum = order.point, PairwiseSum(order.portions)
-            exact = "float64" in [self._values.slices[index].dtype for index in self._trainable()]
-            self._shown = self._vector(POINT).astype(np.float64 if exact else np.float32)
-            self._made[POINT] = self._shown.astype(np.float64)
-        left, right = ([self._vector(vector) for vector in side] for side in (order.left_P, order.right_P))
+    def _combine(self, command: Combine) -> None:
+        for into, terms in groupby(command.terms, key=lambda term: term.into):
+            self._vectors[into] = self._weighted_sum(list(terms))
+        if command.point:
+            self._point, self._sum = command.point, PairwiseSum(command.portions)
+            needs_float64 = "float64" in [self._values.slices[index].dtype for index in self._trainable()]
+            self._point_values = self._vector(POINT).astype(np.float64 if needs_float64 else np.float32)
+            self._vectors[POINT] = self._point_values.astype(np.float64)
+        left, right = ([self._vector(vector) for vector in side] for side in (command.left_P, command.right_P))
         dots = np.nan_to_num(kernels.dots(left, right) if left else [])
-        if order.ends:
-            self._made.clear()
-        self._outbox.post(CONTROLLER, Combined(self._shard, order.number, tuple(dots.tolist())))
+        if command.ends:
+            self._vectors.clear()
+        self._outbox.post(CONTROLLER, Combined(self._shard, command.number, tuple(dots.tolist())))
 
-    def _total(self, terms: list[Term]) -> Vector:
+    def _weighted_sum(self, terms: list[Term]) -> Vector:
         vectors = [self._vector(term.of) for term in terms]
         total = np.empty(vectors[0].size)
         kernels.weighted_sum(vectors, [term.factor for term in terms], 1.0, total)
@@ -70,61 +71,67 @@ class Vectors:
 
     def _vector(self, number: int) -> Vector:
         if number == VALUES:
-            parts = [self._values.current[index].array for index in self._trainable()]
-            return np.concatenate([np.empty(0), *parts], dtype=np.float64)
-        if number != SUM and number not in self._made:
-            raise PeerError(f"vector {number}: expected one that was made, got one of {sorted(self._made)}")
-        return self._sum.total(self._shown.size) if number == SUM else self._made[number]
+            arrays = [self._values.current[index].array for index in self._trainable()]
+            return np.concatenate([np.empty(0), *arrays], dtype=np.float64)
+        if number != SUM and number not in self._vectors:
+            raise PeerError(f"L-BFGS vector {number} does not exist. Known vectors: {sorted(self._vectors)}.")
+        return self._sum.total(self._point_values.size) if number == SUM else self._vectors[number]
 
     def _trainable(self) -> list[int]:
-        """Local indices, in the order of the slices' ids."""
+        """Return the local indices of the trainable slices, sorted by slice id."""
         ids_S = self._ledger.ids_S
         return [i for i in sorted(range(len(ids_S)), key=ids_S.__getitem__) if self._values.slices[i].trainable]
 
     def _send(self, to: PeerId, point: int) -> None:
-        key, buffers = (to, point), [self._shown] if point == self._point else []
-        self._under_way.begin(key)
-        self._outbox.send(to, Point(point), buffers, lambda: None, partial(self._under_way.end, key))
+        key, buffers = (to, point), [self._point_values] if point == self._point else []
+        self._in_flight.begin(key)
+        self._outbox.send(to, Point(point), buffers, lambda: None, partial(self._in_flight.end, key))
 
-    def _checked(self, buffers: Sequence[Array]) -> Vector:
-        expected, got = self._shown.nbytes, [buffer.nbytes for buffer in buffers]
+    def _decode_gradient(self, buffers: Sequence[Array]) -> Vector:
+        expected, got = self._point_values.nbytes, [buffer.nbytes for buffer in buffers]
         if got != [expected]:
             raise PeerError(f"gradients: expected one buffer of {expected} bytes, got {got}")
-        part = buffers[0].view(self._shown.dtype)
-        if not kernels.all_finite(part):
+        vector = buffers[0].view(self._point_values.dtype)
+        if not kernels.all_finite(vector):
             raise PeerError("gradients: expected finite numbers, got NaN or Inf")
-        return part.astype(np.float64)
+        return vector.astype(np.float64)
 
 
 class PairwiseSum:
-    """The sum of numbered vectors: neighbours are added, then neighbours of these, and so on up to the root.
+    """A sum of numbered vectors, computed along a fixed binary tree.
 
-    So the order in which they come changes no bit, and a late one keeps few of the others waiting.
+    The result is bitwise independent of arrival order, and a late vector keeps only O(log n) partial sums in memory.
     """
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._parts: dict[tuple[int, int], Vector] = {}  # by level and place there: their neighbour is missing
-        self._has: set[int] = set()
+        self._partial_sums: dict[
+            tuple[int, int], Vector
+        ] = {}  # (level, position) -> partial sum waiting for its sibling
+        self._received: set[int] = set()
 
-    def add(self, number: int, part: Vector) -> None:
-        """One that may be changed; the second time changes nothing. Raises: PeerError for a number too high."""
+    def add(self, number: int, vector: Vector) -> None:
+        """Add a vector, which may be modified in place. Duplicates are ignored.
+
+        Raises:
+            PeerError: `number` is out of range.
+        """
         if number >= self._count:
-            raise PeerError(f"portion: expected a number below {self._count}, got {number}")
-        if number in self._has:
+            raise PeerError(f"work item: expected a number below {self._count}, got {number}")
+        if number in self._received:
             return
-        self._has.add(number)
+        self._received.add(number)
         level, count = 0, self._count
         while count > 1:
             if number ^ 1 < count:
-                other = self._parts.pop((level, number ^ 1), None)
-                if other is None:
+                sibling = self._partial_sums.pop((level, number ^ 1), None)
+                if sibling is None:
                     break
-                part += other
+                vector += sibling
             level, number, count = level + 1, number // 2, (count + 1) // 2
-        self._parts[level, number] = part
+        self._partial_sums[level, number] = vector
 
     def total(self, size: int) -> Vector:
-        """Once all have come."""
-        [total] = self._parts.values() or [np.zeros(size)]
+        """Return the sum. All vectors must have been added."""
+        [total] = self._partial_sums.values() or [np.zeros(size)]
         return total

@@ -1,4 +1,4 @@
-"""Performs what a Shard decides: owns frames and values, checks payloads, sends messages. One thread runs it."""
+"""The single-threaded server runtime: validates payloads, owns the arrays and performs the shard's actions."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId, worker_peer
 
 ASIDE = frozenset({Probe, Followed, Follow, Had}) | FOR_VECTORS
-WITH_BUFFERS = frozenset({Push, Pull, Init, Read})  # in the message, or in its answer
+WITH_BUFFERS = frozenset({Push, Pull, Init, Read})  # the message or its reply carries a payload
 
 
 class Counters:
-    """What a server counts with every message, for its own thread."""
+    """The metrics updated for every message. Only the server's thread may update them."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.header_bytes = metrics.counter("header_bytes", direction="received")
@@ -65,13 +65,13 @@ class Counters:
 
 
 class Held:
-    """A received message whose frames are released one by one."""
+    """A received message with a reference count, released once all its frames have been released."""
 
     __slots__ = ("frames", "left", "message")
 
     def __init__(self, message: Message) -> None:
-        self.message, self.left = message, 1  # the other holders are frames
-        self.frames: list[Frame] = []  # of a push, by place
+        self.message, self.left = message, 1  # each retained frame adds a reference
+        self.frames: list[Frame] = []  # a push's frames, in message order
 
     def release(self) -> None:
         self.left -= 1
@@ -79,11 +79,14 @@ class Held:
             self.message.release()
 
 
-NOBODYS = Held(Message(b""))  # brings no frames: who lets go of it last changes nothing
+NOBODYS = Held(Message(b""))  # placeholder without frames; releasing it has no effect
 
 
 class Server:
-    """One server process's shard with its arrays. The driver calls `receive`, and `finish` for deferred applies."""
+    """A parameter server: one shard's state machine and its arrays.
+
+    The event loop calls `receive` for each message, and `finish` to apply deferred commits.
+    """
 
     def __init__(
         self,
@@ -104,38 +107,45 @@ class Server:
         empty: Empty = own_memory,
         seed: int = 0,
     ) -> None:
-        """seed: of the first values of tables."""
+        """Create a server. `seed` seeds table row initializers; see `build_server` for the other arguments."""
         self.shard, self.job, self.metrics, self.codecs = shard, job, metrics, codecs
-        gathers = isinstance(shard.engine, Rounds)
-        keeps = shard.gate.keep_versions
-        self.values = led.values if led else Values(shard.optimizer, gathers, keeps, clip_value, codecs, empty, seed)
-        self.own_views = None if gathers else OwnViews(codecs, self.values.pool)
+        synchronous = isinstance(shard.engine, Rounds)
+        keep_versions = shard.gate.keep_versions
+        self.values = (
+            led.values if led else Values(shard.optimizer, synchronous, keep_versions, clip_value, codecs, empty, seed)
+        )
+        self.own_views = None if synchronous else OwnViews(codecs, self.values.pool)
         self.follower: Follower | Stream | None = follower
         self.recorder = recorder
         self.parts = None if writer is None else Parts(shard.shard, shard.ledger, self.values, writer)
-        self.source = source  # the checkpoint that the run goes on from
+        self.source = source  # the checkpoint that the run resumes from
         if source is not None:
             shard.resume(source.stand)
         self._outbox = Outbox(send, metrics, job)
-        self._seat = self._streams = 0  # of who may follow; begun so far
-        self._stream_box = Outbox(send, metrics, job)  # for a follower, and for what must not wait for it
+        self._follower_id = self._streams = 0  # replica id of the authorized follower; number of streams started
+        # for messages that must not wait for the follower's acknowledgment
+        self._stream_outbox = Outbox(send, metrics, job)
         self._defer, self._watch, self._clock = defer, watch, clock
-        self._frames: dict[tuple[int, int, int], tuple[Frame, Held]] = {}  # (worker, slice, number)
-        self._taken: dict[tuple[int, int], tuple[list[Array], list[Frame]]] = {}  # for followers, by (slice, version)
-        self._applied: dict[tuple[int, int], list[tuple[Frame, Held]]] = {}  # (slice, version): for the recording
-        self._registered = 0  # parameters that the recording knows
-        self._payloads = Payloads(shard.keyspace, codecs, metrics)
-        self._answers = Answers(shard.ledger, self.values, self.own_views, self._outbox, metrics)
-        self._vectors = Vectors(shard.shard, shard.ledger, self.values, self._outbox)
+        self._frames: dict[tuple[int, int, int], tuple[Frame, Held]] = {}  # by (worker, slice, sequence number)
+        self._replica_payloads: dict[
+            tuple[int, int], tuple[list[Array], list[Frame]]
+        ] = {}  # for followers, by (slice, version)
+        self._frames_to_record: dict[
+            tuple[int, int], list[tuple[Frame, Held]]
+        ] = {}  # (slice, version): for the recording
+        self._registered = 0  # parameters already written to the recording
+        self._validator = Payloads(shard.keyspace, codecs, metrics)
+        self._replies = Answers(shard.ledger, self.values, self.own_views, self._outbox, metrics)
+        self._lbfgs = Vectors(shard.shard, shard.ledger, self.values, self._outbox)
         self._now = 0.0
         self._counts = Counters(metrics)
         if led is not None:
-            stays = led.open_stays()
-            shard.take_over([one for one, _ in stays])
-            self._frames = {key: (frame, NOBODYS) for _, frames in stays for key, frame in frames.items()}
+            pending = led.open_stays()
+            shard.take_over([pushes for pushes, _ in pending])
+            self._frames = {key: (frame, NOBODYS) for _, frames in pending for key, frame in frames.items()}
 
     def receive(self, sender: PeerId, message: Message, now: float) -> None:
-        """What came under one header from a peer. Bad bytes cost the peer an error and never this server."""
+        """Process a transport message from a peer. Malformed input is rejected and never crashes the server."""
         self._now = now
         if self.follower is not None or self.parts is not None or self.has_unsent:
             self.retry_unsent()
@@ -148,21 +158,21 @@ class Server:
             return
         more = len(bodies) > 1
         for body in bodies[:-1]:
-            self._take(sender, body, NOBODYS, more)
-        self._take(sender, bodies[-1], Held(message), more)
+            self._handle(sender, body, NOBODYS, more)
+        self._handle(sender, bodies[-1], Held(message), more)
         if more:
             self._perform(self.shard.go_on(now))
         self._outbox.flush()
 
-    def _take(self, sender: PeerId, body: Any, held: Held, more: bool) -> None:
-        """One message; the buffers of `held` are its own."""
+    def _handle(self, sender: PeerId, body: Any, held: Held, more: bool) -> None:
+        """Process one decoded message, whose payload buffers are in `held`."""
         kind = type(body)
         try:
             if kind in ASIDE:
-                self._take_aside(sender, body, held)
+                self._handle_in_runtime(sender, body, held)
                 return
             if kind in WITH_BUFFERS:
-                actions = self._decide(sender, body, held, more)
+                actions = self._handle_with_payload(sender, body, held, more)
             else:
                 actions = self.shard.handle(body, self._now, more)
             if actions:
@@ -171,39 +181,40 @@ class Server:
             self._refuse(sender, error, self.job)
         held.release()
 
-    def _take_aside(self, sender: PeerId, body: Any, held: Held) -> None:
-        """What the shard need not know."""
+    def _handle_in_runtime(self, sender: PeerId, body: Any, held: Held) -> None:
+        """Handle probe, replication and L-BFGS messages, which bypass the shard state machine."""
         match body:
             case Probe():
                 echo = Message(wire.encode(self.job, body), held.message.buffers, held.release)
                 self._outbox.hand_over(sender, echo, keep=False)
                 return
-            case Followed(_, seat):
-                self._seat = seat
+            case Followed(_, replica_id):
+                self._follower_id = replica_id
                 self._drop_stream()
-            case Follow(_, seat, lost) if seat == self._seat:  # else it asks again, once the controller has spoken
+            # an unauthorized follower retries until the controller announces it
+            case Follow(_, replica_id, lost) if replica_id == self._follower_id:
                 self._begin_stream(sender, lost)
             case Had(number, position):
-                self._confirm(number, position)
+                self._on_follower_ack(number, position)
             case _ if type(body) in FOR_VECTORS:
-                self._vectors.hear(sender, body, held.message.buffers)
+                self._lbfgs.hear(sender, body, held.message.buffers)
         held.release()
 
     def finish(self, commits: list[Commit], now: float) -> None:
-        """Computes deferred commits and lets the shard go on."""
+        """Apply deferred commits and perform the actions that follow from them."""
         self._now = now
         self._apply(commits)
         self._outbox.flush()
 
-    def in_turn(self, do: Callable[[], None]) -> None:
-        """See `Outbox.in_turn`."""
-        self._outbox.in_turn(do)
+    def in_turn(self, callback: Callable[[], None]) -> None:
+        """Run a callback in order with outgoing messages, once the follower has acknowledged the preceding records."""
+        self._outbox.in_turn(callback)
 
     def close(self, killed: bool = False) -> None:
-        """Ends the recording, if there is one: with a checksum, or as what is left of a killed server."""
+        """Close the checkpoint writer and the recording. If `killed`, the recording gets no final checksum."""
         if killed:
             for key in list(self._frames):
-                self._let_go(key)
+                self._release_frame(key)
             self._outbox.clear()
         if self.parts is not None:
             self.parts.close()
@@ -214,131 +225,135 @@ class Server:
         else:
             self.recorder.end(checksum(self.values.parts()), self._now)
 
-    # ---- a follower in another process ------------------------------------------------------------------------------
+    # ---- replication to a remote follower ----
 
     def _begin_stream(self, follower: PeerId, lost: int) -> None:
-        """It gets all that there is, and what comes from now on. lost: the stream that it cannot go on with."""
+        """Start a full sync to a follower. `lost` is the number of the stream that the follower cannot continue."""
         if isinstance(self.follower, Stream) and lost != self.follower.number:
-            return  # it is under way
-        if isinstance(self.follower, Stream) and self.follower.is_awaited:  # the controller may have it lead
-            self._complain(self.follower)
+            return  # a duplicate request: the new stream is already running
+        if isinstance(self.follower, Stream) and self.follower.is_awaited:  # the controller may still promote it
+            self._report_failed_follower(self.follower)
             return
         self._streams += 1
-        self.follower = stream = Stream(self._stream_box, follower, self._seat, self._streams, self.values)
-        shard, found = self.shard, []
+        self.follower = stream = Stream(self._stream_outbox, follower, self._follower_id, self._streams, self.values)
+        shard, all_pending = self.shard, []
         for worker in range(len(shard.members)):
-            stays = shard.membership.stays(worker)
-            frames = [self._frames[worker, index, push.seq][0] for index, _, push in stays.pushes]
-            found.append((stays, frames))
-        stream.begin(shard.ledger, shard.slices.adopted, found)
+            pending = shard.membership.stays(worker)
+            frames = [self._frames[worker, index, push.seq][0] for index, _, push in pending.pushes]
+            all_pending.append((pending, frames))
+        stream.begin(shard.ledger, shard.slices.adopted, all_pending)
 
-    def _confirm(self, number: int, position: int) -> None:
-        """Once it has all, nothing leaves that it could not go on from; and then it may lead, in this order."""
+    def _on_follower_ack(self, number: int, position: int) -> None:
+        """Process a follower's acknowledgment.
+
+        When the initial sync completes, replication becomes synchronous before the controller learns that the follower
+        can be promoted. No peer can therefore see state that a promoted follower lacks.
+        """
         stream = self.follower
         if not isinstance(stream, Stream) or stream.number != number:
             return
-        was_whole = stream.is_whole
+        was_synced = stream.is_whole
         stream.confirmed(position)
         stream.go_on()
-        if stream.is_whole and not was_whole:
-            self._await(stream)
+        if stream.is_whole and not was_synced:
+            self._wait_for_follower(stream)
             self._outbox.post(CONTROLLER, Copied(self.shard.shard, stream.seat, True))
         self._outbox.retry()
 
-    def _await(self, stream: Stream) -> None:
+    def _wait_for_follower(self, stream: Stream) -> None:
         stream.is_awaited = True
         self._outbox.wait_for(stream)
 
-    def _complain(self, stream: Stream) -> None:
-        """The controller is to give up this follower. Until it has, everything waits for it."""
+    def _report_failed_follower(self, stream: Stream) -> None:
+        """Ask the controller to drop the follower. Outgoing messages keep waiting for the follower until it does."""
         stream.excuse()
-        self._stream_box.post(CONTROLLER, Copied(self.shard.shard, stream.seat, False))
+        self._stream_outbox.post(CONTROLLER, Copied(self.shard.shard, stream.seat, False))
 
     def _drop_stream(self) -> None:
-        """The controller will not let that follower lead."""
+        """Stop replicating to a follower that the controller will no longer promote."""
         self.follower = None
         self._outbox.wait_for(None)
 
     @property
     def is_alone(self) -> bool:
-        """No other process has all that it has."""
+        """Whether this server holds the only complete copy of its shard."""
         return not (isinstance(self.follower, Stream) and self.follower.is_whole)
 
     @property
     def has_unsent(self) -> bool:
-        """Somebody reads slowly: `retry_unsent` should be called soon."""
-        return bool(self._outbox or self._stream_box or (self.parts is not None and self.parts.is_open))
+        """Whether messages are queued or a checkpoint is in progress, so that `retry_unsent` should be called soon."""
+        return bool(self._outbox or self._stream_outbox or (self.parts is not None and self.parts.is_open))
 
     def retry_unsent(self) -> None:
-        """Sends again what a slow reader had no room for; goes on with a checkpoint, and says what is written."""
+        """Do background work: retry queued messages, advance the checkpoint and check the follower's progress."""
         if self.parts is not None:
             self.parts.go_on()
-        self._tell_written()
+        self._report_written_files()
         self._outbox.retry()
-        self._stream_box.retry()
+        self._stream_outbox.retry()
         if isinstance(self.follower, Stream):
             if self.follower.is_silent:
-                self._complain(self.follower)
+                self._report_failed_follower(self.follower)
             if self.follower.is_behind and not self.follower.is_awaited:
-                self._await(self.follower)
-        self._stream_box.flush()
+                self._wait_for_follower(self.follower)
+        self._stream_outbox.flush()
 
-    def _tell_written(self) -> None:
+    def _report_written_files(self) -> None:
         done = [] if self.parts is None else self.parts.take_done()
         for written in done:
             self._outbox.post(CONTROLLER, written)
         if done:
-            self._outbox.flush()  # nobody may send anything any more
+            self._outbox.flush()  # there may be no further incoming message to trigger a flush
 
-    # ---- deciding ---------------------------------------------------------------------------------------------------
+    # ---- event dispatch ----
 
-    def _decide(self, sender: PeerId, body: Any, held: Held, more: bool) -> list[Action]:
+    def _handle_with_payload(self, sender: PeerId, body: Any, held: Held, more: bool) -> list[Action]:
         buffers = held.message.buffers
         if isinstance(body, Push):
             try:
-                held.frames = self._payloads.frames_of(body, buffers)
+                held.frames = self._validator.frames_of(body, buffers)
             except FrameError as error:
                 self.metrics.count("rejected_messages")
                 return self.shard.on_bad_payload(body, str(error), self._now, more)
             self._counts.push_messages.n += 1
             self._counts.push_bytes.n += sum([buffer.nbytes for buffer in buffers])
         elif isinstance(body, Pull):
-            if not body.late and self._answers.is_under_way(worker_peer(body.worker), body.id):
-                return []  # asked again over a slow link: the answer is on its way
+            if not body.late and self._replies.is_under_way(worker_peer(body.worker), body.id):
+                return []  # a retry on a slow link; the reply is already being sent
             if self.values.tables:
-                keys = self._payloads.keys_of(body, buffers)
-                self._answers.asked(worker_peer(body.worker), body.id, body.oldest, keys)
+                keys = self._validator.keys_of(body, buffers)
+                self._replies.asked(worker_peer(body.worker), body.id, body.oldest, keys)
         elif isinstance(body, Read):
-            if self._answers.is_under_way(sender, body.id):
+            if self._replies.is_under_way(sender, body.id):
                 return []
             if self.values.tables:
-                self._answers.asked(sender, body.id, body.id, self._payloads.keys_of(body, buffers) if buffers else {})
+                self._replies.asked(sender, body.id, body.id, self._validator.keys_of(body, buffers) if buffers else {})
             return self.shard.read(sender, body, self._now, more)
         elif isinstance(body, Init):
-            self._payloads.check_values(body.slice_E, buffers)
+            self._validator.check_values(body.slice_E, buffers)
             return self.shard.on_init(body.worker, body.slice_E, self._now, more)
         return self.shard.handle(body, self._now, more)
 
-    # ---- performing -------------------------------------------------------------------------------------------------
+    # ---- actions ----
 
     def _perform(self, actions: list[Action], held: Held | None = None) -> None:
-        listens = self.follower is not None or self.recorder is not None or self._watch is not None
+        has_listeners = self.follower is not None or self.recorder is not None or self._watch is not None
         for action in actions:
             if type(action) in NUMBERS_ONLY:
-                if listens:
+                if has_listeners:
                     self._replicate(cast(Record, action))
             elif isinstance(action, Send):
                 self._outbox.post(action.to, action.body)
             elif isinstance(action, Keep):
                 assert held is not None
-                self._keep(action, held)
+                self._retain_frames(action, held)
             elif isinstance(action, Apply):
                 if self._defer is None:
                     self._apply(action.commits)
                 else:
                     self._defer(action.commits)
             elif isinstance(action, Answer):
-                self._answers.send(action)
+                self._replies.send(action)
             else:
                 self._perform_rare(action, held)
 
@@ -346,20 +361,20 @@ class Server:
         match action:
             case Added() | Adopted() | Left() | Resumed() | Sent():
                 self._replicate(action)
-            case Store(places, slices):
+            case Store(positions, slices):
                 assert held is not None
-                for place, index in zip(places, slices, strict=True):
+                for position, index in zip(positions, slices, strict=True):
                     item = self.values.slices[index]
-                    self.values.store(index, held.message.buffers[place].view(item.dtype))
+                    self.values.store(index, held.message.buffers[position].view(item.dtype))
             case Drop(keys):
                 for key in keys:
-                    self._let_go(key)
+                    self._release_frame(key)
             case DropUnfinished(worker, kept_S):
                 for key in [k for k in self._frames if k[0] == worker and k[2] > kept_S[k[1]]]:
-                    self._let_go(key)
-            case Entrust(stays) if self.follower is not None:
-                keys = [(stays.worker, index, push.seq) for index, _, push in stays.pushes]
-                self.follower.entrust(stays, [self._frames[key][0] for key in keys])
+                    self._release_frame(key)
+            case Entrust(pending) if self.follower is not None:
+                keys = [(pending.worker, index, push.seq) for index, _, push in pending.pushes]
+                self.follower.entrust(pending, [self._frames[key][0] for key in keys])
             case Forget(version_S):
                 self.values.forget(version_S)
                 if self.follower is not None:
@@ -367,41 +382,43 @@ class Server:
             case Take():
                 assert self.parts is not None
                 self.parts.take(action)
-                self._tell_written()
+                self._report_written_files()
             case Waited(worker, waited_for, seconds):
                 self.metrics.observe("gate_wait", seconds, worker=worker, waited_for=waited_for)
 
-    def _keep(self, keep: Keep, held: Held) -> None:
+    def _retain_frames(self, keep: Keep, held: Held) -> None:
         held.left += len(keep.place_E)
-        for place, index, seq in zip(keep.place_E, keep.slice_E, keep.seq_E, strict=True):
-            self._frames[keep.worker, index, seq] = (held.frames[place], held)
+        for position, index, seq in zip(keep.place_E, keep.slice_E, keep.seq_E, strict=True):
+            self._frames[keep.worker, index, seq] = (held.frames[position], held)
 
-    def _let_go(self, key: tuple[int, int, int]) -> None:
+    def _release_frame(self, key: tuple[int, int, int]) -> None:
         if (frame := self._frames.pop(key, None)) is not None:
             frame[1].release()
 
     def _apply(self, commits: list[Commit]) -> None:
-        kept, traces, applied = self._frames, self.metrics.traces, 0
+        retained, traces, applied = self._frames, self.metrics.traces, 0
         for commit in commits:
             index = commit.slice
-            taken = [kept.pop((push.worker, index, push.seq)) for push in commit.contributions]
-            frames = [frame for frame, _ in taken]
+            entries = [retained.pop((push.worker, index, push.seq)) for push in commit.contributions]
+            frames = [frame for frame, _ in entries]
             if len(frames) > 1:
                 self._check_written(commit, frames)
             if self.parts is not None:
                 self.parts.before(index)
-            began = self._clock() if traces else 0.0
-            took = self.values.commit(commit, frames)
+            start_time = self._clock() if traces else 0.0
+            step_args = self.values.commit(commit, frames)
             if traces:
-                self.metrics.span("apply", began, self._clock(), slice=index, bytes=self.values.slices[index].nbytes)
+                self.metrics.span(
+                    "apply", start_time, self._clock(), slice=index, bytes=self.values.slices[index].nbytes
+                )
             if self.recorder is not None:
-                self._applied[index, commit.version] = taken
-                for _, held in taken:
+                self._frames_to_record[index, commit.version] = entries
+                for _, held in entries:
                     held.left += 1
             if self.follower is not None:
-                self._taken[index, commit.version] = _copied(frames, took)
-            applied += bool(taken)
-            for _, held in taken:
+                self._replica_payloads[index, commit.version] = _copy_for_follower(frames, step_args)
+            applied += bool(entries)
+            for _, held in entries:
                 held.release()
         self._counts.applies.n += applied
         self._counts.empty_commits.n += len(commits) - applied
@@ -409,28 +426,31 @@ class Server:
         self._perform(self.shard.on_applied(commits, self._now))
 
     def _check_written(self, commit: Commit, frames: Sequence[Frame]) -> None:
-        """Where two workers have written different values into one element none is right: all of them are told."""
+        """Reject all of a commit's workers if two of them wrote different values to the same element."""
         item = self.values.slices[commit.slice]
         pairs = zip(commit.contributions, frames, strict=True)
-        found = clash([(push.worker, frame.data.view(item.dtype)) for push, frame in pairs if frame.codec == WRITTEN])
-        if found is None:
+        conflict = clash(
+            [(push.worker, frame.data.view(item.dtype)) for push, frame in pairs if frame.codec == WRITTEN]
+        )
+        if conflict is None:
             return
-        (one, of_one), (other, of_other) = found
+        (first_rank, first_value), (second_rank, second_value) = conflict
         name = self.shard.keyspace.describe(self.shard.ledger.ids_S[commit.slice])
-        why = (
-            f"{name}: expected all workers that write into it to write the same, got {of_one:g} from worker {one} and "
-            f"{of_other:g} from worker {other} at clock {commit.contributions[0].clock}"
+        reason = (
+            f"{name}: Workers wrote conflicting values: got {first_value:g} from worker {first_rank} and "
+            f"{second_value:g} from worker {second_rank} at clock {commit.contributions[0].clock}. "
+            "All workers that write to a parameter must write the same values."
         )
         for worker in {push.worker for push in commit.contributions}:
             incarnation = self.shard.ledger.incarnation_W[worker]
-            self._outbox.post(worker_peer(worker), Rejected(incarnation, why, fenced=True))
+            self._outbox.post(worker_peer(worker), Rejected(incarnation, reason, fenced=True))
 
     def _replicate(self, record: Record) -> None:
-        self._enter(record)
+        self._process_record(record)
         if self._watch is not None:
             self._watch(record)
 
-    def _enter(self, record: Record) -> None:
+    def _process_record(self, record: Record) -> None:
         if self.recorder is not None:
             self._record(self.recorder, record)
         if isinstance(record, Added):
@@ -440,12 +460,12 @@ class Server:
             if self.follower is not None:
                 self.follower.feed(record, (), new)
             return
-        pieces: list[tuple[Mapping[str, Array], str]] = []
+        states: list[tuple[Mapping[str, Array], str]] = []
         if isinstance(record, Resumed):
             assert self.source is not None
-            pieces = [self.source.piece(self.shard.ledger.ids_S[index]) for index in record.slices]
-            for index, piece in zip(record.slices, pieces, strict=True):
-                put(self.values, index, *piece)
+            states = [self.source.piece(self.shard.ledger.ids_S[index]) for index in record.slices]
+            for index, state in zip(record.slices, states, strict=True):
+                put(self.values, index, *state)
         if isinstance(record, Adopted):
             self.values.optimizer = self.shard.optimizer
         if isinstance(record, Sent):
@@ -458,13 +478,13 @@ class Server:
         payload: list[Array] = []
         frames: list[Frame] = []
         if isinstance(record, Commit):
-            payload, frames = self._taken.pop((record.slice, record.version))
+            payload, frames = self._replica_payloads.pop((record.slice, record.version))
         elif isinstance(record, Initialised):
             payload = [self.values.initial(index) for index in record.slices]
-        self.follower.feed(record, payload, frames=frames, pieces=pieces)
+        self.follower.feed(record, payload, frames=frames, pieces=states)
 
     def _record(self, recorder: Recorder, record: Record) -> None:
-        """Hands over the record, and what it came about by: frames as they were sent, initial values, parameters."""
+        """Add a log record to the recording, with its inputs: push frames, initial values or parameter specs."""
         frames: list[Frame] = []
         releases: list[Callable[[], None]] = []
         if isinstance(record, Added):
@@ -474,8 +494,8 @@ class Server:
                 raise ConfigError(f"--record: expected arrays alone, got the table {table!r}; leave one of the two out")
             recorder.add(Registered(tuple(RecordedSpec.of(parameter) for parameter in new)), self._now)
         elif isinstance(record, Commit):
-            taken = self._applied.pop((record.slice, record.version))
-            frames, releases = [frame for frame, _ in taken], [held.release for _, held in taken]
+            entries = self._frames_to_record.pop((record.slice, record.version))
+            frames, releases = [frame for frame, _ in entries], [held.release for _, held in entries]
         elif isinstance(record, Initialised):
             buffers = [self.values.current[index].hold() for index in record.slices]
             frames, releases = [Frame(RAW, buffer.array) for buffer in buffers], [buffer.release for buffer in buffers]
@@ -500,9 +520,11 @@ class Server:
         self._outbox.hand_over(sender, Message(wire.encode(job, body)), keep=False)
 
 
-def _copied(frames: Sequence[Frame], took: Sequence[Array]) -> tuple[list[Array], list[Frame]]:
-    """What a follower needs of a commit: what the optimizer took, or the frames where they are smaller or say more."""
-    as_sent = not took or any(frame.codec in NOTES for frame in frames)  # of tables it took rows
-    if as_sent or sum([frame.nbytes for frame in frames]) < sum([one.nbytes for one in took]):
+def _copy_for_follower(frames: Sequence[Frame], step_args: Sequence[Array]) -> tuple[list[Array], list[Frame]]:
+    """Copy the data a follower needs for a commit: the combined gradient, or the frames if smaller or required."""
+    needs_frames = not step_args or any(
+        frame.codec in NOTES for frame in frames
+    )  # table commits have no dense gradient
+    if needs_frames or sum([frame.nbytes for frame in frames]) < sum([array.nbytes for array in step_args]):
         return [], [frame.copied() for frame in frames]
-    return [one.copy() for one in took], []
+    return [array.copy() for array in step_args], []

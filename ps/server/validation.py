@@ -1,4 +1,4 @@
-"""What lies beside the headers of workers, checked before a shard hears of it: no honest worker sends anything else."""
+"""Validation of the payload buffers that workers send, before their messages reach the shard state machine."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from ps.types import Array
 
 
 class Payloads:
-    """Frames of pushes, and initial values."""
+    """A validator for push frames, initial values and requested table keys."""
 
     def __init__(self, keyspace: Keyspace, codecs: Codecs, metrics: Metrics) -> None:
         self._keyspace, self._codecs, self._metrics = keyspace, codecs, metrics
 
     def check_values(self, slice_E: Sequence[int], buffers: Sequence[Array]) -> None:
-        """Raises: PeerError unless these buffers can be values of these slices."""
+        """Raise PeerError unless the buffers are valid initial values for these slices."""
         slices = self._keyspace.slices
         if len(buffers) != len(slice_E):
             raise PeerError(f"expected {len(slice_E)} buffers, got {len(buffers)}")
         for slice_id, buffer in zip(slice_E, buffers, strict=True):
             if slice_id >= len(slices):
-                raise PeerError(f"slice {slice_id}: expected one below {len(slices)}")
+                raise PeerError(f"slice {slice_id}: expected an id below {len(slices)}")
             if slices[slice_id].table is not None:
                 self._check_rows(slice_id, buffer)
             elif buffer.nbytes != slices[slice_id].nbytes:
@@ -46,45 +46,51 @@ class Payloads:
             raise PeerError(f"{self._keyspace.describe(slice_id)}: {error}") from None
 
     def keys_of(self, pull: Pull | Read, buffers: Sequence[Array]) -> dict[int, UInt64]:
-        """The rows that a pull wants of each bucket of a table, by slice, in memory of their own. Raises: PeerError."""
+        """Return copies of the table row keys that a pull requests, by slice id.
+
+        Raises PeerError if they are invalid.
+        """
         slices = self._keyspace.slices
         ids = [slice_id for slice_id in pull.slice_E if slice_id < len(slices) and slices[slice_id].table is not None]
         if buffers and not ids:
-            raise PeerError(f"pull: expected no keys, as it names no table, got {len(buffers)} buffers")
-        found, slice_id = dict[int, UInt64](), 0
+            raise PeerError(f"The pull includes {len(buffers)} key buffers but requests no table.")
+        keys, slice_id = dict[int, UInt64](), 0
         try:
             for slice_id, key_U in zip(ids, unpacked_keys(buffers, len(ids)) if ids else (), strict=True):
                 check_keys(slices[slice_id], key_U)
-                found[slice_id] = key_U
+                keys[slice_id] = key_U
         except FrameError as error:
             raise PeerError(f"pull of {self._keyspace.describe(slice_id)}: {error}") from None
-        return found
+        return keys
 
     def frames_of(self, push: Push, buffers: Sequence[Array]) -> list[Frame]:
-        """What a push brings, by place; raw frames in the dtype of their slice. Raises: FrameError saying what cannot
-        be."""
-        slices, ids, codecs, numbers = self._keyspace.slices, push.slice_E, push.codec_K, push.shared_K
-        shared = sorted(set(numbers) - {0}) if numbers else []
+        """Validate a push and return its frames in message order, with raw frames viewed in their slice's dtype.
+
+        Raises:
+            FrameError: The payload is malformed or contains non-finite values.
+        """
+        slices, ids, codecs, shared_ids = self._keyspace.slices, push.slice_E, push.codec_K, push.shared_K
+        shared = sorted(set(shared_ids) - {0}) if shared_ids else []
         if shared != list(range(1, len(shared) + 1)):
             raise FrameError(f"shared_K: expected 1 to {len(shared)}, each at least once, got {shared[:8]}")
         if len(buffers) != len(ids) + len(shared):
             raise FrameError(f"expected {len(ids) + len(shared)} buffers, got {len(buffers)}")
         frames = []
-        for place, slice_id in enumerate(ids):
+        for position, slice_id in enumerate(ids):
             if slice_id >= len(slices):
-                raise FrameError(f"slice {slice_id}: expected one below {len(slices)}")
-            codec, number = codecs[place] if codecs else RAW, numbers[place] if numbers else 0
-            frame = Frame(codec, buffers[place], buffers[len(ids) + number - 1] if number else None)
+                raise FrameError(f"slice {slice_id}: expected an id below {len(slices)}")
+            codec, shared_id = codecs[position] if codecs else RAW, shared_ids[position] if shared_ids else 0
+            frame = Frame(codec, buffers[position], buffers[len(ids) + shared_id - 1] if shared_id else None)
             try:
-                frames.append(self._checked(slices[slice_id], frame))
+                frames.append(self._validate_frame(slices[slice_id], frame))
             except FrameError as error:
                 raise FrameError(f"{self._keyspace.describe(slice_id)}: {error}") from None
         return frames
 
-    def _checked(self, item: Slice, frame: Frame) -> Frame:
+    def _validate_frame(self, item: Slice, frame: Frame) -> Frame:
         codec, data, shared = frame
         if not item.is_float:
-            raise FrameError(f"expected no push, its dtype is {item.dtype}")
+            raise FrameError(f"Cannot push a gradient to a parameter of dtype {item.dtype}.")
         if item.table is not None and codec != ROWS:
             raise FrameError(f"codec: expected {ROWS}, got {codec}")
         if codec != RAW:

@@ -1,4 +1,4 @@
-"""A local cluster in virtual time: the backend of LocalCluster with a seed."""
+"""The virtual-time backend that `LocalCluster` uses when it is given a seed."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from ps.types import PeerId, server_peer, worker_peer
 from ps.worker.io.driver import Port
 
 R = TypeVar("R")
-CLOSE_S = 5.0  # `close` waits so long for threads, then leaves them behind
+CLOSE_S = 5.0  # how long `close` waits for threads before abandoning them
 
 
 class Virtual:
-    """Runs the simulator in a thread of its own; what the owner asks is done there, between two events."""
+    """A cluster backend that runs the simulator on a background thread and serves requests between its events."""
 
     def __init__(
         self,
@@ -47,13 +47,13 @@ class Virtual:
         self.failures: list[BaseException] = []
         self._workers: dict[int, Script] = {}
         self._clients: dict[int, Client] = {}
-        self._threads: set[int] = set()  # of the workers: while one runs, the loop waits for it
+        self._threads: set[int] = set()  # worker thread ids; the event loop is paused while one of them runs
         self._loop = threading.Thread(target=self._run, name="ps virtual time", daemon=True)
-        self._over = threading.Event()  # and not Thread.join, which an interrupt by the user breaks (gh-90882)
-        self._asked: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
-        self._gate = threading.Lock()  # between asking and the loop's end
+        self._finished = threading.Event()  # used instead of Thread.join, which KeyboardInterrupt breaks (gh-90882)
+        self._requests: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+        self._request_lock = threading.Lock()  # prevents a request from being queued while the loop exits
         self._running = self._closing = False
-        self._bug: BaseException | None = None
+        self._loop_error: BaseException | None = None
         self._readers = 0
 
     def start(self, train: Callable[[Client], Any]) -> None:
@@ -63,10 +63,10 @@ class Virtual:
         self._loop.start()
 
     def join(self, timeout: float | None) -> bool:
-        over = self._over.wait(timeout)
-        if self._bug is not None:
-            raise self._bug
-        return over and not self.running()
+        finished = self._finished.wait(timeout)
+        if self._loop_error is not None:
+            raise self._loop_error
+        return finished and not self.running()
 
     def running(self) -> dict[int, int]:
         alive = [rank for rank, script in self._workers.items() if not script.is_over]
@@ -78,104 +78,106 @@ class Virtual:
     def read(self, task: Callable[[Reader], Any]) -> Any:
         if threading.get_ident() in self._threads:
             raise ConfigError(
-                "LocalCluster: pull, snapshot: expected a call from outside train; in train use client.pull()"
+                "LocalCluster.pull() and snapshot() cannot be called inside the training function in virtual time. "
+                "Use client.pull() there."
             )
-        return self._ask(lambda: self._read(task))
+        return self._call_in_loop(lambda: self._read(task))
 
     def kill(self, kind: str, number: int) -> None:
         sim = self.simulator
-        self._ask(lambda: sim.kill_worker(number) if kind == "worker" else sim.kill_server(number))
+        self._call_in_loop(lambda: sim.kill_worker(number) if kind == "worker" else sim.kill_server(number))
 
     def stop(self, reason: str) -> None:
-        self._ask(lambda: self.simulator.stop(reason, failed=False))
+        self._call_in_loop(lambda: self.simulator.stop(reason, failed=False))
 
     def status(self) -> dict[str, Any]:
         sim = self.simulator
-        return self._ask(lambda: {**status(sim.controller.core, sim.servers), "virtual_seconds": sim.now})
+        return self._call_in_loop(lambda: {**status(sim.controller.core, sim.servers), "virtual_seconds": sim.now})
 
     def metrics(self) -> list[tuple[str, Snapshot]]:
         def metrics() -> list[tuple[str, Snapshot]]:
             servers = sorted(self.simulator.servers.items())
             clients = sorted(self._clients.items())
-            found = [(server_peer(shard), server.metrics.snapshot()) for shard, server in servers]
-            return [*found, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]
+            snapshots = [(server_peer(shard), server.metrics.snapshot()) for shard, server in servers]
+            return [*snapshots, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]
 
-        return self._ask(metrics)
+        return self._call_in_loop(metrics)
 
     def contents(self) -> list[bytes]:
-        return self._ask(self.simulator.contents)
+        return self._call_in_loop(self.simulator.contents)
 
     def close(self) -> None:
         self._closing = True
         if threading.get_ident() in self._threads:
-            return  # train closes its own cluster: the loop sees it when this worker waits or ends
+            return  # called from the training function; the loop notices when this worker blocks or exits
         end = time.monotonic() + CLOSE_S
         if self._loop.ident is not None:
             self._loop.join(CLOSE_S)
         if not self._running:
-            self._kill_all()  # what waits for ever
+            self._kill_all()  # scripts that would block forever
             for script in self.simulator.scripts.values():
                 script.join(max(0.0, end - time.monotonic()))
             self.simulator.close()
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals ----
 
-    def _ask(self, question: Callable[[], R]) -> R:
-        """Does it in the loop's thread; here when the loop does not run, or waits for this very thread."""
+    def _call_in_loop(self, request: Callable[[], R]) -> R:
+        """Run a request on the event loop's thread, or directly if the loop is stopped or paused for the caller."""
         if threading.get_ident() in self._threads:
-            return question()
-        with self._gate:
+            return request()
+        with self._request_lock:
             if not self._running:
-                return question()
-            answer: Future[R] = Future()
-            self._asked.append((question, answer))
-        wait([answer], self.config.timeout_s)
-        if not answer.done():
-            who = ", ".join(f"worker {rank} (at clock {clock})" for rank, clock in self.running().items())
+                return request()
+            future: Future[R] = Future()
+            self._requests.append((request, future))
+        wait([future], self.config.timeout_s)
+        if not future.done():
+            running = ", ".join(f"worker {rank} (at clock {clock})" for rank, clock in self.running().items())
             raise DeadlineError(
-                f"after {self.config.timeout_s:g} s virtual time has not moved: one of {who} computes, or waits for "
-                f"another worker by other means than its client, which never ends here: only one of them runs at a time"
+                f"Virtual time has not advanced for {self.config.timeout_s:g} s. One of {running} is still computing, "
+                "or is waiting for another worker outside the client API. Such a wait never ends, because only one "
+                "worker runs at a time."
             )
-        return answer.result()
+        return future.result()
 
     def _run(self) -> None:
         try:
             while not (self._closing or self.simulator.is_quiet):
-                self._answer()
+                self._serve_requests()
                 self.simulator.step()
             if self._closing:
                 self._kill_all()
-        except BaseException as error:  # shown to the owner by join
-            self._bug = error
-        with self._gate:
+        except BaseException as error:  # re-raised by `join`
+            self._loop_error = error
+        with self._request_lock:
             self._running = False
-        self._answer()
-        self._over.set()
+        self._serve_requests()
+        self._finished.set()
 
-    def _answer(self) -> None:
-        while self._asked:
-            question, answer = self._asked.popleft()
+    def _serve_requests(self) -> None:
+        while self._requests:
+            request, future = self._requests.popleft()
             try:
-                answer.set_result(question())
+                future.set_result(request())
             except BaseException as error:
-                answer.set_exception(error)
+                future.set_exception(error)
 
     def _worker(self, rank: int, train: Callable[[Client], Any]) -> Callable[[Script], Any]:
-        def known(client: Client) -> Any:
+        def track_and_train(client: Client) -> Any:
             self._clients[rank] = client
             return train(client)
 
         def body(port: Script) -> Any:
             self._threads.add(threading.get_ident())
             try:
-                return run_client(port, JOB, rank, known)
+                return run_client(port, JOB, rank, track_and_train)
             except Killed:
                 raise
             except BaseException as error:
                 self.failures.append(error)
                 raise
             finally:
-                self._threads.discard(threading.get_ident())  # the number may be given out again
+                self._threads.discard(threading.get_ident())  # thread ids can be reused
 
         return body
 
@@ -186,7 +188,7 @@ class Virtual:
 
         self._readers += 1
         script = self.simulator.spawn(PeerId(f"reader:{self._readers}"), body)
-        while not script.is_over:  # virtual time goes on for everybody meanwhile
+        while not script.is_over:  # this advances virtual time for all peers
             self.simulator.step()
         if script.error is not None:
             raise script.error

@@ -1,4 +1,4 @@
-"""A cluster in virtual time: the same cores and runtimes, one event after the other, repeatable from a seed."""
+"""The discrete-event simulator, which runs the real cores and runtimes in virtual time, reproducibly from a seed."""
 
 from __future__ import annotations
 
@@ -32,15 +32,22 @@ KILLED = "its process was killed"
 
 
 class Simulator(Timeline):
-    """Servers, a controller and worker scripts on seeded links.
+    """Servers, a controller and worker scripts connected by seeded links.
 
-    network: what bytes and work cost; None: nothing. What `faults` do to a message comes behind its time on the wire;
-    without `faults` links have a delay of their own only where there is no network.
-    staleness: imposed on the pushes of a single asynchronous worker, see `ps.sim.staleness`.
-    apply_s: virtual seconds that one apply takes at most (uniform), instead of what the network says; 0: as it says.
-    Followers of every shard are fed from the first event when `followers` is set; with `copies` over a link, and one of
-    them leads when its server is killed. `watch(shard, record)` sees the log
-    of every shard, in order. record: the folder where servers write down what they apply, until `close`.
+    Args:
+        config: The run configuration.
+        faults: Link faults, applied after a message's transmission time. By default, links add a small delay only if
+            there is no `network`.
+        seed: The seed of all random decisions.
+        network: The cost model for transmission and computation. By default both are free.
+        staleness: Staleness to impose on a single asynchronous worker; see `ps.sim.staleness`.
+        apply_s: If nonzero, each apply takes a uniform random time up to this many seconds, instead of the time that
+            `network` specifies.
+        followers: Whether to attach an in-process follower to every shard from the first event.
+        failover: Whether to replicate every shard over a simulated link, and promote the follower when its primary is
+            killed.
+        watch: Called as `watch(shard, record)` for every log record, in order.
+        record: Directory for the servers' recordings, which `close` completes.
     """
 
     def __init__(
@@ -64,9 +71,9 @@ class Simulator(Timeline):
             faults = LinkFaults() if network is None else LinkFaults(delay_s=0.0, jitter_s=0.0)
         self.links = Links(faults, self.random)
         self.wires = None if network is None else Wires(network, self)
-        self._imposed = None if staleness is None else Imposed(staleness, config, seed)
+        self._staleness = None if staleness is None else Imposed(staleness, config, seed)
         self._watch = watch
-        self.under_way = 0  # messages and applies that have not arrived yet
+        self.under_way = 0  # undelivered messages and unfinished applies
         self._controller_timer = float("inf")
         self.controller = ControllerRuntime(build_controller(config), JOB, self._sender(CONTROLLER))
         self.processors = [Processor(self) for _ in range(config.servers)]
@@ -82,16 +89,16 @@ class Simulator(Timeline):
     # ---- building ---------------------------------------------------------------------------------------------------
 
     def open_server(self, shard: int, led: Follower | None = None) -> Server:
-        """The server of this shard from now on. led: the follower that becomes it."""
-        seat = self.controller.core.seats.leading.get(shard, 0)
+        """Create the primary server of a shard, either empty or from a promoted follower."""
+        replica_id = self.controller.core.seats.leading.get(shard, 0)
         server = self.servers[shard] = build_server(
             self.config,
             shard,
             JOB,
-            lambda to, message: self.send(server_peer(shard), to, message, seat),
+            lambda to, message: self.send(server_peer(shard), to, message, replica_id),
             follower=self._followers and self.copies is None,
-            defer=self._deferrer(shard),
-            watch=None if self._watch is None and self._imposed is None else partial(self._see, shard),
+            defer=self._apply_scheduler(shard),
+            watch=None if self._watch is None and self._staleness is None else partial(self._on_record, shard),
             clock=lambda: self.now,
             record=self._record,
             files_at_once=True,
@@ -100,11 +107,11 @@ class Simulator(Timeline):
         return server
 
     def run_worker(self, rank: int, train: Callable[[Any], Any]) -> Script:
-        """Starts (or restarts) the worker of this rank now."""
+        """Start or restart the worker with this rank at the current virtual time."""
         return self.spawn(worker_peer(rank), lambda script: run_client(script, JOB, rank, train))
 
     def spawn(self, address: PeerId, body: Callable[[Script], Any]) -> Script:
-        """A script that talks on the network under this address."""
+        """Start `body` as a simulated process with the given network address."""
         network = None if self.wires is None else self.wires.network
         script = Script(self, address, body, self._sender(address), network, self.controller.core.seats.leading)
         self.scripts[address] = script
@@ -112,20 +119,20 @@ class Simulator(Timeline):
         return script
 
     def kill_worker(self, rank: int, notice: bool = True) -> None:
-        """The worker's process dies at once. notice: the controller is told (else its lease must tell)."""
+        """Kill a worker. If `notice` is false, the controller finds out only when the worker's lease expires."""
         script = self.scripts[worker_peer(rank)]
         if script.is_over or script.is_killed:
             return
         script.is_killed = True
         script.drain()
         self.at(self.now, lambda: None if script.is_over else script.resume())
-        if notice:  # behind what it has said
+        if notice:  # the notice arrives after the worker's earlier messages
             [arrival] = self.links.arrivals(script.address, CONTROLLER, self.now)
             self.under_way += 1
-            self.at(arrival, lambda: self._tell_of_death(rank))
+            self.at(arrival, lambda: self._report_worker_lost(rank))
 
     def kill_server(self, shard: int) -> None:
-        """The server's process dies with all it holds; where it has a follower, once that could lead."""
+        """Kill a server and discard its state. With failover enabled, first wait until its follower is synced."""
         if self.copies is not None and shard in self.servers and shard not in self.controller.core.seats.whole:
             self.at(self.now + LATER_S, lambda: self.kill_server(shard))
         elif (server := self.servers.pop(shard, None)) is not None:
@@ -157,15 +164,15 @@ class Simulator(Timeline):
         self._add_follower(replication, shard)
 
     def stop(self, reason: str, failed: bool) -> None:
-        """Ends the job, now."""
+        """Tell the controller to stop the job immediately."""
         self.controller.perform(self.controller.core.handle(CONTROLLER, Stop(reason, failed), self.now))
 
     def contents(self) -> list[bytes]:
-        """Values and optimizer state of all servers."""
+        """Return the serialized values and optimizer state of all servers."""
         return [part for _, server in sorted(self.servers.items()) for part in server.values.contents()]
 
     def close(self) -> None:
-        """Ends what servers write down."""
+        """Close all servers, completing their recordings."""
         for server in self.servers.values():
             server.close()
 
@@ -173,51 +180,53 @@ class Simulator(Timeline):
 
     @property
     def is_quiet(self) -> bool:
-        """All scripts are over and nothing is under way: the last words of a worker count."""
+        """Whether the run is over: no events remain, or all scripts have ended and all messages are delivered."""
         if self.is_empty:
             return True
         pending = self.under_way + (0 if self.copies is None else self.copies.pending_events)
         return pending == 0 and all(script.is_over for script in self.scripts.values())
 
     def run(self, until: Callable[[], bool] | None = None, events_max: int = 50_000_000) -> None:
-        """Runs until everything is quiet, or `until()` holds."""
+        """Process events until `until()` is true or, by default, until the run is over."""
         for _ in range(events_max):
             if self.is_quiet if until is None else self.is_empty or until():
                 return
             self.step()
-        raise AssertionError(f"seed {self.seed}: no end after {events_max} events at {self.now:.3f} s")
+        raise AssertionError(f"Seed {self.seed} did not finish within {events_max} events ({self.now:.3f} virtual s).")
 
     # ---- the network ------------------------------------------------------------------------------------------------
 
-    def send(self, sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
-        """Puts a message on its way. seat: of the server that sends it, or is to get it."""
+    def send(self, sender: PeerId, to: PeerId, message: Message, replica_id: int = 0) -> None:
+        """Send a message over the simulated network. `replica_id` identifies the server replica at either end."""
         if self.copies is not None and to.startswith("follower:"):
             self.copies.carry(int(to[9:]), message)
             return
         if sender in self.scripts and to.startswith("server:"):
-            seat = self.scripts[sender].seats.get(int(to[7:]), 0)
-        if self._imposed is not None and sender.startswith("server:") and to.startswith("worker:"):
-            message = self._imposed.aged(JOB, message)
+            replica_id = self.scripts[sender].seats.get(int(to[7:]), 0)
+        if self._staleness is not None and sender.startswith("server:") and to.startswith("worker:"):
+            message = self._staleness.aged(JOB, message)
         if self.wires is None:
-            self._link(sender, to, message, seat)
+            self._link(sender, to, message, replica_id)
             return
         self.under_way += 1
-        self.wires.carry(sender, to, message.nbytes, lambda: self._link(sender, to, message, seat, 1), message.priority)
+        self.wires.carry(
+            sender, to, message.nbytes, lambda: self._link(sender, to, message, replica_id, 1), message.priority
+        )
 
-    def _link(self, sender: PeerId, to: PeerId, message: Message, seat: int, carried: int = 0) -> None:
+    def _link(self, sender: PeerId, to: PeerId, message: Message, replica_id: int, carried: int = 0) -> None:
         self.under_way -= carried
         message.sent()
         arrivals = self.links.arrivals(sender, to, self.now)
         if not arrivals:
             message.release()
         for copy, time in enumerate(arrivals):
-            one = Message(message.header, [buffer.copy() for buffer in message.buffers]) if copy else message
+            delivered = Message(message.header, [buffer.copy() for buffer in message.buffers]) if copy else message
             self.under_way += 1
-            self.at(time, lambda one=one: self._deliver(sender, to, one, seat))  # type: ignore[misc]
+            self.at(time, lambda delivered=delivered: self._deliver(sender, to, delivered, replica_id))  # type: ignore[misc]
 
-    def _deliver(self, sender: PeerId, to: PeerId, message: Message, seat: int) -> None:
+    def _deliver(self, sender: PeerId, to: PeerId, message: Message, replica_id: int) -> None:
         self.under_way -= 1
-        if self.copies is not None and not self._is_of_now(sender, to, seat):
+        if self.copies is not None and not self._is_current_connection(sender, to, replica_id):
             message.release()
         elif to == CONTROLLER:
             self.controller.receive(sender, message, self.now)
@@ -227,12 +236,12 @@ class Simulator(Timeline):
         else:
             self._deliver_to_script(sender, self.scripts.get(to), message)
 
-    def _is_of_now(self, sender: PeerId, to: PeerId, seat: int) -> bool:
-        """A connection has one server at its end: what an earlier one of the shard has sent, or was sent, is lost."""
+    def _is_current_connection(self, sender: PeerId, to: PeerId, replica_id: int) -> bool:
+        """Return whether a message's connection is to the current primary. Traffic with a replaced primary is lost."""
         if to.startswith("server:") and sender != CONTROLLER:
-            return seat == self.controller.core.seats.leading.get(int(to[7:]), 0)
+            return replica_id == self.controller.core.seats.leading.get(int(to[7:]), 0)
         if sender.startswith("server:") and to in self.scripts:
-            return seat == self.scripts[to].seats.get(int(sender[7:]), 0)
+            return replica_id == self.scripts[to].seats.get(int(sender[7:]), 0)
         return True
 
     def _deliver_to_server(self, sender: PeerId, shard: int, message: Message) -> None:
@@ -259,35 +268,35 @@ class Simulator(Timeline):
     def _sender(self, address: PeerId) -> Callable[[PeerId, Message], None]:
         return lambda to, message: self.send(address, to, message)
 
-    def _see(self, shard: int, record: Record) -> None:
-        if self._imposed is not None:
-            self._imposed.see(self.servers[shard], record)
+    def _on_record(self, shard: int, record: Record) -> None:
+        if self._staleness is not None:
+            self._staleness.see(self.servers[shard], record)
         if self._watch is not None:
-            show = partial(self._watch, shard, record)
+            notify = partial(self._watch, shard, record)
             if self.copies is None:
-                show()
+                notify()
             else:
-                self.copies.show(shard, show)
+                self.copies.show(shard, notify)
 
-    def _deferrer(self, shard: int) -> Callable[[list[Commit]], None] | None:
+    def _apply_scheduler(self, shard: int) -> Callable[[list[Commit]], None] | None:
         if self.apply_s:
-            return partial(self._apply_at_random, shard)
+            return partial(self._apply_after_random_delay, shard)
         if self.wires is not None and self.wires.network.apply_s_per_byte:
-            return partial(self._apply_in_turn, shard)
+            return partial(self._apply_on_processor, shard)
         return None
 
-    def _apply_at_random(self, shard: int, commits: list[Commit]) -> None:
+    def _apply_after_random_delay(self, shard: int, commits: list[Commit]) -> None:
         self.under_way += 1
-        self.at(self.now + self.random.random() * self.apply_s, self._finish(shard, commits))
+        self.at(self.now + self.random.random() * self.apply_s, self._apply_callback(shard, commits))
 
-    def _apply_in_turn(self, shard: int, commits: list[Commit]) -> None:
+    def _apply_on_processor(self, shard: int, commits: list[Commit]) -> None:
         assert self.wires is not None
         self.under_way += 1
         seconds = self.wires.network.apply_s(self.servers[shard].shard, commits)
-        self.processors[shard].do_first(seconds, self._finish(shard, commits))
+        self.processors[shard].do_first(seconds, self._apply_callback(shard, commits))
 
-    def _finish(self, shard: int, commits: list[Commit]) -> Callable[[], None]:
-        """What happens when these are computed, unless their server is gone by then."""
+    def _apply_callback(self, shard: int, commits: list[Commit]) -> Callable[[], None]:
+        """Return a callback that applies the commits, unless their server has been killed in the meantime."""
         server = self.servers[shard]
 
         def finish() -> None:
@@ -297,12 +306,12 @@ class Simulator(Timeline):
 
         return finish
 
-    def _tell_of_death(self, rank: int) -> None:
+    def _report_worker_lost(self, rank: int) -> None:
         self.under_way -= 1
         self.tell(self.controller.core.worker_lost(rank, KILLED, self.now))
 
     def tell(self, sends: Any) -> None:
-        """What the controller has decided."""
+        """Perform the controller's actions and reschedule its timer."""
         self.controller.perform(sends)
         self._set_controller_timer()
 

@@ -1,12 +1,12 @@
-"""Time on the wire and in processors: hosts with network cards, peers placed on them, what work costs.
+"""The simulator's cost model: hosts with NICs, the placement of peers on them, and CPU costs.
 
-Each direction of a card is shared as TCP shares it: all connections (pairs of peers) that have bytes there get equal
-parts of its rate, and each connection has one message after the other under way, by priority. A message is there when
-the slower of both cards is through with it, and the delays of both hosts have passed. So every card works without a
-pause while it has bytes, and a message that is alone takes bytes / the lower rate.
+Each direction of a NIC is shared fairly, as under TCP: every connection (pair of peers) with queued bytes gets an equal
+share of the bandwidth and sends its messages one at a time, by priority. A message arrives once both NICs have
+transmitted it and both hosts' delays have passed. NICs are work-conserving, and a lone message takes its size divided
+by the lower bandwidth.
 
-What is left out: a flow that one card holds back takes its equal part of the other card all the same (TCP would give
-the rest to others), and a card is taken from the moment a message is sent, not a delay later.
+Two effects are not modeled. A flow limited by one NIC still takes its full share of the other, whereas TCP would give
+the excess to other flows. The receiving NIC is occupied from the moment a message is sent, not one delay later.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from ps.sim.timeline import Timeline
 from ps.types import CONTROLLER, PeerId
 
 Then = Callable[[], None]
-FREE = float("inf")  # a rate: no time passes
-EXACT = 1e-12  # of the time that it is: what rounding may add to a finish
+FREE = float("inf")  # infinite bandwidth
+EXACT = 1e-12  # rounding tolerance for finish times, relative to the current time
 
 
 def _check_cost(name: str, value: float) -> None:
@@ -36,11 +36,11 @@ def _check_cost(name: str, value: float) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """A machine with one full-duplex network card."""
+    """A simulated machine with one full-duplex NIC."""
 
     rate: float = FREE  # bytes per second, each way
-    delay_s: float = 0.0  # one way, from here to the middle of the network: a path has those of both ends
-    loopback: float = FREE  # bytes per second between its own peers, who have no delay
+    delay_s: float = 0.0  # one-way latency to the network core; a path adds up the delays of both ends
+    loopback: float = FREE  # bytes per second between peers on this host, which have no latency
 
     def __post_init__(self) -> None:
         for name in ("rate", "loopback"):
@@ -51,73 +51,77 @@ class Host:
 
 @dataclass(frozen=True, slots=True)
 class Network:
-    """Where peers are, and what their work costs. All that is not given is free.
+    """The placement of peers on hosts and the cost of their work. Unspecified costs are zero.
 
-    worker, server: the host that each worker and each server has of its own, unless `place` puts it on one of `hosts`.
-    The controller and readers are on none: their messages have the delay of the other end, and take no bytes.
+    Each worker and server gets its own host, described by `worker` or `server`, unless `place` assigns it to one of
+    `hosts`. The controller and read-only clients have no host: their messages incur only the other end's delay and use
+    no bandwidth.
     """
 
     worker: Host = Host()
     server: Host = Host()
     hosts: Mapping[str, Host] = field(default_factory=dict)
     place: Mapping[str, str] = field(default_factory=dict)  # "worker:0" -> name of a host
-    frame_bytes: int = 0  # beside header and buffers of each message: what TCP, IP and the card add
-    encode_s_per_byte: float = 0.0  # a worker's seconds per byte of a push, before it leaves
-    decode_s_per_byte: float = 0.0  # a worker's seconds per byte that it takes in, as it travelled
-    apply_s_per_byte: float = 0.0  # a server's seconds per byte of every push in a commit, as values
-    worker_message_s: float = 0.0  # a worker's seconds per data message that it sends or takes in
-    server_message_s: float = 0.0  # a server's seconds per message that it takes in
+    frame_bytes: int = 0  # per-message overhead of TCP, IP and the link layer
+    encode_s_per_byte: float = 0.0  # worker CPU time per pushed byte, spent before sending
+    decode_s_per_byte: float = 0.0  # worker CPU time per byte received, counted as sent on the wire
+    apply_s_per_byte: float = 0.0  # server CPU time per uncompressed byte of each push in a commit
+    worker_message_s: float = 0.0  # worker CPU time per data message sent or received
+    server_message_s: float = 0.0  # server CPU time per message received
 
     def __post_init__(self) -> None:
-        for one in fields(self):
-            if one.name.endswith(("_s", "_byte", "_bytes")):
-                _check_cost(f"network: {one.name}", getattr(self, one.name))
+        for option in fields(self):
+            if option.name.endswith(("_s", "_byte", "_bytes")):
+                _check_cost(f"network: {option.name}", getattr(self, option.name))
         for peer, name in self.place.items():
             kind, _, number = peer.partition(":")
             if kind not in ("worker", "server") or not number.isdecimal():
-                raise ConfigError(f"network: place: expected peers as worker:0 or server:0, got {peer!r}")
+                raise ConfigError(f"network: place: expected a peer such as worker:0 or server:0, got {peer!r}")
             if name not in self.hosts:
                 known = ", ".join(sorted(self.hosts)) or "none"
                 raise ConfigError(f"network: place: {peer}: expected one of its hosts ({known}), got {name!r}")
 
     def host_of(self, peer: PeerId) -> tuple[str, Host]:
-        """Name and host of a worker or server."""
+        """Return the name and description of the host on which a worker or server runs."""
         if (name := self.place.get(peer)) is not None:
             return name, self.hosts[name]
         return f"host of {peer}", self.worker if peer.startswith("worker:") else self.server
 
     def encode_s(self, nbytes: int) -> float:
-        """A worker's seconds for one data message with so many bytes in buffers."""
+        """Return a worker's CPU time, in seconds, to send a data message with `nbytes` of payload."""
         return self.worker_message_s + self.encode_s_per_byte * nbytes
 
     def decode_s(self, nbytes: int) -> float:
-        """A worker's seconds for taking in one data message with so many bytes in buffers."""
+        """Return a worker's CPU time, in seconds, to receive a data message with `nbytes` of payload."""
         return self.worker_message_s + self.decode_s_per_byte * nbytes
 
     def apply_s(self, shard: Shard, commits: list[Commit]) -> float:
-        """A server's seconds for these commits."""
+        """Return a server's CPU time, in seconds, to apply these commits."""
         if not self.apply_s_per_byte:
             return 0.0
         nbytes_S = shard.slices.nbytes_S
-        return self.apply_s_per_byte * sum(int(nbytes_S[one.slice]) * len(one.contributions) for one in commits)
+        return self.apply_s_per_byte * sum(
+            int(nbytes_S[commit.slice]) * len(commit.contributions) for commit in commits
+        )
 
 
 class Lane:
-    """What a card knows of one connection."""
+    """One connection's message queue on a simulated NIC."""
 
     __slots__ = ("last", "queued", "waiting")
 
     def __init__(self) -> None:
-        self.last = 0.0  # the tag of the message that is under way
-        self.queued = 0  # messages, with that one; 0: it is idle, and takes no part
-        self.waiting: list[tuple[int, int, float, Then]] = []  # a heap, by priority and order: with their bytes
+        self.last = 0.0  # finish tag of the message being transmitted
+        self.queued = 0  # messages including that one; an idle connection takes no bandwidth
+        self.waiting: list[tuple[int, int, float, Then]] = []  # heap of (priority, order, bytes, callback)
 
 
 class Card:
-    """One direction of a card: its connections share the rate equally (generalised processor sharing).
+    """One direction of a NIC, whose connections share the bandwidth equally (generalized processor sharing).
 
-    Parekh and Gallager, IEEE/ACM Transactions on Networking, 1993: `_served` is what every busy connection has had, a
-    message is through when that reaches its tag. So an event costs the logarithm of what is queued.
+    Follows Parekh and Gallager, IEEE/ACM Transactions on Networking, 1993: `_served` counts the bytes served to each
+    busy connection, and a message finishes when that count reaches its tag. Each event therefore costs O(log n) in the
+    number of queued messages.
     """
 
     def __init__(self, rate: float, timeline: Timeline) -> None:
@@ -126,10 +130,10 @@ class Card:
         self._busy = 0  # connections
         self._heap: list[tuple[float, int, Lane, Then]] = []
         self._order = 0
-        self._due = FREE  # when this looks again; never later than the next finish
+        self._due = FREE  # time of the next check, never later than the next finish
 
     def add(self, lane: Lane, nbytes: float, then: Then, priority: int = 0) -> None:
-        """Queues a message; `then` is called when it is through."""
+        """Queue a message on a connection and call `then` once it has been transmitted."""
         self._order = order = self._order + 1
         lane.queued += 1
         if lane.queued > 1:
@@ -141,15 +145,16 @@ class Card:
         lane.last = self._served + nbytes
         heapq.heappush(heap, (lane.last, order, lane, then))
         if heap[0][1] == order:
-            self._look(now)
+            self._schedule_finish(now)
 
     def _advance(self, now: float) -> None:
         if self._busy:
             self._served += (now - self._since) * self.rate / self._busy
         self._since = now
 
-    def _look(self, now: float) -> None:
-        left_s = (self._heap[0][0] - self._served) * self._busy / self.rate  # until the next finish, if nothing comes
+    def _schedule_finish(self, now: float) -> None:
+        # time to the next finish, absent new messages
+        left_s = (self._heap[0][0] - self._served) * self._busy / self.rate
         time = now + left_s if left_s > 0 else now
         if time < self._due:
             self._due = time
@@ -157,15 +162,15 @@ class Card:
 
     def _finish(self, due: float) -> None:
         if due != self._due:
-            return  # a shorter message has come since
+            return  # superseded by a shorter message
         now = self._timeline.now
         self._due = FREE
         self._advance(now)
         heap = self._heap
-        through: list[Then] = []
+        finished: list[Then] = []
         while heap and (heap[0][0] - self._served) * self._busy / self.rate <= EXACT * now:
             _, _, lane, then = heap[0]
-            through.append(then)
+            finished.append(then)
             lane.queued -= 1
             if lane.waiting:
                 _, order, nbytes, then = heapq.heappop(lane.waiting)
@@ -175,26 +180,26 @@ class Card:
                 heapq.heappop(heap)
                 self._busy -= 1
         if heap:
-            self._look(now)
+            self._schedule_finish(now)
         else:
-            self._served = 0.0  # so that it stays exact, however long a run is
-        for then in through:
+            self._served = 0.0  # reset when idle, so that rounding error does not grow in long runs
+        for then in finished:
             then()
 
 
 class Wires:
-    """Carries messages over the cards of a network, in virtual time."""
+    """The simulated network fabric, which transmits messages through the hosts' NICs in virtual time."""
 
     def __init__(self, network: Network, timeline: Timeline) -> None:
         self.network, self._timeline = network, timeline
-        self._cards: dict[tuple[str, str], Card] = {}  # (host, direction)
+        self._nics: dict[tuple[str, str], Card] = {}  # (host, direction)
         self._paths: dict[tuple[PeerId, PeerId], tuple[list[tuple[Card, Lane]], float]] = {}
         self.bytes = 0.0  # carried so far
 
     def carry(self, sender: PeerId, to: PeerId, nbytes: int, then: Then, priority: int = 0) -> None:
-        """Calls `then`, in an event of its own, when a message of so many bytes has come from one peer to the other.
+        """Transmit `nbytes` from one peer to another and call `then`, in a later event, when they arrive.
 
-        priority: see `Message`.
+        `priority` has the same meaning as in `Message`.
         """
         path = self._paths.get((sender, to))
         if path is None:
@@ -202,64 +207,64 @@ class Wires:
         lanes, delay_s = path
         size = nbytes + self.network.frame_bytes
         self.bytes += size
-        left = len(lanes)
-        if not left:
+        remaining = len(lanes)
+        if not remaining:
             self._timeline.at(self._timeline.now + delay_s, then)
 
-        def through() -> None:
-            nonlocal left
-            left -= 1
-            if not left:
+        def on_transmitted() -> None:
+            nonlocal remaining
+            remaining -= 1
+            if not remaining:
                 if delay_s:
                     self._timeline.at(self._timeline.now + delay_s, then)
                 else:
                     then()
 
-        for card, lane in lanes:
-            card.add(lane, size, through, priority)
+        for nic, lane in lanes:
+            nic.add(lane, size, on_transmitted, priority)
 
     def _path(self, sender: PeerId, to: PeerId) -> tuple[list[tuple[Card, Lane]], float]:
-        ends = [None if _takes_no_bytes(peer) else self.network.host_of(peer) for peer in (sender, to)]
-        near, far = ends
-        if near is None or far is None:
+        ends = [None if _has_no_host(peer) else self.network.host_of(peer) for peer in (sender, to)]
+        source, target = ends
+        if source is None or target is None:
             return [], sum(end[1].delay_s for end in ends if end is not None)
-        if near[0] == far[0]:
-            wanted, delay_s = [(near[0], "loopback", near[1].loopback)], 0.0
+        if source[0] == target[0]:
+            hops, delay_s = [(source[0], "loopback", source[1].loopback)], 0.0
         else:
-            wanted = [(near[0], "out", near[1].rate), (far[0], "in", far[1].rate)]
-            delay_s = near[1].delay_s + far[1].delay_s
-        return [(self._card(host, way, rate), Lane()) for host, way, rate in wanted if rate != FREE], delay_s
+            hops = [(source[0], "out", source[1].rate), (target[0], "in", target[1].rate)]
+            delay_s = source[1].delay_s + target[1].delay_s
+        return [(self._nic(host, direction, rate), Lane()) for host, direction, rate in hops if rate != FREE], delay_s
 
-    def _card(self, host: str, way: str, rate: float) -> Card:
-        return self._cards.setdefault((host, way), Card(rate, self._timeline))
+    def _nic(self, host: str, direction: str, rate: float) -> Card:
+        return self._nics.setdefault((host, direction), Card(rate, self._timeline))
 
 
-def _takes_no_bytes(peer: PeerId) -> bool:
+def _has_no_host(peer: PeerId) -> bool:
     return peer == CONTROLLER or peer.startswith("reader:")
 
 
 class Processor:
-    """A peer's one thread: one piece of work after the other, in order; done at the end of its seconds."""
+    """A peer's single simulated CPU. It runs tasks in order, and each takes effect when its duration has passed."""
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._first: deque[tuple[float, Then]] = deque()  # belongs to what was done last
-        self._next: deque[tuple[float, Then]] = deque()
+        self._continuations: deque[tuple[float, Then]] = deque()  # continuations of the current task
+        self._tasks: deque[tuple[float, Then]] = deque()
         self._is_busy = False
 
     def do(self, seconds: float, then: Then) -> None:
-        """Work behind all that waits."""
-        self._next.append((seconds, then))
-        self._go_on()
+        """Queue a task that takes `seconds` and then calls `then`."""
+        self._tasks.append((seconds, then))
+        self._run_next()
 
     def do_first(self, seconds: float, then: Then) -> None:
-        """Work that goes on from what is just being done, ahead of all that waits."""
-        self._first.append((seconds, then))
-        self._go_on()
+        """Queue a continuation of the current task, ahead of all tasks queued by `do`."""
+        self._continuations.append((seconds, then))
+        self._run_next()
 
-    def _go_on(self) -> None:
-        while not self._is_busy and (self._first or self._next):
-            seconds, then = (self._first or self._next).popleft()
+    def _run_next(self) -> None:
+        while not self._is_busy and (self._continuations or self._tasks):
+            seconds, then = (self._continuations or self._tasks).popleft()
             self._is_busy = True
             if seconds:
                 self._timeline.at(self._timeline.now + seconds, partial(self._done, then))
@@ -268,6 +273,6 @@ class Processor:
             self._is_busy = False
 
     def _done(self, then: Then) -> None:
-        then()  # what it asks for meanwhile waits until it is over
+        then()  # tasks that the callback queues start after it returns
         self._is_busy = False
-        self._go_on()
+        self._run_next()

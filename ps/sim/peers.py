@@ -1,4 +1,4 @@
-"""One shard and one worker of a simulation without payload: what their runtimes do, without arrays and threads."""
+"""The servers and workers of a payload-free simulation, which mirror the real runtimes without arrays or threads."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ from ps.worker.core.actions import Send, Settled
 from ps.worker.core.retransmit import Key, Resends
 from ps.worker.core.session import Session
 
-Steps: TypeAlias = Generator[float | None, None, None]  # seconds to spend; None: until a message is there
+Steps: TypeAlias = Generator[float | None, None, None]  # yields seconds to spend, or None to wait for a message
 INCARNATION = 1
 
 
 class ShardPeer:
-    """A shard and its processor; see `ps.server.runtime`."""
+    """A shard state machine with a simulated CPU, mirroring `ps.server.runtime`."""
 
     def __init__(self, context: ScaleContext, number: int) -> None:
         self.context, self.number, self.peer = context, number, server_peer(number)
@@ -41,14 +41,14 @@ class ShardPeer:
         self.perform(self.shard.on_init(0, context.placed.of_shard(number).tolist(), 0.0))
 
     def welcome(self, rank: WorkerId) -> Any:
-        """What a worker hears that joins before the first event."""
+        """Join a worker before the simulation starts and return the shard's reply."""
         self._posted.clear()
         self.perform(self.shard.handle(Join(rank, INCARNATION), 0.0))
         [body] = self._posted.pop(worker_peer(rank))
         return body
 
     def arrive(self, bodies: list[Any]) -> None:
-        """What came under one header waits for the processor."""
+        """Queue a received batch of messages on the server's CPU."""
         self.processor.do(self.context.network.server_message_s, partial(self._receive, bodies))
 
     def _receive(self, bodies: list[Any]) -> None:
@@ -60,7 +60,7 @@ class ShardPeer:
         self._flush()
 
     def perform(self, actions: list[Action]) -> None:
-        """As `ps.server.runtime.Server`, without arrays."""
+        """Perform shard actions as `ps.server.runtime.Server` does, but without arrays."""
         for action in actions:
             if isinstance(action, ServerSend):
                 if action.to != CONTROLLER:
@@ -94,30 +94,30 @@ class ShardPeer:
     def _answer(self, answer: Answer) -> None:
         ids, bytes_S = [self.shard.ledger.ids_S[index] for index in answer.slices], self.context.pull_bytes
         first = nbytes = sent = 0
-        for place_, size in enumerate([bytes_S[slice_id] for slice_id in ids], 1):
+        for position, size in enumerate([bytes_S[slice_id] for slice_id in ids], 1):
             nbytes += max(size, LEAST_BYTES)
             sent += size
-            if nbytes >= PART_BYTES or place_ == len(ids):
-                part = slice(first, place_)
-                columns = (ids[part], answer.version_E[part], answer.min_clock_E[part])
+            if nbytes >= PART_BYTES or position == len(ids):
+                chunk = slice(first, position)
+                columns = (ids[chunk], answer.version_E[chunk], answer.min_clock_E[chunk])
                 values = Values(answer.id, *columns, answer.lr, answer.rate)
                 bodies = [*self._posted.pop(answer.to, ()), values]
-                self._hand_over(answer.to, bodies, sent, priority_of(answer.id, values.slice_E[0]))
-                first, nbytes, sent = place_, 0, 0
+                self._transmit(answer.to, bodies, sent, priority_of(answer.id, values.slice_E[0]))
+                first, nbytes, sent = position, 0, 0
 
     def _flush(self) -> None:
         if self._posted:
             posted, self._posted = self._posted, {}
             for to, bodies in posted.items():
-                self._hand_over(to, bodies, 0)
+                self._transmit(to, bodies, 0)
 
-    def _hand_over(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> None:
+    def _transmit(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> None:
         receive = self.context.worker_receivers[to]
         self.context.send(self.peer, to, bodies, nbytes, partial(receive, self.number, bodies, nbytes), priority)
 
 
-class _Calm(Resends):
-    """Nothing is lost here, so nothing is sent again."""
+class _NoRetransmit(Resends):
+    """A retransmission schedule that never fires, since this simulation loses no messages."""
 
     def sent(self, key: Key, now: float) -> None:
         pass
@@ -127,7 +127,7 @@ class _Calm(Resends):
 
 
 class WorkerPeer:
-    """A session and its training loop; see `ps.worker.runtime`."""
+    """A worker session with a synthetic training loop, mirroring `ps.worker.runtime`."""
 
     def __init__(self, context: ScaleContext, rank: int, random: Random, servers: list[ShardPeer]) -> None:
         self.context, self.random, self.peer = context, random, worker_peer(rank)
@@ -137,29 +137,29 @@ class WorkerPeer:
         self.session = Session(
             rank, INCARNATION, model, config.servers, context.overlays, inflight_clocks=config.inflight_clocks
         )
-        self.session.resends = _Calm(config.resend_s)
+        self.session.resends = _NoRetransmit(config.resend_s)
         self.session.place(context.placed.shard_S.tolist(), context.nbytes_S)
         for shard, server in enumerate(servers):
             self.session.handle(shard, server.welcome(self.session.rank), 0.0)
         self.all_S = list(range(len(context.nbytes_S)))
-        self.is_over = self._waits = False
+        self.is_over = self._is_waiting = False
         self._inbox: deque[tuple[int, list[Any], int]] = deque()
         self._posted: dict[PeerId, list[Any]] = {}
         self._steps = self._train()
         context.worker_receivers[self.peer] = self.arrive
 
     def arrive(self, shard: int, bodies: list[Any], nbytes: int) -> None:
-        """A message is there, with so many bytes in buffers."""
+        """Deliver a batch of messages with `nbytes` of payload, waking the training loop if it is waiting."""
         self._inbox.append((shard, bodies, nbytes))
-        if self._waits:
+        if self._is_waiting:
             self.go_on()
 
     def go_on(self) -> None:
-        """Goes on with the training loop until it waits, or spends time."""
-        self._waits = False
+        """Run the training loop until it waits for a message or spends virtual time."""
+        self._is_waiting = False
         for seconds in self._steps:
             if seconds is None:
-                self._waits = True
+                self._is_waiting = True
             else:
                 self.context.at(self.context.now + seconds, self.go_on)
             return
@@ -176,9 +176,9 @@ class WorkerPeer:
                 yield seconds
             yield from self._push_pull()
             end_CW[clock, session.rank] = context.now
-        yield from self._until(lambda: session.is_settled)
+        yield from self._wait_until(lambda: session.is_settled)
         self._perform(session.leave(context.now))
-        yield from self._until(lambda: session.has_left)
+        yield from self._wait_until(lambda: session.has_left)
 
     def _push_pull(self) -> Steps:
         session, context, cadence = self.session, self.context, self.cadence
@@ -196,17 +196,17 @@ class WorkerPeer:
             yield from self._flush()
             yield from self._pull(session.travelling(self.all_S))
             return
-        yield from self._until(lambda: not session.must_wait(self.all_S))
-        _, parts = session.push(self.all_S, 1.0, context.now)
+        yield from self._wait_until(lambda: not session.must_wait(self.all_S))
+        _, chunks = session.push(self.all_S, 1.0, context.now)
         self._perform(session.tick(context.now))
-        _, asked = session.pull(self.all_S, context.now)
-        self._perform(asked)
-        yield from self._send(parts)
-        yield from self._until(lambda: not session.pulls)
+        _, requests = session.pull(self.all_S, context.now)
+        self._perform(requests)
+        yield from self._send(chunks)
+        yield from self._wait_until(lambda: not session.pulls)
 
     def _push(self) -> Steps:
         session = self.session
-        yield from self._until(lambda: not session.must_wait(self.all_S))
+        yield from self._wait_until(lambda: not session.must_wait(self.all_S))
         yield from self._send(session.push(self.all_S, 1.0, self.context.now)[1])
 
     def _pull(self, ids: list[int]) -> Steps:
@@ -217,25 +217,25 @@ class WorkerPeer:
     def _fetch(self, ids: list[int]) -> Steps:
         session = self.session
         self._perform(session.pull(ids, self.context.now)[1])
-        yield from self._until(lambda: not session.pulls)
+        yield from self._wait_until(lambda: not session.pulls)
 
     # ---- messages ---------------------------------------------------------------------------------------------------
 
-    def _until(self, done: Callable[[], bool]) -> Steps:
+    def _wait_until(self, done: Callable[[], bool]) -> Steps:
         while not done():
             if self._posted:
                 yield from self._flush()
             if not self._inbox:
                 yield None
-            yield from self._take()
+            yield from self._receive_next()
         yield from self._flush()
 
     def _poll(self) -> Steps:
         while self._inbox:
-            yield from self._take()
+            yield from self._receive_next()
         yield from self._flush()
 
-    def _take(self) -> Steps:
+    def _receive_next(self) -> Steps:
         shard, bodies, nbytes = self._inbox.popleft()
         if seconds := self.context.network.decode_s(nbytes):
             yield seconds
@@ -255,17 +255,17 @@ class WorkerPeer:
         if self._posted:
             posted, self._posted = self._posted, {}
             for to, bodies in posted.items():
-                yield from self._hand_over(to, bodies, 0)
+                yield from self._transmit(to, bodies, 0)
 
-    def _send(self, parts: list[WorkerAction]) -> Steps:
-        for part in parts:
-            assert isinstance(part, Send)
-            nbytes = sum([self.context.push_bytes[slice_id] for slice_id in part.body.slice_E])
-            bodies = [*self._posted.pop(part.to, ()), part.body]
-            yield from self._hand_over(part.to, bodies, nbytes, self.session.priority(part))
+    def _send(self, chunks: list[WorkerAction]) -> Steps:
+        for chunk in chunks:
+            assert isinstance(chunk, Send)
+            nbytes = sum([self.context.push_bytes[slice_id] for slice_id in chunk.body.slice_E])
+            bodies = [*self._posted.pop(chunk.to, ()), chunk.body]
+            yield from self._transmit(chunk.to, bodies, nbytes, self.session.priority(chunk))
         yield from self._flush()
 
-    def _hand_over(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> Steps:
+    def _transmit(self, to: PeerId, bodies: list[Any], nbytes: int, priority: int = 0) -> Steps:
         if seconds := self.context.network.encode_s(nbytes):
             yield seconds
         receive = self.context.server_receivers[to]

@@ -1,4 +1,4 @@
-"""A second copy of each shard in virtual time: fed by the real stream, and led when its primary has died."""
+"""Simulated replication: one follower per shard, fed by the real replication stream."""
 
 from __future__ import annotations
 
@@ -15,87 +15,95 @@ from ps.sim.timeline import Timeline
 from ps.transport.base import Message
 from ps.types import PeerId
 
-DETECT_S = 0.03  # until the controller knows that a server is gone
-ASK_S = 0.02  # a follower that has got nothing asks again after this
-LATER_S = 0.005  # a server whose follower could not lead yet dies so much later
+DETECT_S = 0.03  # time for the controller to detect a dead server
+ASK_S = 0.02  # interval at which a follower repeats its sync request
+LATER_S = 0.005  # delay before retrying to kill a server whose follower is not synced yet
 
 
 class Copies:
-    """One follower for each shard; a new one as soon as the last leads. Between the two nothing is lost or overtaken,
-    until the primary dies: then what is under way is."""
+    """The followers of all shards and their links to the primaries.
+
+    The links are reliable and ordered, except that messages in flight are lost when the primary dies.
+    """
 
     def __init__(
-        self, timeline: Timeline, links: Links, servers: Mapping[int, Server], job: bytes, new: Callable[[], Follower]
+        self,
+        timeline: Timeline,
+        links: Links,
+        servers: Mapping[int, Server],
+        job: bytes,
+        make_follower: Callable[[], Follower],
     ) -> None:
         self._timeline, self._links, self._servers = timeline, links, servers
-        self._job, self._new = job, new
+        self._job, self._make_follower = job, make_follower
         self.pending_events = 0  # messages in flight and retry timers
         self.of_shard: dict[int, Receiving] = {}
         self.failovers = 0
-        self._last_at: dict[PeerId, float] = {}  # to whom, when the last message comes
-        self._unseen: dict[int, deque[tuple[int, Callable[[], None]]]] = defaultdict(
-            deque
-        )  # by shard: position, `show`
+        self._last_arrival: dict[PeerId, float] = {}  # by receiver: arrival time of its latest message
+        # by shard: (stream position, callback) of records not yet reported to observers
+        self._unreported: dict[int, deque[tuple[int, Callable[[], None]]]] = defaultdict(deque)
 
-    def begin(self, shard: int, seat: int) -> None:
-        """Another server follows the one that leads this shard."""
-        self.of_shard[shard] = Receiving(shard, seat, self._new)
-        self._ask(shard, self.of_shard[shard])
+    def begin(self, shard: int, replica_id: int) -> None:
+        """Start a new follower for a shard and request its initial sync."""
+        self.of_shard[shard] = Receiving(shard, replica_id, self._make_follower)
+        self._request_sync(shard, self.of_shard[shard])
 
-    def _ask(self, shard: int, receiving: Receiving) -> None:
-        def again() -> None:
+    def _request_sync(self, shard: int, receiver: Receiving) -> None:
+        def retry() -> None:
             self.pending_events -= 1
-            self._ask(shard, receiving)
+            self._request_sync(shard, receiver)
 
-        if self.of_shard.get(shard) is receiving and receiving.follower is None:
-            self._say(shard, receiving, receiving.asks())
+        if self.of_shard.get(shard) is receiver and receiver.follower is None:
+            self._send_to_primary(shard, receiver, receiver.asks())
             self.pending_events += 1
-            self._timeline.at(self._timeline.now + ASK_S, again)
+            self._timeline.at(self._timeline.now + ASK_S, retry)
 
     def carry(self, shard: int, message: Message) -> None:
-        """From the server that leads this shard to its follower."""
-        receiving = self.of_shard[shard]
+        """Deliver a stream message from a shard's primary to its follower."""
+        receiver = self.of_shard[shard]
 
         def arrive() -> None:
-            [fed] = wire.decode(message.header, self._job)
-            assert isinstance(fed, Fed)
-            self._say(shard, receiving, receiving.take(fed, message.buffers))
+            [body] = wire.decode(message.header, self._job)
+            assert isinstance(body, Fed)
+            self._send_to_primary(shard, receiver, receiver.take(body, message.buffers))
             message.release()
 
         self._send(shard, PeerId(f"follower:{shard}"), arrive, message.release)
 
-    def _say(self, shard: int, receiving: Receiving, body: Follow | Had) -> None:
+    def _send_to_primary(self, shard: int, receiver: Receiving, body: Follow | Had) -> None:
         follower, message = PeerId(f"follower:{shard}"), Message(wire.encode(self._job, body))
         server = self._servers.get(shard)
-        if server is not None and self.of_shard.get(shard) is receiving:
-            hear = server.receive
+        if server is not None and self.of_shard.get(shard) is receiver:
+            receive = server.receive
             self._send(
-                shard, PeerId(f"server:{shard}"), lambda: hear(follower, message, self._timeline.now), lambda: None
+                shard, PeerId(f"server:{shard}"), lambda: receive(follower, message, self._timeline.now), lambda: None
             )
 
-    def _send(self, shard: int, to: PeerId, arrive: Callable[[], None], lose: Callable[[], None]) -> None:
-        server, receiving = self._servers.get(shard), self.of_shard.get(shard)
-        self._last_at[to] = at = max(self._last_at.get(to, 0.0), self._timeline.now + self._links.delay())
+    def _send(self, shard: int, to: PeerId, arrive: Callable[[], None], on_loss: Callable[[], None]) -> None:
+        server, receiver = self._servers.get(shard), self.of_shard.get(shard)
+        self._last_arrival[to] = arrival = max(
+            self._last_arrival.get(to, 0.0), self._timeline.now + self._links.delay()
+        )
 
-        def there() -> None:
+        def deliver() -> None:
             self.pending_events -= 1
-            same = self._servers.get(shard) is server and self.of_shard.get(shard) is receiving
-            (arrive if same else lose)()
+            connected = self._servers.get(shard) is server and self.of_shard.get(shard) is receiver
+            (arrive if connected else on_loss)()
 
         self.pending_events += 1
-        self._timeline.at(at, there)
+        self._timeline.at(arrival, deliver)
 
-    def show(self, shard: int, show: Callable[[], None]) -> None:
-        """Of a record, to who looks on: when others can know of it, or when a follower leads that has it."""
-        server, unseen = self._servers[shard], self._unseen[shard]
+    def show(self, shard: int, notify: Callable[[], None]) -> None:
+        """Call `notify` once a record is durable: when peers can see its effects, or a follower with it is promoted."""
+        server, unreported = self._servers[shard], self._unreported[shard]
         position = server.follower.given if isinstance(server.follower, Stream) else 0
-        unseen.append((position, show))
-        server.in_turn(lambda: unseen.popleft()[1]())
+        unreported.append((position, notify))
+        server.in_turn(lambda: unreported.popleft()[1]())
 
     def promote(self, shard: int) -> Follower | None:
         """Detach and return the shard's follower, reporting the pending records that it has received."""
         self.failovers += 1
-        for position, notify in self._unseen.pop(shard, ()):
+        for position, notify in self._unreported.pop(shard, ()):
             if position <= self.of_shard[shard].position:
                 notify()
         return self.of_shard.pop(shard).follower

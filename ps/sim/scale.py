@@ -1,8 +1,8 @@
-"""Large clusters without payload: the cores of workers and servers, event by event, no threads, no arrays of values.
+"""Payload-free simulation of large clusters, using the real worker and server cores without threads or arrays.
 
-A slice has a size and no bytes; a worker is a generator that goes through a training loop as `ps.worker.runtime` does:
-compute, then `push_pull`. What is sent when, under which header, in which parts, is what runtimes and scripts of
-`ps.sim.loop` would send; tests hold both to the same times.
+A slice has a size but no contents. Each worker is a generator that computes and then calls `push_pull`, like
+`ps.worker.runtime`. The timing, batching and chunking of messages match the full simulator in `ps.sim.loop`, and tests
+check that both give the same times.
 """
 
 from __future__ import annotations
@@ -29,29 +29,38 @@ def simulate(
     seed: int = 0,
     watch: Watch | None = None,
 ) -> Outcome:
-    """Runs `clocks` (>= 1) steps of every worker. Same arguments, same outcome. `watch(shard, record)` sees all logs.
+    """Simulate a training run without payloads and return its timing. The result is deterministic.
 
-    Raises: ConfigError naming what makes no sense.
+    Args:
+        config: The run configuration.
+        profile: The model's parameter shapes and the workers' compute times.
+        network: The cost model for transmission and computation.
+        clocks: The number of steps per worker, at least 1.
+        seed: The seed for compute times.
+        watch: Called as `watch(shard, record)` for every log record.
+
+    Raises:
+        ConfigError: An argument is invalid, or the consistency model uses `fragments` or `overlap`.
     """
     if clocks < 1:
         raise ConfigError(f"clocks: expected at least 1, got {clocks}")
     cadence = config.model().cadence
     if cadence.fragments > 1 or cadence.overlap:
         raise ConfigError(
-            f"consistency: expected fragments=1 and overlap=0 where values are left out, got {config.consistency}; "
-            "with values there are both"
+            f"consistency: expected fragments=1 and overlap=0 in a payload-free simulation, got {config.consistency}. "
+            "Use LocalCluster(seed=...) to simulate these options."
         )
     return Cluster(config, profile, network, clocks, seed, watch).run()
 
 
 def random_of(seed: int, rank: int) -> Random:
-    """The random numbers of one rank."""
+    """Return the random number generator for one worker's compute times."""
     return Random((seed << 20) + rank)
 
 
 @contextmanager
-def _without_collector() -> Iterator[None]:
-    """Nothing here makes cycles, and walking all that is alive again and again takes a fifth of the time."""
+def _gc_disabled() -> Iterator[None]:
+    """Disable garbage collection: the simulation creates no cycles, and collection would take a fifth of its time."""
     was_on = gc.isenabled()
     gc.disable()
     try:
@@ -62,7 +71,7 @@ def _without_collector() -> Iterator[None]:
 
 
 class Cluster(ScaleContext):
-    """All peers and what is under way between them."""
+    """A payload-free cluster of simulated servers and workers."""
 
     def __init__(
         self, config: RunConfig, profile: Profile, network: Network, clocks: int, seed: int, watch: Watch | None
@@ -72,11 +81,12 @@ class Cluster(ScaleContext):
         self.workers = [WorkerPeer(self, rank, random_of(seed, rank), self.servers) for rank in range(config.workers)]
 
     def run(self) -> Outcome:
+        """Run every worker to completion and return the measurements."""
         for worker in self.workers:
             self.at(0.0, worker.go_on)
-        with _without_collector():
+        with _gc_disabled():
             self.run_out()
         for worker in self.workers:
-            assert worker.is_over, f"worker {worker.session.rank} waits for ever, at {self.now} s"
+            assert worker.is_over, f"Worker {worker.session.rank} is blocked forever at {self.now} s"
         self.outcome.bytes = self.wires.bytes
         return self.outcome

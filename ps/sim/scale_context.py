@@ -26,7 +26,7 @@ from ps.worker.core.progress import knows_updates
 
 Watch = Callable[[int, Record], None]
 Shape: TypeAlias = tuple[Any, ...]
-SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # what the encoded bytes of each message depend on
+SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # the properties that determine each message's encoded size
     Push: lambda m: (Push, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E)),
     Tick: lambda m: (Tick, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E)),
     Pull: lambda m: (Pull, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E), len(m.mark_K)),
@@ -41,11 +41,14 @@ SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # what the encoded bytes of
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """What one step of a worker is made of.
+    """The workload of one training step.
 
-    parameters: name -> shape; they are cut into slices and placed as in any run. dtypes: of those not float32.
-    compute: seconds of the next step of this rank, drawn from the rank's own random numbers.
-    push_share, pull_share: of the bytes of a slice those that travel; below 1 where a codec is at work.
+    Attributes:
+        parameters: Parameter shapes by name. They are sliced and placed as in a real run.
+        compute: Returns the duration in seconds of a worker's next step, given its rank and its random generator.
+        push_share: The fraction of a slice's bytes sent in a push; below 1 with compression.
+        pull_share: The fraction of a slice's bytes sent in a pull reply.
+        dtypes: The dtypes of parameters that are not float32.
     """
 
     parameters: Mapping[str, tuple[int, ...]]
@@ -60,7 +63,7 @@ class Profile:
                 raise ConfigError(f"profile: {name}: expected a finite number > 0, got {getattr(self, name)!r}")
 
     def compute_s(self, rank: int, random: Random) -> float:
-        """Seconds of the next step. Raises: ConfigError naming the rank."""
+        """Draw the duration of a worker's next step. Raises ConfigError if it is negative or not finite."""
         seconds = self.compute(rank, random)
         if not 0 <= seconds < math.inf:
             raise ConfigError(f"profile: compute: expected finite seconds >= 0 for worker {rank}, got {seconds!r}")
@@ -69,35 +72,36 @@ class Profile:
 
 @dataclass(slots=True)
 class Outcome:
-    """What a simulated run was like. W: workers; C: clocks.
+    """The timing and traffic measurements of a payload-free simulation. W: workers. C: clocks.
 
-    end_CW: virtual seconds at which each worker had its first values (row 0), and those after each of its clocks.
-    waited_s: seconds that the pulls of a worker were parked, by the worker whose message opened the gate.
+    Attributes:
+        end_CW: The virtual time at which each worker had its initial values (row 0) and its values after each clock.
+        waited_s: The total time that each worker's pulls were blocked, split by the worker that unblocked them.
     """
 
     end_CW: NDArray[np.float64]
-    staleness: Counter[int] = field(default_factory=Counter)  # in commits -> how many commits of a slice had it
-    waited_s: dict[tuple[int, int], float] = field(default_factory=lambda: defaultdict(float))  # (worker, for whom)
-    refused: int = 0  # pushes of a slice that came too late for their round
-    bytes: float = 0.0  # on the wire, both ways
+    staleness: Counter[int] = field(default_factory=Counter)  # staleness in commits -> number of slice commits
+    waited_s: dict[tuple[int, int], float] = field(default_factory=lambda: defaultdict(float))  # (worker, blocker)
+    refused: int = 0  # slice pushes that missed their round
+    bytes: float = 0.0  # network traffic in both directions
     messages: int = 0
 
     @property
     def clock_s(self) -> float:
-        """Seconds per clock: from the first values of the last worker to the last values of all."""
+        """The mean time per clock, from when all workers have initial values until all have finished."""
         return float(self.end_CW[-1].max() - self.end_CW[0].max()) / (len(self.end_CW) - 1)
 
 
 def keyspace_of(config: RunConfig, profile: Profile) -> Keyspace:
-    """The parameters, cut into slices as the run cuts them. Raises: ConfigError."""
-    made = Keyspace()
-    made.extend(
+    """Slice the profile's parameters as a real run would. Raises ConfigError if they are invalid."""
+    keyspace = Keyspace()
+    keyspace.extend(
         [
             Parameter(name, shape, profile.dtypes.get(name, "float32"), config.options_of(name, Options()))
             for name, shape in profile.parameters.items()
         ]
     )
-    return made
+    return keyspace
 
 
 class ScaleContext(Timeline):
@@ -111,7 +115,7 @@ class ScaleContext(Timeline):
         self.keyspace = keyspace_of(config, profile)
         self.overlays = knows_updates(config, self.keyspace.parameters)
         self.placed = place(self.keyspace.slices, empty_map(config.servers))
-        self.nbytes_S = [one.nbytes for one in self.keyspace.slices]
+        self.nbytes_S = [item.nbytes for item in self.keyspace.slices]
         self.push_bytes = [math.ceil(nbytes * profile.push_share) for nbytes in self.nbytes_S]
         self.pull_bytes = [math.ceil(nbytes * profile.pull_share) for nbytes in self.nbytes_S]
         self._headers: dict[tuple[Shape, ...], int] = {}
@@ -122,12 +126,12 @@ class ScaleContext(Timeline):
     def send(
         self, sender: PeerId, to: PeerId, bodies: list[Any], nbytes: int, take: Callable[[], None], priority: int = 0
     ) -> None:
-        """Puts messages on their way under one header, with so many bytes of payload."""
+        """Send a batch of messages with `nbytes` of payload, and call `take` when it arrives."""
         self.outcome.messages += 1
         self.wires.carry(sender, to, self._header_bytes(bodies) + nbytes, take, priority)
 
     def _header_bytes(self, bodies: list[Any]) -> int:
-        """Bytes of the header: it is encoded once for each shape."""
+        """Return the encoded header size of a batch of messages, cached by message shape."""
         shape = tuple([SHAPES[type(body)](body) for body in bodies])
         if (size := self._headers.get(shape)) is None:
             size = self._headers[shape] = len(wire.encode(JOB, *bodies))

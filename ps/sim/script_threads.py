@@ -1,4 +1,4 @@
-"""Training scripts in virtual time: one thread each, of which only one runs, handing over at client calls."""
+"""Training scripts in virtual time. Each has a thread, but only one runs at a time, yielding inside client calls."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from ps.types import CONTROLLER, PeerId
 
 
 class Killed(BaseException):
-    """Raised inside a script whose process was killed; nothing it sends from then on leaves."""
+    """The exception that unwinds a script whose simulated process was killed. Its later messages are not sent."""
 
 
 def closed_lock() -> threading.Lock:
-    """For handing over: who waits takes it, and another thread opens it. A third of the time of a semaphore."""
+    """Return an acquired lock for handing control between threads, which is three times as fast as a semaphore."""
     lock = threading.Lock()
     lock.acquire()
     return lock
 
 
 class Script:
-    """One script's thread and its port. `recv` and `spend` hand over to the simulator."""
+    """A simulated process: a script's thread and its driver. `recv` and `spend` yield to the event loop."""
 
     waits_for_files = True
     place = ""
@@ -40,7 +40,7 @@ class Script:
         body: Callable[[Script], Any],
         send: Callable[[PeerId, Message], None],
         network: Network | None,
-        seats: Mapping[int, int],
+        primaries: Mapping[int, int],
     ) -> None:
         self._timeline, self.address, self._send = timeline, address, send
         self.inbox: deque[tuple[PeerId, Message]] = deque()
@@ -50,28 +50,28 @@ class Script:
         self.is_killed = False
         self.is_closed = False
         self.waits_for_mail = False
-        self.waking = 0  # only the wake-up of this number counts
+        self.waking = 0  # timers set for earlier wake-ups are ignored
         self._costs = network if address.startswith("worker:") else None
-        self.seats = dict(seats)  # who leads each shard, as it knows
+        self.seats = dict(primaries)  # shard -> replica id of the primary that this script knows
         self._body = body
-        self._go, self._yielded = closed_lock(), closed_lock()
+        self._resumed, self._yielded = closed_lock(), closed_lock()
         self._thread = threading.Thread(target=self._run, name=f"sim {address}", daemon=True)
 
-    # ---- the port, called in the script's thread --------------------------------------------------------------------
+    # ---- driver interface, called on the script's thread ----
 
     def now(self) -> float:
         return self._timeline.now
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         if self.is_killed or self.is_closed:
-            raise Unreachable(f"{self.address}: this peer is closed")
+            raise Unreachable(f"{self.address}: Cannot send, because this peer is closed.")
         if self._costs is not None and to != CONTROLLER:
             self._busy(self._costs.encode_s(sum(buffer.nbytes for buffer in message.buffers)))
         self._send(to, message)
 
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
         if not self.inbox and until > self._timeline.now:
-            self._hand_over(until, mail=True)
+            self._yield_until(until, wake_on_message=True)
         if self.is_killed:
             raise Killed
         if not self.inbox:
@@ -85,19 +85,19 @@ class Script:
         return False
 
     def is_known_as(self, address: PeerId) -> None:
-        """It has its address from the start."""
+        """Do nothing: a simulated script has its address from the start."""
 
     def is_led(self, shard: int, seat: int, place: str) -> None:
         self.seats[shard] = seat
 
     def is_reached(self, worker: int, place: str) -> None:
-        """Everybody reaches everybody here."""
+        """Do nothing: all simulated peers can already reach each other."""
 
     def measured(self, metrics: Metrics) -> None:
-        """Whoever wants it has the object."""
+        """Do nothing: in a simulation, metrics are read directly instead of being reported."""
 
     def spend(self, seconds: float) -> None:
-        self._hand_over(self._timeline.now + seconds, mail=False)
+        self._yield_until(self._timeline.now + seconds, wake_on_message=False)
         if self.is_killed:
             raise Killed
 
@@ -116,13 +116,13 @@ class Script:
         self._yielded.acquire()
 
     def resume(self) -> None:
-        """Lets the script run until it hands over again or ends."""
+        """Run the script until it yields or ends."""
         self.waking += 1
-        self._go.release()
+        self._resumed.release()
         self._yielded.acquire()
 
     def kill(self) -> None:
-        """Ends the script at once, wherever it waits."""
+        """Terminate the script immediately, wherever it is blocked."""
         if not self.is_over:
             self.is_killed = True
             self.drain()
@@ -130,28 +130,28 @@ class Script:
                 self.resume()
 
     def join(self, timeout: float) -> None:
-        """Waits until its thread has ended."""
+        """Wait up to `timeout` seconds for the script's thread to exit."""
         if self._thread.ident is not None:
             self._thread.join(timeout)
 
     def drain(self) -> None:
-        """Lets go of messages that nobody will read."""
+        """Release all unread messages."""
         while self.inbox:
             self.inbox.popleft()[1].release()
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals ----
 
-    def _hand_over(self, until: float, mail: bool) -> None:
-        self.waits_for_mail = mail
+    def _yield_until(self, until: float, wake_on_message: bool) -> None:
+        self.waits_for_mail = wake_on_message
         if until != float("inf"):
-            number = self.waking
-            self._timeline.at(until, lambda: self._wake(number))
+            generation = self.waking
+            self._timeline.at(until, lambda: self._wake(generation))
         self._yielded.release()
-        self._go.acquire()
+        self._resumed.acquire()
         self.waits_for_mail = False
 
-    def _wake(self, number: int) -> None:
-        if number == self.waking and not self.is_over:
+    def _wake(self, generation: int) -> None:
+        if generation == self.waking and not self.is_over:
             self.resume()
 
     def _run(self) -> None:

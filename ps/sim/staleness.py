@@ -1,8 +1,11 @@
-"""Imposed staleness: a run of one worker, whose every push is applied exactly so many commits after the version that it
-was computed on. The simulator keeps old values, and answers the worker's pulls with them.
+"""Imposed staleness: each push of a single worker is applied a chosen number of commits after its base version.
 
-`constant:4`; `geometric:mean=8`, as memoryless workers have it (Mitliagkas et al., Allerton 2016); `trace:FILE`, whole
-numbers one after the other, from the start again at the end. Before there are so many commits it is the first version.
+The simulator retains old parameter values and answers the worker's pulls with them. Until enough commits exist, it uses
+the initial version. Spec strings:
+
+- `constant:4`: a fixed delay.
+- `geometric:mean=8`: the distribution that memoryless workers produce (Mitliagkas et al., Allerton 2016).
+- `trace:FILE`: whitespace-separated integers, repeated cyclically.
 """
 
 from __future__ import annotations
@@ -23,19 +26,19 @@ from ps.server.runtime import Server
 from ps.transport.base import Message
 from ps.types import Array
 
-TAIL = 30  # a geometric delay above so many means is cut: one in 10^13
+TAIL = 30  # geometric delays are capped at this multiple of the mean, which affects one draw in 10^13
 
 
 @dataclass(frozen=True, slots=True)
 class Delays:
-    """How old the values of the next pull are, in commits."""
+    """A distribution of staleness in commits: `draw` samples it, and `longest` is its maximum."""
 
     draw: Callable[[], int]
     longest: int
 
 
 def delays(spec: str, random: Random) -> Delays:
-    """What `spec` spells. Raises: ConfigError naming what was expected."""
+    """Parse a staleness spec string. Raises ConfigError if it is invalid."""
     name, _, rest = spec.partition(":")
     if name == "constant" and rest.isdecimal():
         return Delays(lambda: int(rest), int(rest))
@@ -61,33 +64,33 @@ def _geometric(spec: str, text: str, random: Random) -> Delays:
 
 def _trace(file: str) -> Delays:
     try:
-        words = read_text(file).split()
+        tokens = read_text(file).split()
     except ConfigError as error:
         raise ConfigError(f"staleness: trace: {error}") from None
-    wrong = next((word for word in words if not word.isdecimal()), None)
-    if wrong is not None or not words:
-        raise ConfigError(f"staleness: trace:{file}: expected whole numbers >= 0, got {wrong or 'none'!r}")
-    ages, place = [int(word) for word in words], -1
+    invalid = next((token for token in tokens if not token.isdecimal()), None)
+    if invalid is not None or not tokens:
+        raise ConfigError(f"staleness: trace:{file}: expected integers >= 0, got {invalid or 'none'!r}")
+    ages, position = [int(token) for token in tokens], -1
 
     def draw() -> int:
-        nonlocal place
-        place += 1
-        return ages[place % len(ages)]
+        nonlocal position
+        position += 1
+        return ages[position % len(ages)]
 
     return Delays(draw, max(ages))
 
 
 class Imposed:
-    """Keeps what the servers had, and makes older values of those that they send to the worker."""
+    """An interceptor that retains old parameter versions and substitutes them into the worker's pull replies."""
 
     def __init__(self, spec: str, config: RunConfig, seed: int) -> None:
-        _check(config)
+        _check_config(config)
         self._delays = delays(spec, Random(f"staleness {seed}"))
-        self._kept: dict[int, dict[int, Array]] = {}  # slice id -> version -> values
+        self._history: dict[int, dict[int, Array]] = {}  # slice id -> version -> values
         self._pull, self._age = -1, 0
 
     def see(self, server: Server, record: Record) -> None:
-        """A record of a server's log; what it made of the values is in them."""
+        """Retain a copy of the slices that a just-applied log record changed."""
         if isinstance(record, Initialised):
             changed = record.slices
         elif isinstance(record, Commit):
@@ -96,12 +99,12 @@ class Imposed:
             return
         ledger = server.shard.ledger
         for index in changed:
-            kept, version = self._kept.setdefault(ledger.ids_S[index], {}), ledger.version_S[index]
-            kept[version] = server.values.current[index].array.copy()
-            kept.pop(version - self._delays.longest - 1, None)
+            versions, version = self._history.setdefault(ledger.ids_S[index], {}), ledger.version_S[index]
+            versions[version] = server.values.current[index].array.copy()
+            versions.pop(version - self._delays.longest - 1, None)
 
     def aged(self, job: bytes, message: Message) -> Message:
-        """The message to the worker, with the values that the pull is to have. One pull has one age."""
+        """Replace the values in a pull reply with older versions. All replies to one pull share the same staleness."""
         *others, body = wire.decode(message.header, job)
         if not isinstance(body, Values):
             return message
@@ -109,21 +112,22 @@ class Imposed:
             self._pull, self._age = body.id, self._delays.draw()
         version_E = [max(version - self._age, 0) for version in body.version_E]
         rows = zip(body.slice_E, version_E, strict=True)
-        buffers = [self._kept[slice_id][version] for slice_id, version in rows]
+        buffers = [self._history[slice_id][version] for slice_id, version in rows]
         header = wire.encode(job, *others, replace(body, version_E=version_E))
         return Message(header, buffers, message.release, message.sent, message.priority)
 
 
-def _check(config: RunConfig) -> None:
+def _check_config(config: RunConfig) -> None:
     model = config.model()
     if config.workers != 1 or isinstance(model.commit(1), Gather) or model.cadence != Cadence():
         raise ConfigError(
-            f"staleness: expected workers=1 and consistency=async: it is imposed on one worker, in place of those that "
-            f"would cause it, got {config.workers} and {config.consistency}"
+            f"staleness: expected workers=1 and consistency=async, got {config.workers} and {config.consistency}. "
+            "Imposed staleness stands in for the delay that other workers would cause."
         )
     if config.codecs().pull != "none" or any(rule.pull_compression for rule in config.parameters):
         raise ConfigError(
-            "staleness: expected pull_compression=none, as its frames say what has changed since the last"
+            "staleness: Imposed staleness requires pull_compression=none, because compressed pulls encode the "
+            "change since the previous pull."
         )
     if config.rule().needs_base:
-        raise ConfigError(f"staleness: expected an optimizer that needs no earlier values, got {config.optimizer}")
+        raise ConfigError(f"staleness: expected an optimizer without delay compensation, got {config.optimizer}")

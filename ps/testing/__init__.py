@@ -1,4 +1,4 @@
-"""Conformance checks for authors of plug-ins and transports: each raises AssertionError saying what is broken."""
+"""Conformance checks for custom plug-ins and transports. Each raises an AssertionError naming the violated rule."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Fault schedules as plain data, drawn from a seed: who takes part, and a list of what goes wrong.
+"""Fault schedules: plain-data descriptions of a cluster and its failures, generated from a seed.
 
-Two gaps of today's control plane are left out of what is drawn: initial values whose only sender is gone, and workers
-that read and write part of the slices under rounds by version (who is late on a slice must go on there).
+The generator avoids two known protocol limitations: losing the only worker that has a parameter's initial values, and
+workers that use only some slices under version-based rounds (a worker that is late on a slice must keep using it).
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ Loss: TypeAlias = Literal["wait", "drop"]
 
 @dataclass(frozen=True, slots=True)
 class Lossy:
-    """Data links drop this share of all messages."""
+    """A fault in which data links drop the given fraction of messages."""
 
     share: float
 
 
 @dataclass(frozen=True, slots=True)
 class Repeating:
-    """Data links deliver this share of all messages twice."""
+    """A fault in which data links deliver the given fraction of messages twice."""
 
     share: float
 
 
 @dataclass(frozen=True, slots=True)
 class Reordering:
-    """Data links let this share of all messages be overtaken."""
+    """A fault in which data links deliver the given fraction of messages out of order."""
 
     share: float
 
 
 @dataclass(frozen=True, slots=True)
 class SlowApply:
-    """An apply takes up to so many seconds."""
+    """A fault in which applying a commit takes a random time of up to `seconds`."""
 
     seconds: float
 
 
 @dataclass(frozen=True, slots=True)
 class SlowWorker:
-    """The worker computes about so many seconds in each clock."""
+    """A fault in which a worker computes for about `seconds` per clock."""
 
     rank: int
     seconds: float
@@ -55,7 +55,10 @@ class SlowWorker:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The worker dies, and comes back after `back_s` seconds (None: never). notice: the controller sees it die."""
+    """A worker crash, followed by a restart after `back_s` seconds unless that is None.
+
+    If `notice` is false, the controller is not notified of the crash.
+    """
 
     rank: int
     at: float
@@ -65,7 +68,7 @@ class Crash:
 
 @dataclass(frozen=True, slots=True)
 class Late:
-    """The worker starts so late; a rank beyond the expected ones joins a run that is under way."""
+    """A worker that starts at time `at`. A rank beyond the planned count joins the running job."""
 
     rank: int
     at: float
@@ -73,7 +76,7 @@ class Late:
 
 @dataclass(frozen=True, slots=True)
 class Leaves:
-    """The worker leaves for good after so many clocks."""
+    """A worker that leaves the job permanently after `clocks` clocks."""
 
     rank: int
     clocks: int
@@ -81,7 +84,7 @@ class Leaves:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """No data message from or to the peer arrives for a while."""
+    """A temporary network partition that drops all data messages to and from a peer."""
 
     peer: PeerId
     at: float
@@ -90,7 +93,7 @@ class Cut:
 
 @dataclass(frozen=True, slots=True)
 class Kill:
-    """The server that leads this shard dies, and its follower takes its place."""
+    """A crash of a shard's primary server, followed by failover to its follower."""
 
     shard: int
     at: float
@@ -101,12 +104,12 @@ Fault: TypeAlias = Lossy | Repeating | Reordering | SlowApply | SlowWorker | Cra
 
 @dataclass(frozen=True)
 class Schedule:
-    """One run as plain data; `seed` gives the links' dice and what the scripts do in each clock."""
+    """The description of one simulated run. `seed` determines link behavior and what the scripts do in each clock."""
 
     seed: int
     workers: int = 2
     servers: int = 1
-    clocks: int = 3  # of every worker
+    clocks: int = 3  # per worker
     faults: tuple[Fault, ...] = ()
     on_worker_loss: Loss = "drop"
     optimizer: str = "add"
@@ -114,15 +117,15 @@ class Schedule:
     pull: str = "none"
     lease_s: float = float("inf")
     grow_at: int | None = None  # clock at which one more parameter is registered
-    factors: bool = False  # one parameter is a matrix, whose gradients are mostly given as factors
-    between: bool = False  # workers send each other their factors
+    factors: bool = False  # whether one parameter is a matrix that mostly gets factored gradients
+    between: bool = False  # whether workers broadcast factored gradients to each other
 
     def one(self, kind: type[Any], default: Any) -> Any:
-        """The only fault of this kind."""
+        """Return the first fault of the given type, or `default`."""
         return next((fault for fault in self.faults if isinstance(fault, kind)), default)
 
     def of_rank(self, kind: type[Any], rank: int) -> Any:
-        """The first fault of this kind that strikes this worker, or None."""
+        """Return the first fault of the given type that affects this worker, or None."""
         return next((fault for fault in self.faults if isinstance(fault, kind) and fault.rank == rank), None)
 
 
@@ -138,9 +141,10 @@ def draw_schedule(
     between: bool = False,
     kills: int = 0,
 ) -> Schedule:
-    """The schedule of this seed. Under `drop` one worker neither crashes nor leaves early, so that the job goes on.
+    """Generate the fault schedule for a seed and a consistency model.
 
-    kills: of servers, each of which has a follower then.
+    Under `on_worker_loss="drop"`, one worker never crashes or leaves early, so the job can finish. `kills` is the
+    number of server crashes; any crash enables replication.
     """
     rng = Random(f"{seed} {model}")
     workers, clocks = rng.randint(1, 4), rng.randint(2, 6)
@@ -150,17 +154,17 @@ def draw_schedule(
     grow_at = rng.randrange(clocks) if rng.random() < 0.25 else None
     decision, is_elastic = consistency(model).commit(workers), consistency(model).cadence.elastic is not None
     if grow_at is not None and isinstance(decision, Gather) and decision.by == "version":
-        grow_at = 0  # later, who runs ahead waits for the initial values, and those who bring them wait for it
+        grow_at = 0  # a later registration could deadlock a fast worker and the one that has the initial values
     anchors = {rng.randrange(workers)} | (set() if grow_at is None else {0})  # rank 0 has the initial values
     horizon_s = 0.08 * clocks
     faults = _draw_links(rng)
     joiners = range(workers, workers + (rng.randint(1, 2) if rng.random() < 0.25 else 0))
     for rank in range(joiners.stop):
-        faults += _draw_life(rng, rank, rank in joiners, rank in anchors, clocks, horizon_s)
+        faults += _draw_worker_faults(rng, rank, rank in joiners, rank in anchors, clocks, horizon_s)
     for _ in range(rng.choice([0, 1, 1, 2, 3])):
         rank, at = rng.randrange(joiners.stop), round(rng.uniform(0, horizon_s), 4)
         if loss == "wait" or rank not in anchors:
-            faults.append(_crash(rng, rank, at, loss == "wait", lease_s))
+            faults.append(_draw_crash(rng, rank, at, loss == "wait", lease_s))
     if rng.random() < 0.2:
         peers = [server_peer(0), worker_peer(rng.randrange(workers))]
         faults.append(Cut(rng.choice(peers), round(rng.uniform(0, horizon_s), 4), round(rng.uniform(0.01, 0.5), 4)))
@@ -184,7 +188,7 @@ def draw_schedule(
 
 
 def _draw_links(rng: Random) -> list[Fault]:
-    """What messages and applies suffer during the whole run."""
+    """Generate the link and apply faults that last for the whole run."""
     links = [kind for kind in (Lossy, Repeating, Reordering) if rng.random() < 0.6]
     faults: list[Fault] = [kind(rng.choice([0.02, 0.1, 0.3])) for kind in links]
     if rng.random() < 0.6:
@@ -192,20 +196,24 @@ def _draw_links(rng: Random) -> list[Fault]:
     return faults
 
 
-def _draw_life(rng: Random, rank: int, joins: bool, stays: bool, clocks: int, horizon_s: float) -> list[Fault]:
-    """How slow a worker is, when it comes and when it goes."""
+def _draw_worker_faults(
+    rng: Random, rank: int, joins: bool, is_anchor: bool, clocks: int, horizon_s: float
+) -> list[Fault]:
+    """Generate one worker's slowdown, late start and early departure."""
     faults: list[Fault] = []
     if rng.random() < 0.4:
         faults.append(SlowWorker(rank, round(rng.uniform(0, 0.05), 4)))
-    if joins or (not stays and rng.random() < 0.15):
+    if joins or (not is_anchor and rng.random() < 0.15):
         faults.append(Late(rank, round(rng.uniform(0, horizon_s), 4)))
-    if not stays and rng.random() < 0.2:
+    if not is_anchor and rng.random() < 0.2:
         faults.append(Leaves(rank, rng.randint(1, clocks)))
     return faults
 
 
-def _crash(rng: Random, rank: int, at: float, waits: bool, lease_s: float) -> Crash:
-    """A silent one comes back, or its lease tells that it is gone."""
+def _draw_crash(rng: Random, rank: int, at: float, waits: bool, lease_s: float) -> Crash:
+    """Generate a crash. An unnoticed crash is always followed by a restart or by lease expiry."""
     notice = rng.random() < 0.6
-    gone = not waits and rng.random() < 0.5 and (notice or lease_s < float("inf"))
-    return Crash(rank, at, None if gone else round(rng.choice([0.0, 0.02, 0.1, 0.4, 3.0]) * rng.random(), 4), notice)
+    permanent = not waits and rng.random() < 0.5 and (notice or lease_s < float("inf"))
+    return Crash(
+        rank, at, None if permanent else round(rng.choice([0.0, 0.02, 0.1, 0.4, 3.0]) * rng.random(), 4), notice
+    )

@@ -1,4 +1,4 @@
-"""What must hold once every script of a simulated cluster is over and every message has arrived."""
+"""Invariants of a simulated cluster's final state, after all scripts have ended and all messages have arrived."""
 
 from __future__ import annotations
 
@@ -18,118 +18,132 @@ from ps.testing.invariants import Witness
 from ps.testing.worker_model import Life
 
 
-def check_aftermath(witness: Witness, sim: Simulator, scripts: Sequence[Script], lives: Mapping[Script, Life]) -> None:
-    """Notes with the witness what does not hold."""
-    for script in sorted(scripts, key=lambda one: isinstance(one.error, StoppedError)):  # those are stopped by others
-        _check_script(witness, script, script in lives)
-    witness.expect(witness.counts["pushes"] > 0, "liveness", "no script has pushed anything")
-    clean = {life for script, life in lives.items() if script.error is None and not script.is_killed}
-    _check_numbers(witness)
-    for life in lives.values():
-        _check_pushes(witness, life, life in clean)
+def check_aftermath(checker: Witness, sim: Simulator, scripts: Sequence[Script], models: Mapping[Script, Life]) -> None:
+    """Check the cluster's final state and record any violations with the checker."""
+    # root causes before the stops they triggered
+    for script in sorted(scripts, key=lambda candidate: isinstance(candidate.error, StoppedError)):
+        _check_script(checker, script, script in models)
+    checker.expect(checker.counts["pushes"] > 0, "liveness", "no script has pushed anything")
+    clean = {model for script, model in models.items() if script.error is None and not script.is_killed}
+    _check_sequence_numbers(checker)
+    for model in models.values():
+        _check_pushes(checker, model, model in clean)
     for shard, server in sim.servers.items():
-        _check_server(witness, server, server.follower if sim.copies is None else sim.copies.of_shard[shard].follower)
+        _check_server(checker, server, server.follower if sim.copies is None else sim.copies.of_shard[shard].follower)
     for message in vars(sim).get("lent", []):
-        witness.expect(message.on_release is None, "leaks", "a message that nobody holds any more kept its buffers")
-    if witness.gather is not None and not witness.by_version:
-        _check_rounds(witness, clean, all_clean=len(clean) == len(lives))
+        checker.expect(message.on_release is None, "leaks", "a message's buffers were never released")
+    if checker.gather is not None and not checker.by_version:
+        _check_rounds(checker, clean, all_clean=len(clean) == len(models))
 
 
-def _check_script(witness: Witness, script: Script, enrolled: bool) -> None:
+def _check_script(checker: Witness, script: Script, enrolled: bool) -> None:
     error = script.error
     if script.is_killed or (not enrolled and isinstance(error, StoppedError)):
-        return  # dead, or it came when the job was over
-    witness.expect(script.is_over, "liveness", f"{script.address} waits for ever")
-    witness.expect(error is None, "liveness", f"{script.address}: {type(error).__name__}: {error}")
+        return  # killed, or started after the job had ended
+    checker.expect(script.is_over, "liveness", f"{script.address} is blocked forever")
+    checker.expect(error is None, "liveness", f"{script.address}: {type(error).__name__}: {error}")
 
 
-def _check_numbers(witness: Witness) -> None:
-    for (worker, slice_id), settled in witness.settled.items():
-        where = f"worker {worker}, {witness.name(slice_id)}: expected push numbers without gaps"
-        witness.expect(sorted(settled) == list(range(1, len(settled) + 1)), "exactly once", where, sorted(settled))
+def _check_sequence_numbers(checker: Witness) -> None:
+    for (worker, slice_id), settled in checker.settled.items():
+        label = f"worker {worker}, {checker.name(slice_id)}: expected push numbers without gaps"
+        checker.expect(sorted(settled) == list(range(1, len(settled) + 1)), "exactly once", label, sorted(settled))
 
 
-def _check_pushes(witness: Witness, life: Life, clean: bool) -> None:
-    """Closed clocks have lost nothing; who left cleanly was told so, as far as it could be told."""
-    for push in life.pushes:
-        if witness.pushes[push.worker, push.slice].get(push.seq) is not push:
-            continue  # forgotten with its incarnation: its number was given out again
-        log = witness.settled.get((push.worker, push.slice), {}).get(push.seq)
-        where = f"{push} on {witness.name(push.slice)}:"
-        closed = push.clock < life.ticked.get(life.session.shard_S[push.slice], 0)
-        if clean or (closed and not (witness.fails_over and witness.gather is not None)):  # gathered: lost with both
-            witness.expect(log is not None, "exactly once", where, "its clock is closed, it has no verdict")
-        told = push.verdict
+def _check_pushes(checker: Witness, model: Life, clean: bool) -> None:
+    """Check that every push of a closed clock has a result, and that a worker that exited cleanly received it."""
+    for push in model.pushes:
+        if checker.pushes[push.worker, push.slice].get(push.seq) is not push:
+            continue  # dropped with its incarnation; the sequence number was reused
+        logged = checker.settled.get((push.worker, push.slice), {}).get(push.seq)
+        label = f"{push} on {checker.name(push.slice)}:"
+        closed = push.clock < model.ticked.get(model.session.shard_S[push.slice], 0)
+        # a gathered push is lost if both worker and server die
+        if clean or (closed and not (checker.fails_over and checker.gather is not None)):
+            checker.expect(logged is not None, "exactly once", label, "its clock is closed, but it has no result")
+        received = push.verdict
         if clean:
-            last = told is not None and (told[0] != Code.GATHERED or witness.gather is not None)
-            witness.expect(last, "verdicts", where, f"its worker left without a verdict, told {told}, log {log}")
-        if told is not None and told[0] != Code.GATHERED:
-            witness.expect(told == log, "verdicts", where, f"told {told}, log {log}")
+            is_final = received is not None and (received[0] != Code.GATHERED or checker.gather is not None)
+            checker.expect(
+                is_final, "verdicts", label, f"its worker left without a result; received {received}, log {logged}"
+            )
+        if received is not None and received[0] != Code.GATHERED:
+            checker.expect(received == logged, "verdicts", label, f"received {received}, log {logged}")
     if clean:
-        _check_worker(witness, life)
+        _check_worker(checker, model)
 
 
-def _check_worker(witness: Witness, life: Life) -> None:
-    """The worker's own store: one frame per open push, one holder each, and every refused gradient in the residual."""
-    opened = {(entry.id, slice_id) for entry in life.session.pushes.values() for slice_id in entry.open}
-    kept = {(push, slice_id): one for push, frames in life.arrays.frames.items() for slice_id, one in frames.items()}
-    witness.expect(set(kept) == opened, "leaks", f"worker {life.rank} keeps frames {sorted(kept)} for {sorted(opened)}")
-    holders = [packed.buffer.holders for packed in kept.values()]
-    witness.expect(set(holders) <= {1}, "leaks", f"worker {life.rank}: holders of its frames: {holders}")
-    for slice_id, memory in life.memory.items():
-        want, got = memory.residual_N, life.arrays.encoder.residual(slice_id)
-        left = np.zeros_like(want) if got is None and want is not None else got  # of raw slices, when nothing is left
-        same = (want is None) == (left is None) and (want is None or left is None or want.tobytes() == left.tobytes())
-        where = f"worker {life.rank}: residual of {witness.name(slice_id)}:"
-        witness.expect(same, "frames", where, "expected", want, "got", got)
+def _check_worker(checker: Witness, model: Life) -> None:
+    """Check that a worker retains one singly referenced frame per open push, and refused gradients in its residual."""
+    opened = {(entry.id, slice_id) for entry in model.session.pushes.values() for slice_id in entry.open}
+    retained = {
+        (push, slice_id): frame for push, frames in model.arrays.frames.items() for slice_id, frame in frames.items()
+    }
+    checker.expect(
+        set(retained) == opened, "leaks", f"worker {model.rank} keeps frames {sorted(retained)} for {sorted(opened)}"
+    )
+    holders = [packed.buffer.holders for packed in retained.values()]
+    checker.expect(set(holders) <= {1}, "leaks", f"worker {model.rank}: frame reference counts: {holders}")
+    for slice_id, memory in model.memory.items():
+        expected, actual = memory.residual_N, model.arrays.encoder.residual(slice_id)
+        residual = (
+            np.zeros_like(expected) if actual is None and expected is not None else actual
+        )  # raw slices store no all-zero residual
+        same = (expected is None) == (residual is None) and (
+            expected is None or residual is None or expected.tobytes() == residual.tobytes()
+        )
+        label = f"worker {model.rank}: residual of {checker.name(slice_id)}:"
+        checker.expect(same, "frames", label, "expected", expected, "got", actual)
 
 
-def _check_server(witness: Witness, server: Server, follower: Any) -> None:
+def _check_server(checker: Witness, server: Server, follower: Any) -> None:
     shard, ledger = server.shard.shard, server.shard.ledger
     assert isinstance(follower, Follower)
     same = server.values.contents() == follower.values.contents()
-    witness.expect(same, "follower", f"shard {shard}: other values than its follower")
-    witness.expect(ledger.state() == follower.ledger.state(), "follower", f"shard {shard}: other numbers")
-    seen = witness.shards[shard]
-    for index, slice_id in enumerate(seen.ids):
-        version, where = ledger.version_S[index], f"{witness.name(slice_id)}:"
-        witness.expect(version == seen.version[slice_id], "versions", where, version, "in the ledger, not in the log")
-        value, want = server.values.current[index].array, witness.history.get(slice_id, {}).get(version)
-        same = want is not None and want.tobytes() == value.tobytes()
-        witness.expect(same, "values", where, "ends with", value, "the replay with", want)
+    checker.expect(same, "follower", f"shard {shard}: the follower's values differ")
+    checker.expect(ledger.state() == follower.ledger.state(), "follower", f"shard {shard}: the ledgers differ")
+    shard_model = checker.shards[shard]
+    for index, slice_id in enumerate(shard_model.ids):
+        version, label = ledger.version_S[index], f"{checker.name(slice_id)}:"
+        checker.expect(
+            version == shard_model.version[slice_id], "versions", label, version, "in the ledger, not in the log"
+        )
+        value, expected = server.values.current[index].array, checker.history.get(slice_id, {}).get(version)
+        same = expected is not None and expected.tobytes() == value.tobytes()
+        checker.expect(same, "values", label, "ends with", value, "the replay with", expected)
         view = server.values.view[index]
         if view is not None:
-            same = view.values.array.tobytes() == witness.views.by_version[slice_id][version].tobytes()
-            witness.expect(same, "values", where, "the view that all workers share is another one")
+            same = view.values.array.tobytes() == checker.views.by_version[slice_id][version].tobytes()
+            checker.expect(same, "values", label, "the shared view differs from the model")
         for worker in range(len(ledger.live_W)):
-            _check_ledger(witness, server, worker, index, slice_id)
-    witness.expect(not server._frames, "leaks", f"shard {shard} keeps frames {sorted(server._frames)}")
-    left = (server._taken, server._outbox)
-    witness.expect(not any(left), "leaks", f"shard {shard} keeps payloads or messages: {left}")
+            _check_ledger(checker, server, worker, index, slice_id)
+    checker.expect(not server._frames, "leaks", f"shard {shard} keeps frames {sorted(server._frames)}")
+    leftovers = (server._replica_payloads, server._outbox)
+    checker.expect(not any(leftovers), "leaks", f"shard {shard} keeps payloads or messages: {leftovers}")
     values = server.values
-    kept = [buffer for versions in values.kept for buffer in versions.values()]
+    retained = [buffer for versions in values.kept for buffer in versions.values()]
     views = [view.values for view in values.view if view is not None]
     if server.own_views is not None:
-        views += [own.view.values for mine in server.own_views.views.values() for own in mine.values()]
-    known = Counter(map(id, [*values.current, *values.base.values(), *kept, *views]))
+        views += [entry.view.values for by_slice in server.own_views.views.values() for entry in by_slice.values()]
+    known = Counter(map(id, [*values.current, *values.base.values(), *retained, *views]))
     for buffer in {id(buffer): buffer for buffer in [*values.current, *views]}.values():
         held = buffer.holders - known[id(buffer)]
-        witness.expect(held == 0, "leaks", f"shard {shard}: a buffer has {held} holders too many")
+        checker.expect(held == 0, "leaks", f"shard {shard}: a buffer has {held} leaked references")
 
 
-def _check_ledger(witness: Witness, server: Server, worker: int, index: int, slice_id: int) -> None:
-    """The verdicts that the shard would give again."""
+def _check_ledger(checker: Witness, server: Server, worker: int, index: int, slice_id: int) -> None:
+    """Check that the push results stored in the ledger match the log."""
     ledger = server.shard.ledger
-    for seq, verdict in witness.settled.get((worker, slice_id), {}).items():
+    for seq, result in checker.settled.get((worker, slice_id), {}).items():
         stored = ledger.verdict(worker, index, seq)
-        witness.expect(stored == verdict, "verdicts", f"worker {worker}, push {seq}: stored {stored}, log {verdict}")
+        checker.expect(stored == result, "verdicts", f"worker {worker}, push {seq}: stored {stored}, log {result}")
 
 
-def _check_rounds(witness: Witness, clean: set[Life], all_clean: bool) -> None:
-    """Versions are rounds: as many as the workers have finished."""
-    assert witness.gather is not None
-    clock = max((life.client.clock for life in clean), default=0)
-    for slice_id, seen in witness.shard_of.items():
-        version, rounds = seen.version[slice_id], witness.rounds(slice_id, clock)
-        right = version == rounds if all_clean else version >= rounds
-        witness.expect(right, "versions", f"{witness.name(slice_id)}: version {version} after {rounds} rounds")
+def _check_rounds(checker: Witness, clean: set[Life], all_clean: bool) -> None:
+    """Check that each slice's version equals the number of rounds that the workers finished."""
+    assert checker.gather is not None
+    clock = max((model.client.clock for model in clean), default=0)
+    for slice_id, shard_model in checker.shard_of.items():
+        version, rounds = shard_model.version[slice_id], checker.rounds(slice_id, clock)
+        matches = version == rounds if all_clean else version >= rounds
+        checker.expect(matches, "versions", f"{checker.name(slice_id)}: version {version} after {rounds} rounds")

@@ -1,4 +1,4 @@
-"""What the checks of transports share: peers of a fresh network, numbered messages, waits with a deadline."""
+"""Helpers for the transport checks: opening peers, numbering messages and waiting with a deadline."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from ps.errors import OutboxFull
 from ps.transport.base import Message, Transport, Unreachable
 from ps.types import Array, PeerId
 
-DEADLINE_S = 30.0  # for whatever must happen in the end
-RETRY_S = 0.001  # between two tries of a send that was refused
-SLACK_BYTES = 64 << 20  # what a transport may take beyond its bound: the buffers of both kernels, and more
-BYTES_MAX = 256 << 20  # the bound of a pair where it should not matter
+DEADLINE_S = 30.0  # for anything that must happen eventually
+RETRY_S = 0.001  # pause before retrying a refused send
+SLACK_BYTES = 64 << 20  # allowed beyond the queue limit, for kernel buffers on both ends and the like
+BYTES_MAX = 256 << 20  # per-connection queue limit for checks that should not reach it
 SERVER = PeerId("server:0")
 WORKER = PeerId("worker:0")
 
 
 class OpenPeer(Protocol):
-    """Opens a peer of one network under `address`, free again once its peer is closed. `close` twice is allowed."""
+    """A factory for the peers of one network. Closing a peer frees its address, and closing twice is allowed."""
 
     def __call__(self, address: PeerId, *, queued_bytes_max: int) -> Transport: ...
 
 
-OpenNetwork = Callable[[], OpenPeer]  # a fresh network, where every address is free
+OpenNetwork = Callable[[], OpenPeer]  # creates a network in which every address is free
 
 
 @contextmanager
 def opened(open_network: OpenNetwork, queued_bytes_max: int = BYTES_MAX) -> Iterator[Callable[[str], Transport]]:
-    """Gives `open_peer` of a fresh network; closes all its peers at the end, the last opened first."""
+    """Yield a function that opens peers on a new network, and close those peers in reverse order on exit."""
     open_in_network = open_network()
     with ExitStack() as peers:
 
@@ -46,7 +46,7 @@ def opened(open_network: OpenNetwork, queued_bytes_max: int = BYTES_MAX) -> Iter
 
 
 class Releases:
-    """Makes messages numbered from 0, each with its payload, and counts how often each is released."""
+    """A factory for messages numbered from 0 that counts how often each one is released."""
 
     def __init__(self) -> None:
         self.times: list[int] = []  # by message number
@@ -58,7 +58,10 @@ class Releases:
         return numbered(number, [payload(number)], lambda: self._count(number))
 
     def wait_for_one_each(self, sender: Transport | None = None) -> None:
-        """sender: if it is still open, as some transports see what is free when they receive."""
+        """Wait until every message is released, and check that none was released twice.
+
+        Pass `sender` if it is still open: some transports notice free buffers only while receiving.
+        """
         deadline = time.monotonic() + DEADLINE_S
         while not all(self.times) and time.monotonic() < deadline:
             if sender is not None:
@@ -88,17 +91,17 @@ def payload(number: int) -> Array:
 
 
 def bytes_of(buffers: Sequence[Array]) -> list[bytes]:
-    """Only the bytes must arrive: shape and dtype of a received buffer are the transport's."""
+    """Return the buffers' bytes. Transports need not preserve shape or dtype."""
     return [buffer.tobytes() for buffer in buffers]
 
 
-def attempts(what: str) -> Iterator[None]:
-    """Tries until the caller leaves the loop, with a pause after each. Raises: AssertionError at the deadline."""
+def attempts(condition: str) -> Iterator[None]:
+    """Yield repeatedly, with short pauses, until the caller stops. Raises AssertionError at the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     while time.monotonic() < deadline:
         yield
         time.sleep(RETRY_S)
-    raise AssertionError(f"expected that {what}, got nothing for {DEADLINE_S} s")
+    raise AssertionError(f"Timed out after {DEADLINE_S} s waiting until {condition}.")
 
 
 def is_taken(transport: Transport, to: PeerId, message: Message) -> bool:
@@ -110,9 +113,9 @@ def is_taken(transport: Transport, to: PeerId, message: Message) -> bool:
 
 
 def send(transport: Transport, to: PeerId, message: Message) -> None:
-    """Sends as a caller would: again after OutboxFull, until the deadline."""
+    """Send a message, retrying after OutboxFull until the deadline."""
     if not is_taken(transport, to, message):
-        for _ in attempts(f"{to} takes a message"):
+        for _ in attempts(f"{to} accepts a message"):
             if is_taken(transport, to, message):
                 return
 
@@ -131,11 +134,11 @@ def refusal(transport: Transport, to: PeerId, message: Message) -> OutboxFull | 
 
 
 def send_until_unreachable(transport: Transport, releases: Releases) -> None:
-    """Sends to the server until that is refused with its name; the refused messages are released here."""
+    """Send to the server until an Unreachable error names it, releasing each refused message."""
     for _ in attempts(f"{SERVER} is unreachable"):
         error = refusal(transport, SERVER, message := releases.message())
         if error is not None:
-            assert releases.times[-1] == 0, "expected a refused message to stay the caller's, got it released"
+            assert releases.times[-1] == 0, "The transport must not release a message that it refuses."
             message.release()
         if isinstance(error, Unreachable):
             assert SERVER in str(error), f"expected an error that names {SERVER}, got: {error}"
@@ -144,12 +147,12 @@ def send_until_unreachable(transport: Transport, releases: Releases) -> None:
 
 def receive(transport: Transport) -> tuple[PeerId, Message]:
     arrived = transport.recv(DEADLINE_S)
-    assert arrived is not None, f"expected a message, got nothing for {DEADLINE_S} s"
+    assert arrived is not None, f"No message arrived within {DEADLINE_S} s."
     return arrived
 
 
 def receive_numbers(transport: Transport, count: int) -> dict[PeerId, list[int]]:
-    """The numbers of the next `count` messages, by sender; the messages are released."""
+    """Receive and release `count` messages, and return their numbers grouped by sender."""
     numbers: dict[PeerId, list[int]] = {}
     for _ in range(count):
         sender, message = receive(transport)

@@ -1,4 +1,4 @@
-"""What workers should have of slices whose pulls are compressed, computed once more beside them."""
+"""A reference model of the values that workers should reconstruct from compressed pulls."""
 
 from __future__ import annotations
 
@@ -13,48 +13,50 @@ from ps.types import Array
 
 
 class Views:
-    """Follows commits and reads. Trusts no mark: its views come from the values of each version alone."""
+    """The expected worker views, derived only from each version's values and never from reported view versions."""
 
     def __init__(
         self, codecs: Codecs, keyspace: Keyspace, shared: bool, history: Mapping[int, Mapping[int, Array]]
     ) -> None:
         self.codecs, self.keyspace, self.shared, self.history = codecs, keyspace, shared, history
-        self.by_version: dict[int, dict[int, Array]] = {}  # slice -> version -> the one view of all
-        self.held: dict[tuple[int, int], Array] = {}  # (worker, slice) -> what it has
+        self.by_version: dict[int, dict[int, Array]] = {}  # slice -> version -> shared view
+        self.held: dict[tuple[int, int], Array] = {}  # (worker, slice) -> the worker's view
         self.memory: dict[tuple[int, int], Memory] = {}
 
     def codec(self, slice_id: int) -> Codec | None:
-        """What values of this slice are encoded with."""
+        """Return the slice's pull codec, or None if its pulls are uncompressed."""
         return self.codecs.of_pull(self.keyspace.slices[slice_id])
 
     def start(self, slice_id: int, version: int) -> None:
-        """The slice has its initial values."""
+        """Start a slice's view from its initial values."""
         self.by_version[slice_id] = {version: self.history[slice_id][version]}
 
     def commit(self, slice_id: int, version: int, clock: int) -> None:
-        """A commit is in the history; where all workers share one view it moves."""
+        """Record the view for a version just added to the history, advancing it by one frame if it is shared."""
         codec, values = self.codec(slice_id), self.history[slice_id][version]
         if codec is not None and self.shared and clock > codec.warmup:
-            values = self._moved(codec, -1, slice_id, self.by_version[slice_id][version - 1], values)
+            values = self._advance(codec, -1, slice_id, self.by_version[slice_id][version - 1], values)
         self.by_version[slice_id][version] = values
 
     def expected(self, worker: int, slice_id: int, version: int, frame: Frame) -> Array | None:
-        """What the worker should have after this answer, at this version; None: there is no such version."""
+        """Return the values that a worker should have after a pull reply, or None if the version does not exist."""
         if self.shared:
             return self.by_version.get(slice_id, {}).get(version)
         values = self.history.get(slice_id, {}).get(version)
         codec = self.codec(slice_id)
         if values is None or frame.codec == RAW or codec is None:
             return values
-        return self._moved(codec, worker, slice_id, self.held[worker, slice_id], values)
+        return self._advance(codec, worker, slice_id, self.held[worker, slice_id], values)
 
     def received(self, worker: int, slice_id: int, version: int, frame: Frame) -> Array:
-        """What the worker has after this answer, whatever it should be. Where it steps the slice itself, what it pulls
-        must be that version."""
+        """Return the values that a worker actually has after a pull reply.
+
+        For a step descriptor, which the worker applies locally, these are taken to be the version's values.
+        """
         item, codec = self.keyspace.slices[slice_id], self.codec(slice_id)
         if frame.codec == FACTORS:
             self.held[worker, slice_id] = self.history[slice_id][version]
-        elif frame.codec == RAW:  # the state of the optimizer may be behind it
+        elif frame.codec == RAW:  # optimizer state may follow the values
             self.held[worker, slice_id] = np.array(frame.data.view(item.dtype)[: item.size])
         elif frame.codec != SAME:
             assert codec is not None
@@ -62,8 +64,8 @@ class Views:
             codec.decode_add(frame.data, self.held[worker, slice_id], 1.0)
         return self.held[worker, slice_id]
 
-    def _moved(self, codec: Codec, worker: int, slice_id: int, view: Array, values: Array) -> Array:
-        """The view after one frame towards `values`."""
+    def _advance(self, codec: Codec, worker: int, slice_id: int, view: Array, values: Array) -> Array:
+        """Return the view after applying one encoded frame of its difference to `values`."""
         item = self.keyspace.slices[slice_id]
         with np.errstate(all="ignore"):
             if not np.isfinite(values - view).all():
@@ -73,6 +75,6 @@ class Views:
         length = codec.encode(values - view, memory, frame)
         if length >= item.nbytes:
             return values
-        moved = view.copy()
-        codec.decode_add(frame[:length], moved, 1.0)
-        return moved
+        advanced = view.copy()
+        codec.decode_add(frame[:length], advanced, 1.0)
+        return advanced

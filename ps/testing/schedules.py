@@ -1,8 +1,8 @@
-"""Random fault schedules for authors of consistency models: `check_schedule(draw_schedule(seed, spec), spec)`.
+"""Randomized fault testing for consistency models: `check_schedule(draw_schedule(seed, spec), spec)`.
 
-A schedule is plain data, drawn from a seed: who takes part, and a list of faults. It runs in virtual time on the
-simulator, under the eyes of a `Witness`. A schedule that breaks a promise is shortened, fault by fault, while it still
-breaks the same one; the error carries the seed and the short schedule, ready to be pasted into a test.
+A schedule describes a cluster and its faults. It runs on the simulator, observed by an `InvariantChecker`. A failing
+schedule is shrunk for as long as it still fails the same check. The error includes the seed and the shrunk schedule,
+ready to paste into a regression test.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ __all__ = [
     "Report", "Schedule", "check_schedule", "check_schedules", "draw_schedule", "run_schedule", "shorten",
 ]  # fmt: skip
 
-TIMEOUT_S = 200.0  # virtual; nothing in a schedule takes a tenth of it
-EVENTS_MAX = 100_000  # a run has some hundreds
-ENCODED_ELEMENTS = 45  # of the slices whose frames a codec can make smaller
+TIMEOUT_S = 200.0  # virtual seconds; more than ten times the longest wait in any schedule
+EVENTS_MAX = 100_000  # a typical run has a few hundred
+ENCODED_ELEMENTS = 45  # slice size at which codecs produce smaller frames
 MATRIX = (6, 8)  # the shape of the parameter that is pushed as factors
-SHORTENINGS_MAX = 300  # runs that `shorten` may spend
+SHORTENINGS_MAX = 300  # maximum number of runs spent on shrinking
 
 
 # ---- running ------------------------------------------------------------------------------------------------------
@@ -61,33 +61,33 @@ SHORTENINGS_MAX = 300  # runs that `shorten` may spend
 
 @dataclass(frozen=True)
 class Report:
-    """What a schedule did, and what it broke."""
+    """The statistics and invariant violations of one schedule run."""
 
     schedule: Schedule
     model: str
     broken: tuple[Broken, ...]
-    counts: dict[str, int]  # pushes, commits with a step, late verdicts, reads; each of one slice
+    counts: dict[str, int]  # pushes, non-empty commits, late pushes and reads, each counted per slice
     seconds: float  # virtual
 
     @property
     def check(self) -> str | None:
-        """The check that failed first."""
+        """The name of the first check that failed, or None."""
         return self.broken[0].check if self.broken else None
 
 
 class WatchedSimulator(Simulator):
-    """Remembers the messages whose buffers somebody waits to get back."""
+    """A simulator that remembers every message with a release callback, for leak detection."""
 
     lent: list[Message]
 
-    def send(self, sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
+    def send(self, sender: PeerId, to: PeerId, message: Message, replica_id: int = 0) -> None:
         if message.on_release is not None:
             self.__dict__.setdefault("lent", []).append(message)
-        super().send(sender, to, message, seat)
+        super().send(sender, to, message, replica_id)
 
 
 def parameters(grow: bool, elements: int, factors: bool = False) -> list[Batch]:
-    """What the scripts register: two dtypes, an integer buffer, and options that keep each in a slice of its own."""
+    """Return the test registrations: two float dtypes and an integer buffer, with options that give each a slice."""
     first: Batch = {
         "a": (np.arange(48, dtype=np.float32).reshape(MATRIX), Options())
         if factors
@@ -100,12 +100,12 @@ def parameters(grow: bool, elements: int, factors: bool = False) -> list[Batch]:
 
 
 class Run:
-    """One schedule on one simulator: starts, kills and restarts scripts when their time comes."""
+    """One simulated run of a schedule, which starts, kills and restarts workers at the scheduled times."""
 
     def __init__(self, schedule: Schedule, model: str) -> None:
         self.schedule, self.model = schedule, model
-        same = ("servers", "workers", "optimizer", "on_worker_loss", "lease_s", "seed")
-        options = {name: getattr(schedule, name) for name in same}
+        shared_fields = ("servers", "workers", "optimizer", "on_worker_loss", "lease_s", "seed")
+        options = {name: getattr(schedule, name) for name in shared_fields}
         options |= dict(push_compression=schedule.push, pull_compression=schedule.pull)
         options |= dict(consistency=model, resend_s=0.05, timeout_s=TIMEOUT_S, restart_s=TIMEOUT_S)
         config = RunConfig.check({**options, "factors": "workers" if schedule.between else "server"})
@@ -116,17 +116,18 @@ class Run:
         self.witness = Witness(config, self.batches, fails_over)
         shares = {name: schedule.one(kind, kind(0.0)).share for name, kind in LINKS.items()}
         apply_s = schedule.one(SlowApply, SlowApply(0.0)).seconds
-        links, see = LinkFaults(**shares), self.witness.on_record
-        how = dict(seed=schedule.seed, apply_s=apply_s, followers=not fails_over, copies=fails_over)
-        self.sim = WatchedSimulator(config, links, **how, watch=see)
+        links, on_record = LinkFaults(**shares), self.witness.on_record
+        sim_options = dict(seed=schedule.seed, apply_s=apply_s, followers=not fails_over, copies=fails_over)
+        self.sim = WatchedSimulator(config, links, **sim_options, watch=on_record)
         self.lives: dict[Script, Life] = {}
         self.scripts: list[Script] = []
         self.dead: set[int] = set()  # ranks that wait for their restart
-        self.pending = 0  # starts that are still to come
-        self.deltas = self.witness.model.cadence.carries == "delta"  # from what every pull of a round brings
+        self.pending = 0  # scheduled starts that have not happened yet
+        # deltas are relative to a pull, so none may be skipped
+        self.deltas = self.witness.model.cadence.carries == "delta"
 
     def run(self) -> None:
-        """To the end, and beyond it until all messages have arrived."""
+        """Run until all scripts have ended and all messages have arrived, then check the final state."""
         for rank in range(self.schedule.workers):
             if self.schedule.of_rank(Late, rank) is None:
                 self.start(rank)
@@ -136,9 +137,9 @@ class Run:
             self.sim.run(self._is_over, EVENTS_MAX)
         except AssertionError as error:
             self.witness.expect(False, "liveness", error)
-        except Exception as error:  # a core that raises has lost its server
-            where = traceback.extract_tb(error.__traceback__)[-1]
-            self.witness.expect(False, "liveness", f"{where.filename}:{where.lineno} raised {error!r}")
+        except Exception as error:  # an exception in a core would crash its server
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            self.witness.expect(False, "liveness", f"{frame.filename}:{frame.lineno} raised {error!r}")
         else:
             check_aftermath(self.witness, self.sim, self.scripts, self.lives)
         finally:
@@ -148,16 +149,16 @@ class Run:
                     script.resume()
 
     def _is_over(self) -> bool:
-        """Nothing is to come: no start, no message, no lease that has to run out."""
+        """Return whether no worker start, message or lease expiry is outstanding."""
         sim = self.sim
         if self.pending or not sim.is_quiet or (sim._heap and sim._heap[0][0] <= sim.now):
             return False
         controller = sim.controller.core
-        counts = self.schedule.lease_s < float("inf") and controller.stopped is None
-        return not counts or all(member.state != "running" for member in controller.members.values())
+        leases_active = self.schedule.lease_s < float("inf") and controller.stopped is None
+        return not leases_active or all(member.state != "running" for member in controller.members.values())
 
     def start(self, rank: int) -> None:
-        """Starts the worker of this rank."""
+        """Start the worker with this rank."""
         self.scripts.append(self.sim.run_worker(rank, lambda client: self._train(client)))
 
     def _plan(self, fault: Fault) -> None:
@@ -182,11 +183,11 @@ class Run:
 
     def _crash(self, crash: Crash) -> None:
         script = self.sim.scripts.get(worker_peer(crash.rank))
-        back = crash.back_s is not None
+        restarts = crash.back_s is not None
         if script is None or script.is_over or script.is_killed or crash.rank in self.dead:
-            self.pending -= back
+            self.pending -= restarts
             return
-        if not self._may_die(crash):
+        if not self._may_crash(crash):
             self.sim.at(self.sim.now + 0.005, lambda: self._crash(crash))
             return
         self.sim.kill_worker(crash.rank, crash.notice)
@@ -194,10 +195,11 @@ class Run:
             self.dead.add(crash.rank)
             self.sim.at(self.sim.now + crash.back_s, lambda: self._start_pending(crash.rank))
 
-    def _may_die(self, crash: Crash) -> bool:
-        """Not before it has joined somewhere, and not with the only initial values: see faults.py.
+    def _may_crash(self, crash: Crash) -> bool:
+        """Return whether a worker may crash now: it has joined a shard, and no initial values would be lost.
 
-        An answer to Enroll that comes late would find the next incarnation, which takes it for its own.
+        If it crashed earlier, its next incarnation could mistake a late Enroll reply for its own. For the limitation on
+        initial values, see `ps.testing.faults`.
         """
         starts = sum(script.address == worker_peer(crash.rank) for script in self.scripts)
         if all(seen.incarnation.get(crash.rank) != starts for seen in self.witness.shards):
@@ -207,107 +209,114 @@ class Run:
     # ---- the script -------------------------------------------------------------------------------------------------
 
     def _train(self, client: Client) -> None:
-        """Pulls, computes, pushes and ticks, now and then leaving something out."""
+        """Run a training loop that pulls, computes, pushes and ticks, randomly skipping calls and parameters."""
         schedule, rank = self.schedule, client.rank
-        life = Life(self.witness, client)
-        self.lives[self.sim.scripts[worker_peer(rank)]] = life
+        worker_model = Life(self.witness, client)
+        self.lives[self.sim.scripts[worker_peer(rank)]] = worker_model
         slow, leaves = schedule.of_rank(SlowWorker, rank), schedule.of_rank(Leaves, rank)
         clocks = schedule.clocks if leaves is None else min(schedule.clocks, leaves.clocks)
         batches, names, futures = list(self.batches), list[str](), []
         while not names or client.clock < clocks:
             fresh = not names
-            dice = Random(f"{schedule.seed} {rank} {client.clock}")
+            rng = Random(f"{schedule.seed} {rank} {client.clock}")
             while batches and (not names or client.clock >= (schedule.grow_at or 0)):
                 batch, fresh = batches.pop(0), True
                 client.register({n: v for n, (v, _) in batch.items()}, {n: o for n, (_, o) in batch.items()})
                 names += batch
             if client.clock >= clocks:
                 break
-            if fresh or self.deltas or dice.random() < 0.85:
-                life.pull(names if fresh or self.deltas or self.witness.by_version else _some(dice, names))
+            if fresh or self.deltas or rng.random() < 0.85:
+                worker_model.pull(
+                    names if fresh or self.deltas or self.witness.by_version else _random_subset(rng, names)
+                )
             if slow is not None:
-                client.spend(slow.seconds * (0.5 + dice.random()))
-            pushes = dice.choice([0, 1, 1, 1, 2])
-            for _ in range(pushes or client.clock == 0):  # some in every run
-                some = _some(dice, [name for name in names if name != "n"])
-                futures.append(life.push(self._grads(dice, some), 2.0 ** (rank % 3)))
-            life.tick()
+                client.spend(slow.seconds * (0.5 + rng.random()))
+            pushes = rng.choice([0, 1, 1, 1, 2])
+            for _ in range(pushes or client.clock == 0):  # ensures that every run has pushes
+                subset = _random_subset(rng, [name for name in names if name != "n"])
+                futures.append(worker_model.push(self._grads(rng, subset), 2.0 ** (rank % 3)))
+            worker_model.tick()
         if Random(f"{schedule.seed} {rank}").random() < 0.5:
-            for future in futures if not self.witness.by_version else ():  # who is late must go on, not wait
+            # a late worker must continue instead of waiting
+            for future in futures if not self.witness.by_version else ():
                 future.result()
-            life.pull(names)
+            worker_model.pull(names)
 
-    def _grads(self, dice: Random, names: list[str]) -> Gradients:
-        """Small integers above 0: every push shows in the sum, but for factors without rows."""
+    def _grads(self, rng: Random, names: list[str]) -> Gradients:
+        """Return gradients of small positive integers, so that every push (except empty factors) changes the sum."""
         arrays = {name: values for batch in self.batches for name, (values, _) in batch.items()}
         grads: dict[str, Array | Factors] = {}
         for name in names:
-            like = arrays[name]
-            if self.schedule.factors and name == "a" and dice.random() < 0.9:
-                k = dice.choice([0, 1, 1, 2, 3])
-                u, v = ([[dice.randint(1, 9) for _ in range(n)] for _ in range(k)] for n in MATRIX)
+            template = arrays[name]
+            if self.schedule.factors and name == "a" and rng.random() < 0.9:
+                k = rng.choice([0, 1, 1, 2, 3])
+                u, v = ([[rng.randint(1, 9) for _ in range(n)] for _ in range(k)] for n in MATRIX)
                 grads[name] = Factors(np.reshape(u, (k, MATRIX[0])), np.reshape(v, (k, MATRIX[1])))
                 continue
-            grads[name] = np.array([dice.randint(1, 99) for _ in range(like.size)], like.dtype).reshape(like.shape)
+            grads[name] = np.array([rng.randint(1, 99) for _ in range(template.size)], template.dtype).reshape(
+                template.shape
+            )
         return grads
 
 
-def _some(dice: Random, names: list[str]) -> list[str]:
-    """Mostly all names, else part of them."""
-    return names if dice.random() < 0.7 else sorted(dice.sample(names, dice.randint(1, len(names))))
+def _random_subset(rng: Random, names: list[str]) -> list[str]:
+    """Return all names most of the time, and otherwise a random non-empty subset."""
+    return names if rng.random() < 0.7 else sorted(rng.sample(names, rng.randint(1, len(names))))
 
 
 LINKS: dict[str, type[Any]] = {"drop": Lossy, "repeat": Repeating, "reorder": Reordering}
 
 
 def run_schedule(schedule: Schedule, model: str) -> Report:
-    """Runs one schedule under the model that `model` spells."""
+    """Run one schedule under the consistency model with spec string `model`, and report any violations."""
     run = Run(schedule, model)
     run.run()
-    witness = run.witness
-    return Report(schedule, model, tuple(witness.broken), dict(witness.counts), run.sim.now)
+    checker = run.witness
+    return Report(schedule, model, tuple(checker.broken), dict(checker.counts), run.sim.now)
 
 
 def check_schedule(schedule: Schedule, model: str) -> Report:
-    """Raises AssertionError, with the seed, what broke and a shortened schedule, when a promise is broken."""
+    """Run one schedule and, on a violation, raise an AssertionError with the seed and a shrunk schedule."""
     report = run_schedule(schedule, model)
     if not report.broken:
         return report
-    short = run_schedule(shorten(schedule, lambda one: run_schedule(one, model).check == report.check), model)
+    short = run_schedule(
+        shorten(schedule, lambda candidate: run_schedule(candidate, model).check == report.check), model
+    )
     lines = [f"{model}: seed {schedule.seed}: {report.check}: {report.broken[0].text}", f"in full: {schedule}"]
     lines += [f"shortened: {short.schedule}", *(f"  {check}: {text}" for check, text in short.broken[:6])]
     raise AssertionError("\n".join(lines))
 
 
-def check_schedules(model: str, seeds: Iterable[int], **drawn: Any) -> None:
-    """`check_schedule` of each seed. drawn: keywords of `draw_schedule`."""
+def check_schedules(model: str, seeds: Iterable[int], **draw_options: Any) -> None:
+    """Generate and check one schedule per seed. `draw_options` are passed to `draw_schedule`."""
     for seed in seeds:
-        check_schedule(draw_schedule(seed, model, **drawn), model)
+        check_schedule(draw_schedule(seed, model, **draw_options), model)
 
 
-# ---- shortening ---------------------------------------------------------------------------------------------------
+# ---- shrinking ----
 
 
 def shorten(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
-    """A schedule with as few faults, clocks, servers and workers as this walk finds, for which `fails` still holds."""
-    left = SHORTENINGS_MAX
-    found = True
-    while found:
-        found = False
-        for smaller in _smaller(schedule):
-            left -= 1
-            if left < 0:
+    """Greedily remove faults, clocks, servers and workers from a schedule while `fails` remains true."""
+    runs_left = SHORTENINGS_MAX
+    improved = True
+    while improved:
+        improved = False
+        for smaller in _shrink_candidates(schedule):
+            runs_left -= 1
+            if runs_left < 0:
                 return schedule
             if fails(smaller):
-                schedule, found = smaller, True
+                schedule, improved = smaller, True
                 break
     return schedule
 
 
-def _smaller(schedule: Schedule) -> Iterator[Schedule]:
+def _shrink_candidates(schedule: Schedule) -> Iterator[Schedule]:
     faults = schedule.faults
-    for place in range(len(faults)):
-        yield replace(schedule, faults=(*faults[:place], *faults[place + 1 :]))
+    for position in range(len(faults)):
+        yield replace(schedule, faults=(*faults[:position], *faults[position + 1 :]))
     for clocks in {schedule.clocks // 2, schedule.clocks - 1} - {0}:
         yield replace(schedule, clocks=clocks)
     if schedule.grow_at is not None:

@@ -1,11 +1,14 @@
-"""What every transport must do, as named checks: `check_transport(lambda: MemoryNetwork().open)`.
+"""The conformance checks for transports, for use in tests: `check_transport(lambda: MemoryNetwork().open)`.
 
-Only what the seam promises of all is asked. A transport may take messages and deliver them later, so
-- OutboxFull comes at the latest `SLACK_BYTES` beyond the bound, and may linger after the reader has drained;
-- Unreachable comes on some send after the peer is gone, perhaps not the first; what was taken before is released;
-- `release` follows reception on its own time, and perhaps only while the sender receives.
-Hence waits with a deadline, and retries where the seam has nothing to wait on; nothing here measures time.
-"server:..." peers are opened first and only answer; the others open the conversation.
+The checks require only what the `Transport` interface guarantees. Since a transport may accept a message and deliver it
+later:
+
+- OutboxFull must be raised within `SLACK_BYTES` of the queue limit, and may persist after the reader has caught up.
+- Unreachable must be raised eventually after a peer is gone, and messages accepted until then must be released.
+- A message may be released at any time after delivery, possibly only while its sender is receiving.
+
+The checks therefore wait or retry up to a deadline, and never measure time. Peers named "server:..." are opened first
+and only reply; the other peers initiate.
 """
 
 from __future__ import annotations
@@ -45,12 +48,19 @@ Check = Callable[[OpenNetwork], None]
 
 
 def check_transport(open_network: OpenNetwork) -> None:
-    """Runs all checks, each in a fresh network. Raises: AssertionError from the first that fails."""
+    """Check that a transport satisfies the `Transport` contract.
+
+    Args:
+        open_network: Creates a new network and returns a function that opens peers on it. Called once per check.
+
+    Raises:
+        AssertionError: A check failed. Later checks are not run.
+    """
     for check in CHECKS.values():
         check(open_network)
 
 
-# Order, at most once, exact bytes
+# Ordering, at-most-once delivery and payload integrity
 
 
 def order_of_several_senders(open_network: OpenNetwork) -> None:
@@ -63,11 +73,11 @@ def order_of_several_senders(open_network: OpenNetwork) -> None:
         for future in sent:
             future.result(DEADLINE_S)
         assert received == {worker.address: list(range(count)) for worker in workers}
-        assert server.recv(0.0) is None, "expected nothing more, got a message twice"
+        assert server.recv(0.0) is None, "A message was delivered twice."
 
 
 def order_within_a_priority(open_network: OpenNetwork) -> None:
-    """Whatever overtakes: all arrive once, those of one priority in order, and nothing that came later before a 0."""
+    """Check that each message arrives once and in order within its priority, and that none overtakes priority 0."""
     priorities = [number * 7 % 4 for number in range(60)]
     with opened(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
@@ -78,11 +88,11 @@ def order_within_a_priority(open_network: OpenNetwork) -> None:
         received = receive_numbers(server, len(priorities))[WORKER]
         assert sorted(received) == list(range(len(priorities)))
         for priority in set(priorities):
-            own = [number for number in received if priorities[number] == priority]
-            assert own == sorted(own), f"expected priority {priority} in order, got {own}"
-        for place, number in enumerate(received):
+            same_priority = [number for number in received if priorities[number] == priority]
+            assert same_priority == sorted(same_priority), f"expected priority {priority} in order, got {same_priority}"
+        for position, number in enumerate(received):
             if priorities[number] == 0:
-                later = [one for one in received[:place] if one > number]
+                later = [other for other in received[:position] if other > number]
                 assert not later, f"expected nothing to overtake message {number}, got {later} before it"
 
 
@@ -90,17 +100,17 @@ def order_of_threads_that_share_a_sender(open_network: OpenNetwork) -> None:
     threads, count = 4, 500
     with opened(open_network) as open_peer, ThreadPoolExecutor(threads) as pool:
         server, worker = open_peer(SERVER), open_peer(WORKER)
-        parts = [range(first, first + count) for first in range(0, threads * count, count)]
-        sent = [pool.submit(send_numbers, worker, SERVER, part) for part in parts]
+        ranges = [range(first, first + count) for first in range(0, threads * count, count)]
+        sent = [pool.submit(send_numbers, worker, SERVER, numbers) for numbers in ranges]
         received = receive_numbers(server, threads * count)[WORKER]
         for future in sent:
             future.result(DEADLINE_S)
-        for part in parts:
-            assert [number for number in received if number in part] == list(part)
+        for numbers in ranges:
+            assert [number for number in received if number in numbers] == list(numbers)
 
 
 def many_small_messages(open_network: OpenNetwork) -> None:
-    count = 5000  # from each of two senders: several times what the bound lets wait
+    count = 5000  # per sender; several times the queue limit
     with opened(open_network, queued_bytes_max=1 << 12) as open_peer, ThreadPoolExecutor(2) as pool:
         server = open_peer(SERVER)
         workers = [open_peer("worker:0"), open_peer("worker:1")]
@@ -119,11 +129,11 @@ def both_directions(open_network: OpenNetwork) -> None:
             for worker in workers:
                 send(worker, SERVER, numbered(number))
             for _ in workers:
-                sender, question = receive(server)
-                send(server, sender, question)
+                sender, request = receive(server)
+                send(server, sender, request)
             for worker in workers:
-                sender, answer = receive(worker)
-                assert (sender, number_of(answer)) == (SERVER, number)
+                sender, reply = receive(worker)
+                assert (sender, number_of(reply)) == (SERVER, number)
 
 
 def message_without_buffers(open_network: OpenNetwork) -> None:
@@ -159,7 +169,7 @@ def large_buffers_among_small_ones(open_network: OpenNetwork) -> None:
 
 
 def held_messages_stay_whole(open_network: OpenNetwork) -> None:
-    """What was received is the receiver's until it releases it, whatever follows, and whoever leaves."""
+    """Check that a received message stays intact until released, even after more traffic or the sender's exit."""
     with opened(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         held = []
@@ -176,36 +186,36 @@ def held_messages_stay_whole(open_network: OpenNetwork) -> None:
 
 
 def outbox_full_leaves_the_message(open_network: OpenNetwork) -> None:
-    """The bound is reached; what was refused is unharmed, and is taken after the reader has drained."""
+    """Check that a message refused by a full queue stays intact and is accepted once the reader catches up."""
     queued_bytes_max = 1 << 20
     with opened(open_network, queued_bytes_max) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         releases = Releases()
-        taken = 0
+        accepted = 0
         while is_taken(worker, SERVER, refused := releases.message()):
-            taken += 1
-            assert taken * refused.nbytes <= queued_bytes_max + SLACK_BYTES, "expected OutboxFull by now, got none"
-        assert releases.times[taken] == 0, "expected a refused message to stay the caller's, got it released"
-        assert receive_numbers(server, taken) == {WORKER: list(range(taken))}
+            accepted += 1
+            assert accepted * refused.nbytes <= queued_bytes_max + SLACK_BYTES, "A full queue must raise OutboxFull."
+        assert releases.times[accepted] == 0, "The transport must not release a message that it refuses."
+        assert receive_numbers(server, accepted) == {WORKER: list(range(accepted))}
         send(worker, SERVER, refused)
         message = receive(server)[1]
-        assert (number_of(message), bytes_of(message.buffers)) == (taken, [payload(taken).tobytes()])
+        assert (number_of(message), bytes_of(message.buffers)) == (accepted, [payload(accepted).tobytes()])
         message.release()
         releases.wait_for_one_each(worker)
 
 
 def outbox_counts_buffers_of_any_size(open_network: OpenNetwork) -> None:
-    """Many buffers, none of them large, reach the bound as one large one does."""
+    """Check that many small buffers count toward the queue limit just like one large buffer."""
     with opened(open_network, queued_bytes_max=4 << 20) as open_peer:
         _, worker = open_peer(SERVER), open_peer(WORKER)
         buffers, sent = [np.zeros(50_000, np.uint8)] * 15, 0
         while is_taken(worker, SERVER, numbered(sent, buffers)):
             sent += 1
-            assert sent * 15 * 50_000 <= (4 << 20) + SLACK_BYTES, "expected OutboxFull by now, got none"
+            assert sent * 15 * 50_000 <= (4 << 20) + SLACK_BYTES, "A full queue must raise OutboxFull."
 
 
 def oversize_message(open_network: OpenNetwork) -> None:
-    """A message above the bound is taken whenever nothing else is under way."""
+    """Check that a message larger than the queue limit is accepted when the queue is empty."""
     with opened(open_network, queued_bytes_max=1 << 10) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for number in range(3):
@@ -216,14 +226,14 @@ def oversize_message(open_network: OpenNetwork) -> None:
 
 
 def slow_reader(open_network: OpenNetwork) -> None:
-    """The reader takes one message each time the sender is refused: the bound loses and reorders nothing."""
+    """Check that back-pressure from a slow reader neither loses nor reorders messages."""
     count = 300
     with opened(open_network, queued_bytes_max=1 << 18) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         received = []
         for number in range(count):
             message = numbered(number, [payload(number)])
-            for _ in attempts("the message is taken"):
+            for _ in attempts("the message is accepted"):
                 if is_taken(worker, SERVER, message):
                     break
                 if arrived := server.recv(0.0):
@@ -251,7 +261,7 @@ def released_once_after_reading(open_network: OpenNetwork) -> None:
 
 
 def released_once_after_close(open_network: OpenNetwork) -> None:
-    """Read and released, read and held, never read: each is released once when both ends are closed."""
+    """Check that consumed, held and unread messages are each released exactly once after both ends close."""
     releases = Releases()
     with opened(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
@@ -266,11 +276,11 @@ def released_once_after_close(open_network: OpenNetwork) -> None:
         releases.wait_for_one_each()
 
 
-# Peers that come and go
+# Disconnects and restarts
 
 
 def closed_peer_is_unreachable(open_network: OpenNetwork) -> None:
-    """In the end a send raises, naming the peer; what was taken until then is lost, and released."""
+    """Check that sending to a closed peer eventually raises, and that undelivered messages are released."""
     releases = Releases()
     with opened(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
@@ -318,7 +328,7 @@ def close_wakes_recv(open_network: OpenNetwork) -> None:
             assert about_to_wait.wait(DEADLINE_S)
             server.close()
             assert waiting.result(DEADLINE_S) is None
-            assert server.recv(10 * DEADLINE_S) is None, "expected a closed transport to give None at once"
+            assert server.recv(10 * DEADLINE_S) is None, "recv must return None immediately after close."
             server.close()  # does nothing
 
 
@@ -332,11 +342,11 @@ def recv_times_out(open_network: OpenNetwork) -> None:
         assert server.recv(0.01) is None
 
 
-# What several checks ask
+# Shared assertions
 
 
 def check_round_trip(open_network: OpenNetwork, buffers: list[Array]) -> None:
-    """The same bytes arrive as so many buffers, twice in a row."""
+    """Check, twice in a row, that a message arrives with the same bytes and buffer boundaries."""
     with opened(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         expected = bytes_of(buffers)
@@ -349,9 +359,9 @@ def check_round_trip(open_network: OpenNetwork, buffers: list[Array]) -> None:
 
 
 def check_reaches(worker: Transport, server: Transport, restarts: int) -> None:
-    """What is sent after so many restarts arrives in the end: perhaps not all, but in order and not twice.
+    """Check that messages arrive again after a restart: possibly with losses, but in order and without duplicates.
 
-    Messages from before the last restart may still come, in between.
+    Messages sent before the restart may be interleaved with them.
     """
     first = restarts << 24
     received: list[int] = []
@@ -360,9 +370,9 @@ def check_reaches(worker: Transport, server: Transport, restarts: int) -> None:
         arrived = server.recv(0.0)
         if arrived is not None and number_of(arrived[1]) >= first:
             received.append(number_of(arrived[1]))
-        if len(received) == 3:  # the way is open again, not only for one that had been waiting
+        if len(received) == 3:  # proves a working connection, not just one queued message
             break
-    assert received == sorted(set(received)), f"expected rising numbers, got {received}"
+    assert received == sorted(set(received)), f"expected increasing numbers, got {received}"
 
 
 CHECKS: dict[str, Check] = {

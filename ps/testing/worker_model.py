@@ -1,4 +1,4 @@
-"""One incarnation of a worker under watch: what it should hold at each moment, beside what it holds."""
+"""A reference model of one worker incarnation, compared with the real client at every step."""
 
 from __future__ import annotations
 
@@ -23,32 +23,34 @@ from ps.worker.ops.push_future import PushFuture
 
 
 class Life:
-    """Hooks into the client of one incarnation; the script pulls, pushes and ticks through it."""
+    """A wrapper that instruments one client and checks its pulls, pushes and ticks against a reference model."""
 
-    def __init__(self, witness: Witness, client: Client) -> None:
-        self.witness, self.client, self.worker = witness, client, client._worker
+    def __init__(self, checker: Witness, client: Client) -> None:
+        self.witness, self.client, self.worker = checker, client, client._worker
         self.rank, self.incarnation = self.worker.rank, self.worker.incarnation
         self.session, self.arrays = self.worker.session, self.worker.arrays
-        self.cadence = witness.model.cadence
-        self.accumulates = self.cadence.push_every > 1 or self.cadence.carries == "delta"  # travels when a round ends
+        self.cadence = checker.model.cadence
+        # pushes are sent when a round ends
+        self.accumulates = self.cadence.push_every > 1 or self.cadence.carries == "delta"
         self.pushes: list[PushSeen] = []
-        self.buffers: Sequence[Array] = ()  # of the message in hand
+        self.buffers: Sequence[Array] = ()  # payload of the message being processed
         self.ticked: dict[int, int] = {}  # shard -> clocks that it has confirmed
-        self.replica: dict[int, Array] = {}  # what the worker should hold
-        self.state: dict[int, list[Array]] = {}  # of its own optimizer, where it follows that of the servers
+        self.replica: dict[int, Array] = {}  # expected contents of the worker's cache
+        self.state: dict[int, list[Array]] = {}  # local optimizer state, if the worker mirrors the server's optimizer
         self.pulled: dict[int, Array] = {}
-        self.taken: dict[int, int] = {}  # version of what was last pulled
+        self.taken: dict[int, int] = {}  # version last merged into the cache
         self.since: dict[int, int] = {}  # clock of the first read
-        self.arrived: dict[int, tuple[int, Array]] = {}  # version and values that are not taken in yet
+        self.arrived: dict[int, tuple[int, Array]] = {}  # (version, values) received but not yet merged
         self.read: dict[int, int] = {}  # version of the last read
         self.worked: dict[int, int] = {}  # version read before the last tick
-        self.codecs, self.memory = witness.codecs, dict[int, Memory]()  # of each slice that is encoded, or was refused
+        # codec state of slices that are compressed or had a push refused
+        self.codecs, self.memory = checker.codecs, dict[int, Memory]()
         self.summed: dict[int, Array] = {}
-        self.weights: dict[tuple[int, int], float] = {}  # (slice, clock) -> of its accumulated pushes
-        self.has_sent = False  # what was accumulated, as far as it travels
-        self.grads: dict[int, Array] = {}  # of the push that is being made
-        self.factors: dict[int, Factors] = {}  # those of them that came as factors
-        self.owed: set[int] = set()  # slices of which a frame of factors was refused, and not yet sent again
+        self.weights: dict[tuple[int, int], float] = {}  # (slice, clock) -> total weight of accumulated pushes
+        self.has_sent = False  # whether the accumulated gradients have been sent
+        self.grads: dict[int, Array] = {}  # gradients of the current push
+        self.factors: dict[int, Factors] = {}  # those that were given in factored form
+        self.owed: set[int] = set()  # slices with a refused factored gradient that has not been resent
         self.original: dict[str, Callable[..., Any]] = {
             "handle": self.session.handle, "send": self.worker.pushing.sending.send, "_take": self.worker._take,
         }  # fmt: skip
@@ -59,45 +61,47 @@ class Life:
             self.original["ready"] = self.worker.broadcast.ready
             vars(self.worker.broadcast)["ready"] = self._ready
 
-    # ---- what the script does ---------------------------------------------------------------------------------------
+    # ---- calls from the script ----
 
     def pull(self, names: list[str]) -> dict[str, Array]:
-        """Pulls, and checks what comes: the promise of the model, and the values as they should be here."""
+        """Pull parameters and check both their values and the consistency model's guarantee."""
         values = self.client.pull(names)
         clock, session, expect = self.client.clock, self.session, self.witness.expect
         for name, array in values.items():
             slice_id = self.worker.keyspace.slices_of[name].start
             version, min_clock = self.taken[slice_id], session.min_clock_S[slice_id]
-            where = f"worker {self.rank} at clock {clock} pulled {self.witness.name(slice_id)}, version {version}, "
-            where += f"min clock {min_clock}:"
-            want = self.replica.get(slice_id)
-            same = want is not None and want.tobytes() == array.tobytes()
-            expect(same, "values", where, "expected", want, "got", array.reshape(-1))
+            label = f"worker {self.rank} at clock {clock} pulled {self.witness.name(slice_id)}, version {version}, "
+            label += f"min clock {min_clock}:"
+            expected = self.replica.get(slice_id)
+            same = expected is not None and expected.tobytes() == array.tobytes()
+            expect(same, "values", label, "expected", expected, "got", array.reshape(-1))
             if clock % (self.cadence.pull_every // self.cadence.fragments) == 0 or self.cadence.overlap:
                 numbers = (clock, self.since[slice_id], version, min_clock)
-                wrong = self.witness.promise(slice_id, *numbers, self.incarnation > 1)
-                expect(wrong is None, "reads", where, wrong)
+                violation = self.witness.promise(slice_id, *numbers, self.incarnation > 1)
+                expect(violation is None, "reads", label, violation)
             in_time = session.late_clock < clock - 1 and session.finished_S[slice_id] < clock
             if self.witness.by_version and in_time and slice_id in self.worked:
                 before = self.worked[slice_id]
-                expect(version > before, "reads", where, f"expected more than version {before}, it was in time")
+                expect(
+                    version > before, "reads", label, f"expected a version above {before}, as the worker was on time"
+                )
         return values
 
     def push(self, grads: Gradients, weight: float) -> PushFuture:
-        """Pushes, and computes what should travel."""
-        given = {
+        """Push gradients and update the model of what the worker should send."""
+        by_slice = {
             self.worker.keyspace.slices_of[name].start: grad
             for name, grad in grads.items()
             if not isinstance(grad, Rows)
         }
-        self.factors = {slice_id: grad for slice_id, grad in given.items() if isinstance(grad, Factors)}
+        self.factors = {slice_id: grad for slice_id, grad in by_slice.items() if isinstance(grad, Factors)}
         self.grads = {
             slice_id: product(grad.u, grad.v) if isinstance(grad, Factors) else grad.reshape(-1)
-            for slice_id, grad in given.items()
+            for slice_id, grad in by_slice.items()
         }
         if self.accumulates:
-            self._step_replica(self.grads)
-            if self.has_sent:  # what an earlier incarnation has finished does not travel, nor later
+            self._step_cache(self.grads)
+            if self.has_sent:  # clocks that an earlier incarnation finished are never sent
                 self.summed.clear()
                 self.has_sent = False
             for key in [(slice_id, self.client.clock) for slice_id in self.grads]:
@@ -107,7 +111,7 @@ class Life:
                     self.summed[slice_id] = self.summed.get(slice_id, 0) + grad.dtype.type(weight) * grad
         return self.client.push(grads, weight)
 
-    def _step_replica(self, slices: Iterable[int]) -> None:
+    def _step_cache(self, slices: Iterable[int]) -> None:
         local_lr = self.cadence.local_lr
         lr = self.session.lr * self.session.rate if local_lr is None else local_lr
         rule = self.worker.config.rule()
@@ -123,62 +127,64 @@ class Life:
                 rule.update(new, self.grads[slice_id], state, new, Step(self.session.lr * scale, rule.weight_decay))
 
     def tick(self) -> None:
-        """Finishes the clock."""
+        """Finish the current clock."""
         self.worked = dict(self.read)
         for slice_id, base in enumerate(self.session.base_S):
             self.witness.on_tick(self.rank, slice_id, base, self.client.clock)
         self.client.tick()
-        self._take_in()
+        self._merge_arrived()
 
-    def _take_in(self) -> None:
-        """What has come of rounds that ended `overlap` clocks ago, or before, enters the replica."""
+    def _merge_arrived(self) -> None:
+        """Merge into the cache the values received for rounds that ended at least `overlap` clocks ago."""
         clock = self.client.clock
         for slice_id in [*self.arrived]:
             if self.witness.rounds(slice_id, clock - self.cadence.overlap) == self.witness.rounds(slice_id, clock):
-                self._enter(slice_id, *self.arrived.pop(slice_id))
+                self._merge(slice_id, *self.arrived.pop(slice_id))
 
-    def _enter(self, slice_id: int, version: int, values: Array) -> None:
-        own, self.taken[slice_id], self.pulled[slice_id] = self.replica.get(slice_id), version, values
-        if own is None:
+    def _merge(self, slice_id: int, version: int, values: Array) -> None:
+        cached, self.taken[slice_id], self.pulled[slice_id] = self.replica.get(slice_id), version, values
+        if cached is None:
             self.since[slice_id] = self.client.clock
-        if own is None or (self.cadence.elastic is None and not self.cadence.mix):
+        if cached is None or (self.cadence.elastic is None and not self.cadence.mix):
             self.replica[slice_id] = values
         elif self.cadence.elastic is None and self.worker.keyspace.slices[slice_id].trainable:
-            self.replica[slice_id] = values + values.dtype.type(self.cadence.mix) * (own - values)
+            self.replica[slice_id] = values + values.dtype.type(self.cadence.mix) * (cached - values)
 
     # ---- hooks ------------------------------------------------------------------------------------------------------
 
-    def _send_push(self, entry: PushEntry, parts: Any, take: Any) -> Left:
-        left: Left = self.original["send"](entry, parts, take)
+    def _send_push(self, entry: PushEntry, chunks: Any, take: Any) -> Left:
+        left: Left = self.original["send"](entry, chunks, take)
         weight = entry.weight
         if self.accumulates:
-            self._take_in()  # a worker that leaves passes over clocks
+            self._merge_arrived()  # a departing worker skips clocks
             self.has_sent, since = True, self.client.clock - self.cadence.push_every
             for slice_id in entry.open if self.cadence.elastic is None else ():
-                own = [one for (i, clock), one in self.weights.items() if i == slice_id and clock > since]
-                mean = sum(own) / len(own)
+                weights = [pushed for (i, clock), pushed in self.weights.items() if i == slice_id and clock > since]
+                mean = sum(weights) / len(weights)
                 self.witness.expect(weight == mean, "frames", f"worker {self.rank}: weight {weight} instead of {mean}")
         else:
-            self._step_replica(entry.open)
+            self._step_cache(entry.open)
         for slice_id, (seq, base) in entry.open.items():
             frame = self.arrays.frames[entry.id][slice_id].frame
-            decoded = self._decoded(slice_id, frame)
+            decoded = self._decode(slice_id, frame)
             head = (self.rank, self.incarnation, slice_id, seq, self.client.clock, base, weight)
             push = PushSeen(*head, decoded, frame.codec)
-            want = self._factors(slice_id) if frame.codec == FACTORS else self._frame(slice_id, weight)
-            same = frame.codec == want.codec and frame.data.tobytes() == want.data.tobytes()
-            same &= _bytes(frame.shared) == _bytes(want.shared)
-            where = f"{push} on {self.witness.name(slice_id)}:"
+            expected = (
+                self._expected_factors(slice_id) if frame.codec == FACTORS else self._expected_frame(slice_id, weight)
+            )
+            same = frame.codec == expected.codec and frame.data.tobytes() == expected.data.tobytes()
+            same &= _bytes(frame.shared) == _bytes(expected.shared)
+            label = f"{push} on {self.witness.name(slice_id)}:"
             if self.witness.gather is not None and not self.witness.by_version:
                 rounds = [self.witness.rounds(slice_id, clock) for clock in (push.clock, push.clock + 1)]
-                self.witness.expect(rounds[0] < rounds[1], "frames", where, "travels before its round ends")
-            self.witness.expect(same, "frames", where, "expected", want, "got", frame)
+                self.witness.expect(rounds[0] < rounds[1], "frames", label, "was sent before its round ends")
+            self.witness.expect(same, "frames", label, "expected", expected, "got", frame)
             self.pushes.append(push)
             self.witness.on_push(push)
         return left
 
-    def _decoded(self, slice_id: int, frame: Frame) -> Array:
-        """What a frame adds to the sum of its commit, at weight 1."""
+    def _decode(self, slice_id: int, frame: Frame) -> Array:
+        """Decode a frame into the gradient that it contributes to its commit at weight 1."""
         if frame.codec == RAW:
             return np.array(frame.data)
         item = self.worker.keyspace.slices[slice_id]
@@ -191,24 +197,24 @@ class Life:
         codec.decode_add(frame.data, out, 1.0)
         return out
 
-    def _factors(self, slice_id: int) -> Frame:
-        """What should travel of factors: both as they are; not while something of an earlier push is left."""
-        where, given = f"worker {self.rank}: factors of {self.witness.name(slice_id)}", self.factors.get(slice_id)
+    def _expected_factors(self, slice_id: int) -> Frame:
+        """Return the expected frame of a factored gradient, which may be sent only while the residual is zero."""
+        label, factors = f"worker {self.rank}: factors of {self.witness.name(slice_id)}", self.factors.get(slice_id)
         memory = self.memory.get(slice_id)
-        left = memory is not None and memory.residual_N is not None and memory.residual_N.any()
-        self.witness.expect(given is not None and not self.accumulates, "frames", where, "were never given")
-        self.witness.expect(not left, "frames", where, "travel, and leave behind what is left from before")
-        if given is None:
+        has_residual = memory is not None and memory.residual_N is not None and memory.residual_N.any()
+        self.witness.expect(factors is not None and not self.accumulates, "frames", label, "were never pushed")
+        self.witness.expect(not has_residual, "frames", label, "were sent despite a nonzero residual")
+        if factors is None:
             return Frame(RAW, np.empty(0))
-        (k, rows), columns = given.u.shape, given.v.shape[1]
+        (k, rows), columns = factors.u.shape, factors.v.shape[1]
         piece = self.worker.keyspace.slices[slice_id].pieces[0]
         sent = self.worker.schemes.sent(self.worker.keyspace.parameters[piece.parameter].name, k)
         header = struct.pack("<BBHIQ", FACTORS, 1, sent, k, rows * columns)
-        frame = header + given.u.astype("<f4").tobytes()
-        return Frame(FACTORS, np.frombuffer(frame, np.uint8), given.v.astype("<f4"))
+        frame = header + factors.u.astype("<f4").tobytes()
+        return Frame(FACTORS, np.frombuffer(frame, np.uint8), factors.v.astype("<f4"))
 
-    def _frame(self, slice_id: int, weight: float) -> Frame:
-        """What should travel for this slice: gradient, accumulated gradients or delta, and what is left from before."""
+    def _expected_frame(self, slice_id: int, weight: float) -> Frame:
+        """Return a slice's expected frame: its gradient, accumulated gradient or delta, plus the residual."""
         if self.cadence.elastic is not None:
             distance = self.replica[slice_id] - self.pulled[slice_id]
             frame = distance * distance.dtype.type(self.cadence.elastic)
@@ -226,7 +232,7 @@ class Life:
             length = codec.encode(np.asarray(frame, np.float32), memory, data)
             if length < item.nbytes:
                 return Frame(codec.ID, data[:length])
-            frame = self._decoded(slice_id, Frame(codec.ID, data[:length]))
+            frame = self._decode(slice_id, Frame(codec.ID, data[:length]))
         self.owed.discard(slice_id)
         if memory.residual_N is not None:
             frame = frame + memory.residual_N if memory.residual_N.any() or codec is not None else frame
@@ -234,13 +240,13 @@ class Life:
         return Frame(RAW, np.asarray(frame))
 
     def _memory(self, slice_id: int) -> Memory:
-        """What the worker should remember of a slice, in units of the rate in force now."""
+        """Return a slice's expected codec state, with the residual rescaled to the current learning rate."""
         item = self.worker.keyspace.slices[slice_id]
         codec, rate = self.codecs.of_push(item), self.session.lr * self.session.rate
         if slice_id not in self.memory:
             if codec is None:
-                left = np.zeros(item.size, item.dtype) if self.codecs.feeds_back(item) else None
-                self.memory[slice_id] = Memory(item.rows, item.columns, left)
+                residual = np.zeros(item.size, item.dtype) if self.codecs.feeds_back(item) else None
+                self.memory[slice_id] = Memory(item.rows, item.columns, residual)
             else:
                 seed = self.arrays.encoder._seed(slice_id)
                 self.memory[slice_id] = codec.memory(item.rows, item.columns, seed)
@@ -251,7 +257,7 @@ class Life:
         return memory
 
     def _handle(self, shard: int, message: Any, now: float) -> Any:
-        """What the session hears, and what it makes of it."""
+        """Intercept a message to the session and check both the message and the resulting actions."""
         if isinstance(message, Verdicts) and message.incarnation == self.incarnation:
             for slice_id, seq, code, version in zip(
                 message.slice_E, message.seq_E, message.code_E, message.version_E, strict=True
@@ -267,16 +273,19 @@ class Life:
         return actions
 
     def _refund(self, actions: Iterable[Action]) -> None:
-        """What was refused is left over."""
+        """Add refused gradients back to the expected residual."""
         settled = [action for action in actions if isinstance(action, Settled)]
         late = [
-            (one.push, slice_id) for one in settled for slice_id, (code, _) in one.final.items() if code == Code.LATE
+            (result.push, slice_id)
+            for result in settled
+            for slice_id, (code, _) in result.final.items()
+            if code == Code.LATE
         ]
         for push, slice_id in late:
             frame, memory = self.arrays.frames[push][slice_id].frame, self._memory(slice_id)
             codec = self.codecs.of_push(self.worker.keyspace.slices[slice_id])
             if frame.codec == FACTORS and memory.residual_N is not None:
-                memory.residual_N += self._decoded(slice_id, frame)
+                memory.residual_N += self._decode(slice_id, frame)
                 self.owed.add(slice_id)
             elif frame.codec not in (RAW, FACTORS) and codec is not None:
                 codec.refund(frame.data, memory)
@@ -288,7 +297,7 @@ class Life:
         self.original["_take"](sender, body, buffers, now)
 
     def _ready(self, shard: int, body: Values, buffers: Sequence[Array], now: float) -> tuple[Values, Sequence[Array]]:
-        """Of an answer that names factors a part may have to wait for them."""
+        """Track the usable part of a pull reply; step descriptors may have to wait for their factored gradients."""
         body, self.buffers = self.original["ready"](shard, body, buffers, now)
         return body, self.buffers
 
@@ -298,17 +307,17 @@ class Life:
         for slice_id, version, min_clock, codec, buffer in zip(*columns, strict=True):
             values = self.witness.on_read(self.rank, slice_id, version, min_clock, Frame(codec, buffer))
             before = self.read.get(slice_id, 0)
-            where = f"worker {self.rank} read {self.witness.name(slice_id)}"
-            self.witness.expect(version >= before, "reads", where, f"at version {version} after {before}")
+            label = f"worker {self.rank} read {self.witness.name(slice_id)}"
+            self.witness.expect(version >= before, "reads", label, f"at version {version} after {before}")
             self.read[slice_id] = version
             if self.cadence.overlap and slice_id in self.replica:
                 self.arrived[slice_id] = (version, values)
             else:
-                self._enter(slice_id, version, values)
+                self._merge(slice_id, version, values)
 
 
 def product(u_KM: Array, v_KN: Array) -> Array:
-    """What factors stand for, flat, in the order that the servers keep."""
+    """Return the flattened dense gradient of two factors, summed in the same order as on the servers."""
     total_MN = np.zeros((u_KM.shape[1], v_KN.shape[1]), np.float32)
     for k, (u_M, v_N) in enumerate(zip(u_KM.astype(np.float32), v_KN.astype(np.float32), strict=True)):
         total_MN = np.outer(u_M, v_N) if k == 0 else total_MN + np.outer(u_M, v_N)

@@ -1,4 +1,4 @@
-"""Every row of the consistency table, an own class, and what the check says of models that break a rule."""
+"""Built-in and custom consistency models pass `check_consistency`, and broken models fail with a clear message."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ps.types import Bool, Int64
 
 OPTIONS = {"ssp": ":staleness=2", "quorum": ":n=2", "local": ":every=2,local_lr=0.5"}
 OPTIONS |= {"async_local": OPTIONS["local"], "easgd": ":alpha=0.5,every=2,local_lr=0.5"}
-MORE = [
+EXTRA_SPECS = [
     "ssp:staleness=0",
     "downpour:push_every=2,pull_every=3,local_lr=0.5",
     "downpour:warm_start=3",
@@ -26,12 +26,12 @@ MORE = [
     "local:every=6,local_lr=0.5,fragments=2,overlap=2",
     "easgd:alpha=1,every=1,local_lr=1",
 ]
-HERE = __name__ if "." in __name__ else f"tests.conformance.{__name__}"
+MODULE = __name__ if "." in __name__ else f"tests.conformance.{__name__}"
 
 
 @dataclass(frozen=True)
 class Pipelined(Consistency):
-    """One's own: commits like `bsp`, reads up to `lag` commits early."""
+    """A custom model that commits like `bsp` but allows reads up to `lag` commits early."""
 
     lag: Annotated[int, Field(ge=0)] = 1
 
@@ -42,35 +42,35 @@ class Pipelined(Consistency):
         return Gather(quorum=live)
 
 
-@pytest.mark.parametrize("spec", [*(name + OPTIONS.get(name, "") for name in CONSISTENCY), *MORE])
-def test_every_row_of_the_table_conforms(spec: str) -> None:
-    check_consistency(spec, schedules=2)  # hundreds: tests/sim/schedules
+@pytest.mark.parametrize("spec", [*(name + OPTIONS.get(name, "") for name in CONSISTENCY), *EXTRA_SPECS])
+def test_builtin_model_conforms(spec: str) -> None:
+    check_consistency(spec, schedules=2)  # tests/sim/schedules runs hundreds more
 
 
-def test_an_own_class_conforms() -> None:
-    check_consistency(f"{HERE}:Pipelined:lag=2", schedules=2)
+def test_custom_model_conforms() -> None:
+    check_consistency(f"{MODULE}:Pipelined:lag=2", schedules=2)
 
 
 # ---- broken models ------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Shuts(Pipelined):
+class ClosesAgain(Pipelined):
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return np.asarray(version_E == clock_E)
 
 
 @dataclass(frozen=True)
 class ClosesLater(Pipelined):
-    """For everybody, once it is clock 60."""
+    """A model whose gate closes for every worker from clock 60 on."""
 
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return clock_E - min_clock_E <= 5 - clock_E // 10
 
 
 @dataclass(frozen=True)
-class WantsSlices(Pipelined):
-    """It has never met a shard without any of the slices that are asked for."""
+class RejectsEmptyInput(Pipelined):
+    """A model whose gate fails when called with zero slices."""
 
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return clock_E - min_clock_E <= max(clock_E)
@@ -83,7 +83,7 @@ class NeverOpens(Pipelined):
 
 
 @dataclass(frozen=True)
-class OneAnswer(Pipelined):
+class ScalarGate(Pipelined):
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return np.asarray((version_E >= clock_E).all())
 
@@ -95,52 +95,52 @@ class AllOrNone(Pipelined):
 
 
 @dataclass(frozen=True)
-class Numbers(Pipelined):
+class IntegerGate(Pipelined):
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         return np.where(version_E >= clock_E, 1, 0)
 
 
 @dataclass(frozen=True)
-class Writes(Pipelined):
+class MutatesArguments(Pipelined):
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:
         clock_E -= 1
         return version_E >= clock_E
 
 
 @dataclass(frozen=True)
-class WantsTwo(Pipelined):
+class UnreachableQuorum(Pipelined):
     def commit(self, live: int) -> OnArrival | Gather:
         return Gather(quorum=2)
 
 
 @dataclass(frozen=True)
-class TwoKinds(Pipelined):
+class InconsistentCommit(Pipelined):
     def commit(self, live: int) -> OnArrival | Gather:
         return Gather(quorum=live) if live > 1 else OnArrival(rate=1.0)
 
 
 @dataclass(frozen=True)
-class NoRate(Pipelined):
+class ZeroRate(Pipelined):
     def commit(self, live: int) -> OnArrival | Gather:
         return OnArrival(rate=0.0)
 
 
 @dataclass(frozen=True)
-class NoReplica(Pipelined):
+class MissingLocalLr(Pipelined):
     @property
     def cadence(self) -> Cadence:
         return Cadence(pull_every=2)
 
 
 @dataclass(frozen=True)
-class DeltaTwice(Pipelined):
+class MismatchedPeriods(Pipelined):
     @property
     def cadence(self) -> Cadence:
         return Cadence(push_every=2, pull_every=4, carries="delta", local_lr=0.5)
 
 
 @dataclass(frozen=True)
-class Fragments(Pipelined):
+class UnevenFragments(Pipelined):
     @property
     def cadence(self) -> Cadence:
         return Cadence(push_every=4, pull_every=4, carries="delta", local_lr=0.5, fragments=3)
@@ -154,7 +154,7 @@ class LongOverlap(Pipelined):
 
 
 @dataclass(frozen=True)
-class OnlyItsOwn(Pipelined):
+class FullMix(Pipelined):
     @property
     def cadence(self) -> Cadence:
         return Cadence(push_every=4, pull_every=4, carries="delta", local_lr=0.5, mix=1.0)
@@ -178,25 +178,25 @@ class ElasticRounds(Pipelined):
     ("broken", "rule"),
     [
         (ElasticRounds, "expected OnArrival with elastic"),
-        (Shuts, "expected to stay open"),
+        (ClosesAgain, "expected to stay open"),
         (NeverOpens, "to read when all rounds are committed"),
         (ClosesLater, "clock 100 to read when all rounds are committed"),
-        (WantsSlices, "of 0 slices: expected one answer for each, for any number and none"),
-        (OneAnswer, "boolean array of shape"),
-        (AllOrNone, "to open on its own"),
-        (Numbers, "boolean array of shape"),
-        (Writes, "arguments unchanged"),
-        (WantsTwo, "a quorum of 1 to 1, got 2"),
-        (TwoKinds, "for any number of workers"),
-        (NoRate, "a finite rate > 0"),
-        (NoReplica, "expected a local_lr"),
-        (DeltaTwice, "push_every = pull_every"),
-        (Fragments, "expected fragments to divide push_every = 4, got 3"),
+        (RejectsEmptyInput, "with 0 slices: it must accept any number of slices"),
+        (ScalarGate, "boolean array of shape"),
+        (AllOrNone, "decided independently"),
+        (IntegerGate, "boolean array of shape"),
+        (MutatesArguments, "arguments unchanged"),
+        (UnreachableQuorum, "a quorum of 1 to 1, got 2"),
+        (InconsistentCommit, "for any number of workers"),
+        (ZeroRate, "a finite rate > 0"),
+        (MissingLocalLr, "expected a local_lr"),
+        (MismatchedPeriods, "push_every = pull_every"),
+        (UnevenFragments, "expected fragments to divide push_every = 4, got 3"),
         (LongOverlap, "expected overlap >= 0 and below 2, got 2"),
-        (OnlyItsOwn, "expected mix >= 0 and below 1, got 1.0"),
+        (FullMix, "expected mix >= 0 and below 1, got 1.0"),
         (FragmentsOfGradients, "expected deltas and rounds with fragments"),
     ],
 )
-def test_the_check_names_the_broken_rule(broken: type[Consistency], rule: str) -> None:
+def test_check_names_violated_rule(broken: type[Consistency], rule: str) -> None:
     with pytest.raises(AssertionError, match=rule):
-        check_consistency(f"{HERE}:{broken.__name__}")
+        check_consistency(f"{MODULE}:{broken.__name__}")

@@ -1,4 +1,4 @@
-"""Every row of the optimizer tables, and what the check says of optimizers that break a rule."""
+"""Built-in optimizers and wrappers pass `check_optimizer`, and broken optimizers fail with a clear message."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from ps.optim.base import Optimizer, Step
 from ps.testing.optimizers import check_optimizer
 from ps.types import Float
 
-NEEDS = {"delayed_nesterov": ",period=3"}
-ALONE = {name: name if name == "add" else f"{name}:lr=0.1{NEEDS.get(name, '')}" for name in OPTIMIZERS}
-WRAPPED = [f"{wrapper}+{spec}" for wrapper in WRAPPERS for name, spec in ALONE.items() if name != "add"]
-MORE = [
+REQUIRED_OPTIONS = {"delayed_nesterov": ",period=3"}
+UNWRAPPED = {name: name if name == "add" else f"{name}:lr=0.1{REQUIRED_OPTIONS.get(name, '')}" for name in OPTIMIZERS}
+WRAPPED = [f"{wrapper}+{spec}" for wrapper in WRAPPERS for name, spec in UNWRAPPED.items() if name != "add"]
+EXTRA_SPECS = [
     "momentum:lr=0.1,decay=-0.3",
     "delayed_nesterov:lr=0.1,period=1",
     "delayed_nesterov:lr=0.1,period=2,c=0.5",
@@ -27,8 +27,8 @@ MORE = [
 ]
 
 
-@pytest.mark.parametrize("spec", [*ALONE.values(), *WRAPPED, *MORE])
-def test_every_row_of_the_tables_conforms(spec: str) -> None:
+@pytest.mark.parametrize("spec", [*UNWRAPPED.values(), *WRAPPED, *EXTRA_SPECS])
+def test_builtin_optimizer_conforms(spec: str) -> None:
     check_optimizer(optimizer(spec), zero_gradient_keeps_values="ftrl" not in spec)
 
 
@@ -53,7 +53,7 @@ class AlwaysInPlace(Optimizer):
 
 
 @dataclass(frozen=True)
-class Swaps(Optimizer):
+class ReplacesState(Optimizer):
     STATE = ("last",)
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
@@ -78,14 +78,14 @@ class Drifts(Optimizer):
 @pytest.mark.parametrize(
     ("broken", "rule"),
     [
-        (NormScaled(lr=0.1), "the bytes of the whole from its pieces"),
+        (NormScaled(lr=0.1), "identical results when the slice is split"),
         (WritesGradient(lr=0.1), "read only"),
         (AlwaysInPlace(lr=0.1), "expected w unchanged"),
-        (Swaps(lr=0.1), "written in place"),
+        (ReplacesState(lr=0.1), "written in place"),
         (NoEps(lr=0.1), "expected finite"),
         (Drifts(lr=0.1), "zero gradient"),
     ],
 )
-def test_the_check_names_the_broken_rule(broken: Optimizer, rule: str) -> None:
+def test_check_names_violated_rule(broken: Optimizer, rule: str) -> None:
     with pytest.raises(AssertionError, match=rule):
         check_optimizer(broken)

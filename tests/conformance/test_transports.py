@@ -24,21 +24,21 @@ from tests.cases import use_fabric
 
 @cache
 def key() -> Key:
-    """One for all."""
+    """Return the cluster key that all tests share."""
     with TemporaryDirectory() as folder:
         make_key(path := f"{folder}/key")
         return read_key(path)
 
 
 def zmq_network(scheme: str, key: Key | None = None) -> OpenPeer:
-    """Servers listen at free places of this machine; the others learn of them by looking."""
-    places: dict[PeerId, str] = {}
+    """Create a ZeroMQ network whose servers listen on free local endpoints, which other peers look up."""
+    endpoints: dict[PeerId, str] = {}
     job = secrets.token_bytes(16)
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
-        peer = ZmqTransport(address, job, places.get, queued_bytes_max=queued_bytes_max, key=key)
+        peer = ZmqTransport(address, job, endpoints.get, queued_bytes_max=queued_bytes_max, key=key)
         if address.startswith("server:"):
-            places[address] = peer.listen(
+            endpoints[address] = peer.listen(
                 "tcp://127.0.0.1:0" if scheme == "tcp" else f"ipc://@ps-{job.hex()}-{address}"
             )
         return peer
@@ -46,36 +46,36 @@ def zmq_network(scheme: str, key: Key | None = None) -> OpenPeer:
     return open_peer
 
 
-class InRegion(ZmqTransport):
-    """As where all that is sent comes from pools in its region."""
+class SharedRegionTransport(ZmqTransport):
+    """A transport that copies every outgoing buffer into its shared-memory region, as pooled buffers would be."""
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        message.buffers = [self._moved(buffer) for buffer in message.buffers]
+        message.buffers = [self._copy_to_region(buffer) for buffer in message.buffers]
         super().send_nowait(to, message)
 
-    def _moved(self, buffer: Array) -> Array:
-        moved = self.empty(buffer.size, buffer.dtype)
-        moved[:] = buffer.reshape(-1)
-        return moved
+    def _copy_to_region(self, buffer: Array) -> Array:
+        copy = self.empty(buffer.size, buffer.dtype)
+        copy[:] = buffer.reshape(-1)
+        return copy
 
 
-def shared_network(has_card: bool = False) -> OpenPeer:
-    """Every worker that is opened knows that the server reads its buffers where they lie, and the other way round."""
-    places: dict[PeerId, str] = {}
+def shared_network(use_rdma: bool = False) -> OpenPeer:
+    """Create a network in which each worker has negotiated zero-copy access with the server in both directions."""
+    endpoints: dict[PeerId, str] = {}
     job, server = secrets.token_bytes(16), list[ZmqTransport]()
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
-        peer = InRegion(address, job, places.get, queued_bytes_max=queued_bytes_max)
-        peer.share(has_card)
+        peer = SharedRegionTransport(address, job, endpoints.get, queued_bytes_max=queued_bytes_max)
+        peer.share(use_rdma)
         if address == SERVER:
-            places[address] = peer.listen("tcp://127.0.0.1:0")
+            endpoints[address] = peer.listen("tcp://127.0.0.1:0")
             server[:] = [peer]
         elif server and not server[0].is_closed:
             peer.send_nowait(SERVER, numbered(0))
             receive(server[0])
-            for _ in attempts("both know each other"):
-                for one in (peer, server[0]):
-                    one.recv(0.0)  # nothing, or what an earlier worker has left
+            for _ in attempts("both peers have zero-copy access"):
+                for transport in (peer, server[0]):
+                    transport.recv(0.0)  # discards any message left by an earlier worker
                 if peer.is_read_by(SERVER) and server[0].is_read_by(address):
                     break
         return peer
@@ -84,7 +84,7 @@ def shared_network(has_card: bool = False) -> OpenPeer:
 
 
 def shaped_network(folder: Path) -> OpenPeer:
-    """Every peer that is opened has a fast link of its own, and a worker in a second life that of its first."""
+    """Create a network with a fast emulated link per peer. A restarted worker keeps its link."""
     open_inner = zmq_network("tcp")
     path = folder / "links.json"
     place = {**{f"worker:{rank}": f"h{rank}" for rank in range(8)}, "server:0": "h8"}
@@ -102,7 +102,7 @@ TRANSPORTS: dict[str, Callable[[Path], OpenPeer]] = {
     "zmq over tcp": lambda folder: zmq_network("tcp"),
     "zmq over ipc": lambda folder: zmq_network("ipc"),
     "shared memory": lambda folder: shared_network(),
-    "libfabric": lambda folder: shared_network(has_card=True),
+    "libfabric": lambda folder: shared_network(use_rdma=True),
     "zmq over tcp, on links": shaped_network,
     "zmq over tcp with a key": lambda folder: zmq_network("tcp", key()),
 }

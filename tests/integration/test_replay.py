@@ -1,4 +1,4 @@
-"""Recordings and their replay, in one process: the same bytes, and other options beside twins."""
+"""Replay reproduces a run bitwise and, with changed options, matches a reference run that used those options."""
 
 from __future__ import annotations
 
@@ -25,32 +25,32 @@ MODELS = ["bsp", "ssp:staleness=1", "async", "quorum:n=2", "local:every=2,local_
 
 
 @pytest.fixture
-def tape(tmp_path: Path) -> Path:
-    """A folder that is not there yet."""
+def record_dir(tmp_path: Path) -> Path:
+    """Return the path of a recording directory that does not exist yet."""
     return tmp_path / "tape"
 
 
-# ---- the same bytes --------------------------------------------------------------------------------------------------
+# ---- exact replay ----
 
 
 @pytest.mark.parametrize("compression", ["none", "onebit"])
 @pytest.mark.parametrize("consistency", MODELS)
-def test_a_replay_ends_in_the_bytes_of_the_run(tape: Path, consistency: str, compression: str) -> None:
-    checksum = record(tape, consistency=consistency, compression=compression, schedule="step:every=3,decay=0.5")
-    outcomes, again = replayed(tape)
-    assert again == checksum
-    assert [one.is_equal for one in outcomes] == [True, True]
-    assert all(one.commits >= CLOCKS // 2 and one.seconds > 0.0 for one in outcomes)
+def test_replay_is_bitwise_identical_to_run(record_dir: Path, consistency: str, compression: str) -> None:
+    checksum = record(record_dir, consistency=consistency, compression=compression, schedule="step:every=3,decay=0.5")
+    outcomes, replay_checksum = replayed(record_dir)
+    assert replay_checksum == checksum
+    assert [outcome.is_equal for outcome in outcomes] == [True, True]
+    assert all(outcome.commits >= CLOCKS // 2 and outcome.seconds > 0.0 for outcome in outcomes)
 
 
 @pytest.mark.parametrize("optimizer", ["staleness:kind=sqrt+dcasgd:lam=0.04+momentum:lr=0.1,decay=0.5", "adam:lr=0.01"])
-def test_what_an_optimizer_remembers_is_replayed(tape: Path, optimizer: str) -> None:
-    checksum = record(tape, consistency="async", optimizer=optimizer)
-    assert replayed(tape)[1] == checksum
+def test_optimizer_state_is_replayed(record_dir: Path, optimizer: str) -> None:
+    checksum = record(record_dir, consistency="async", optimizer=optimizer)
+    assert replayed(record_dir)[1] == checksum
 
 
 @pytest.mark.parametrize("consistency", MODELS)
-def test_subsets_of_what_shares_a_slice_are_replayed(tape: Path, consistency: str) -> None:
+def test_partial_pushes_to_bundled_slice_are_replayed(record_dir: Path, consistency: str) -> None:
     def train(client: ps.Client) -> None:
         client.register({name: np.ones(size, np.float32) for size, name in enumerate("abcdef", 1)})
         for clock in range(CLOCKS):
@@ -58,16 +58,16 @@ def test_subsets_of_what_shares_a_slice_are_replayed(tape: Path, consistency: st
             client.push({name: values[name] for name in "abcdef"[(clock + client.rank) % 5 :]}, weight=clock + 1)
             client.tick()
 
-    checksum = record(tape, train, consistency=consistency, optimizer="adamw:lr=0.01,weight_decay=0.1")
-    assert replayed(tape)[1] == checksum
+    checksum = record(record_dir, train, consistency=consistency, optimizer="adamw:lr=0.01,weight_decay=0.1")
+    assert replayed(record_dir)[1] == checksum
 
 
-def test_threads_record_too(tape: Path) -> None:
-    """In real time the order of pushes is another in each run: only what was written down can lead to these bytes."""
-    assert record(tape, consistency="async", seed=None) == replayed(tape)[1]
+def test_threaded_cluster_is_replayed(record_dir: Path) -> None:
+    """The push order differs in every threaded run, so only the recording can reproduce this checksum."""
+    assert record(record_dir, consistency="async", seed=None) == replayed(record_dir)[1]
 
 
-def test_factors_and_parameters_that_come_later_are_replayed(tape: Path) -> None:
+def test_factored_gradients_and_late_registration_are_replayed(record_dir: Path) -> None:
     def train(client: ps.Client) -> None:
         client.register({"w": np.ones((40, 60), np.float32)})
         rng = np.random.default_rng(client.rank)
@@ -79,10 +79,10 @@ def test_factors_and_parameters_that_come_later_are_replayed(tape: Path) -> None
             client.push({"w": ps.Factors(*(part.astype(np.float32) for part in pushed))})
             client.tick()
 
-    assert record(tape, train, consistency="async") == replayed(tape)[1]
+    assert record(record_dir, train, consistency="async") == replayed(record_dir)[1]
 
 
-def test_the_optimizer_and_the_rates_that_a_script_brings_are_replayed(tape: Path) -> None:
+def test_script_optimizer_and_learning_rates_are_replayed(record_dir: Path) -> None:
     def train(client: ps.Client) -> None:
         client.register(start(), optimizer=MOMENTUM)
         for clock in range(CLOCKS):
@@ -92,29 +92,29 @@ def test_the_optimizer_and_the_rates_that_a_script_brings_are_replayed(tape: Pat
                 client.set_lr(0.02)
             client.tick()
 
-    assert record(tape, train, optimizer=None) == replayed(tape)[1]
+    assert record(record_dir, train, optimizer=None) == replayed(record_dir)[1]
 
 
-def test_staleness_and_commits_are_those_of_the_run(tape: Path) -> None:
-    with ps.LocalCluster(servers=2, workers=3, consistency="async", seed=1, record=tape) as cluster:
+def test_staleness_and_commit_counts_match_run_metrics(record_dir: Path) -> None:
+    with ps.LocalCluster(servers=2, workers=3, consistency="async", seed=1, record=record_dir) as cluster:
         cluster.run(train)
         staleness = [dict(cluster.metrics())[f"server:{shard}"].histograms for shard in range(2)]
-    for outcome, of_server in zip(replayed(tape)[0], staleness, strict=True):
-        assert tuple(sorted(outcome.staleness.items())) == of_server[series("staleness")].buckets
-        assert outcome.commits == of_server[series("staleness")].n
+    for outcome, histograms in zip(replayed(record_dir)[0], staleness, strict=True):
+        assert tuple(sorted(outcome.staleness.items())) == histograms[series("staleness")].buckets
+        assert outcome.commits == histograms[series("staleness")].n
 
 
-# ---- other options ---------------------------------------------------------------------------------------------------
+# ---- changed options ----
 
 
-def simulated(
-    tape: Path, train: Train, plan: Callable[[Simulator], object] = lambda _: None, **options: Any
+def record_simulation(
+    record_dir: Path, train: Train, plan: Callable[[Simulator], object] = lambda _: None, **options: Any
 ) -> list[list[Record]]:
-    """Records a simulation; the log of every shard, as the simulator saw it. plan: called before it starts."""
+    """Record a simulated run and return each shard's log. `plan` is called before the run starts."""
     config = RunConfig.check({"servers": 1, "workers": 3, "optimizer": MOMENTUM, **options})
     log: list[list[Record]] = [[] for _ in range(config.servers)]
-    tape.mkdir()
-    sim = Simulator(config, seed=1, watch=lambda shard, record: log[shard].append(record), record=tape)
+    record_dir.mkdir()
+    sim = Simulator(config, seed=1, watch=lambda shard, record: log[shard].append(record), record=record_dir)
     try:
         for rank in range(config.workers):
             sim.run_worker(rank, train)
@@ -126,9 +126,11 @@ def simulated(
     return log
 
 
-def by_numpy(log: list[Record], lr: float, set_lr: float) -> Array:
-    """Momentum by hand: the pushes in the order of their commits, at these rates of three workers, halved each 3 clocks
-    until the script sets the rate."""
+def reference_momentum(log: list[Record], lr: float, set_lr: float) -> Array:
+    """Apply the logged pushes of three workers with momentum in plain NumPy.
+
+    The learning rate halves every 3 clocks until the script sets it.
+    """
     w_N, v_N = start()["w"], np.zeros(SHAPES["w"], np.float32)
     finished, rates = [0, 0, 0], {0: lr, 3: lr / 2, 6: lr / 4}
     for entry in log:
@@ -146,27 +148,27 @@ def by_numpy(log: list[Record], lr: float, set_lr: float) -> Array:
 
 
 @pytest.mark.parametrize(("lr", "set_lr"), [(None, 0.2), (0.05, 0.1)])
-def test_another_rate_equals_an_independent_replay_of_the_pushes(tape: Path, lr: float | None, set_lr: float) -> None:
-    (log,) = simulated(tape, one_slice, consistency="async", schedule="step:every=3,decay=0.5")
+def test_changed_lr_matches_numpy_reference(record_dir: Path, lr: float | None, set_lr: float) -> None:
+    (log,) = record_simulation(record_dir, one_slice, consistency="async", schedule="step:every=3,decay=0.5")
     commits = [record for record in log if isinstance(record, Commit)]
     assert len(commits) == 3 * CLOCKS and any(record.staleness for record in commits)
-    (recording,) = recordings(tape)
+    (recording,) = recordings(record_dir)
     replay = Replay(recording, Changes(lr=lr))
     replay.run()
-    ours = final_values([replay])["w"]
-    np.testing.assert_allclose(ours, by_numpy(log, lr or 0.1, set_lr), rtol=2e-6, atol=2e-6)
+    actual = final_values([replay])["w"]
+    np.testing.assert_allclose(actual, reference_momentum(log, lr or 0.1, set_lr), rtol=2e-6, atol=2e-6)
 
 
-def test_a_split_model_is_replayed_at_the_rate_of_its_replicas(tape: Path) -> None:
-    """Said again, the rate of the run changes nothing."""
+def test_pipeline_run_scales_lr_by_number_of_pipelines(record_dir: Path) -> None:
+    """Passing the run's own learning rate forces it to be recomputed, which must not change the result."""
 
     def split(client: ps.Client) -> None:
         own = client.register({f"p{client.part}": np.ones(4)})
         for _ in range(CLOCKS):
             client.push_pull(own)
 
-    checksum = record(tape, split, workers=4, parts=2, consistency="async", optimizer="sgd:lr=0.1")
-    assert replayed(tape, lr=0.1)[1] == checksum
+    checksum = record(record_dir, split, workers=4, parts=2, consistency="async", optimizer="sgd:lr=0.1")
+    assert replayed(record_dir, lr=0.1)[1] == checksum
 
 
 @pytest.mark.parametrize(
@@ -181,10 +183,10 @@ def test_a_split_model_is_replayed_at_the_rate_of_its_replicas(tape: Path) -> No
     ],
 )
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=1"])
-def test_other_options_end_as_a_run_with_them_would(
-    tape: Path, tmp_path: Path, consistency: str, changes: dict[str, Any], options: dict[str, Any]
+def test_changed_options_match_run_with_those_options(
+    record_dir: Path, tmp_path: Path, consistency: str, changes: dict[str, Any], options: dict[str, Any]
 ) -> None:
-    """Its twin has the same gradients, which look at no values, in the same order."""
+    """The gradients do not depend on the parameters, so the reference run applies the same ones in the same order."""
 
     def train(client: ps.Client) -> None:
         client.register(start())
@@ -194,72 +196,72 @@ def test_other_options_end_as_a_run_with_them_would(
             client.tick()
 
     schedule = {"schedule": changes["schedule"]} if "schedule" in changes else {}
-    recorded = record(tape, train, consistency=consistency)
-    twin = record(tmp_path / "twin", train, consistency=consistency, **options, **schedule)
-    outcomes, again = replayed(tape, **changes)
-    assert again == twin != recorded
-    assert not any(one.is_equal for one in outcomes)
+    recorded = record(record_dir, train, consistency=consistency)
+    reference = record(tmp_path / "reference", train, consistency=consistency, **options, **schedule)
+    outcomes, replay_checksum = replayed(record_dir, **changes)
+    assert replay_checksum == reference != recorded
+    assert not any(outcome.is_equal for outcome in outcomes)
 
 
-def test_what_a_dead_worker_s_frames_had_left_out_is_left_out(tape: Path, tmp_path: Path) -> None:
-    """It dies while it computes; the next one computes the same clock again, with nothing left over from before."""
+def test_reencoding_drops_residual_of_restarted_worker(record_dir: Path, tmp_path: Path) -> None:
+    """The worker dies while computing, and its next incarnation repeats the clock with an empty residual."""
 
     def plan(sim: Simulator) -> None:
         restart(sim, 1, train, at=0.07)
 
     options = dict(on_worker_loss="wait", servers=2)
-    logs = simulated(tape, train, plan, **options)
+    logs = record_simulation(record_dir, train, plan, **options)
     assert any(isinstance(record, Joined) and record.incarnation == 2 for record in logs[0])
-    simulated(tmp_path / "twin", train, plan, **options, compression="onebit")
-    assert replayed(tape, compression="onebit")[1] == replayed(tmp_path / "twin")[1]
+    record_simulation(tmp_path / "reference", train, plan, **options, compression="onebit")
+    assert replayed(record_dir, compression="onebit")[1] == replayed(tmp_path / "reference")[1]
 
 
-def test_a_schedule_counts_the_clocks_of_rounds(tape: Path, tmp_path: Path) -> None:
-    """What a round has moved is measured from values, so a twin's is equal but for rounding."""
+def test_changed_schedule_uses_first_clock_of_round(record_dir: Path, tmp_path: Path) -> None:
+    """Pseudo-gradients are differences of parameter values, so the reference run matches only up to rounding."""
     schedule = "step:every=3,decay=0.5"
-    record(tape, consistency="local:every=2,local_lr=0.1")
-    again = [Replay(one, Changes(schedule=schedule)) for one in recordings(tape)]
-    for one in again:
-        one.run()
-    record(tmp_path / "twin", consistency="local:every=2,local_lr=0.1", schedule=schedule)
-    twins = [Replay(one) for one in recordings(tmp_path / "twin")]
-    assert all(one.run().is_equal for one in twins)
-    expected = final_values(twins)
-    for name, value in final_values(again).items():
+    record(record_dir, consistency="local:every=2,local_lr=0.1")
+    replays = [Replay(recording, Changes(schedule=schedule)) for recording in recordings(record_dir)]
+    for replay in replays:
+        replay.run()
+    record(tmp_path / "reference", consistency="local:every=2,local_lr=0.1", schedule=schedule)
+    references = [Replay(recording) for recording in recordings(tmp_path / "reference")]
+    assert all(replay.run().is_equal for replay in references)
+    expected = final_values(references)
+    for name, value in final_values(replays).items():
         np.testing.assert_allclose(value, expected[name], rtol=1e-5, atol=1e-5)
 
 
-def test_a_schedule_counts_the_clocks_of_each_fragment_s_rounds(tape: Path) -> None:
-    """Fragments take turns, so their rounds begin at clocks of their own."""
+def test_schedule_uses_round_clocks_of_each_fragment(record_dir: Path) -> None:
+    """Fragments are staggered, so their rounds begin at different clocks."""
     schedule = "inverse_sqrt:warmup=2"
-    checksum = record(tape, consistency="local:every=4,fragments=2,local_lr=0.1", schedule=schedule)
-    assert replayed(tape, schedule=schedule)[1] == checksum
+    checksum = record(record_dir, consistency="local:every=4,fragments=2,local_lr=0.1", schedule=schedule)
+    assert replayed(record_dir, schedule=schedule)[1] == checksum
 
 
-def test_a_lossy_recording_takes_other_rates_and_no_other_codec(tape: Path) -> None:
-    checksum = record(tape, consistency="async", compression="onebit")
-    assert replayed(tape, compression="onebit")[1] == checksum
-    assert replayed(tape, lr=0.01)[1] != checksum
-    with pytest.raises(ConfigError, match="--compression: expected onebit, as in the recording, got topk; only "):
-        replayed(tape, compression="topk")
-    with pytest.raises(ConfigError, match="--compression: expected onebit, as in the recording, got none; only "):
-        replayed(tape, compression="none")
+def test_compressed_recording_accepts_new_lr_but_not_new_codec(record_dir: Path) -> None:
+    checksum = record(record_dir, consistency="async", compression="onebit")
+    assert replayed(record_dir, compression="onebit")[1] == checksum
+    assert replayed(record_dir, lr=0.01)[1] != checksum
+    with pytest.raises(ConfigError, match="--compression: Cannot re-encode gradients recorded with onebit as topk"):
+        replayed(record_dir, compression="topk")
+    with pytest.raises(ConfigError, match="--compression: Cannot re-encode gradients recorded with onebit as none"):
+        replayed(record_dir, compression="none")
 
 
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
         ({"lr": 0.0}, "--lr: expected a number > 0, got 0.0"),
-        ({"lr": 0.1, "optimizer": "add"}, "--lr: expected an optimizer that has a rate, got Add"),
+        ({"lr": 0.1, "optimizer": "add"}, "--lr: The Add optimizer has no learning rate"),
         ({"optimizer": "momentun:lr=1"}, "--optimizer: expected one of "),
-        ({"optimizer": "dcasgd+sgd:lr=0.1"}, "--optimizer: expected one that does not compare with what each worker"),
+        ({"optimizer": "dcasgd+sgd:lr=0.1"}, "--optimizer: dcasgd+sgd:lr=0.1 needs the values that each worker"),
         ({"schedule": "cosine"}, "--schedule: "),
         ({"compression": "onebits"}, "--compression: expected one of "),
-        ({"compression": "auto"}, "--compression: expected codecs that are named, got auto"),
+        ({"compression": "auto"}, "--compression: Cannot replace none with auto"),
     ],
 )
-def test_wrong_changes_are_refused(tape: Path, changes: dict[str, Any], text: str) -> None:
-    record(tape)
+def test_invalid_changes_are_rejected(record_dir: Path, changes: dict[str, Any], text: str) -> None:
+    record(record_dir)
     with pytest.raises(ConfigError) as caught:
-        replayed(tape, **changes)
+        replayed(record_dir, **changes)
     assert str(caught.value).startswith(text)

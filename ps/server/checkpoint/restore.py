@@ -1,4 +1,4 @@
-"""A run that goes on from a checkpoint: what this server has to know of it, whichever servers wrote it."""
+"""Loading a shard's state from a checkpoint, which may have been written by a different set of servers."""
 
 from __future__ import annotations
 
@@ -16,47 +16,48 @@ from ps.types import Array, Int64
 
 
 class Source:
-    """The files of one checkpoint."""
+    """A reader for the server files of one checkpoint."""
 
     def __init__(self, store: Store, manifest: Manifest, workers: int) -> None:
         self._reader_of: dict[int, PartReader] = {}
-        self._notes: dict[int, str] = {}
+        self._metadata: dict[int, str] = {}
         self.stand = Stand(clocks_of_workers(manifest, workers), len(manifest.job["batches"]))
-        for name in sorted({one.part for one in manifest.slices}):
+        for name in sorted({location.part for location in manifest.slices}):
             self._read(PartReader(store, name), workers)
-        for rank in set(range(workers)) - manifest.clocks.keys():  # new, or done before: at what slices know of it
-            known = min((clock_W[rank] for clock_W in self.stand.clocks_of.values()), default=0)
-            self.stand.clock_W[rank] = max(self.stand.clock_W[rank], known)
+        # A worker that is new, or had already finished, starts from the clock that the slices recorded for it.
+        for rank in set(range(workers)) - manifest.clocks.keys():
+            slowest_clock = min((clock_W[rank] for clock_W in self.stand.clocks_of.values()), default=0)
+            self.stand.clock_W[rank] = max(self.stand.clock_W[rank], slowest_clock)
 
     def _read(self, reader: PartReader, workers: int) -> None:
-        stand = self.stand
+        state = self.stand
         clock_EW, (live_W, done_W) = reader.array("clocks"), reader.array("workers")
         for (slice_id, version, steps), clock_W in zip(reader.array("slices").tolist(), clock_EW, strict=True):
             self._reader_of[slice_id] = reader
-            stand.row_of[slice_id] = version, steps
-            stand.clocks_of[slice_id] = _of_run(clock_W, live_W > 0, done_W > 0, workers).tolist()
-        stand.ahead += [(s, w, clock) for s, w, clock in reader.array("ahead").tolist() if w < workers]
-        stand.rates = stand.rates or [LrChanged(lr, clock) for lr, clock in json.loads(reader.text["rates"])]
-        self._notes |= {int(slice_id): notes for slice_id, notes in json.loads(reader.text["notes"]).items()}
+            state.row_of[slice_id] = version, steps
+            state.clocks_of[slice_id] = _resize_clocks(clock_W, live_W > 0, done_W > 0, workers).tolist()
+        state.ahead += [(s, w, clock) for s, w, clock in reader.array("ahead").tolist() if w < workers]
+        state.rates = state.rates or [LrChanged(lr, clock) for lr, clock in json.loads(reader.text["rates"])]
+        self._metadata |= {int(slice_id): metadata for slice_id, metadata in json.loads(reader.text["notes"]).items()}
 
     def piece(self, slice_id: int) -> tuple[Mapping[str, Array], str]:
-        """Arrays and notes, as `ps.server.storage.slice_state` has taken them."""
-        reader, begin = self._reader_of[slice_id], f"{slice_id}/"
-        names = [name for name in reader.names if name.startswith(begin)]
-        return {name.removeprefix(begin): reader.array(name) for name in names}, self._notes.get(slice_id, "")
+        """Return a slice's arrays and JSON metadata, in the format of `ps.server.storage.slice_state`."""
+        reader, prefix = self._reader_of[slice_id], f"{slice_id}/"
+        names = [name for name in reader.names if name.startswith(prefix)]
+        return {name.removeprefix(prefix): reader.array(name) for name in names}, self._metadata.get(slice_id, "")
 
 
 def clocks_of_workers(manifest: Manifest, workers: int) -> list[int]:
-    """Where each worker of this run goes on: at its own clock, who is new at the least of the others."""
-    least = min(manifest.clocks.values(), default=manifest.clock)
-    return [manifest.clocks.get(rank, least) for rank in range(workers)]
+    """Return the clock at which each worker resumes: its saved clock, or the lowest saved clock if it is new."""
+    min_clock = min(manifest.clocks.values(), default=manifest.clock)
+    return [manifest.clocks.get(rank, min_clock) for rank in range(workers)]
 
 
-def _of_run(clock_W: Int64, live_W: Array, done_W: Array, workers: int) -> Int64:
-    """Finished clocks of the workers of this run. Who was lost, or is new, stands where the last of the others does."""
+def _resize_clocks(clock_W: Int64, live_W: Array, done_W: Array, workers: int) -> Int64:
+    """Adapt a slice's saved clocks to this run's worker count. Lost and new workers get the slowest worker's clock."""
     known_W = live_W | done_W
-    least = int(clock_W[live_W if live_W.any() else known_W].min(initial=2**62)) if known_W.any() else 0
-    row = np.full(workers, least, np.int64)
-    both = min(workers, len(clock_W))
-    np.copyto(row[:both], clock_W[:both], where=known_W[:both])
+    min_clock = int(clock_W[live_W if live_W.any() else known_W].min(initial=2**62)) if known_W.any() else 0
+    row = np.full(workers, min_clock, np.int64)
+    common = min(workers, len(clock_W))
+    np.copyto(row[:common], clock_W[:common], where=known_W[:common])
     return row

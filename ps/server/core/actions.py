@@ -1,4 +1,7 @@
-"""What a shard tells its runtime to do, in order. Records among it are in its log: followers get them in this order."""
+"""Actions that the shard state machine returns and its runtime performs in order.
+
+Log records are actions too: followers receive them in the same order.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from ps.types import PeerId, frozen
 
 @frozen
 class Send:
-    """A message without payload."""
+    """An action that sends a message without payload."""
 
     to: PeerId
     body: Any
@@ -18,7 +21,10 @@ class Send:
 
 @frozen
 class Keep:
-    """Keep these frames of the push in hand, by (worker, slice, number), until their commit or Drop."""
+    """An action that retains frames of the current push until they are committed or released.
+
+    Frames are keyed by (worker, slice, sequence number).
+    """
 
     worker: int
     place_E: list[int]  # positions in the message
@@ -28,14 +34,14 @@ class Keep:
 
 @frozen
 class Drop:
-    """Let go of kept frames, by (worker, slice, number)."""
+    """An action that releases retained push frames, identified by (worker, slice, sequence number)."""
 
     keys: list[tuple[int, int, int]]
 
 
 @frozen
 class DropUnfinished:
-    """Let go of the worker's kept frames numbered above these, per slice."""
+    """An action that releases a worker's retained frames with sequence numbers above `kept_S` (one limit per slice)."""
 
     worker: int
     kept_S: list[int]
@@ -43,16 +49,17 @@ class DropUnfinished:
 
 @frozen
 class Apply:
-    """Compute these commits; the runtime reports `on_applied(commits)` when they are in the values."""
+    """An action that applies commits to the parameters. The runtime calls `Shard.on_applied` when it is done."""
 
     commits: list[Commit]
 
 
 @frozen
 class Answer:
-    """Send values: slices by local index, each at exactly this version (the current one or one that is kept).
+    """An action that answers a pull with exact versions of slices, either current or retained.
 
-    A worker at `clock` holds views with these marks; clock -1: a reader, which takes plain values.
+    `slices` are local indices. `clock` is the requesting worker's clock and `mark_E` the view versions it holds. A
+    clock of -1 denotes a read-only client, which gets uncompressed values.
     """
 
     to: PeerId
@@ -68,7 +75,7 @@ class Answer:
 
 @frozen
 class Store:
-    """The message in hand brings the initial values of these slices, at these positions."""
+    """An action that stores the current message's buffers, at the given positions, as initial slice values."""
 
     place_E: list[int]
     slice_E: list[int]
@@ -76,21 +83,21 @@ class Store:
 
 @frozen
 class Entrust:
-    """Followers get these pushes with their frames."""
+    """An action that sends a worker's uncommitted pushes and their frames to the follower."""
 
     stays: Stays
 
 
 @frozen
 class Forget:
-    """Versions below these, of all slices here, are asked for by nobody any more."""
+    """An action that frees the retained versions below `version_S` (one limit per slice), which no worker needs."""
 
     version_S: list[int]
 
 
 @frozen
 class Take:
-    """These slices, as they are now, belong to this checkpoint. is_last: there are no more of this shard."""
+    """An action that adds the current state of slices to a checkpoint. `is_last` marks the shard's final slices."""
 
     cut: int
     number: int
@@ -100,7 +107,7 @@ class Take:
 
 @frozen
 class Waited:
-    """A pull of `worker` was parked for so long, until `waited_for` opened it."""
+    """An action that reports how long a pull by `worker` was blocked, and which worker (`waited_for`) unblocked it."""
 
     worker: int
     waited_for: int

@@ -1,4 +1,4 @@
-"""Commits of models that apply on arrival: a queue per slice, one apply in flight each."""
+"""Asynchronous aggregation: each slice has a queue of pushes and at most one commit in flight."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from ps.messages import Code
 from ps.server.core.ledger import Ledger
 from ps.server.core.log_records import Commit, Contribution, Finished, Record, Refused, Stays
 
-NOTED_MAX = 1024  # a gradient that is more notes late is told to be later than it is
+NOTED_MAX = 1024  # override-only versions remembered per slice; beyond this, staleness is overestimated
 
 
 class Arrivals:
-    """Every push is one commit, in the order of arrival."""
+    """The committer for asynchronous consistency models: each push becomes one commit, in arrival order."""
 
     def __init__(self, ledger: Ledger, lr: Callable[[int], float]) -> None:
         self.ledger, self.lr = ledger, lr
-        self.admitted_WS = [last_S.copy() for last_S in ledger.last_WS]  # last push number taken
-        # per slice: pushes and the versions they are based on
+        self.admitted_WS = [last_S.copy() for last_S in ledger.last_WS]  # last sequence number admitted
+        # per slice: queued pushes, each with the version it was computed on
         self.queue: list[deque[tuple[Contribution, int]]] = [deque() for _ in ledger.ids_S]
         self.in_flight: list[tuple[Contribution, int] | None] = [None] * len(ledger.ids_S)
-        # per slice: the last versions that differ by notes alone, newest first
+        # per slice: recent versions that contain only overrides and no gradient, newest first
         self.noted: list[deque[int]] = [deque(maxlen=NOTED_MAX) for _ in ledger.ids_S]
         self.touched: set[int] = set()
 
@@ -34,52 +34,55 @@ class Arrivals:
         self.noted.extend(deque(maxlen=NOTED_MAX) for _ in range(count))
 
     def cut_E(self, slices: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
-        """Which of these slices hold all that the live workers have pushed in so many clocks each; what they hold on
-        top of it is in the ledger, and no slice is ever beyond."""
+        """Return which slices are ready for a checkpoint at the given worker clocks, and whether any has overshot it.
+
+        A slice is ready once every live worker has finished its clock on it. The second result is always False, because
+        the ledger records the pushes that were applied beyond those clocks.
+        """
         rows = [(self.ledger.clock_WS[w], clock) for w, clock in enumerate(clock_W) if self.ledger.live_W[w]]
         return [all(clock_S[i] >= clock for clock_S, clock in rows) for i in slices], False
 
     def start_of_new(self, slice_E: list[int], clock_W: list[int]) -> tuple[list[int], list[list[int]]]:
-        """The versions that new slices start with, and each worker's clock on each: nobody has anything open there."""
+        """Return the initial versions of new slices and each worker's clock on them, which is its current clock."""
         return [0] * len(slice_E), [[clock] * len(slice_E) for clock in clock_W]
 
     def make_room(self, worker: int) -> None:
-        """A row for every rank that the ledger knows."""
+        """Extend the per-worker state to cover every rank in the ledger."""
         self.admitted_WS += [last_S.copy() for last_S in self.ledger.last_WS[len(self.admitted_WS) :]]
 
     def prefix_S(self, worker: int) -> list[int]:
-        """Per slice the last push number up to which all have a verdict."""
+        """Return, per slice, the sequence number up to which all of the worker's pushes have a result."""
         return self.ledger.last_WS[worker]
 
     def gate_clock_E(self, worker: int, slices: list[int], clock: int) -> list[int]:
-        """The worker's clock on these slices, as the gate asks for it."""
+        """Return the worker's clock on each slice, as passed to the consistency model's gate."""
         return [clock] * len(slices)
 
     def clock_S(self, worker: int) -> list[int]:
-        """Clocks that the worker has finished, per slice."""
+        """Return the number of clocks that the worker has finished on each slice."""
         return self.ledger.clock_WS[worker]
 
     def clock_W(self, index: int) -> list[int]:
-        """Clocks that each worker has finished on one slice."""
+        """Return the number of clocks that each worker has finished on one slice."""
         return [clock_S[index] for clock_S in self.ledger.clock_WS]
 
     def standing_S(self, worker: int) -> list[int]:
-        """Per slice the last clock at which the worker can stand, by what it has finished."""
+        """Return, per slice, the highest clock at which the worker can resume, given the clocks it has finished."""
         return self.ledger.clock_WS[worker]
 
     def take(self, worker: int, index: int, seq: int, base: int, weight: float, clock: int) -> Code | None:
-        """Admits one push; None: its verdict comes with its commit."""
+        """Queue a push. Always returns None, because the result is known only after the commit."""
         self.admitted_WS[worker][index] = seq
         self.queue[index].append((Contribution(worker, seq, weight, clock), base))
         self.touched.add(index)
         return None
 
     def finish(self, worker: int, slices: list[int], clock: int, base_E: list[int]) -> tuple[Record | None, bool]:
-        """The worker's clock is closed on these slices; it never comes too late."""
+        """Close the worker's clock on these slices. Returns the log record and False, as the worker is never late."""
         return Finished(worker, slices, clock), False
 
     def due(self) -> list[Commit]:
-        """Commits that can start now."""
+        """Start and return the next commit of every idle slice that has a queued push."""
         if not self.touched:
             return []
         free = [index for index in sorted(self.touched) if self.queue[index] and self.in_flight[index] is None]
@@ -89,59 +92,63 @@ class Arrivals:
         return [self._start(index, lr_of[clock]) for index, clock in zip(free, clocks, strict=True)]
 
     def applied(self, commit: Commit) -> list[Refused]:
-        """The commit is in the ledger: the slice is free for the next. Nothing is ever refused."""
+        """Free the slice for its next commit. Returns no refusals, since asynchronous pushes are never late."""
         self.in_flight[commit.slice] = None
         if self.queue[commit.slice]:
             self.touched.add(commit.slice)
         return []
 
     def discard(self, worker: int) -> list[int]:
-        """Forgets what the worker has queued and not in flight; returns per slice the last number still taken."""
+        """Drop the worker's queued pushes, except those in flight. Returns the last sequence number kept per slice."""
         kept_S = self.admitted_WS[worker]
         for index, queue in enumerate(self.queue):
-            mine = sum(1 for push, _ in queue if push.worker == worker)
-            if mine:
-                kept_S[index] -= mine
+            queued = sum(1 for push, _ in queue if push.worker == worker)
+            if queued:
+                kept_S[index] -= queued
                 self.queue[index] = deque(item for item in queue if item[0].worker != worker)
         return kept_S.copy()
 
     def ahead(self, worker: int) -> list[tuple[int, int]]:
-        """(slice, clock) of each push in an unfinished clock that is applied, or will be."""
+        """Return (slice, clock) for each applied or in-flight push that belongs to an unfinished clock of the
+        worker.
+        """
         done = [(index, clock) for (w, index), clocks in self.ledger.ahead.items() if w == worker for clock in clocks]
         return done + [(index, push.clock) for index, _, push in self.kept_of(worker) if push.weight]
 
     def kept_of(self, worker: int) -> list[tuple[int, int, Contribution]]:
-        """(slice, base, push): what this worker has pushed that is taken and not in the ledger yet."""
-        flying = [(index, item[1], item[0]) for index, item in enumerate(self.in_flight) if item is not None]
-        return [one for one in flying if one[2].worker == worker]
+        """Return (slice, base version, push) for each of the worker's pushes whose commit is in flight."""
+        in_flight = [(index, item[1], item[0]) for index, item in enumerate(self.in_flight) if item is not None]
+        return [entry for entry in in_flight if entry[2].worker == worker]
 
-    def put_back(self, stays: Stays) -> None:
-        """A new primary has what nobody can push again."""
-        for slice, base, push in stays.pushes:
+    def put_back(self, pending: Stays) -> None:
+        """Requeue, after a failover, the pushes that their worker can no longer resend."""
+        for slice, base, push in pending.pushes:
             admitted_S = self.admitted_WS[push.worker]
             admitted_S[slice] = max(admitted_S[slice], push.seq)
             self.queue[slice].append((push, base))
             self.touched.add(slice)
 
     def joining_clock_S(self) -> list[int]:
-        """The clock that a joiner has on each slice: the least of all live, so that no minimum goes back."""
+        """Return a joining worker's clock per slice: the minimum over live workers, so that it never decreases."""
         return self.ledger.min_clock_S()
 
     def join(self, worker: int) -> None:
-        """The ledger has its clocks."""
+        """Do nothing: the ledger already holds the joining worker's clocks."""
 
     def leave(self, worker: int) -> None:
-        """Nobody has waited for its pushes."""
+        """Do nothing: asynchronous commits never wait for a departed worker."""
 
-    def rest(self, worker: int, resting: bool) -> None:
-        """Nobody waits for pushes here."""
+    def rest(self, worker: int, blocked: bool) -> None:
+        """Do nothing: asynchronous commits never wait for a blocked worker."""
 
     def _start(self, index: int, lr: float) -> Commit:
         push, base = self.queue[index].popleft()
         self.in_flight[index] = push, base
-        version, noted = self.ledger.version_S[index], self.noted[index]
-        staleness = version - base - (sum(1 for _ in takewhile(base.__lt__, noted)) if noted else 0)
-        number = self.ledger.number_S[index] + (push.weight > 0)  # a note is no step
+        version, override_versions = self.ledger.version_S[index], self.noted[index]
+        staleness = (
+            version - base - (sum(1 for _ in takewhile(base.__lt__, override_versions)) if override_versions else 0)
+        )
+        number = self.ledger.number_S[index] + (push.weight > 0)  # an override is not an optimizer step
         if not push.weight:
-            noted.appendleft(version + 1)
+            override_versions.appendleft(version + 1)
         return Commit(index, version + 1, lr, number, staleness, base, (push,))

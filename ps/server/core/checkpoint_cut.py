@@ -1,4 +1,4 @@
-"""When the slices of this shard belong to a checkpoint: each as it is once every worker has come through one clock."""
+"""Choosing when to capture each slice for a checkpoint: once every worker has finished the target clock on it."""
 
 from __future__ import annotations
 
@@ -12,39 +12,42 @@ from ps.types import CONTROLLER
 
 
 class Cuts:
-    """One checkpoint at a time: the last that was asked for."""
+    """The tracker of which slices have reached the most recently requested checkpoint."""
 
-    def __init__(self, desk: Desk) -> None:
-        self._desk = desk
-        self.cut: Cut | None = None  # under way
-        self._open: set[int] = set()  # slices still to be taken
-        self._news: set[int] = set()  # of these, which may have got there since they were looked at
-        self._slices = 0  # that there were when it began
+    def __init__(self, context: Desk) -> None:
+        self._context = context
+        self.cut: Cut | None = None  # the checkpoint in progress
+        self._pending: set[int] = set()  # slices not captured yet
+        self._dirty: set[int] = set()  # pending slices that changed since the last poll
+        self._slice_count = 0  # when the checkpoint began
 
     def begin(self, cut: Cut) -> None:
-        """One that was under way is given up."""
-        self.cut, self._slices = cut, len(self._desk.ledger.ids_S)
-        self._open = set(range(self._slices))
-        self._news = self._open.copy()
+        """Start tracking a checkpoint, abandoning any that is in progress."""
+        self.cut, self._slice_count = cut, len(self._context.ledger.ids_S)
+        self._pending = set(range(self._slice_count))
+        self._dirty = self._pending.copy()
 
     def stir(self, slices: Collection[int] | None) -> None:
-        """A clock or a version has changed on these slices; None: on all."""
+        """Note that a clock or version changed on these slices (None means all)."""
         if self.cut is not None:
-            self._news.update(self._open if slices is None else self._open.intersection(slices))
+            self._dirty.update(self._pending if slices is None else self._pending.intersection(slices))
 
     def look(self) -> None:
-        """Takes what has got there. Before the next commit begins: a slice that is beyond the cut is lost for it."""
+        """Capture the slices that have reached the checkpoint, or tell the controller that it was missed.
+
+        Must be called before the next commit starts: a slice that moves past the checkpoint can no longer be captured.
+        """
         assert self.cut is not None
-        ledger, index_E = self._desk.ledger, sorted(self._news)
-        self._news.clear()
-        ready_E, is_beyond = self._desk.engine.cut_E(index_E, self.cut.clock_W.tolist())
-        if ledger.unready or len(ledger.ids_S) != self._slices or is_beyond:
-            self._desk.actions.append(Send(CONTROLLER, Passed(self._desk.shard, self.cut.cut)))
+        ledger, index_E = self._context.ledger, sorted(self._dirty)
+        self._dirty.clear()
+        ready_E, overshot = self._context.engine.cut_E(index_E, self.cut.clock_W.tolist())
+        if ledger.unready or len(ledger.ids_S) != self._slice_count or overshot:
+            self._context.actions.append(Send(CONTROLLER, Passed(self._context.shard, self.cut.cut)))
             self.cut = None
             return
-        taken = list(compress(index_E, ready_E))
-        self._open.difference_update(taken)
-        if taken or not self._open:
-            self._desk.actions.append(Take(self.cut.cut, self.cut.number, taken, not self._open))
-        if not self._open:
+        ready = list(compress(index_E, ready_E))
+        self._pending.difference_update(ready)
+        if ready or not self._pending:
+            self._context.actions.append(Take(self.cut.cut, self.cut.number, ready, not self._pending))
+        if not self._pending:
             self.cut = None

@@ -1,4 +1,4 @@
-"""What the parts of a shard share: its numbers, its engine, its workers, and the actions of the event at hand."""
+"""The state that a shard's components share: ledger, committer, worker states and pending actions."""
 
 from __future__ import annotations
 
@@ -17,62 +17,67 @@ from ps.server.core.sync_commit import Rounds
 from ps.server.core.worker_state import Member
 from ps.types import worker_peer
 
-Settled = dict[int, list[tuple[int, int, int, int]]]  # worker -> (slice, push number, code, version)
+Settled = dict[int, list[tuple[int, int, int, int]]]  # worker -> (slice, sequence number, code, version)
 
 
 class Desk:
-    """Whatever changes the ledger or leaves the shard goes over it, in order."""
+    """The shared state through which all ledger changes and outgoing actions of a shard pass, in order."""
 
     def __init__(
         self, shard: int, ledger: Ledger, model: Consistency, optimizer: Optimizer, schedule: Schedule, parts: int = 1
     ) -> None:
-        """parts: workers that share a replica of the model; each slice has gradients of one of them."""
+        """Create the context.
+
+        `stages` is the number of workers per pipeline; only one of them updates a given slice.
+        """
         self.parts = parts
         self.shard, self.model, self.optimizer, self.schedule = shard, model, optimizer, schedule
         self.ledger, workers = ledger, len(ledger.live_W)
-        self._lr: tuple[tuple[int, float, int], float] = (-1, 0.0, 0), 0.0  # what was asked last, and the answer
-        self._rate = -1, 1.0
-        gathers = isinstance(model.commit(max(workers, 1)), Gather)
+        self._lr_cache: tuple[tuple[int, float, int], float] = (-1, 0.0, 0), 0.0  # cached (inputs, result) of `lr`
+        self._multiplier_cache = -1, 1.0
+        synchronous = isinstance(model.commit(max(workers, 1)), Gather)
         self.engine: Rounds | Arrivals = (
-            Rounds(ledger, model, self.lr) if gathers else Arrivals(ledger, lambda clock: self.rate() * self.lr(clock))
+            Rounds(ledger, model, self.lr)
+            if synchronous
+            else Arrivals(ledger, lambda clock: self.rate() * self.lr(clock))
         )
         self.members = [Member() for _ in range(workers)]
         self.actions: list[Action] = []
         self.now = 0.0
-        self.cause = -1  # the worker whose message led here: who opens a gate was waited for
+        self.cause = -1  # the worker behind the current event; pulls that it unblocks count as having waited for it
 
     def lr(self, clock: int) -> float:
-        """The learning rate in force at a clock: the same as last time, as long as it is asked for the same."""
-        asked = clock, self.optimizer.lr, len(self.ledger.rates)
-        if asked != self._lr[0]:
-            self._lr = asked, self.ledger.lr(clock, self.optimizer.lr * self.schedule.factor(clock))
-        return self._lr[1]
+        """Return the learning rate in effect at a clock. The last result is cached."""
+        cache_key = clock, self.optimizer.lr, len(self.ledger.rates)
+        if cache_key != self._lr_cache[0]:
+            self._lr_cache = cache_key, self.ledger.lr(clock, self.optimizer.lr * self.schedule.factor(clock))
+        return self._lr_cache[1]
 
     def rate(self) -> float:
-        """What models that apply on arrival multiply it with."""
-        if (sharing := self.ledger.sharing) != self._rate[0]:
-            decision = self.model.commit(replicas(sharing, self.parts))
-            self._rate = sharing, decision.rate if isinstance(decision, OnArrival) else 1.0
-        return self._rate[1]
+        """Return the learning-rate multiplier for asynchronous updates."""
+        if (worker_count := self.ledger.sharing) != self._multiplier_cache[0]:
+            decision = self.model.commit(replicas(worker_count, self.parts))
+            self._multiplier_cache = worker_count, decision.rate if isinstance(decision, OnArrival) else 1.0
+        return self._multiplier_cache[1]
 
     def record(self, record: Record) -> None:
-        """Writes to the log: the only way that numbers change."""
+        """Apply a record to the ledger and emit it to the log. All ledger changes go through this method."""
         self.ledger.apply(record)
         self.actions.append(record)
 
     def send(self, worker: int, body: Any) -> None:
         self.actions.append(Send(worker_peer(worker), body))
 
-    def send_verdicts(self, settled: Settled) -> None:
-        """One message for each worker, however many slices a commit settles."""
+    def send_verdicts(self, results: Settled) -> None:
+        """Send push results, batched into one message per worker."""
         ids_S = self.ledger.ids_S
-        for worker, entries in sorted(settled.items()):
+        for worker, entries in sorted(results.items()):
             index_E, seq_E, code_E, version_E = map(list, zip(*entries, strict=True))
             ids = [ids_S[index] for index in index_E]
             self.send(worker, Verdicts(self.ledger.incarnation_W[worker], ids, seq_E, code_E, version_E))
 
     def apply(self) -> None:
-        """Starts the commits that can start now."""
+        """Emit an action that applies all commits that are ready to start."""
         if commits := self.engine.due():
             self.actions.append(Apply(commits))
 

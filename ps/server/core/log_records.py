@@ -1,4 +1,4 @@
-"""What may happen to a shard, as records of its log: followers and recordings get them in this order."""
+"""The record types of a shard's log. Followers and recordings receive the records in log order."""
 
 from __future__ import annotations
 
@@ -23,15 +23,18 @@ class Contribution:
 
 @frozen
 class Commit:
-    """One step on one slice. No contributions: the round was empty, only the version moves on.
+    """One update of one slice. A commit without contributions is an empty round and only advances the version.
 
-    lr: schedule and 1/live in it, the slice's own scale not. number: steps of this slice, this one included.
-    finished: workers whose clock on the slice becomes `clock` (gathering models). late: pushes refused by it.
-    base: the version the one push of an arrival was computed on.
+    Attributes:
+        lr: The learning rate, including the schedule and the 1/workers factor but not the slice's `lr_scale`.
+        number: Optimizer steps taken on the slice, including this one.
+        base: For an asynchronous commit, the version on which its push was computed.
+        finished: For a synchronous commit, the workers whose clock on the slice becomes `clock`.
+        late: The pushes that missed this round and are refused.
     """
 
     slice: Number
-    version: Number  # that it makes
+    version: Number  # the version this commit produces
     lr: Real
     number: Number
     staleness: Annotated[int, INT64]
@@ -44,7 +47,7 @@ class Commit:
 
 @frozen
 class Refused:
-    """A push that came after its round was committed."""
+    """A record of a push that was refused because its round was already committed."""
 
     worker: Number
     slice: Number
@@ -54,7 +57,7 @@ class Refused:
 
 @frozen
 class Finished:
-    """A worker has finished clocks on slices (models that apply on arrival; gathering ones say it in the commit)."""
+    """A record that a worker finished a clock on some slices. Synchronous models use `Commit.finished` instead."""
 
     worker: Number
     slices: Ids
@@ -63,7 +66,7 @@ class Finished:
 
 @frozen
 class Joined:
-    """A worker takes part from now on, under this incarnation; clock_S: its clock on each slice."""
+    """A record that a worker joined with this incarnation. `clock_S` is its clock on each slice."""
 
     worker: Number
     incarnation: Number
@@ -72,7 +75,7 @@ class Joined:
 
 @frozen
 class Left:
-    """A worker counts no longer; messages up to this incarnation are refused. done: it had finished its work."""
+    """A record that a worker finished (`done`) or was lost. Messages up to this incarnation are refused afterward."""
 
     worker: Number
     incarnation: Number
@@ -81,7 +84,7 @@ class Left:
 
 @frozen
 class Added:
-    """Slices are new here: their ids, the versions they start with, each worker's clock on each."""
+    """A record of slices added to the shard, with their initial versions and each worker's clock on them."""
 
     ids: Ids
     version_E: Counts
@@ -90,22 +93,25 @@ class Added:
 
 @frozen
 class Adopted:
-    """From the first slice on the script's own optimizer takes the place of the run's."""
+    """A record that the training script's optimizer replaces the configured one. It precedes the first slice."""
 
     optimizer: Text
 
 
 @frozen
 class Initialised:
-    """The slices have values (the payload travels beside the record)."""
+    """A record that slices received their initial values, which accompany the record as payload."""
 
     slices: Ids
 
 
 @frozen
 class Resumed:
-    """The slices go on from a checkpoint (the payload travels beside the record): steps made of each, and pushes of
-    clocks that a worker has not finished, as (worker, slice, clock)."""
+    """A record that slices were restored from a checkpoint. Their state accompanies the record as payload.
+
+    `number_E` counts each slice's optimizer steps. `ahead` lists applied pushes of unfinished clocks as (worker, slice,
+    clock).
+    """
 
     slices: Ids
     number_E: Counts
@@ -114,7 +120,7 @@ class Resumed:
 
 @frozen
 class LrChanged:
-    """From this clock on the learning rate is `lr`."""
+    """A record that the learning rate is `lr` from `at_clock` on."""
 
     lr: Real
     at_clock: Number
@@ -122,7 +128,7 @@ class LrChanged:
 
 @frozen
 class Sent:
-    """A worker was sent these slices: what delay compensation measures its next push against."""
+    """A record that a worker was sent these slices. Delay compensation uses them as the base of its next push."""
 
     worker: Number
     slices: Ids
@@ -131,16 +137,20 @@ class Sent:
 Record: TypeAlias = (
     Commit | Refused | Finished | Joined | Left | Adopted | Added | Initialised | Resumed | LrChanged | Sent
 )
-# Records that change nothing but numbers, which the ledger has changed: of interest to followers and files alone.
+# Records that need no work from the runtime except forwarding to followers and recordings.
 NUMBERS_ONLY = frozenset({Commit, Finished, Initialised, Joined, LrChanged, Refused})
 
 
 @frozen
 class Stays:
-    """Pushes that are taken and not in the ledger yet, of a worker that cannot send them again: it left, was lost, or
-    has started anew. Not in the log: only a new primary needs them, with their frames.
+    """A worker's admitted but uncommitted pushes, which it cannot resend if it has left, been lost or restarted.
 
-    pushes: slice, round or base, push. done_S: rounds that it has finished; clock: its own.
+    This is not a log record. The follower keeps it, with the frames, in case it is promoted.
+
+    Attributes:
+        pushes: Tuples of (slice, round or base version, push).
+        done_S: The rounds that the worker has finished on each slice.
+        clock: The worker's clock.
     """
 
     worker: int

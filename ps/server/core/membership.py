@@ -1,4 +1,4 @@
-"""Who takes part: joins, leaves, losses, and who is not heard any more."""
+"""Worker membership of a shard: joins, departures, losses and fencing."""
 
 from __future__ import annotations
 
@@ -15,60 +15,72 @@ from ps.types import JOIN_AHEAD_MAX, Clock
 
 
 class Membership:
-    """The workers of one shard."""
+    """The component that admits, removes and fences the workers of one shard."""
 
-    def __init__(self, desk: Desk) -> None:
-        self.desk = desk
+    def __init__(self, context: Desk) -> None:
+        self.desk = context
 
     def is_welcome(self, message: Any) -> bool:
-        """Fences old incarnations and strangers; notes a sign of life."""
+        """Return whether to process a worker's message, and record the time it was received.
+
+        Messages from stale or fenced incarnations are answered with a rejection.
+
+        Raises:
+            PeerError: The sender's rank is unknown.
+        """
         worker, incarnation, members = message.worker, message.incarnation, self.desk.members
         if not 0 <= worker < len(members):
-            self._make_room_for(message)
-        known, member = self.desk.ledger.incarnation_W[worker], members[worker]
-        if incarnation < known or (incarnation == known and member.fenced):
-            why = f"worker {worker}: expected incarnation >= {known + member.fenced}, got {incarnation}"
-            self.desk.send(worker, Rejected(incarnation, f"{why}; it was declared lost or restarted", fenced=True))
+            self._admit_new_rank(message)
+        current, member = self.desk.ledger.incarnation_W[worker], members[worker]
+        if incarnation < current or (incarnation == current and member.fenced):
+            reason = f"Worker {worker} was declared lost or restarted"
+            reason += f" (expected incarnation >= {current + member.fenced}, got {incarnation})."
+            self.desk.send(worker, Rejected(incarnation, reason, fenced=True))
             return False
-        if incarnation > known and not isinstance(message, Join):
-            return False  # overtook its own Join: comes again
+        if incarnation > current and not isinstance(message, Join):
+            return False  # the message overtook its Join and will be resent
         member.heard = self.desk.now
         return True
 
-    def _make_room_for(self, message: Any) -> None:
-        """Who joins may be new. Raises: PeerError for others."""
-        worker, known = message.worker, len(self.desk.members)
+    def _admit_new_rank(self, message: Any) -> None:
+        """Allocate state for an unknown rank that is joining.
+
+        Raises PeerError for any other message or invalid rank.
+        """
+        worker, worker_count = message.worker, len(self.desk.members)
         if worker < 0 or not isinstance(message, Join):
-            raise PeerError(f"worker {worker}: expected a rank below {known}; join first")
-        if worker >= known + JOIN_AHEAD_MAX:
-            raise PeerError(f"worker {worker}: expected a rank below {known + JOIN_AHEAD_MAX}")
+            raise PeerError(f"Worker {worker} must join first: only ranks below {worker_count} are known.")
+        if worker >= worker_count + JOIN_AHEAD_MAX:
+            raise PeerError(f"worker {worker}: expected a rank below {worker_count + JOIN_AHEAD_MAX}")
         self.make_room(worker)
 
     def join(self, join: Join) -> None:
-        """A worker, or its new incarnation, takes part from now on."""
+        """Admit a new or restarted worker and reply with its clocks and push sequence numbers."""
         worker, member = join.worker, self.desk.members[join.worker]
-        ledger, engine = self.desk.ledger, self.desk.engine
+        ledger, committer = self.desk.ledger, self.desk.engine
         if join.incarnation > ledger.incarnation_W[worker]:
             self._discard(worker)
             member.joined = not ledger.live_W[worker]
             member.fenced = False
             member.oldest = 0
             if member.joined:
-                clock_S = list(map(max, engine.joining_clock_S(), ledger.clock_WS[worker]))
+                clock_S = list(map(max, committer.joining_clock_S(), ledger.clock_WS[worker]))
                 self.desk.record(Joined(worker, join.incarnation, clock_S))
-                engine.join(worker)
+                committer.join(worker)
                 live = [m.clock for w, m in enumerate(self.desk.members) if ledger.live_W[w] and w != worker]
-                own_S = engine.standing_S(worker)  # its first tick has to close what is behind on any slice
-                if own_S and not self.by_version:
-                    member.clock = min(own_S)
+                resume_S = committer.standing_S(
+                    worker
+                )  # its first tick must close the clock of the slice furthest behind
+                if resume_S and not self.by_version:
+                    member.clock = min(resume_S)
                 else:
                     member.clock = max([min(live, default=member.clock), *clock_S])
             else:
                 self.desk.record(Joined(worker, join.incarnation, ledger.clock_WS[worker].copy()))
                 if not self.by_version:
-                    member.clock = min([member.clock, *engine.standing_S(worker)])
-        ids, seq_S, clock_S = ledger.ids_S.copy(), engine.admitted_WS[worker].copy(), self._clock_S(worker).copy()
-        ahead = engine.ahead(worker)
+                    member.clock = min([member.clock, *committer.standing_S(worker)])
+        ids, seq_S, clock_S = ledger.ids_S.copy(), committer.admitted_WS[worker].copy(), self._clock_S(worker).copy()
+        ahead = committer.ahead(worker)
         ahead_P = [ids[index] for index, _ in ahead], [clock for _, clock in ahead]
         self.desk.send(
             worker, Welcome(join.incarnation, member.joined, Clock(member.clock), ids, seq_S, clock_S, *ahead_P)
@@ -76,17 +88,17 @@ class Membership:
 
     @property
     def by_version(self) -> bool:
-        """Rounds are versions, and no push belongs to a clock."""
+        """Whether rounds are defined by parameter version instead of by worker clock."""
         return isinstance(self.desk.engine, Rounds) and not self.desk.engine.by_clock
 
     def _clock_S(self, worker: int) -> list[int]:
-        """Clocks that the worker has finished, per slice; where rounds are versions, its ticks."""
+        """Return the worker's finished clocks per slice, or its tick count if rounds are defined by version."""
         if self.by_version:
             return [self.desk.members[worker].clock] * len(self.desk.ledger.ids_S)
         return self.desk.engine.clock_S(worker)
 
     def leave(self, leave: Leave) -> None:
-        """It has finished its work."""
+        """Remove a worker that has finished its work, and acknowledge its departure."""
         worker = leave.worker
         if self.desk.ledger.live_W[worker]:
             self._discard(worker)
@@ -95,55 +107,55 @@ class Membership:
         self.desk.send(worker, LeaveDone(leave.incarnation))
 
     def lost(self, lost: Lost) -> None:
-        """The controller says that a worker is gone."""
+        """Remove and fence a worker that the controller reports as lost, unless the run waits for its restart."""
         worker = lost.worker
         if lost.wait:
             return
-        self.make_room(worker)  # its Join may come after the news of its end: then it is refused
-        known, live = self.desk.ledger.incarnation_W[worker], self.desk.ledger.live_W[worker]
-        if lost.incarnation < known:
+        self.make_room(worker)  # its Join may arrive after this notice and must then be refused
+        current, live = self.desk.ledger.incarnation_W[worker], self.desk.ledger.live_W[worker]
+        if lost.incarnation < current:
             return
         if live:
             self._discard(worker)
-        if live or lost.incarnation > known:
+        if live or lost.incarnation > current:
             self.desk.record(Left(worker, lost.incarnation, done=False))
         if live:
             self.desk.engine.leave(worker)
         self.desk.members[worker].fenced = True
 
     def _discard(self, worker: int) -> None:
-        """Drops what the worker left unfinished: queued pushes, open rounds, open ticks, parked pulls."""
+        """Drop the worker's unfinished work: queued pushes, open rounds, open ticks and parked pulls."""
         self.desk.actions.append(DropUnfinished(worker, self.desk.engine.discard(worker)))
         member = self.desk.members[worker]
-        member.clock = self._closed(member)  # what was not closed, it does again
+        member.clock = self._closed_clock(member)  # the worker repeats the clocks that were still open
         member.ticks.clear()
         member.pulls.clear()
-        self._entrust(worker, member)
+        self._replicate_pending(worker, member)
 
-    def _entrust(self, worker: int, member: Member) -> None:
-        """Followers get what it has pushed up to here and cannot send again."""
-        engine = self.desk.engine
-        if not isinstance(engine, Rounds) and not engine.kept_of(worker):
+    def _replicate_pending(self, worker: int, member: Member) -> None:
+        """Send the follower the worker's uncommitted pushes, which the worker can no longer resend."""
+        committer = self.desk.engine
+        if not isinstance(committer, Rounds) and not committer.kept_of(worker):
             return
-        if len(self.desk.ledger.ids_S) and not self.by_version:  # ticks that an earlier primary has heard
-            member.clock = max([member.clock, *engine.clock_S(worker)])
+        if len(self.desk.ledger.ids_S) and not self.by_version:  # include ticks that an earlier primary received
+            member.clock = max([member.clock, *committer.clock_S(worker)])
         self.desk.actions.append(Entrust(self.stays(worker)))
 
     @staticmethod
-    def _closed(member: Member) -> int:
-        """Where it stands without the ticks that still wait for pushes."""
+    def _closed_clock(member: Member) -> int:
+        """Return the worker's clock, not counting ticks that are still waiting for pushes."""
         return min([member.clock, *(tick.clock for tick in member.ticks)])
 
     def stays(self, worker: int) -> Stays:
-        """What this worker has pushed that is not in the ledger yet, and how far it has come."""
-        engine, clock = self.desk.engine, self._closed(self.desk.members[worker])
-        done_S = engine.done_WS[worker].copy() if isinstance(engine, Rounds) else []
+        """Return the worker's uncommitted pushes together with its progress."""
+        committer, clock = self.desk.engine, self._closed_clock(self.desk.members[worker])
+        done_S = committer.done_WS[worker].copy() if isinstance(committer, Rounds) else []
         if len(self.desk.ledger.ids_S) and not self.by_version:
-            clock = min([clock, *engine.standing_S(worker)])
-        return Stays(worker, engine.kept_of(worker), done_S, clock)
+            clock = min([clock, *committer.standing_S(worker)])
+        return Stays(worker, committer.kept_of(worker), done_S, clock)
 
     def make_room(self, worker: int) -> None:
-        """Rows up to this rank."""
+        """Extend the ledger, committer and worker states up to this rank."""
         self.desk.ledger.make_room(worker)
         self.desk.engine.make_room(worker)
         while len(self.desk.members) <= worker:

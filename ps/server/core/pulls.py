@@ -1,4 +1,4 @@
-"""Pulls: parked until the gate is open, answered as far as it is."""
+"""Pull handling: each pull is parked until the gate opens, and large pulls are answered incrementally."""
 
 from __future__ import annotations
 
@@ -20,92 +20,96 @@ NO_MARKS: dict[int, int] = {}
 
 
 class Pulls:
-    """Answers what workers and readers ask one shard for."""
+    """The component that parks and answers one shard's pulls from workers and read-only clients."""
 
-    def __init__(self, desk: Desk, slices: Slices, gate: Gate) -> None:
-        self.desk, self.slices, self.gate = desk, slices, gate
-        self.parked: set[int] = set()  # workers, of whom some may have left since
-        self._stirred: set[int] = set()  # of these, who may read more than when it was looked at last
-        self._news: frozenset[int] | None = NO_NEWS  # slices on which this may hold for all of them; None: all slices
+    def __init__(self, context: Desk, slices: Slices, gate: Gate) -> None:
+        self.desk, self.slices, self.gate = context, slices, gate
+        self.parked: set[int] = set()  # workers with parked pulls; some may have left since
+        self._dirty_workers: set[int] = set()  # parked workers whose pulls need rechecking
+        self._dirty_slices: frozenset[int] | None = (
+            NO_NEWS  # slices to recheck for all parked workers; None means all slices
+        )
 
     def park(self, pull: Pull) -> None:
-        """Takes the pull down, to be answered as far as it is open; asked again, it says for whom the rest waits."""
-        desk, worker = self.desk, pull.worker
-        if not desk.ledger.live_W[worker]:
-            return  # a copy that came after its Leave
-        member, index_E = desk.members[worker], self.slices.local(pull.slice_E)
+        """Park a pull until its slices are readable. A retransmitted pull also gets a report of what blocks it."""
+        context, worker = self.desk, pull.worker
+        if not context.ledger.live_W[worker]:
+            return  # a duplicate that arrived after the worker left
+        member, index_E = context.members[worker], self.slices.local(pull.slice_E)
         if pull.oldest > member.oldest:
             member.oldest = pull.oldest
             for stale in [i for i in member.pulls if i < pull.oldest]:
                 del member.pulls[stale]
         if pull.id < member.oldest:
-            return  # a late copy of a pull that was answered
+            return  # a late duplicate of an answered pull
         parked = member.pulls.get(pull.id)
-        since = desk.now if parked is None else parked.since
-        mark_of = dict(zip(index_E, pull.mark_K, strict=True)) if pull.mark_K else NO_MARKS
-        member.pulls[pull.id] = Parked(pull, dict(zip(index_E, pull.seq_E, strict=True)), mark_of, since)
+        since = context.now if parked is None else parked.since
+        view_versions = dict(zip(index_E, pull.mark_K, strict=True)) if pull.mark_K else NO_MARKS
+        member.pulls[pull.id] = Parked(pull, dict(zip(index_E, pull.seq_E, strict=True)), view_versions, since)
         self.parked.add(worker)
-        self._stirred.add(worker)
+        self._dirty_workers.add(worker)
         if parked is not None:
             self.answer_open(worker, None)
             if pull.id in member.pulls:
-                desk.send(worker, self.gate.why_waiting(pull, index_E, desk.now))
+                context.send(worker, self.gate.why_waiting(pull, index_E, context.now))
 
     def stir(self, worker: int, slices: Iterable[int] | None = None) -> None:
-        """Something has changed for this worker on these slices; None: on all."""
+        """Schedule a recheck of one worker's parked pulls on these slices (None means all)."""
         if worker in self.parked:
-            self._stirred.add(worker)
+            self._dirty_workers.add(worker)
             for parked in self.desk.members[worker].pulls.values():
                 parked.news = None if slices is None or parked.news is None else parked.news.union(slices)
 
     def stir_all(self, slices: Iterable[int] | None = None) -> None:
-        """The same for every worker."""
+        """Schedule a recheck of every worker's parked pulls on these slices (None means all)."""
         if self.parked:
-            self._news = None if slices is None or self._news is None else self._news.union(slices)
+            self._dirty_slices = (
+                None if slices is None or self._dirty_slices is None else self._dirty_slices.union(slices)
+            )
 
     def answer(self) -> None:
-        """Answers all that has become open."""
-        news, stirred = self._news, self._stirred
-        if news is None or news:
-            self._news, stirred = NO_NEWS, self.parked
-        for worker in sorted(stirred):
-            self.answer_open(worker, news)
-        self._stirred.clear()
+        """Recheck the pulls marked dirty and answer those that have become readable."""
+        dirty, workers = self._dirty_slices, self._dirty_workers
+        if dirty is None or dirty:
+            self._dirty_slices, workers = NO_NEWS, self.parked
+        for worker in sorted(workers):
+            self.answer_open(worker, dirty)
+        self._dirty_workers.clear()
 
-    def answer_open(self, worker: int, news_of_all: frozenset[int] | None) -> None:
-        """Answers parked pulls as far as the gate is open; a part only when it is worth a message."""
-        desk, member = self.desk, self.desk.members[worker]
+    def answer_open(self, worker: int, dirty_for_all: frozenset[int] | None) -> None:
+        """Answer a worker's parked pulls where readable. A partial reply is sent only if it fills a message chunk."""
+        context, member = self.desk, self.desk.members[worker]
         pulls = member.pulls
         for parked in list(pulls.values()):
-            pull, waits = parked.pull, parked.waits
-            news = None if news_of_all is None or parked.news is None else parked.news | news_of_all
-            if pull.clock > member.clock or (news is not None and not news):
-                parked.news = news
+            pull, pending = parked.pull, parked.waits
+            dirty = None if dirty_for_all is None or parked.news is None else parked.news | dirty_for_all
+            if pull.clock > member.clock or (dirty is not None and not dirty):
+                parked.news = dirty
                 continue
-            if news is None or len(news) >= len(waits):
-                index_E, seq_E = list(waits), list(waits.values())
+            if dirty is None or len(dirty) >= len(pending):
+                index_E, seq_E = list(pending), list(pending.values())
             else:
-                index_E = sorted(news & waits.keys())
-                seq_E = [waits[index] for index in index_E]
+                index_E = sorted(dirty & pending.keys())
+                seq_E = [pending[index] for index in index_E]
             readable_E = self.gate.readable_E(pull, index_E, seq_E)
             if False in readable_E:
                 index_E = list(compress(index_E, readable_E))
-            if len(index_E) == len(waits):
+            if len(index_E) == len(pending):
                 del pulls[pull.id]
-                if desk.now > parked.since:
-                    desk.actions.append(Waited(worker, desk.cause, desk.now - parked.since))
+                if context.now > parked.since:
+                    context.actions.append(Waited(worker, context.cause, context.now - parked.since))
             elif sum([self.slices.nbytes_S[index] for index in index_E]) < PART_BYTES:
-                parked.news = frozenset(index_E)  # with what comes next they may be
+                parked.news = frozenset(index_E)  # too small to send now; recheck them with the next slices
                 continue
             else:
                 parked.news = NO_NEWS
                 for index in index_E:
-                    del waits[index]
+                    del pending[index]
             mark_E = [parked.mark_of[index] for index in index_E] if parked.mark_of else [0] * len(index_E)
             if (version_E := self.gate.version_E(index_E, pull.clock)) is not None:
                 self._answer(worker_peer(worker), pull.id, pull.clock, index_E, version_E, mark_E)
-            if desk.optimizer.needs_base:
-                desk.record(Sent(worker, index_E))
+            if context.optimizer.needs_base:
+                context.record(Sent(worker, index_E))
         if not pulls:
             self.parked.discard(worker)
 
@@ -119,7 +123,10 @@ class Pulls:
         self.desk.actions.append(Answer(to, id, clock, *columns, lr, self.desk.rate()))
 
     def read(self, to: PeerId, read: Read) -> None:
-        """Answers a reader with the current values; not while some are not initialised."""
+        """Answer a read-only client with the current values.
+
+        The request is ignored while any slice is uninitialized.
+        """
         index_E, ledger = self.slices.local(read.slice_E), self.desk.ledger
         if all(ledger.ready_S[index] for index in index_E):
             changed_E = [ledger.changed_S[index] for index in index_E]

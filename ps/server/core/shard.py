@@ -1,6 +1,7 @@
-"""One server's decisions: orders commits, answers pulls, fences the dead. No I/O, no arrays of values.
+"""The shard state machine, which orders commits, answers pulls and fences lost workers.
 
-Events in (messages, finished applies), actions out; the runtime performs them in order. Same events, same actions.
+It takes events (messages and completed commits) and returns actions that the runtime performs in order. It is
+deterministic, does no I/O and holds no parameter arrays.
 """
 
 from __future__ import annotations
@@ -52,11 +53,14 @@ from ps.server.core.worker_state import OpenTick
 from ps.types import CONTROLLER, Clock, PeerId
 
 GATHERED, APPLIED, LATE = int(Code.GATHERED), int(Code.APPLIED), int(Code.LATE)
-WEIGHT_MIN, WEIGHT_MAX = 2.0**-150, (2 - 2.0**-24) * 2.0**127  # what rounds to 0 in float32, or to infinity
+WEIGHT_MIN, WEIGHT_MAX = 2.0**-150, (2 - 2.0**-24) * 2.0**127  # the bounds at which float32 rounds to 0 and to infinity
 
 
 class Shard:
-    """S: slices of this shard by local index; E: slices of one event; W: workers by rank."""
+    """The protocol state machine of one server.
+
+    S: slices of this shard by local index. E: slices of one event. W: workers by rank.
+    """
 
     def __init__(
         self,
@@ -69,276 +73,292 @@ class Shard:
         ledger: Ledger | None = None,
         parts: int = 1,
     ) -> None:
-        """ledger: of a follower that leads from now on; see `take_over`. parts: see `Desk`."""
+        """Create a shard.
+
+        After a failover, pass the promoted follower's `ledger` and call `take_over`. `stages` is the number of pipeline
+        stages.
+        """
         self.shard = shard
         self.desk = Desk(shard, Ledger(workers) if ledger is None else ledger, model, optimizer, schedule, parts)
         self.ledger: Ledger = self.desk.ledger
         self.engine = self.desk.engine
-        self.rounds = self.engine if isinstance(self.engine, Rounds) else None  # else commits are made on arrival
+        self.rounds = self.engine if isinstance(self.engine, Rounds) else None  # None for asynchronous models
         self.members = self.desk.members
         self.gate = Gate(self.ledger, self.engine, model, self.members, keep_versions)
         self.slices = Slices(self.desk)
         self.membership = Membership(self.desk)
         self.pulls = Pulls(self.desk, self.slices, self.gate)
         self.cuts = Cuts(self.desk)
-        self._early: list[Join] = []  # answered once the slices of a checkpoint are here
-        self._of_worker: dict[type[Any], Callable[[Any], None]] = {
+        self._deferred_joins: list[Join] = []  # answered once all checkpointed slices are placed
+        self._worker_handlers: dict[type[Any], Callable[[Any], None]] = {
             Push: self._push,
             Pull: self.pulls.park,
             Tick: self._tick,
-            Ask: self._ask,
+            Ask: self._resend_results,
             Join: self._join,
             Leave: self._leave,
         }
-        self._of_controller: dict[type[Any], Callable[[Any], None]] = {
+        self._controller_handlers: dict[type[Any], Callable[[Any], None]] = {
             Lost: self._lost,
             Place: self._place,
             Cut: self.cuts.begin,
             CommittedByAll: self._committed_by_all,
-            Rate: self._rate,
-            Rest: self._rest,
+            Rate: self._set_lr,
+            Rest: self._set_blocked,
         }
 
     @property
     def optimizer(self) -> Optimizer:
-        """The run's, or the one that its script asked for."""
+        """The optimizer in use: the configured one, unless the training script supplied its own."""
         return self.desk.optimizer
 
     @property
     def keyspace(self) -> Keyspace:
-        """All parameters of the job, as far as this shard knows."""
+        """All parameters of the job that have been announced to this shard."""
         return self.slices.keyspace
 
-    def resume(self, stand: Stand) -> None:
-        """Before the first event: workers, and the slices that are about to come, go on from a checkpoint."""
-        self.slices.stand = stand
-        for member, clock in zip(self.members, stand.clock_W, strict=False):
+    def resume(self, state: Stand) -> None:
+        """Restore worker clocks and learning rates from a checkpoint. Must be called before the first event.
+
+        Slices are restored later, as the controller places them.
+        """
+        self.slices.stand = state
+        for member, clock in zip(self.members, state.clock_W, strict=False):
             member.clock = clock
-        for rate in stand.rates:
+        for rate in state.rates:
             self.desk.record(rate)
 
-    def take_over(self, stays: Collection[Stays]) -> None:
-        """Before the first event of a new primary: what its ledger says of the workers, and what nobody sends again.
+    def take_over(self, pending: Collection[Stays]) -> None:
+        """Rebuild worker states from the ledger after a failover, and requeue the pushes that will not be resent.
 
-        A worker may be ahead of what it has finished here: its next tick says so.
+        Must be called before the first event. A worker may be ahead of the ledger; its next tick corrects that.
         """
-        ledger, engine = self.ledger, self.engine
-        self.membership.make_room(max((one.worker for one in stays), default=0))  # some were lost before they joined
-        clocks = {one.worker: one.clock for one in stays}
+        ledger, committer = self.ledger, self.engine
+        self.membership.make_room(
+            max((pushes.worker for pushes in pending), default=0)
+        )  # includes workers lost before joining
+        clocks = {pushes.worker: pushes.clock for pushes in pending}
         for worker, member in enumerate(self.members):
             if not self.membership.by_version:
-                member.clock = min(engine.clock_S(worker), default=0)
+                member.clock = min(committer.clock_S(worker), default=0)
             member.clock = max(member.clock, clocks.get(worker, 0))
-            known = bool(ledger.incarnation_W[worker])
-            member.fenced = known and not ledger.live_W[worker] and not ledger.done_W[worker]
+            has_joined = bool(ledger.incarnation_W[worker])
+            member.fenced = has_joined and not ledger.live_W[worker] and not ledger.done_W[worker]
             member.joined = ledger.joined_W[worker]
-        for one in stays:
-            engine.put_back(one)
+        for pushes in pending:
+            committer.put_back(pushes)
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
     def handle(self, message: Any, now: float, more: bool = False) -> list[Action]:
-        """One message of a worker or of the controller. A PeerError becomes a Rejected to its sender.
+        """Process a message from a worker or the controller and return the resulting actions.
 
-        more: others came with it; what can be answered or started is left to `go_on` after the last of them.
+        An invalid worker message is answered with `Rejected`. Set `more` for messages that arrived together: pull
+        replies and new commits are then deferred until `end_batch`.
         """
-        desk = self.desk
-        desk.now = now
-        if (act := self._of_worker.get(type(message))) is not None:
-            desk.cause = message.worker
+        context = self.desk
+        context.now = now
+        if (handler := self._worker_handlers.get(type(message))) is not None:
+            context.cause = message.worker
             try:
                 if self.membership.is_welcome(message):
-                    act(message)
+                    handler(message)
             except PeerError as error:
-                desk.send(message.worker, Rejected(message.incarnation, str(error), fenced=False))
-        elif (act := self._of_controller.get(type(message))) is not None:
-            act(message)
+                context.send(message.worker, Rejected(message.incarnation, str(error), fenced=False))
+        elif (handler := self._controller_handlers.get(type(message))) is not None:
+            handler(message)
         else:
             raise PeerError(f"shard {self.shard}: expected a message for servers, got {type(message).__name__}")
-        return self._end(more)
+        return self._finish_event(more)
 
     def go_on(self, now: float) -> list[Action]:
-        """What the messages that came together have made possible."""
+        """Answer the pulls and start the commits that were deferred while handling a batch of messages."""
         self.desk.now = now
-        return self._end()
+        return self._finish_event()
 
     def on_applied(self, commits: list[Commit], now: float) -> list[Action]:
-        """The commits are in the values."""
-        desk, engine = self.desk, self.engine
-        settled: Settled = {}
-        desk.now = now
-        before = self._committed if self.gate.keep_versions else 0
+        """Log commits that the runtime has applied, send their push results and return the follow-up actions."""
+        context, committer = self.desk, self.engine
+        results: Settled = {}
+        context.now = now
+        before = self._committed_clock if self.gate.keep_versions else 0
         for commit in commits:
             index, version = commit.slice, commit.version
-            desk.record(commit)
+            context.record(commit)
             for push in commit.contributions:
-                told = index, push.seq, APPLIED, version
-                if entries := settled.get(push.worker):
-                    entries.append(told)
+                result = index, push.seq, APPLIED, version
+                if entries := results.get(push.worker):
+                    entries.append(result)
                 else:
-                    settled[push.worker] = [told]
+                    results[push.worker] = [result]
             late = [(worker, index, seq) for worker, seq in commit.late]
-            for refused in engine.applied(commit):
-                desk.record(refused)
+            for refused in committer.applied(commit):
+                context.record(refused)
                 late.append((refused.worker, index, refused.seq))
             for worker, _, seq in late:
-                settled.setdefault(worker, []).append((index, seq, LATE, version))
+                results.setdefault(worker, []).append((index, seq, LATE, version))
             if late:
-                desk.actions.append(Drop(late))
-        desk.send_verdicts(settled)
-        if self.gate.keep_versions and self._committed > before:
-            desk.actions.append(Send(CONTROLLER, Committed(self.shard, self._committed)))
+                context.actions.append(Drop(late))
+        context.send_verdicts(results)
+        if self.gate.keep_versions and self._committed_clock > before:
+            context.actions.append(Send(CONTROLLER, Committed(self.shard, self._committed_clock)))
         if self.rounds is None:
-            for worker, entries in sorted(settled.items()):
-                self._have_verdicts(worker, [entry[0] for entry in entries])
-        if self.rounds is not None or not desk.model.BY_CLOCKS:
-            self._news([commit.slice for commit in commits])
-        return self._end()
+            for worker, entries in sorted(results.items()):
+                self._on_push_results(worker, [entry[0] for entry in entries])
+        if self.rounds is not None or not context.model.BY_CLOCKS:
+            self._mark_dirty([commit.slice for commit in commits])
+        return self._finish_event()
 
-    def on_bad_payload(self, push: Push, why: str, now: float, more: bool = False) -> list[Action]:
-        """The runtime found bytes or numbers that no honest worker sends: refused whole, the worker is fenced."""
+    def on_bad_payload(self, push: Push, reason: str, now: float, more: bool = False) -> list[Action]:
+        """Reject a push whose payload is malformed or non-finite, and fence its worker."""
         self.desk.now = now
         if self.membership.is_welcome(push):
             self.members[push.worker].fenced = True
-            self.desk.send(push.worker, Rejected(push.incarnation, f"worker {push.worker}: {why}; it is fenced", True))
-        return self._end(more)
+            self.desk.send(
+                push.worker,
+                Rejected(push.incarnation, f"Worker {push.worker} was fenced for an invalid push: {reason}", True),
+            )
+        return self._finish_event(more)
 
     @property
-    def _committed(self) -> int:
-        """The clock below which no kept version is needed here."""
+    def _committed_clock(self) -> int:
+        """The clock below which this shard no longer needs retained versions."""
         assert self.rounds is not None
         return self.rounds.committed
 
-    # ---- who may speak ----------------------------------------------------------------------------------------------
+    # ---- initialization, reads and membership ----
 
     def on_init(self, worker: int, slice_E: list[int], now: float, more: bool = False) -> list[Action]:
-        """Initial values came; the first that came stay."""
+        """Accept initial values for slices. Slices that are already initialized keep their values."""
         self.desk.now = now
         try:
             index_E = self.slices.local(slice_E)
         except PeerError as error:
             self.desk.send(worker, Rejected(0, str(error), fenced=False))
-            return self._end(more)
-        places = [place for place, index in enumerate(index_E) if not self.ledger.ready_S[index]]
-        if places:
-            new = [index_E[place] for place in places]
-            self.desk.actions.append(Store(places, new))
+            return self._finish_event(more)
+        positions = [position for position, index in enumerate(index_E) if not self.ledger.ready_S[index]]
+        if positions:
+            new = [index_E[position] for position in positions]
+            self.desk.actions.append(Store(positions, new))
             self.desk.record(Initialised(new))
         self.desk.send(worker, InitDone(slice_E))
-        self._news(index_E)
-        return self._end(more)
+        self._mark_dirty(index_E)
+        return self._finish_event(more)
 
     def read(self, to: PeerId, read: Read, now: float, more: bool = False) -> list[Action]:
-        """A reader's request: the current values, at once; nothing while some are not initialised (it asks again)."""
+        """Answer a read-only client without gating. It gets no reply, and retries, while any slice is uninitialized."""
         self.desk.now = now
         self.pulls.read(to, read)
-        return self._end(more)
+        return self._finish_event(more)
 
     def _join(self, join: Join) -> None:
         if self.slices.are_to_come:
-            self._early.append(join)
+            self._deferred_joins.append(join)
             return
         self.membership.join(join)
-        self._news()
+        self._mark_dirty()
 
     def _leave(self, leave: Leave) -> None:
         self.membership.leave(leave)
-        self._news()
+        self._mark_dirty()
 
-    # ---- what the controller says -----------------------------------------------------------------------------------
+    # ---- controller messages ----
 
     def _lost(self, lost: Lost) -> None:
         self.desk.cause = lost.worker
         self.membership.lost(lost)
-        self._news()
+        self._mark_dirty()
 
     def _place(self, place: Place) -> None:
         self.slices.place(place)
-        if self._early and not self.slices.are_to_come:
-            early, self._early = self._early, []
-            for join in early:
+        if self._deferred_joins and not self.slices.are_to_come:
+            joins, self._deferred_joins = self._deferred_joins, []
+            for join in joins:
                 self._join(join)
 
-    def _committed_by_all(self, told: CommittedByAll) -> None:
+    def _committed_by_all(self, message: CommittedByAll) -> None:
         if self.rounds is not None:
-            oldest = self.gate.oldest_kept = max(self.gate.oldest_kept, told.clock)
+            oldest = self.gate.oldest_kept = max(self.gate.oldest_kept, message.clock)
             self.desk.actions.append(Forget(self.rounds.version_E(self.slices.all_S, oldest)))
 
-    def _rate(self, rate: Rate) -> None:
+    def _set_lr(self, rate: Rate) -> None:
         self.desk.record(LrChanged(rate.lr, rate.at_clock))
         self.desk.actions.append(Send(CONTROLLER, Confirmed(self.shard, rate.order)))
 
-    def _rest(self, rest: Rest) -> None:
+    def _set_blocked(self, rest: Rest) -> None:
         self.membership.make_room(rest.worker)
         self.engine.rest(rest.worker, rest.resting)
         self.desk.actions.append(Send(CONTROLLER, Confirmed(self.shard, rest.order)))
-        self._news()
+        self._mark_dirty()
 
     # ---- pushes and ticks -------------------------------------------------------------------------------------------
 
     def _push(self, push: Push) -> None:
-        worker, ledger, engine, desk = push.worker, self.ledger, self.engine, self.desk
+        worker, ledger, committer, context = push.worker, self.ledger, self.engine, self.desk
         if not ledger.live_W[worker]:
-            self._answer_left(push)
+            self._repeat_leave_ack(push)
             return
         index_E = self.slices.local(push.slice_E)
         if push.codec_K or not WEIGHT_MIN < push.weight < WEIGHT_MAX:
             self._check_weight(push)
         if ledger.unready and False in [ledger.ready_S[index] for index in index_E]:
-            raise PeerError(f"worker {worker}: pushed a slice that has no initial values yet; pull it first")
+            raise PeerError(f"Worker {worker} pushed to an uninitialized slice. Pull it first.")
         if self.rounds is None and any(map(int.__gt__, push.base_E, [ledger.version_S[index] for index in index_E])):
-            raise PeerError(f"worker {worker}: pushed a gradient of values that do not exist yet; pull first")
-        admitted_S, weight, clock = engine.admitted_WS[worker], push.weight, push.clock
-        kept = Keep(worker, [], [], [])
+            raise PeerError(f"Worker {worker} pushed a gradient for a version that does not exist yet. Pull first.")
+        admitted_S, weight, clock = committer.admitted_WS[worker], push.weight, push.clock
+        retain = Keep(worker, [], [], [])
         gaps: list[tuple[int, int]] = []
-        settled: list[tuple[int, int, int, int]] = []
-        for place, (index, seq, base) in enumerate(zip(index_E, push.seq_E, push.base_E, strict=True)):
+        results: list[tuple[int, int, int, int]] = []
+        for position, (index, seq, base) in enumerate(zip(index_E, push.seq_E, push.base_E, strict=True)):
             last = admitted_S[index]
             if seq == last + 1:
-                code = engine.take(worker, index, seq, base, weight, clock)
+                code = committer.take(worker, index, seq, base, weight, clock)
                 if code == LATE:
-                    desk.record(Refused(worker, index, seq, ledger.version_S[index]))
+                    context.record(Refused(worker, index, seq, ledger.version_S[index]))
                 else:
-                    kept.place_E.append(place)
-                    kept.slice_E.append(index)
-                    kept.seq_E.append(seq)
+                    retain.place_E.append(position)
+                    retain.slice_E.append(index)
+                    retain.seq_E.append(seq)
                 if code is not None:
-                    settled.append((index, seq, int(code), ledger.version_S[index]))
+                    results.append((index, seq, int(code), ledger.version_S[index]))
             elif seq > last:
                 gaps.append((index, last))
             else:
-                settled += self._stored(worker, index, seq)
-        if kept.place_E:
-            desk.actions.append(kept)
-        if settled:
-            desk.send_verdicts({worker: settled})
+                results += self._stored_result(worker, index, seq)
+        if retain.place_E:
+            context.actions.append(retain)
+        if results:
+            context.send_verdicts({worker: results})
         if gaps:
             self._send_gaps(worker, gaps)
-        if self.rounds is not None:  # else verdicts of new pushes come with their commits
-            self._have_verdicts(worker, index_E)
+        if self.rounds is not None:  # asynchronous pushes get their results when they are committed
+            self._on_push_results(worker, index_E)
 
     def _check_weight(self, push: Push) -> None:
-        """Notes weigh nothing, and nothing else does."""
+        """Raise PeerError unless overrides have weight 0 and gradients have a positive, finite float32 weight."""
         kinds = {codec in NOTES for codec in push.codec_K} or {False}
         if kinds != {push.weight == 0} or (push.weight and not WEIGHT_MIN < push.weight < WEIGHT_MAX):
             raise PeerError(f"worker {push.worker}: push weight: expected > 0 and finite in float32, got {push.weight}")
 
-    def _answer_left(self, message: Push | Tick) -> None:
-        """A copy that came after its Leave: what was unfinished then is dropped for good. Or the answer to that one has
-        died with the server that led before."""
+    def _repeat_leave_ack(self, message: Push | Tick) -> None:
+        """Acknowledge a worker's departure again when another of its messages arrives.
+
+        The message is either a late duplicate, whose unfinished work stays dropped, or a retry because the first
+        acknowledgment was lost with the previous primary.
+        """
         if self.ledger.done_W[message.worker]:
             self.desk.send(message.worker, LeaveDone(message.incarnation))
 
-    def _ask(self, ask: Ask) -> None:
-        worker, gaps, settled = ask.worker, list[tuple[int, int]](), list[tuple[int, int, int, int]]()
+    def _resend_results(self, ask: Ask) -> None:
+        worker, gaps, results = ask.worker, list[tuple[int, int]](), list[tuple[int, int, int, int]]()
         for index, seq in zip(self.slices.local(ask.slice_E), ask.seq_E, strict=True):
             last = self.engine.admitted_WS[worker][index]
             if seq > last:
                 gaps.append((index, last))
             else:
-                settled += self._stored(worker, index, seq)
-        if settled:
-            self.desk.send_verdicts({worker: settled})
+                results += self._stored_result(worker, index, seq)
+        if results:
+            self.desk.send_verdicts({worker: results})
         if gaps:
             self._send_gaps(worker, gaps)
 
@@ -346,84 +366,84 @@ class Shard:
         ids, last_E = [self.ledger.ids_S[index] for index, _ in gaps], [last for _, last in gaps]
         self.desk.send(worker, Gap(self.ledger.incarnation_W[worker], ids, last_E))
 
-    def _stored(self, worker: int, index: int, seq: int) -> list[tuple[int, int, int, int]]:
-        """The verdict of a push that came again; none while it waits for its apply."""
+    def _stored_result(self, worker: int, index: int, seq: int) -> list[tuple[int, int, int, int]]:
+        """Return the result of a duplicate push, or an empty list while the push is waiting to be applied."""
         last = self.ledger.last_WS[worker][index]
         if seq <= last - VERDICTS_KEPT:
-            return []  # a very late copy: its sender has had the verdict long ago
+            return []  # a very late duplicate; the worker received its result long ago
         if seq <= last:
             code, version = self.ledger.verdict(worker, index, seq)
             return [(index, seq, int(code), version)]
         return [] if self.rounds is None else [(index, seq, GATHERED, self.ledger.version_S[index])]
 
     def _tick(self, tick: Tick) -> None:
-        """Ticked goes out when the clock is closed on every slice; for a copy of a closed one at once."""
+        """Handle a tick. It is acknowledged once its clock is closed on every slice, or now if it is a duplicate."""
         worker, member = tick.worker, self.members[tick.worker]
         if not self.ledger.live_W[worker] and self.ledger.done_W[worker]:
-            self._answer_left(tick)
+            self._repeat_leave_ack(tick)
         elif tick.clock >= member.clock:
             index_E, seq_E, base_E = self.slices.local(tick.slice_E), tick.seq_E, tick.base_E
             if index_E != self.slices.all_S:
-                index_E, seq_E, base_E = self._of_all(index_E, seq_E, base_E)
-            waits, base_of = dict(zip(index_E, seq_E, strict=True)), dict(zip(index_E, base_E, strict=True))
-            member.ticks.append(OpenTick(tick.clock, waits, base_of))
+                index_E, seq_E, base_E = self._expand_tick(index_E, seq_E, base_E)
+            pending, base_of = dict(zip(index_E, seq_E, strict=True)), dict(zip(index_E, base_E, strict=True))
+            member.ticks.append(OpenTick(tick.clock, pending, base_of))
             member.clock = tick.clock + 1
             self._close_ticks(worker, index_E)
             self.pulls.stir(worker)
-        elif not member.ticks:  # else the answer to the open one covers it
+        elif not member.ticks:  # otherwise the acknowledgment of the open tick covers this one
             self.desk.send(worker, Ticked(tick.incarnation, tick.clock, tick.clock == member.late_clock))
 
-    def _of_all(
+    def _expand_tick(
         self, index_E: list[int], seq_E: list[int], base_E: list[int]
     ) -> tuple[list[int], list[int], list[int]]:
-        """What a tick says of some slices, of all: nothing was pushed on the others."""
+        """Extend a tick's per-slice fields to all slices, treating the omitted ones as not pushed."""
         seq_S = [0] * len(self.slices.all_S)
         base_S = seq_S.copy() if self.rounds is None else self.rounds.open_S.copy()
         for index, seq, base in zip(index_E, seq_E, base_E, strict=True):
             seq_S[index], base_S[index] = seq, base
         return self.slices.all_S, seq_S, base_S
 
-    def _have_verdicts(self, worker: int, slices: list[int]) -> None:
-        """Pushes of this worker have got theirs on these slices: it may be through with a clock there, and read."""
+    def _on_push_results(self, worker: int, slices: list[int]) -> None:
+        """Recheck a worker's open ticks and parked pulls after its pushes on these slices received results."""
         self._close_ticks(worker, slices)
         self.pulls.stir(worker, slices)
 
     def _close_ticks(self, worker: int, slices: list[int]) -> None:
-        """Closes the worker's clocks on those of these slices where all pushes of them have a verdict."""
-        member, desk, ledger = self.members[worker], self.desk, self.ledger
+        """Close the worker's open clocks on each of these slices where all the clock's pushes have a result."""
+        member, context, ledger = self.members[worker], self.desk, self.ledger
         if not member.ticks:
             return
         prefix_S = self.engine.prefix_S(worker)
         for tick in member.ticks:
-            waits = tick.waits
-            if closed := {index for index in slices if index in waits and prefix_S[index] >= waits[index]}:
+            pending = tick.waits
+            if closed := {index for index in slices if index in pending and prefix_S[index] >= pending[index]}:
                 index_E = sorted(closed)
                 for index in index_E:
-                    del waits[index]
+                    del pending[index]
                 base_E = [tick.base_of[index] for index in index_E]
                 record, late = self.engine.finish(worker, index_E, tick.clock + 1, base_E)
                 tick.late |= late
                 if record is not None:
-                    desk.record(record)
+                    context.record(record)
                 self.cuts.stir(index_E)
-                if self.rounds is None and (ledger.has_moved or not desk.model.BY_CLOCKS):
-                    ledger.has_moved = False  # in rounds only a commit opens others
+                if self.rounds is None and (ledger.has_moved or not context.model.BY_CLOCKS):
+                    ledger.has_moved = False  # in synchronous models, only a commit unblocks other workers
                     self.pulls.stir_all(index_E)
         for tick in [tick for tick in member.ticks if not tick.waits]:
             member.ticks.remove(tick)
             if tick.late:
                 member.late_clock = max(member.late_clock, tick.clock)
-            desk.send(worker, Ticked(ledger.incarnation_W[worker], Clock(tick.clock), tick.late))
+            context.send(worker, Ticked(ledger.incarnation_W[worker], Clock(tick.clock), tick.late))
 
-    def _news(self, slices: list[int] | None = None) -> None:
-        """Something that any worker may have waited for, or a cut, has changed on these slices; None: on all."""
+    def _mark_dirty(self, slices: list[int] | None = None) -> None:
+        """Schedule a recheck of all parked pulls and the pending checkpoint on these slices (None means all)."""
         self.pulls.stir_all(slices)
         self.cuts.stir(slices)
 
-    def _end(self, more: bool = False) -> list[Action]:
-        """Answers pulls that have become open, then starts what can start.
+    def _finish_event(self, more: bool = False) -> list[Action]:
+        """Answer the unblocked pulls, start the ready commits and return the event's actions.
 
-        In this order: a commit may be done as soon as it starts, and the versions that are answered must be there.
+        The order matters: a commit may complete immediately and overwrite a version that a reply needs.
         """
         if self.cuts.cut is not None:
             self.cuts.look()

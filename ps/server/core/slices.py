@@ -1,4 +1,4 @@
-"""Which slices live here: the keyspace of the job, and this shard's part of it."""
+"""Slice placement as one shard sees it: the job's keyspace and the slices that this shard owns."""
 
 from __future__ import annotations
 
@@ -17,25 +17,25 @@ from ps.types import CONTROLLER
 
 
 class Slices:
-    """Ids are the cluster's, local indices this shard's own."""
+    """The slices that a shard owns, with the mapping from cluster-wide slice ids to local indices."""
 
-    def __init__(self, desk: Desk) -> None:
-        self.desk = desk
+    def __init__(self, context: Desk) -> None:
+        self.desk = context
         self.keyspace = Keyspace()
         self.epoch = 0
-        self.adopted = ""  # the script's optimizer
+        self.adopted = ""  # spec of the training script's optimizer, if it supplied one
         self.nbytes_S: list[int] = []
         self.all_S: list[int] = []  # local indices
-        self.stand: Stand | None = None  # of the checkpoint that the run goes on from
+        self.stand: Stand | None = None  # set when the run resumes from a checkpoint
         self._local_of: dict[int, int] = {}  # slice id -> local index
 
     @property
     def are_to_come(self) -> bool:
-        """The controller has not placed all that a checkpoint has."""
+        """Whether the controller has yet to place some slices of the checkpoint being restored."""
         return self.stand is not None and self.epoch < self.stand.epoch
 
     def place(self, place: Place) -> None:
-        """A batch of parameters, or the part of it that lives here."""
+        """Add newly registered parameters to the keyspace, create this shard's slices and acknowledge the placement."""
         if place.epoch > self.epoch:
             try:
                 ids = self.keyspace.extend([spec.parameter() for spec in place.specs])
@@ -53,42 +53,43 @@ class Slices:
 
     def _add_slices(self, ids: list[int]) -> None:
         first, count = len(self.nbytes_S), len(ids)
-        is_new = len(self.desk.ledger.ids_S) == first  # else the ledger comes from a primary that had them
+        is_new = len(self.desk.ledger.ids_S) == first  # after a failover, the inherited ledger already has them
         if is_new:
-            self._enter(ids)
+            self._add_to_ledger(ids)
         new = list(range(first, first + count))
         self.nbytes_S += [self.keyspace.slices[slice_id].nbytes for slice_id in ids]
         self.all_S = self.all_S + new
         self._local_of.update(zip(self.desk.ledger.ids_S[first : first + count], new, strict=True))
-        engine = self.desk.engine
-        if is_new and isinstance(engine, Rounds) and engine.by_clock:  # nothing was pushed on them: closed there
+        committer = self.desk.engine
+        # earlier clocks have no pushes here, so close them
+        if is_new and isinstance(committer, Rounds) and committer.by_clock:
             for worker, member in enumerate(self.desk.members):
                 if member.clock:
-                    engine.finish(worker, new, member.clock, [0] * count)
+                    committer.finish(worker, new, member.clock, [0] * count)
 
-    def _enter(self, ids: list[int]) -> None:
-        """Into the ledger: as new ones, or where a checkpoint has left them."""
-        first, stand, engine = len(self.nbytes_S), self.stand, self.desk.engine
-        if stand is None or not ids or ids[0] not in stand.row_of:
-            version_E, clock_WE = engine.start_of_new(ids, [member.clock for member in self.desk.members])
+    def _add_to_ledger(self, ids: list[int]) -> None:
+        """Add slices to the ledger, either as new or with their checkpointed versions and clocks."""
+        first, state, committer = len(self.nbytes_S), self.stand, self.desk.engine
+        if state is None or not ids or ids[0] not in state.row_of:
+            version_E, clock_WE = committer.start_of_new(ids, [member.clock for member in self.desk.members])
             self.desk.record(Added(ids, version_E, tuple(clock_WE)))
-            engine.add_slices(len(ids))
+            committer.add_slices(len(ids))
             return
-        version_E, number_E = map(list, zip(*[stand.row_of[i] for i in ids], strict=True))
-        clock_WE = [list(row) for row in zip(*[stand.clocks_of[i] for i in ids], strict=True)]
+        version_E, number_E = map(list, zip(*[state.row_of[i] for i in ids], strict=True))
+        clock_WE = [list(row) for row in zip(*[state.clocks_of[i] for i in ids], strict=True)]
         self.desk.record(Added(ids, version_E, tuple(clock_WE)))
-        engine.add_slices(len(ids))
-        index_of = {slice_id: first + place for place, slice_id in enumerate(ids)}
-        ahead = tuple((worker, index_of[i], clock) for i, worker, clock in stand.ahead_of(set(ids)))
+        committer.add_slices(len(ids))
+        index_of = {slice_id: first + position for position, slice_id in enumerate(ids)}
+        ahead = tuple((worker, index_of[i], clock) for i, worker, clock in state.ahead_of(set(ids)))
         self.desk.record(Resumed(list(range(first, first + len(ids))), number_E, ahead))
 
     def local(self, slice_E: list[int]) -> list[int]:
-        """Local indices. Raises: PeerError for a slice that does not live here."""
+        """Map slice ids to local indices. Raises PeerError for a slice that this shard does not own."""
         local_of = self._local_of
         try:
             return [local_of[slice_id] for slice_id in slice_E]
         except KeyError as error:
-            wrong, known = error.args[0], len(self.keyspace.slices)
-        if wrong >= known:
-            raise PeerError(f"slice {wrong}: expected one below {known}; fetch the placement map")
-        raise PeerError(f"slice {wrong}: it does not live on shard {self.desk.shard}; fetch placement map {self.epoch}")
+            missing_id, slice_count = error.args[0], len(self.keyspace.slices)
+        if missing_id >= slice_count:
+            raise PeerError(f"Unknown slice {missing_id}: ids must be below {slice_count}. Fetch the placement map.")
+        raise PeerError(f"Slice {missing_id} is not on shard {self.desk.shard}. Fetch placement map {self.epoch}.")

@@ -1,4 +1,4 @@
-"""What a shard knows of each worker beside the ledger: open ticks, parked pulls, signs of life; lost with the shard."""
+"""Per-worker state that a shard does not replicate: open ticks, parked pulls and the time of last contact."""
 
 from __future__ import annotations
 
@@ -9,34 +9,34 @@ from ps.messages import Pull
 
 @dataclass(slots=True)
 class OpenTick:
-    """A tick that waits for verdicts on some slices."""
+    """A tick that is still waiting for push results on some slices."""
 
     clock: int
-    waits: dict[int, int]  # slice on which it is not closed -> last push number there
+    waits: dict[int, int]  # open slice -> sequence number of the clock's last push
     base_of: dict[int, int]  # slice -> version that the worker has computed on
     late: bool = False
 
 
 @dataclass(slots=True)
 class Parked:
-    """What of a pull the gate holds."""
+    """The unanswered part of a pull that is blocked by the gate."""
 
     pull: Pull
-    waits: dict[int, int]  # slice -> own push that must be in
-    mark_of: dict[int, int]  # slice -> mark of the view that the worker holds, where it has one
+    waits: dict[int, int]  # slice -> sequence number of the worker's own push that must be processed first
+    mark_of: dict[int, int]  # slice -> version of the worker's view, if it has one
     since: float
-    news: frozenset[int] | None = None  # slices that may have become readable since it was looked at; None: all
+    news: frozenset[int] | None = None  # slices that may have become readable since the last check; None means all
 
 
 @dataclass(slots=True)
 class Member:
-    """One worker."""
+    """A shard's unreplicated state for one worker."""
 
-    heard: float = -1.0  # when; -1: never
-    clock: int = 0  # ticks known: the worker is at this clock
+    heard: float = -1.0  # time of the last message, or -1 if none has arrived
+    clock: int = 0  # the worker's clock according to the ticks received
     ticks: list[OpenTick] = field(default_factory=list)
-    late_clock: int = -1  # last clock that came too late on some slice
+    late_clock: int = -1  # last clock that missed its round on some slice
     pulls: dict[int, Parked] = field(default_factory=dict)  # by id
-    oldest: int = 0  # least pull id it still waits for
-    joined: bool = False  # this incarnation came as a new member
+    oldest: int = 0  # lowest pull id that the worker still waits for
+    joined: bool = False  # whether this incarnation joined as a new member
     fenced: bool = False

@@ -1,12 +1,16 @@
-"""The bytes of a recording: a header line, then entries, each with its length and checksums.
+"""The file format of a recording: a header line followed by length-prefixed, checksummed entries.
 
-    {"recording": 1, "shard": 0, "config": {...}, ...} crc32 in hex, newline
-    entry, entry, ..., the last of a complete recording an End
+    {"recording": 1, "shard": 0, "config": {...}, ...} CRC-32 in hex, newline
+    entry, entry, ... (a complete recording ends with `RecordingEnd`)
 
-An entry is PREFIX (bytes of its header, bytes of its buffers, crc32 of both, crc32 of the prefix itself), a MessagePack
-header (kind, seconds since the first entry, fields, [(codec, bytes, bytes of the shared buffer or -1), ...]) and the
-raw buffers of its frames. Fields are packed and checked as those of messages are (`ps.wire_fields`); nothing is
-unpickled.
+An entry consists of:
+
+- A prefix: header length, total buffer length, CRC-32 of header and buffers, CRC-32 of the prefix itself.
+- A MessagePack header: kind, seconds since the first entry, fields, and for each frame its (codec, length, shared
+  buffer length or -1).
+- The raw frame buffers.
+
+Fields are packed and validated like message fields (`ps.wire_fields`). Pickle is never used.
 """
 
 from __future__ import annotations
@@ -49,19 +53,19 @@ PREFIX = struct.Struct("<IQI")
 CRC = struct.Struct("<I")
 PREFIX_BYTES = PREFIX.size + CRC.size
 HEADER_LINE_MAX = 16 << 20  # bytes
-ALIGNED = 16  # bytes, as NumPy's own arrays are
+ALIGNED = 16  # bytes; matches NumPy's own allocations
 
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """Parameters of the job that are new to the server; the next Added says which of their slices live there."""
+    """An entry listing newly registered parameters. The next `SlicesAdded` record names this server's slices."""
 
     specs: RecordedSpecs
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """Nothing follows. checksum: crc32 of the values and state that the server ended with."""
+    """The last entry of a complete recording, with the CRC-32 of the server's final values and optimizer state."""
 
     checksum: Number
 
@@ -75,74 +79,70 @@ KIND_OF = {kind: number for number, kind in enumerate(KINDS)}
 
 @dataclass(frozen=True)
 class Header:
-    """What a recording says of itself. job: of the run, in hex, the same in the files of all its servers."""
+    """A recording's metadata. `job` is the job id in hex, which is the same in the files of all servers of a run."""
 
     shard: int
     job: str
     config: RunConfig
 
     def line(self) -> bytes:
-        """The first line of the file."""
+        """Encode the header as the first line of the file."""
         config = json.loads(self.config.model_dump_json())
         text = json.dumps({"recording": VERSION, "shard": self.shard, "job": self.job, "config": config})
         return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
 
     @classmethod
     def read(cls, path: Path, line: bytes) -> Header:
-        """Raises: ConfigError naming the file: it is no recording, damaged, or of another version."""
+        """Parse a recording's first line. Raises ConfigError if it is foreign, corrupt or of another format version."""
         text, _, crc = line.removesuffix(b"\n").rpartition(b" ")
         if not line.startswith(b'{"recording": '):
-            raise ConfigError(f"{path}: expected a recording of psctl run --record, got another file")
+            raise ConfigError(f"{path}: This file is not a recording. Create one with `psctl run --record`.")
         if not line.endswith(b"\n") or crc != b"%08x" % zlib.crc32(text):
-            raise ConfigError(f"{path}: expected a whole first line, got one that is cut off or damaged")
-        said = json.loads(text)
-        if said["recording"] != VERSION:
+            raise ConfigError(f"{path}: The recording's header line is truncated or corrupt.")
+        metadata = json.loads(text)
+        if metadata["recording"] != VERSION:
             raise ConfigError(
-                f"{path}: expected a recording of version {VERSION}, got version {said['recording']}; replay it with "
-                f"the release that made it"
+                f"{path}: The recording has format version {metadata['recording']}, but this release reads version "
+                f"{VERSION}. Replay it with the release that created it."
             )
         try:
-            config = RunConfig.check(said["config"], allow_divergent=True)
+            config = RunConfig.check(metadata["config"], allow_divergent=True)
         except ConfigError as error:
             raise ConfigError(f"{path}: {error}") from None
-        return cls(said["shard"], said["job"], config)
+        return cls(metadata["shard"], metadata["job"], config)
 
 
 def file_of(folder: Path, shard: int) -> Path:
-    """Where the server that holds this shard records."""
+    """Return the path of a shard's recording within a recording directory."""
     return folder / f"server-{shard}.record"
 
 
-def new_folder(what: str, folder: Path) -> Path:
-    """Makes it. Raises: ConfigError, beginning with `what`, when it exists or cannot be made."""
+def new_folder(option: str, folder: Path) -> Path:
+    """Create a new recording directory. Raises ConfigError, prefixed by `option`, if it exists or cannot be created."""
     try:
         folder.mkdir()
     except FileExistsError:
-        raise ConfigError(
-            f"{what}: expected a folder that does not exist yet, got {str(folder)!r}; nothing is overwritten"
-        ) from None
+        raise ConfigError(f"{option}: {str(folder)!r} already exists. Choose a new directory.") from None
     except OSError as error:
-        raise ConfigError(
-            f"{what}: expected a folder that can be made, got {str(folder)!r}: {error.strerror}"
-        ) from None
+        raise ConfigError(f"{option}: Cannot create directory {str(folder)!r}: {error.strerror}") from None
     return folder
 
 
 def packed(entry: Entry, seconds: float, frames: Sequence[Frame]) -> tuple[bytes, list[memoryview]]:
-    """The header of an entry, and its buffers as bytes, which are those of the frames and not copied."""
+    """Encode an entry as its header and zero-copy byte views of its frames."""
     buffers: list[memoryview] = []
     sizes = []
     for frame in frames:
         shared = () if frame.shared is None else (frame.shared,)
-        parts = [array.reshape(-1).view(np.uint8).data for array in (frame.data, *shared)]
-        buffers += parts
-        sizes.append((frame.codec, parts[0].nbytes, parts[1].nbytes if shared else -1))
+        views = [array.reshape(-1).view(np.uint8).data for array in (frame.data, *shared)]
+        buffers += views
+        sizes.append((frame.codec, views[0].nbytes, views[1].nbytes if shared else -1))
     header: bytes = msgpack.packb([KIND_OF[type(entry)], seconds, wire_fields.pack_fields(entry), sizes])
     return header, buffers
 
 
 def prefix_of(header: bytes, buffers: Sequence[memoryview]) -> bytes:
-    """What stands before them."""
+    """Return the length and checksum prefix of an encoded entry."""
     crc = zlib.crc32(header)
     for buffer in buffers:
         crc = zlib.crc32(buffer, crc)
@@ -151,29 +151,29 @@ def prefix_of(header: bytes, buffers: Sequence[memoryview]) -> bytes:
 
 
 def unpacked(header: bytes, body: UInt8) -> tuple[Entry, float, list[Frame]]:
-    """The entry, its seconds, its frames. Raises: FrameError for bytes that `packed` does not make."""
+    """Decode an entry into (entry, seconds, frames). Raises FrameError if the bytes are malformed."""
     try:
         kind, seconds, fields, sizes = msgpack.unpackb(header)
         cls = KINDS[kind]
         rows = [(int(codec), int(data), int(shared)) for codec, data, shared in sizes]
-    except Exception as error:  # msgpack raises many kinds, all meaning the same here
-        raise FrameError(f"expected the header of an entry, got {type(error).__name__}") from None
+    except Exception as error:  # msgpack raises many exception types for malformed input
+        raise FrameError(f"Cannot decode the entry header ({type(error).__name__}).") from None
     claimed = sum(data + max(shared, 0) for _, data, shared in rows)
     if type(seconds) is not float or not math.isfinite(seconds):
         raise FrameError(f"expected finite seconds, got {reprlib.repr(seconds)}")
-    if (least := min((data for _, data, _ in rows), default=0)) < 0:
-        raise FrameError(f"expected sizes of buffers >= 0, got {least}")
+    if (min_size := min((data for _, data, _ in rows), default=0)) < 0:
+        raise FrameError(f"expected sizes of buffers >= 0, got {min_size}")
     if claimed != body.nbytes:
         raise FrameError(f"expected {claimed} bytes of buffers, got {body.nbytes}")
-    frames, at = [], 0
+    frames, offset = [], 0
     for codec, data, shared in rows:
-        split, end = at + data, at + data + max(shared, 0)
-        frames.append(Frame(codec, _aligned(body, at, split), _aligned(body, split, end) if shared >= 0 else None))
-        at = end
+        split, end = offset + data, offset + data + max(shared, 0)
+        frames.append(Frame(codec, _aligned(body, offset, split), _aligned(body, split, end) if shared >= 0 else None))
+        offset = end
     return wire_fields.unpack_fields(cls, fields), seconds, frames
 
 
 def _aligned(body: UInt8, first: int, last: int) -> UInt8:
-    """These bytes, where an array of any dtype may begin."""
-    part = body[first:last]
-    return part.copy() if first % ALIGNED else part
+    """Return `body[first:last]`, copied if necessary so that it is aligned for any dtype."""
+    data = body[first:last]
+    return data.copy() if first % ALIGNED else data

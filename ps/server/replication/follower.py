@@ -1,4 +1,4 @@
-"""A follower: the primary's log, replayed. Same records, same bytes."""
+"""The follower replica of a shard, which replays the primary's log to reach bitwise identical state."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from ps.types import Array
 
 
 class Follower:
-    """Ledger and values fed with ordered records; decides nothing."""
+    """A passive replica of a shard's ledger and parameters, updated by log records in order."""
 
     def __init__(self, workers: int, values: Values) -> None:
         self.ledger = Ledger(workers)
         self.values = values
         self.stays: dict[int, tuple[Stays, list[Frame]]] = {}  # by worker
-        self.filled = 0  # slices below this index are here: of the others only the ledger knows
+        self.filled = 0  # slices below this index are synced; the rest exist only in the ledger
 
     def feed(
         self,
@@ -32,26 +32,30 @@ class Follower:
         frames: Sequence[Frame] = (),
         pieces: Sequence[tuple[Mapping[str, Array], str]] = (),
     ) -> None:
-        """One record and what travels beside it: what `Values.step` takes of a commit, the values of an Initialised.
+        """Apply one log record and its accompanying data.
 
-        `slices` describe the new ones of an Added. frames: what a commit took, from which its gradient is combined.
-        pieces: of the slices of a Resumed.
+        Args:
+            record: The next record of the primary's log.
+            payload: A commit's combined gradient, as passed to `ParameterStore.step`, or the slices' initial values.
+            slices: Descriptions of newly added slices.
+            frames: A commit's push frames, when the follower must combine the gradient itself.
+            states: The saved states of slices restored from a checkpoint.
         """
         match record:
             case Adopted(spec):
                 self.values.optimizer = optimizer(spec)
             case Added():
-                is_whole = self.filled == len(self.values.slices)
+                is_synced = self.filled == len(self.values.slices)
                 self.values.add(slices)
-                self.filled = len(self.values.slices) if is_whole else self.filled
+                self.filled = len(self.values.slices) if is_synced else self.filled
             case Initialised(indices):
                 for index, initial_N in zip(indices, payload, strict=True):
                     if index < self.filled:
                         self.values.store(index, initial_N)
             case Resumed(indices):
-                for index, piece in zip(indices, pieces, strict=True):
+                for index, state in zip(indices, pieces, strict=True):
                     if index < self.filled:
-                        put(self.values, index, *piece)
+                        put(self.values, index, *state)
             case Commit(index) if index >= self.filled:
                 pass
             case Commit(index) if frames or index in self.values.tables:
@@ -66,20 +70,24 @@ class Follower:
                 pass
         self.ledger.apply(record)
 
-    def entrust(self, stays: Stays, frames: list[Frame]) -> None:
-        """What is needed only if it leads one day."""
-        self.stays[stays.worker] = stays, frames
+    def entrust(self, pending: Stays, frames: list[Frame]) -> None:
+        """Keep a worker's uncommitted pushes in case this follower is promoted."""
+        self.stays[pending.worker] = pending, frames
 
     def forget(self, version_S: Sequence[int]) -> None:
-        """Kept versions below these are needed no longer."""
+        """Free the retained versions below `version_S` (one limit per slice)."""
         self.values.forget(version_S)
 
     def open_stays(self) -> list[tuple[Stays, dict[tuple[int, int, int], Frame]]]:
-        """Of what was entrusted the pushes that are not in the ledger yet; frames by (worker, slice, number)."""
-        found = []
-        for stays, frames in self.stays.values():
-            pairs = zip(stays.pushes, frames, strict=True)
-            left = [(one, f) for one, f in pairs if one[2].seq > self.ledger.last_WS[stays.worker][one[0]]]
-            of = {(stays.worker, one[0], one[2].seq): frame for one, frame in left}
-            found.append((replace(stays, pushes=[one for one, _ in left]), of))
-        return found
+        """Return the stored pushes that are still uncommitted, with frames keyed by (worker, slice, sequence
+        number).
+        """
+        result = []
+        for pending, frames in self.stays.values():
+            pairs = zip(pending.pushes, frames, strict=True)
+            uncommitted = [
+                (entry, f) for entry, f in pairs if entry[2].seq > self.ledger.last_WS[pending.worker][entry[0]]
+            ]
+            frames_by_key = {(pending.worker, entry[0], entry[2].seq): frame for entry, frame in uncommitted}
+            result.append((replace(pending, pushes=[entry for entry, _ in uncommitted]), frames_by_key))
+        return result

@@ -1,7 +1,8 @@
-"""From a leading server to its follower: all that there is, slice by slice while training goes on, and each record.
+"""The replication stream from a primary to its follower: an initial sync, interleaved with every new log record.
 
-One message each, in order. Its first buffer is a MessagePack header: what it is, and dtype and shape of the arrays in
-the others. Nothing is unpickled.
+The initial sync proceeds slice by slice while training continues. Each slice or record is one message, and messages are
+ordered. A message's first buffer is a MessagePack header with its kind and the dtypes and shapes of the arrays in the
+other buffers. Pickle is never used.
 """
 
 from __future__ import annotations
@@ -33,61 +34,68 @@ from ps.types import Array, PeerId
 
 STREAMED = (*KINDS, Resumed)
 NUMBER_OF = {kind: number for number, kind in enumerate(STREAMED)}
-PART_BYTES_MAX = 32 << 20  # of one buffer
-SILENT_S = 5.0  # a follower that has confirmed nothing for so long may lead no more
-FILL_BYTES = 16 << 20  # under way, before the next slice goes to a follower that has not got all of them
-BEHIND_BYTES = 64 << 20  # under way: then it is waited for, though it could not lead yet
+PART_BYTES_MAX = 32 << 20  # per buffer
+SILENT_S = 5.0  # a follower that acknowledges nothing for this long becomes ineligible for promotion
+FILL_BYTES = 16 << 20  # the initial sync pauses while this many bytes are unacknowledged
+BEHIND_BYTES = 64 << 20  # above this backlog, the primary waits even for a follower that is not synced yet
 
 
 class Stream:
-    """The leading end. What is said of a slice that has not gone yet travels without payload: it is in the slice.
+    """The primary's end of a replication stream.
 
-    given, had: messages sent, and confirmed. seat: of the follower; number: counts the streams of this server.
+    Records for a slice that has not been synced yet are sent without payload, because the slice's snapshot will include
+    their effect.
+
+    Attributes:
+        submitted: The number of messages sent.
+        acknowledged: The number of messages acknowledged.
+        replica_id: The follower's replica id.
+        number: The sequence number of this stream on its server.
     """
 
-    def __init__(self, outbox: Outbox, to: PeerId, seat: int, number: int, values: Values) -> None:
-        self._outbox, self.to, self.seat, self.number, self._values = outbox, to, seat, number, values
+    def __init__(self, outbox: Outbox, to: PeerId, replica_id: int, number: int, values: Values) -> None:
+        self._outbox, self.to, self.seat, self.number, self._values = outbox, to, replica_id, number, values
         self.given = self.had = 0
-        self.is_awaited = False  # nothing leaves this server any more that the follower has not got
-        self._gone = 0  # slices below this index
-        self._whole_at = 0  # with this message all of them had
-        self._under_way: deque[tuple[int, int]] = deque()  # position, bytes
-        self._bytes = 0  # of these
-        self._moved_at = time.monotonic()
+        self.is_awaited = False  # whether outgoing messages wait for the follower's acknowledgment
+        self._slices_sent = 0  # slices below this index have been sent
+        self._sync_end = 0  # stream position at which the initial sync was fully sent
+        self._unacked: deque[tuple[int, int]] = deque()  # position, bytes
+        self._unacked_bytes = 0
+        self._last_progress = time.monotonic()
 
-    # ---- what there is ----------------------------------------------------------------------------------------------
+    # ---- initial sync ----
 
-    def begin(self, ledger: Ledger, adopted: str, stays: Sequence[tuple[Stays, list[Frame]]]) -> None:
-        """All numbers as they are now, and the first slices."""
+    def begin(self, ledger: Ledger, optimizer_spec: str, pending: Sequence[tuple[Stays, list[Frame]]]) -> None:
+        """Start the initial sync by sending the ledger, the uncommitted pushes and the first slices."""
         rates = [(change.lr, change.at_clock) for change in ledger.rates]
         ahead = [(*key, clocks) for key, clocks in ledger.ahead.items()]
-        slices = [_described(item) for item in self._values.slices]
-        self._send("ledger", [ledger.planned, rates, ahead, adopted, slices], ledger.arrays())
-        for one, frames in stays:
-            self.entrust(one, frames)
+        slices = [_encode_slice(item) for item in self._values.slices]
+        self._send("ledger", [ledger.planned, rates, ahead, optimizer_spec, slices], ledger.arrays())
+        for pushes, frames in pending:
+            self.entrust(pushes, frames)
         self.go_on()
 
     def go_on(self) -> None:
-        """The next slices, as long as few bytes are under way. Call it between two records."""
-        while self._gone < len(self._values.slices) and self._bytes < FILL_BYTES:
-            piece = taken_to_lead(self._values, self._gone)
-            head = [self._gone, list(piece.arrays), piece.notes]
-            self._gone += 1
-            self._send("slice", head, list(piece.arrays.values()), piece.release)
-        if self._gone == len(self._values.slices) and not self._whole_at:
-            self._whole_at = self.given
+        """Send more slices of the initial sync while the window has room. Must be called between log records."""
+        while self._slices_sent < len(self._values.slices) and self._unacked_bytes < FILL_BYTES:
+            state = taken_to_lead(self._values, self._slices_sent)
+            meta = [self._slices_sent, list(state.arrays), state.notes]
+            self._slices_sent += 1
+            self._send("slice", meta, list(state.arrays.values()), state.release)
+        if self._slices_sent == len(self._values.slices) and not self._sync_end:
+            self._sync_end = self.given
 
     @property
     def is_whole(self) -> bool:
-        """The follower had all slices once; what has come since is under way."""
-        return 0 < self._whole_at <= self.had
+        """Whether the follower has acknowledged the whole initial sync. Later records may still be in flight."""
+        return 0 < self._sync_end <= self.had
 
     @property
     def is_behind(self) -> bool:
-        """It would fall ever further behind if nobody waited for it."""
-        return self._bytes > BEHIND_BYTES
+        """Whether the backlog is so large that the primary must wait for the follower to catch up."""
+        return self._unacked_bytes > BEHIND_BYTES
 
-    # ---- what comes -------------------------------------------------------------------------------------------------
+    # ---- log replication ----
 
     def feed(
         self,
@@ -97,127 +105,137 @@ class Stream:
         frames: Sequence[Frame] = (),
         pieces: Sequence[tuple[Mapping[str, Array], str]] = (),
     ) -> None:
-        """As `Follower.feed`. The payload of a commit is ours, initial values go on living here."""
+        """Send a log record to the remote `Follower.feed`.
+
+        The stream takes ownership of a commit's payload. Initial values are copied, since the primary still uses them.
+        """
         arrays = list(payload)
         match record:
-            case Added() if self._gone == len(self._values.slices) - len(slices):
-                self._gone = len(self._values.slices)  # they have nothing yet that could travel
+            case Added() if self._slices_sent == len(self._values.slices) - len(slices):
+                self._slices_sent = len(self._values.slices)  # new slices have no state to sync yet
             case Initialised(indices):
                 pairs = zip(indices, payload, strict=True)
-                arrays = [array.copy() if index < self._gone else NOTHING for index, array in pairs]
+                arrays = [array.copy() if index < self._slices_sent else NOTHING for index, array in pairs]
             case Resumed(indices):
-                pieces = [one if index < self._gone else ({}, "") for index, one in zip(indices, pieces, strict=True)]
-            case Commit(index) if index >= self._gone:
+                pieces = [
+                    state if index < self._slices_sent else ({}, "")
+                    for index, state in zip(indices, pieces, strict=True)
+                ]
+            case Commit(index) if index >= self._slices_sent:
                 arrays, frames = [], []
-        head = [
+        meta = [
             NUMBER_OF[type(record)],
             wire_fields.pack_fields(record),
-            [_described(item) for item in slices],
+            [_encode_slice(item) for item in slices],
             len(arrays),
         ]
-        told = [_add(frame, arrays) for frame in frames]
-        named = []
-        for of_piece, notes in pieces:
-            named.append([list(of_piece), notes])
-            arrays += of_piece.values()
-        self._send("record", [*head, told, named], arrays)
+        frame_headers = [_append_frame(frame, arrays) for frame in frames]
+        state_headers = []
+        for state_arrays, metadata in pieces:
+            state_headers.append([list(state_arrays), metadata])
+            arrays += state_arrays.values()
+        self._send("record", [*meta, frame_headers, state_headers], arrays)
 
-    def entrust(self, stays: Stays, frames: list[Frame]) -> None:
-        """As `Follower.entrust`."""
+    def entrust(self, pending: Stays, frames: list[Frame]) -> None:
+        """Send a worker's uncommitted pushes and their frames to the follower."""
         arrays: list[Array] = []
-        pushes = [[index, number, astuple(push)] for index, number, push in stays.pushes]
-        told = [_add(frame, arrays) for frame in frames]
+        pushes = [[index, number, astuple(push)] for index, number, push in pending.pushes]
+        frame_headers = [_append_frame(frame, arrays) for frame in frames]
         self._send(
-            "entrust", [stays.worker, pushes, stays.done_S, stays.clock, told], [array.copy() for array in arrays]
+            "entrust",
+            [pending.worker, pushes, pending.done_S, pending.clock, frame_headers],
+            [array.copy() for array in arrays],
         )
 
     def forget(self, version_S: Sequence[int]) -> None:
-        """As `Follower.forget`."""
+        """Tell the follower to free the retained versions below `version_S`."""
         self._send("forget", [list(version_S)], [])
 
     def confirmed(self, position: int) -> None:
-        """The follower has all up to here."""
-        self.had, self._moved_at = max(self.had, position), time.monotonic()
-        while self._under_way and self._under_way[0][0] <= self.had:
-            self._bytes -= self._under_way.popleft()[1]
+        """Record that the follower has acknowledged all messages up to `position`."""
+        self.had, self._last_progress = max(self.had, position), time.monotonic()
+        while self._unacked and self._unacked[0][0] <= self.had:
+            self._unacked_bytes -= self._unacked.popleft()[1]
 
     @property
     def is_silent(self) -> bool:
-        """It has long confirmed nothing, though there was something."""
-        return self.given > self.had and time.monotonic() - self._moved_at > SILENT_S
+        """Whether the follower has left messages unacknowledged, without progress, for longer than the timeout."""
+        return self.given > self.had and time.monotonic() - self._last_progress > SILENT_S
 
     def excuse(self) -> None:
-        """It has been complained of: it is silent only after another while."""
-        self._moved_at = time.monotonic()
+        """Restart the acknowledgment timeout, so that an unresponsive follower is not reported again immediately."""
+        self._last_progress = time.monotonic()
 
     def _send(
-        self, what: str, head: list[Any], arrays: Sequence[Array], release: Callable[[], None] = lambda: None
+        self, kind: str, meta: list[Any], arrays: Sequence[Array], release: Callable[[], None] = lambda: None
     ) -> None:
         if self.given == self.had:
-            self._moved_at = time.monotonic()  # it had nothing to confirm
+            self._last_progress = time.monotonic()  # the timeout starts with the first unacknowledged message
         self.given += 1
-        buffers = packed(what, head, arrays)
+        buffers = packed(kind, meta, arrays)
         nbytes = sum([buffer.nbytes for buffer in buffers])
-        self._under_way.append((self.given, nbytes))
-        self._bytes += nbytes
+        self._unacked.append((self.given, nbytes))
+        self._unacked_bytes += nbytes
         self._outbox.send(self.to, Fed(self.number, self.given), buffers, release)
 
 
 class Receiving:
-    """The following end: a follower, which could lead once the controller says so. seat: its own."""
+    """The follower's end of a replication stream. It builds a `Follower` that the controller can promote."""
 
-    def __init__(self, shard: int, seat: int, new: Callable[[], Follower]) -> None:
-        self._shard, self._seat, self._new = shard, seat, new
+    def __init__(self, shard: int, replica_id: int, make_follower: Callable[[], Follower]) -> None:
+        self._shard, self._replica_id, self._make_follower = shard, replica_id, make_follower
         self.follower: Follower | None = None
-        self._seen = self._stream = 0  # streams of which there was anything; the one that is taken
-        self.position = 0  # in it
+        self._seen = self._stream = 0  # highest stream number seen, and the stream being applied
+        self.position = 0  # last message applied from that stream
 
     @property
     def is_whole(self) -> bool:
-        """It could lead."""
+        """Whether the initial sync is complete, so that the follower can be promoted."""
         return self.follower is not None and self.follower.filled == len(self.follower.values.slices)
 
     def asks(self) -> Follow:
-        """For all that there is."""
-        return Follow(self._shard, self._seat, self._seen)
+        """Return the message that asks the primary for a full sync."""
+        return Follow(self._shard, self._replica_id, self._seen)
 
-    def take(self, fed: Fed, buffers: Sequence[Array]) -> Had | Follow:
-        """One message; the answer to it. Where some before it are missing it asks for all again."""
-        self._seen = max(self._seen, fed.stream)
-        first = fed.position == 1 and fed.stream > self._stream
-        if not first and (fed.stream != self._stream or fed.position != self.position + 1):
+    def take(self, message: Fed, buffers: Sequence[Array]) -> Had | Follow:
+        """Apply a stream message and return its acknowledgment, or a request for a full sync if messages are
+        missing.
+        """
+        self._seen = max(self._seen, message.stream)
+        first = message.position == 1 and message.stream > self._stream
+        if not first and (message.stream != self._stream or message.position != self.position + 1):
             return self.asks()
-        self._stream, self.position = fed.stream, fed.position
-        self._take(buffers)
-        return Had(fed.stream, fed.position)
+        self._stream, self.position = message.stream, message.position
+        self._apply(buffers)
+        return Had(message.stream, message.position)
 
-    def _take(self, buffers: Sequence[Array]) -> None:
-        what, head, arrays = unpacked(buffers)
-        if what == "ledger":
-            self.follower = self._begun(head, arrays)
+    def _apply(self, buffers: Sequence[Array]) -> None:
+        kind, meta, arrays = unpacked(buffers)
+        if kind == "ledger":
+            self.follower = self._restore_follower(meta, arrays)
             return
         assert self.follower is not None
-        match what:
+        match kind:
             case "slice":
-                index, names, notes = head
-                put_to_lead(self.follower.values, index, dict(zip(names, arrays, strict=True)), notes)
+                index, names, metadata = meta
+                put_to_lead(self.follower.values, index, dict(zip(names, arrays, strict=True)), metadata)
                 self.follower.filled = index + 1
             case "record":
-                self._feed(self.follower, head, arrays)
+                self._feed(self.follower, meta, arrays)
             case "entrust":
-                worker, pushes, done_S, clock, told = head
+                worker, pushes, done_S, clock, frame_headers = meta
                 entries = [(index, number, Contribution(*push)) for index, number, push in pushes]
-                frames = list(_frames(told, iter(arrays)))
+                frames = list(_read_frames(frame_headers, iter(arrays)))
                 self.follower.entrust(Stays(worker, entries, done_S, clock), frames)
             case "forget":
-                self.follower.forget(head[0])
+                self.follower.forget(meta[0])
 
-    def _begun(self, head: list[Any], arrays: Sequence[Array]) -> Follower:
-        planned, rates, ahead, adopted, described = head
-        follower = self._new()
-        if adopted:
-            follower.values.optimizer = optimizer(adopted)
-        follower.values.add([_slice_of(one) for one in described])
+    def _restore_follower(self, meta: list[Any], arrays: Sequence[Array]) -> Follower:
+        planned, rates, ahead, optimizer_spec, encoded = meta
+        follower = self._make_follower()
+        if optimizer_spec:
+            follower.values.optimizer = optimizer(optimizer_spec)
+        follower.values.add([_decode_slice(description) for description in encoded])
         follower.ledger.restore(
             planned,
             arrays,
@@ -226,66 +244,77 @@ class Receiving:
         )
         return follower
 
-    def _feed(self, follower: Follower, head: list[Any], arrays: Sequence[Array]) -> None:
-        kind, fields, described, payloads, told, named = head
+    def _feed(self, follower: Follower, meta: list[Any], arrays: Sequence[Array]) -> None:
+        kind, fields, encoded, payloads, frame_headers, state_headers = meta
         rest = iter(arrays[payloads:])
-        frames = list(_frames(told, rest))
-        pieces = [({name: next(rest) for name in names}, notes) for names, notes in named]
+        frames = list(_read_frames(frame_headers, rest))
+        pieces = [({name: next(rest) for name in names}, metadata) for names, metadata in state_headers]
         record: Record = wire_fields.unpack_fields(STREAMED[kind], fields)
-        follower.feed(record, arrays[:payloads], [_slice_of(one) for one in described], frames, pieces)
+        follower.feed(
+            record, arrays[:payloads], [_decode_slice(description) for description in encoded], frames, pieces
+        )
 
 
-# ---- bytes ----------------------------------------------------------------------------------------------------------
+# ---- encoding ----
 
 
-def packed(what: str, head: Any, arrays: Sequence[Array]) -> list[Array]:
-    """The buffers of one message. Arrays above PART_BYTES_MAX lie in several."""
-    forms, buffers = [], []
+def packed(kind: str, meta: Any, arrays: Sequence[Array]) -> list[Array]:
+    """Encode a stream message as buffers, splitting arrays larger than CHUNK_BYTES_MAX."""
+    layouts, buffers = [], []
     for array in arrays:
         flat = np.ascontiguousarray(array).reshape(-1).view(np.uint8) if array.size else np.empty(0, np.uint8)
-        parts = [flat[at : at + PART_BYTES_MAX] for at in range(0, max(len(flat), 1), PART_BYTES_MAX)]
-        forms.append([array.dtype.str, list(array.shape), len(parts)])
-        buffers += parts
-    header = msgpack.packb([what, head, forms])
+        chunks = [flat[offset : offset + PART_BYTES_MAX] for offset in range(0, max(len(flat), 1), PART_BYTES_MAX)]
+        layouts.append([array.dtype.str, list(array.shape), len(chunks)])
+        buffers += chunks
+    header = msgpack.packb([kind, meta, layouts])
     return [np.frombuffer(header, np.uint8), *buffers]
 
 
 def unpacked(buffers: Sequence[Array]) -> tuple[str, Any, list[Array]]:
-    """What `packed` was given; arrays in memory of their own. Raises: FrameError."""
+    """Decode a stream message into (kind, fields, copied arrays). Raises FrameError if it is malformed."""
     try:
-        what, head, forms = msgpack.unpackb(buffers[0].tobytes())
+        kind, meta, layouts = msgpack.unpackb(buffers[0].tobytes())
         rest, arrays = iter(buffers[1:]), []
-        for dtype, shape, parts in forms:
-            flat = np.concatenate([next(rest).view(np.uint8) for _ in range(parts)])
+        for dtype, shape, chunks in layouts:
+            flat = np.concatenate([next(rest).view(np.uint8) for _ in range(chunks)])
             arrays.append(flat.view(np.dtype(dtype)).reshape(shape))
-    except Exception as error:  # msgpack and NumPy raise many kinds, all meaning the same here
-        raise FrameError(f"expected a part of a server's stream, got {type(error).__name__}") from None
-    return what, head, arrays
+    except Exception as error:  # msgpack and NumPy raise many exception types for malformed input
+        raise FrameError(f"Malformed replication stream message ({type(error).__name__}).") from None
+    return kind, meta, arrays
 
 
-def _add(frame: Frame, arrays: list[Array]) -> list[Any]:
-    """Puts the arrays of a frame behind the others."""
+def _append_frame(frame: Frame, arrays: list[Array]) -> list[Any]:
+    """Append a frame's arrays to `arrays` and return the frame's header entry."""
     arrays.append(frame.data)
     if frame.shared is not None:
         arrays.append(frame.shared)
     return [frame.codec, frame.shared is not None]
 
 
-def _frames(told: Sequence[Any], arrays: Iterator[Array]) -> Iterator[Frame]:
-    for codec, is_shared in told:
+def _read_frames(frame_headers: Sequence[Any], arrays: Iterator[Array]) -> Iterator[Frame]:
+    for codec, is_shared in frame_headers:
         yield Frame(codec, next(arrays), next(arrays) if is_shared else None)
 
 
-def _described(item: Slice) -> list[Any]:
+def _encode_slice(item: Slice) -> list[Any]:
     pieces, table = list(map(list, item.pieces)), item.table
-    about = [] if table is None else [wire_fields.pack_fields(Spec.of(table)), item.bucket]
-    return [pieces, item.size, item.dtype, astuple(item.options), item.trainable, item.columns, item.smallest, about]
+    table_fields = [] if table is None else [wire_fields.pack_fields(Spec.of(table)), item.bucket]
+    return [
+        pieces,
+        item.size,
+        item.dtype,
+        astuple(item.options),
+        item.trainable,
+        item.columns,
+        item.smallest,
+        table_fields,
+    ]
 
 
-def _slice_of(described: list[Any]) -> Slice:
-    pieces, size, dtype, told, trainable, columns, smallest, about = described
+def _decode_slice(encoded: list[Any]) -> Slice:
+    pieces, size, dtype, options, trainable, columns, smallest, table_fields = encoded
     table, bucket = None, -1
-    if about:
-        table, bucket = wire_fields.unpack_fields(Spec, about[0]).parameter(), about[1]
-    places = tuple(Piece(*one) for one in pieces)
-    return Slice(places, size, dtype, Options(*told), trainable, columns, smallest, table, bucket)
+    if table_fields:
+        table, bucket = wire_fields.unpack_fields(Spec, table_fields[0]).parameter(), table_fields[1]
+    members = tuple(Piece(*fields) for fields in pieces)
+    return Slice(members, size, dtype, Options(*options), trainable, columns, smallest, table, bucket)

@@ -1,4 +1,6 @@
-"""Values of slices whose factors all workers have: instead of them a server tells how it has made them."""
+"""Step descriptors: when every worker has a commit's factored gradients, pulls describe the step instead of its
+result.
+"""
 
 from __future__ import annotations
 
@@ -17,45 +19,49 @@ from ps.types import UInt8
 
 
 def all_have(frames: Sequence[Frame]) -> bool:
-    """Each of these frames was sent to all workers."""
+    """Return whether every frame is a factored gradient that was broadcast to all workers."""
     return all(frame.codec == FACTORS and factors.sent(frame.data) for frame in frames)
 
 
 class Made(NamedTuple):
-    """The last commit of a slice. frame: says what it was; None: workers cannot have the state that it went on from."""
+    """The last commit of a slice. `frame` is its step descriptor, or None if workers lack the prior optimizer state."""
 
     frame: UInt8 | None
     stepped: Stepped
 
 
 class Telling:
-    """By slice, as long as its last commit can be told. A worker whose view has the mark of the version before gets the
-    frame; any other one the values, with the state of the optimizer behind them."""
+    """The step descriptors of the slices whose last commit workers can reproduce locally.
+
+    A worker that holds the previous version gets the descriptor. Any other worker gets the values followed by the
+    optimizer state.
+    """
 
     def __init__(self) -> None:
         self.made: dict[int, Made] = {}
 
     def note(
-        self, commit: Commit, frames: Sequence[Frame], total: float, stepped: Stepped, before: Made | None
+        self, commit: Commit, frames: Sequence[Frame], total: float, applied: Stepped, previous: Made | None
     ) -> None:
-        """All workers have the frames of this commit. before: what could be told of the last one."""
+        """Record a commit whose frames all workers have. `previous` is the entry for the preceding commit, if any."""
         frame = None
-        if before is not None and before.stepped.keeps == stepped.keeps:
-            pushes = [push for push in commit.contributions if push.weight]  # notes have none
+        if previous is not None and previous.stepped.keeps == applied.keeps:
+            pushes = [push for push in commit.contributions if push.weight]  # overrides have weight 0
             pairs = zip(pushes, frames, strict=True)
             summands = [
-                factor_step.Summand(one.worker, factors.sent(frame.data), one.seq, one.weight) for one, frame in pairs
+                factor_step.Summand(push.worker, factors.sent(frame.data), push.seq, push.weight)
+                for push, frame in pairs
             ]
-            frame = factor_step.encode(factor_step.Told(summands, total, stepped.step, stepped.spec))
-        self.made[commit.slice] = Made(frame, stepped)
+            frame = factor_step.encode(factor_step.Told(summands, total, applied.step, applied.spec))
+        self.made[commit.slice] = Made(frame, applied)
 
-    def reply(self, index: int, kept: Buffer, version: int, mark: int, min_clock: int) -> Reply:
-        """To a worker. kept: the values as they are."""
-        marked, (frame, stepped) = version + 1, self.made[index]
-        if mark == marked:
-            return SAME, NOTHING, None, marked, version, min_clock
-        if mark == version and frame is not None:
-            return FACTORS, frame, None, marked, version, min_clock
-        if stepped.state:  # from now on it steps it, too
-            return RAW, np.concatenate([kept.array, *stepped.state]), None, marked, version, min_clock
-        return RAW, kept.array, kept, marked, version, min_clock
+    def reply(self, index: int, current: Buffer, version: int, view_version: int, min_clock: int) -> Reply:
+        """Build a worker's pull reply: unchanged, a step descriptor, or the `current` values with optimizer state."""
+        new_view_version, (frame, applied) = version + 1, self.made[index]
+        if view_version == new_view_version:
+            return SAME, NOTHING, None, new_view_version, version, min_clock
+        if view_version == version and frame is not None:
+            return FACTORS, frame, None, new_view_version, version, min_clock
+        if applied.state:  # the worker needs the optimizer state to apply later steps itself
+            return RAW, np.concatenate([current.array, *applied.state]), None, new_view_version, version, min_clock
+        return RAW, current.array, current, new_view_version, version, min_clock

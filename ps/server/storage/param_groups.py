@@ -1,4 +1,4 @@
-"""How the members of one slice are stepped, once that is not as the run says for all of them alike."""
+"""Parameter groups: updating the members of one slice with different optimizers, learning rates or step counts."""
 
 from __future__ import annotations
 
@@ -16,15 +16,18 @@ from ps.types import Float, Int64
 
 
 class Group(NamedTuple):
-    """Members that are stepped together. part: their elements, None: the whole slice."""
+    """Members of a slice that are updated together. `indices` selects their elements; None means the whole slice."""
 
     part: Int64 | None
-    rule: Rule | None  # None: the run's
-    number: int  # of this step
+    rule: Rule | None  # None means the run's optimizer
+    number: int  # step count, including this step
 
 
 class Stepped(NamedTuple):
-    """How a slice was stepped. spec: of the optimizer, empty for the run's. keeps: owner and names of the state."""
+    """The optimizer, hyperparameters and state of a slice's most recent update.
+
+    `spec` is empty for the run's optimizer. `state_key` holds the owner followed by the names of the state arrays.
+    """
 
     spec: str
     keeps: tuple[int | str, ...]
@@ -33,138 +36,156 @@ class Stepped(NamedTuple):
 
 
 class Kept:
-    """What servers keep of a slice for one optimizer of a script. M: members."""
+    """A slice's step counts and state arrays for one of the training script's optimizers. M: members of the slice."""
 
-    def __init__(self, made_M: list[int]) -> None:
-        self.made_M = made_M  # steps of each member
+    def __init__(self, steps_M: list[int]) -> None:
+        self.made_M = steps_M  # steps of each member
         self.state: dict[str, Float] = {}
 
 
 class Stepping:
-    """The rules that workers have told for members of a slice, and what each optimizer of their script keeps of them.
+    """The optimizer overrides for the members of one slice, and the state of each optimizer involved.
 
-    M: members.
+    M: members, the parameters packed into the slice. An owner is the index of an optimizer in the training script.
+    `default` and `default_state` are the run's optimizer and its state arrays.
     """
 
     def __init__(self, item: Slice, steps: int) -> None:
-        """steps: that were made of the whole slice."""
-        self._item = item
-        self.rule_M: list[Rule | None] = [None] * len(item.pieces)  # None: the run's
-        self._kept = {0: Kept([steps] * len(item.pieces))}  # by owner
+        """Start without overrides, for a slice that has already taken `steps` optimizer steps."""
+        self._slice = item
+        self.rule_M: list[Rule | None] = [None] * len(item.pieces)  # None means the run's optimizer
+        self._states = {0: Kept([steps] * len(item.pieces))}  # by owner
 
-    def follow(self, places: Int64, rule: Rule, run: Optimizer, kept: Sequence[Float]) -> None:
-        """From now on `rule` holds for these members. kept: the state of the run's optimizer."""
-        own = self._kept.setdefault(rule.owner, Kept([0] * len(self.rule_M)))
-        anew = [place for place in places.tolist() if self._begins_anew(self.rule_M[place], rule, run)]
-        if anew:
-            part = elements(self._item, np.array(anew))
-            for array_N in (*(kept if rule.owner == 0 else ()), *own.state.values()):
-                array_N[part] = 0
-        for place in anew:
-            own.made_M[place] = 0
-        for place in places.tolist():
-            self.rule_M[place] = rule
+    def follow(self, members: Int64, rule: Rule, default: Optimizer, default_state: Sequence[Float]) -> None:
+        """Assign an optimizer override to the given members, resetting their state if it is incompatible."""
+        owner_state = self._states.setdefault(rule.owner, Kept([0] * len(self.rule_M)))
+        to_reset = [member for member in members.tolist() if self._needs_reset(self.rule_M[member], rule, default)]
+        if to_reset:
+            indices = elements(self._slice, np.array(to_reset))
+            for array_N in (*(default_state if rule.owner == 0 else ()), *owner_state.state.values()):
+                array_N[indices] = 0
+        for member in to_reset:
+            owner_state.made_M[member] = 0
+        for member in members.tolist():
+            self.rule_M[member] = rule
 
-    def _begins_anew(self, before: Rule | None, rule: Rule, run: Optimizer) -> bool:
-        """Nothing of what this optimizer of the script has kept until now is of use to it."""
-        if before is None:
-            return rule.owner == 0 and (not self._item.trainable or rule.optimizer.state != run.state)
-        return rule.owner == before.owner and rule.optimizer.state != before.optimizer.state
+    def _needs_reset(self, previous: Rule | None, rule: Rule, default: Optimizer) -> bool:
+        """Return whether a member's existing optimizer state is unusable under the new override."""
+        if previous is None:
+            return rule.owner == 0 and (not self._slice.trainable or rule.optimizer.state != default.state)
+        return rule.owner == previous.owner and rule.optimizer.state != previous.optimizer.state
 
     def update(
-        self, run: Optimizer, kept: Sequence[Float], w_N: Float, grad_N: Float, out_N: Float, places: Int64 | None,
+        self,
+        default: Optimizer,
+        default_state: Sequence[Float],
+        w_N: Float,
+        grad_N: Float,
+        out_N: Float,
+        members: Int64 | None,
         step: Step,
-    ) -> None:  # fmt: skip
-        """One step of these members (None: all), each as if it had a slice of its own; the others stay as they are.
+    ) -> None:
+        """Update the given members (None means all) as if each had its own slice. Other members are unchanged.
 
-        run: its optimizer, whose state is `kept`. step: with the run's rate.
+        `step` carries the run's learning rate, which each override rescales.
         """
-        groups = self._groups(range(len(self.rule_M)) if places is None else places.tolist())
-        if out_N is not w_N and not (len(groups) == 1 and groups[0].part is None and self._learns(groups[0])):
-            np.copyto(out_N, w_N)  # else all of it is written
-        for group in filter(self._learns, groups):
-            self._update_group(group, run, kept, w_N, grad_N, out_N, step)
+        groups = self._advance_groups(range(len(self.rule_M)) if members is None else members.tolist())
+        if out_N is not w_N and not (len(groups) == 1 and groups[0].part is None and self._is_trainable(groups[0])):
+            np.copyto(out_N, w_N)  # unnecessary when the update writes every element
+        for group in filter(self._is_trainable, groups):
+            self._update_group(group, default, default_state, w_N, grad_N, out_N, step)
 
-    def _groups(self, places: Sequence[int]) -> list[Group]:
-        """Counts a step of these members: together are those with one rule and one number of steps."""
-        alike: dict[tuple[Rule | None, int], list[int]] = {}
-        for place in places:
-            rule = self.rule_M[place]
-            made_M = self._kept[_owner(rule)].made_M
-            made_M[place] += 1
-            alike.setdefault((rule, made_M[place]), []).append(place)
-        if len(alike) == 1 and len(places) == len(self.rule_M):
-            return [Group(None, *next(iter(alike)))]
-        return [Group(elements(self._item, np.array(some)), *kind) for kind, some in alike.items()]
+    def _advance_groups(self, members: Sequence[int]) -> list[Group]:
+        """Advance the members' step counts and group them by override and step count."""
+        grouped: dict[tuple[Rule | None, int], list[int]] = {}
+        for member in members:
+            rule = self.rule_M[member]
+            steps_M = self._states[_owner(rule)].made_M
+            steps_M[member] += 1
+            grouped.setdefault((rule, steps_M[member]), []).append(member)
+        if len(grouped) == 1 and len(members) == len(self.rule_M):
+            return [Group(None, *next(iter(grouped)))]
+        return [Group(elements(self._slice, np.array(group)), *key) for key, group in grouped.items()]
 
-    def _learns(self, group: Group) -> bool:
-        """Frozen parameters do once somebody has told how."""
-        return self._item.trainable or group.rule is not None
+    def _is_trainable(self, group: Group) -> bool:
+        """Return whether a group is updated. Frozen parameters are updated only once they have an override."""
+        return self._slice.trainable or group.rule is not None
 
     def _update_group(
-        self, group: Group, run: Optimizer, kept: Sequence[Float], w_N: Float, grad_N: Float, out_N: Float, step: Step
+        self,
+        group: Group,
+        default: Optimizer,
+        default_state: Sequence[Float],
+        w_N: Float,
+        grad_N: Float,
+        out_N: Float,
+        step: Step,
     ) -> None:
-        optimizer, own = self._terms(group, run, step)
-        state = self._state_of(optimizer, _owner(group.rule), run, kept)
-        if (part := group.part) is None:
-            optimizer.update(w_N, grad_N, state, out_N, own)
+        optimizer, group_step = self._resolve(group, default, step)
+        state = self._state_of(optimizer, _owner(group.rule), default, default_state)
+        if (indices := group.part) is None:
+            optimizer.update(w_N, grad_N, state, out_N, group_step)
             return
-        if own.base_N is not None:
-            own = replace(own, base_N=own.base_N[part])
-        state_of_part, stepped = [array_N[part] for array_N in state], np.empty(len(part), w_N.dtype)
-        optimizer.update(w_N[part], grad_N[part], state_of_part, stepped, own)
-        out_N[part] = stepped
-        for array_N, own_N in zip(state, state_of_part, strict=True):
-            array_N[part] = own_N
+        if group_step.base_N is not None:
+            group_step = replace(group_step, base_N=group_step.base_N[indices])
+        group_state, updated = [array_N[indices] for array_N in state], np.empty(len(indices), w_N.dtype)
+        optimizer.update(w_N[indices], grad_N[indices], group_state, updated, group_step)
+        out_N[indices] = updated
+        for array_N, group_N in zip(state, group_state, strict=True):
+            array_N[indices] = group_N
 
-    def _terms(self, group: Group, run: Optimizer, step: Step) -> tuple[Optimizer, Step]:
-        """By what these members are stepped, and the scalars of it."""
-        own = replace(step, number=group.number)
+    def _resolve(self, group: Group, default: Optimizer, step: Step) -> tuple[Optimizer, Step]:
+        """Return the optimizer and step hyperparameters for a group."""
+        group_step = replace(step, number=group.number)
         if (rule := group.rule) is None:
-            return run, own
-        given = self._item.options.weight_decay
-        decay = rule.optimizer.weight_decay if given is None else given
-        return rule.optimizer, replace(own, lr=step.lr / run.lr * rule.lr, weight_decay=decay)
+            return default, group_step
+        slice_decay = self._slice.options.weight_decay
+        decay = rule.optimizer.weight_decay if slice_decay is None else slice_decay
+        return rule.optimizer, replace(group_step, lr=step.lr / default.lr * rule.lr, weight_decay=decay)
 
-    def of_one(self, run: Optimizer, kept: Sequence[Float], step: Step) -> Stepped:
-        """How a slice with a single member was stepped last. step: with the run's rate."""
+    def of_one(self, default: Optimizer, default_state: Sequence[Float], step: Step) -> Stepped:
+        """Describe the last update of a single-member slice. `step` carries the run's learning rate."""
         rule, owner = self.rule_M[0], _owner(self.rule_M[0])
-        optimizer, own = self._terms(Group(None, rule, self._kept[owner].made_M[0]), run, step)
-        state = self._state_of(optimizer, owner, run, kept)
-        return Stepped("" if rule is None else rule.spec, (owner, *optimizer.state), own, state)
+        optimizer, group_step = self._resolve(Group(None, rule, self._states[owner].made_M[0]), default, step)
+        state = self._state_of(optimizer, owner, default, default_state)
+        return Stepped("" if rule is None else rule.spec, (owner, *optimizer.state), group_step, state)
 
-    def _state_of(self, optimizer: Optimizer, owner: int, run: Optimizer, kept: Sequence[Float]) -> list[Float]:
-        """The arrays that this optimizer of the script keeps of the slice."""
-        if owner == 0 and self._item.trainable and optimizer.state == run.state:
-            return list(kept)
-        own = self._kept[owner].state
+    def _state_of(
+        self, optimizer: Optimizer, owner: int, default: Optimizer, default_state: Sequence[Float]
+    ) -> list[Float]:
+        """Return an owner's optimizer state arrays for the slice, allocating any that are missing."""
+        if owner == 0 and self._slice.trainable and optimizer.state == default.state:
+            return list(default_state)
+        arrays = self._states[owner].state
         for name in optimizer.state:
-            if name not in own:
-                own[name] = np.zeros(self._item.size, self._item.dtype)
-        return [own[name] for name in optimizer.state]
+            if name not in arrays:
+                arrays[name] = np.zeros(self._slice.size, self._slice.dtype)
+        return [arrays[name] for name in optimizer.state]
 
     def taken(self) -> tuple[Any, dict[str, Float]]:
-        """All of it as plain lists, and copies of the arrays by OWNER/NAME."""
-        made = {owner: one.made_M.copy() for owner, one in self._kept.items()}
-        arrays = {f"{owner}/{name}": a.copy() for owner, one in self._kept.items() for name, a in one.state.items()}
-        return [[None if rule is None else list(rule) for rule in self.rule_M], list(made.items())], arrays
+        """Export overrides and step counts as plain lists, and copies of the state arrays keyed by OWNER/NAME."""
+        step_counts = {owner: entry.made_M.copy() for owner, entry in self._states.items()}
+        arrays = {
+            f"{owner}/{name}": a.copy() for owner, entry in self._states.items() for name, a in entry.state.items()
+        }
+        return [[None if rule is None else list(rule) for rule in self.rule_M], list(step_counts.items())], arrays
 
     @classmethod
-    def put(cls, item: Slice, told: Any, arrays: Mapping[str, Float]) -> Stepping:
-        """Goes on from what `taken` gave."""
-        found, (rules, made) = cls(item, 0), told
-        found.rule_M = [None if rule is None else Rule(*rule) for rule in rules]
-        found._kept = {owner: Kept(made_M) for owner, made_M in made}
+    def put(cls, item: Slice, metadata: Any, arrays: Mapping[str, Float]) -> Stepping:
+        """Rebuild the parameter groups from the result of `export_state`."""
+        groups, (rules, step_counts) = cls(item, 0), metadata
+        groups.rule_M = [None if rule is None else Rule(*rule) for rule in rules]
+        groups._states = {owner: Kept(steps_M) for owner, steps_M in step_counts}
         for name, array in arrays.items():
-            owner, _, own = name.partition("/")
-            found._kept[int(owner)].state[own] = array
-        return found
+            owner, _, state_name = name.partition("/")
+            groups._states[int(owner)].state[state_name] = array
+        return groups
 
     def contents(self) -> list[bytes]:
-        """All of it, as bytes; equal on primary and follower."""
-        kept = self._kept.values()
-        arrays = [array_N.tobytes() for one in kept for array_N in one.state.values()]
-        return [repr((self.rule_M, [one.made_M for one in kept])).encode(), *arrays]
+        """Serialize all state to bytes, which are identical on primary and follower."""
+        states = self._states.values()
+        arrays = [array_N.tobytes() for entry in states for array_N in entry.state.values()]
+        return [repr((self.rule_M, [entry.made_M for entry in states])).encode(), *arrays]
 
 
 def _owner(rule: Rule | None) -> int:

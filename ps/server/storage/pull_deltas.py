@@ -1,11 +1,13 @@
-"""Compressed pulls: what the workers hold of each slice, and the frames that take it to the next values.
+"""Compressed pulls: tracking the values each worker holds, and encoding the difference to the current values.
 
-A *view* is the copy that a worker computes on. Its error is not lost: the next frame encodes w - view, whatever that
-has become (difference coding). Both sides add the same decoded frame, so their views stay equal bit for bit.
+A *view* is the values that a worker has reconstructed from compressed pulls. Each frame encodes `w - view`, so
+compression error is corrected by later frames (difference coding). Server and worker add the same decoded frame, which
+keeps their views bitwise identical.
 
-Each view has a mark, from 1. A pull says which mark its worker holds; the answer is a frame from mark - 1 to mark, or
-the view whole. Models that gather have one view for all, moved by each commit: shard state, the same on a follower.
-Models that apply on arrival have one view per worker, moved by its pulls; it is soft: without it, one dense pull.
+View versions start at 1. A pull states the version that the worker holds; the reply is either the frame that advances
+it by one, or the full view. Synchronous models share one view, which every commit advances and the follower replicates.
+Asynchronous models keep one view per worker, which that worker's pulls advance. Those views are not replicated: losing
+one costs a single dense pull.
 """
 
 from __future__ import annotations
@@ -22,48 +24,48 @@ from ps.keyspace import Slice
 from ps.types import Array, Float, PeerId, UInt8
 
 NOTHING: UInt8 = np.empty(0, np.uint8)
-# One slice of an answer: codec, what travels, the buffer that it lies in, mark, version, min clock. Nobody holds the
-# buffer yet for who sends it.
+# One slice of a pull reply: (codec, payload, backing buffer, view version, slice version, minimum clock). The sender
+# must take its own reference to the buffer.
 Reply: TypeAlias = tuple[int, Array, Buffer | None, int, int, int]
 
 
 class View:
-    """One copy of one slice, and the last frame that moved it."""
+    """The server's copy of the values that workers reconstructed for one slice, and the last frame applied to it."""
 
     def __init__(self, codec: Codec, item: Slice, pool: Pool, values: Buffer) -> None:
-        """Takes over one hold of `values`."""
+        """Create a view, taking ownership of one reference to `values`."""
         self.codec, self.pool, self.values = codec, pool, values
         self.memory = Memory(item.rows, item.columns, None)
-        self.frame: Buffer | None = None  # None: the last move was a jump
+        self.frame: Buffer | None = None  # None if the last update replaced the view entirely
         self.frame_bytes = 0
 
     def jump(self, values: Buffer) -> None:
-        """From now on it is these values; takes over one hold."""
+        """Replace the view with `values`, taking ownership of one reference."""
         self._drop_frame()
         self.values.release()
         self.values = values
 
     def move(self, w_N: Float) -> None:
-        """Goes towards the values `w_N` as far as one frame can."""
+        """Encode the difference to `w_N` as one frame and apply that frame to the view."""
         self._drop_frame()
         if self.values.holders > 1:
             self._copy(self.values.array)
         frame = self.pool.take("uint8", self.codec.bytes_max(self.memory.rows, self.memory.columns))
         length = self.codec.move(w_N, self.values.array, self.memory, frame.array, self.pool)
-        if length is None or length >= w_N.nbytes:  # training has diverged, which no codec can say; or no gain
+        if length is None or length >= w_N.nbytes:  # non-finite values cannot be encoded, or the frame saves nothing
             frame.release()
             self._copy(w_N)
             return
         self.frame, self.frame_bytes = frame, length
 
     def last_frame(self) -> tuple[int, Array, Buffer]:
-        """What the last move adds, or the whole view after a jump: codec, frame, the buffer that it lies in."""
+        """Return (codec, payload, backing buffer) of the last update: its frame, or the full view after a reset."""
         if self.frame is None:
             return RAW, self.values.array, self.values
         return self.codec.ID, self.frame.array[: self.frame_bytes], self.frame
 
     def release(self) -> None:
-        """Nobody needs it any more."""
+        """Release the view's buffers."""
         self._drop_frame()
         self.values.release()
 
@@ -80,7 +82,7 @@ class View:
 
 @dataclass(slots=True)
 class OwnView:
-    """The view of one worker, and the last answer to it: asked again, it is given again."""
+    """One worker's view of a slice, with the details of the last reply so that a retried pull gets the same one."""
 
     view: View
     mark: int
@@ -90,33 +92,33 @@ class OwnView:
 
 
 class OwnViews:
-    """One view per worker and slice, for models that apply on arrival."""
+    """The views used by asynchronous consistency models: one per worker and slice."""
 
     def __init__(self, codecs: Codecs, pool: Pool) -> None:
         self.codecs, self.pool = codecs, pool
         self.views: dict[PeerId, dict[int, OwnView]] = {}
 
     def reply(
-        self, to: PeerId, id: int, index: int, item: Slice, current: Buffer, clock: int, mark: int,
+        self, to: PeerId, id: int, index: int, item: Slice, current: Buffer, clock: int, view_version: int,
         version: int, min_clock: int,
     ) -> Reply:  # fmt: skip
-        """What the pull `id` of this worker, made at `clock` with `mark` in hand, is answered."""
+        """Advance a worker's view of a slice and return the reply to its pull `id`, made at `clock`."""
         codec = self.codecs.of_pull(item)
         assert codec is not None
-        mine = self.views.setdefault(to, {})
-        own = mine.get(index)
-        if own is None:
+        worker_views = self.views.setdefault(to, {})
+        entry = worker_views.get(index)
+        if entry is None:
             view = View(codec, item, self.pool, current.hold())
-            own = mine[index] = OwnView(view, 1, id, version, min_clock)
-        elif own.id != id:  # else its answer was lost
-            if mark == own.mark and clock >= codec.warmup:
-                own.view.move(current.array)
+            entry = worker_views[index] = OwnView(view, 1, id, version, min_clock)
+        elif entry.id != id:  # the same id means that the reply was lost and is repeated
+            if view_version == entry.mark and clock >= codec.warmup:
+                entry.view.move(current.array)
             else:
-                own.view.jump(current.hold())
-            own.mark, own.id, own.version, own.min_clock = own.mark + 1, id, version, min_clock
-        return *own.view.last_frame(), own.mark, own.version, own.min_clock
+                entry.view.jump(current.hold())
+            entry.mark, entry.id, entry.version, entry.min_clock = entry.mark + 1, id, version, min_clock
+        return *entry.view.last_frame(), entry.mark, entry.version, entry.min_clock
 
     def forget(self, worker: PeerId) -> None:
-        """The worker is gone."""
-        for own in self.views.pop(worker, {}).values():
-            own.view.release()
+        """Release all views of a departed worker."""
+        for entry in self.views.pop(worker, {}).values():
+            entry.view.release()

@@ -1,4 +1,4 @@
-"""One slice with all that a server keeps of it, as plain arrays: taken at one moment, put back as it was."""
+"""Exporting and restoring the complete server state of one slice, for checkpoints and replication."""
 
 from __future__ import annotations
 
@@ -15,8 +15,13 @@ from ps.types import Array
 
 
 class Piece(NamedTuple):
-    """arrays: by name. Some are held, until `release` is called. notes: the rest, as JSON. frozen: a table's rows, in
-    place of arrays."""
+    """A point-in-time snapshot of one slice.
+
+    Attributes:
+        arrays: The arrays by name. Some reference live buffers until `release` is called.
+        metadata: The remaining state, as JSON.
+        table_snapshot: A table bucket's rows, in place of `arrays`.
+    """
 
     arrays: dict[str, Array]
     notes: str
@@ -25,24 +30,24 @@ class Piece(NamedTuple):
 
 
 def taken(values: Values, index: int) -> Piece:
-    """This slice as it is now. Values are held, not copied; what is updated in place, state and tables, is copied."""
+    """Snapshot a slice. Values are referenced; optimizer state and tables, which change in place, are copied."""
     if (bucket := values.tables.get(index)) is not None:
         return Piece(bucket.taken(), json.dumps(bucket.told()), lambda: None)
     held = values.current[index].hold()
     arrays = {"values": held.array} | {f"state/{i}": state.copy() for i, state in enumerate(values.state[index])}
-    notes: dict[str, object] = {}
-    if (view := values.view[index]) is not None:  # what all workers read, and how its codec goes on
+    metadata: dict[str, object] = {}
+    if (view := values.view[index]) is not None:  # the view shared by all workers, and its codec state
         memory = view.memory
         arrays |= {"view": view.values.array.copy()} | {f"view/{n}": a.copy() for n, a in memory.arrays.items()}
-        notes["view"] = [memory.seed, memory.encoded, memory.lr]
-    if (stepping := values.stepping.get(index)) is not None:
-        notes["stepping"], own = stepping.taken()
-        arrays |= {f"own/{name}": array for name, array in own.items()}
-    return Piece(arrays, json.dumps(notes) if notes else "", held.release)
+        metadata["view"] = [memory.seed, memory.encoded, memory.lr]
+    if (groups := values.stepping.get(index)) is not None:
+        metadata["stepping"], group_arrays = groups.taken()
+        arrays |= {f"own/{name}": array for name, array in group_arrays.items()}
+    return Piece(arrays, json.dumps(metadata) if metadata else "", held.release)
 
 
 def frozen(values: Values, index: int) -> Piece:
-    """As `taken`, for another thread: rows of a table are copied there, while they change here."""
+    """Snapshot a slice for a background thread, which copies table rows while the server keeps updating them."""
     if (bucket := values.tables.get(index)) is None:
         return taken(values, index)
     rows = bucket.freeze()
@@ -50,24 +55,26 @@ def frozen(values: Values, index: int) -> Piece:
 
 
 def taken_to_lead(values: Values, index: int) -> Piece:
-    """As `taken`, with the versions that workers still need: all that another server must have to lead."""
-    piece = taken(values, index)
+    """Snapshot a slice for a follower, including the older versions that workers may need after a failover."""
+    snapshot = taken(values, index)
     if (bucket := values.tables.get(index)) is not None:
-        return Piece(piece.arrays | bucket.undo.taken(), piece.notes, piece.release)
+        return Piece(snapshot.arrays | bucket.undo.taken(), snapshot.notes, snapshot.release)
     held = {f"kept/{version}": buffer.hold() for version, buffer in values.kept[index].items()}
-    held |= {f"base/{worker}": buffer.hold() for (worker, at), buffer in values.base.items() if at == index}
+    held |= {
+        f"base/{worker}": buffer.hold() for (worker, slice_index), buffer in values.base.items() if slice_index == index
+    }
 
     def release() -> None:
-        piece.release()
+        snapshot.release()
         for buffer in held.values():
             buffer.release()
 
-    return Piece(piece.arrays | {name: buffer.array for name, buffer in held.items()}, piece.notes, release)
+    return Piece(snapshot.arrays | {name: buffer.array for name, buffer in held.items()}, snapshot.notes, release)
 
 
-def put_to_lead(values: Values, index: int, arrays: Mapping[str, Array], notes: str) -> None:
-    """As `put`, of what `taken_to_lead` gave."""
-    put(values, index, arrays, notes)
+def put_to_lead(values: Values, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
+    """Restore a slice and its retained older versions from the result of `export_for_replica`."""
+    put(values, index, arrays, metadata)
     if (bucket := values.tables.get(index)) is not None:
         bucket.undo.put(arrays)
         return
@@ -79,20 +86,20 @@ def put_to_lead(values: Values, index: int, arrays: Mapping[str, Array], notes: 
             values.base[int(number), index] = values.pool.copy(array)
 
 
-def put(values: Values, index: int, arrays: Mapping[str, Array], notes: str) -> None:
-    """The slice goes on from a piece of it. It was added before, and nobody holds it yet."""
+def put(values: Values, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
+    """Restore a slice from a snapshot. The slice must already exist and have no other references."""
     if (bucket := values.tables.get(index)) is not None:
-        bucket.put(arrays, json.loads(notes))
+        bucket.put(arrays, json.loads(metadata))
         return
     values.store(index, arrays["values"])
     for i, state in enumerate(values.state[index]):
         np.copyto(state, arrays[f"state/{i}"])
-    told = json.loads(notes) if notes else {}
+    fields = json.loads(metadata) if metadata else {}
     view = values.view[index]
     if view is not None and "view" in arrays:
         view.jump(values.pool.copy(arrays["view"]))
-        view.memory.seed, view.memory.encoded, view.memory.lr = told["view"]
+        view.memory.seed, view.memory.encoded, view.memory.lr = fields["view"]
         view.memory.arrays |= {n.removeprefix("view/"): a for n, a in arrays.items() if n.startswith("view/")}
-    if "stepping" in told:
-        own = {name.removeprefix("own/"): array for name, array in arrays.items() if name.startswith("own/")}
-        values.stepping[index] = Stepping.put(values.slices[index], told["stepping"], own)
+    if "stepping" in fields:
+        group_arrays = {name.removeprefix("own/"): array for name, array in arrays.items() if name.startswith("own/")}
+        values.stepping[index] = Stepping.put(values.slices[index], fields["stepping"], group_arrays)

@@ -1,7 +1,8 @@
-"""The arrays of one shard: values, optimizer state, kept versions; immutable while anybody holds them.
+"""A shard's arrays: parameter values, optimizer state and retained versions, with copy-on-write updates.
 
-A commit writes in place only if nobody holds the slice, else into a pool buffer; the old one returns to the pool when
-its last holder (reply, kept version, page, checkpoint) lets go. Buffers stay mapped: fresh pages cost ten times a copy.
+A commit updates a slice in place only if there is no other reference to it. Otherwise it writes to a pool buffer, and
+the old buffer returns to the pool when its last holder (a reply, retained version, page or checkpoint) releases it.
+Pool buffers stay mapped, because faulting in fresh pages costs ten times as much as a copy.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from ps.types import Array, Float, Int64
 
 
 class Values:
-    """Values and optimizer state by local slice index. One thread commits; any thread may release."""
+    """Parameter values and optimizer state by local slice index. One thread commits; any thread may release buffers."""
 
     def __init__(
         self,
@@ -40,25 +41,25 @@ class Values:
         empty: Empty = own_memory,
         seed: int = 0,
     ) -> None:
-        """seed: of the first values of tables."""
+        """Create an empty store. `seed` seeds the row initializers of embedding tables."""
         self.optimizer, self.gathers, self.keep_versions = optimizer, gathers, keep_versions
-        self.clip_value = clip_value  # of each element of what the optimizer takes
+        self.clip_value = clip_value  # element-wise bound on the gradient passed to the optimizer
         self.codecs = codecs
         self.pool = Pool(empty)
         self.slices: list[Slice] = []
         self.current: list[Buffer] = []
-        self.is_raw_S: list[bool] = []  # by slice: pulls are never compressed
-        self.view: list[View | None] = []  # what all workers read, where models gather and pulls are compressed
+        self.is_raw_S: list[bool] = []  # whether the slice's pulls are always uncompressed
+        self.view: list[View | None] = []  # the shared view, for synchronous models with compressed pulls
         self.state: list[list[Float]] = []
         self.kept: list[dict[int, Buffer]] = []  # per slice: version -> values
         self.telling = Telling()
-        self.tables: dict[int, Bucket] = {}  # slices that are buckets of one
+        self.tables: dict[int, Bucket] = {}  # slices that are embedding table buckets
         self._seed = seed
-        self.base: dict[tuple[int, int], Buffer] = {}  # (worker, slice) -> what it was last sent
-        self.stepping: dict[int, Stepping] = {}  # of slices that are not stepped as the run says for all members alike
+        self.base: dict[tuple[int, int], Buffer] = {}  # (worker, slice) -> values last sent to the worker
+        self.stepping: dict[int, Stepping] = {}  # slices whose members have overrides or separate step counts
 
     def add(self, slices: Sequence[Slice]) -> None:
-        """New slices, zero until `store`."""
+        """Allocate new slices, filled with zeros until `store` initializes them."""
         for item in slices:
             if item.table is not None:
                 self.tables[len(self.slices)] = Bucket(item, len(self.optimizer.state), self._seed)
@@ -75,7 +76,7 @@ class Values:
             self.kept.append({})
 
     def store(self, index: int, initial_N: Array) -> None:
-        """Initial values of a slice, of a table a frame of rows; nobody holds it yet."""
+        """Set a slice's initial values (for a table, a frame of rows). The slice must have no other references."""
         if (bucket := self.tables.get(index)) is not None:
             bucket.start(initial_N.view(np.uint8))
             return
@@ -84,127 +85,148 @@ class Values:
             view.jump(self.pool.copy(initial_N))
 
     def initial(self, index: int) -> Array:
-        """What `store` was given; before the first commit."""
+        """Return the initial values that were passed to `store`. Valid only before the slice's first commit."""
         bucket = self.tables.get(index)
         return self.current[index].array if bucket is None else bucket.rows()
 
     def at(self, index: int, version: int, current_version: int) -> Buffer:
-        """What workers read of a slice at `version`, the current or a kept one."""
-        return self._shown(index) if version == current_version else self.kept[index][version]
+        """Return the values that workers see for a slice at `version`, which is either current or retained."""
+        return self._visible(index) if version == current_version else self.kept[index][version]
 
-    def _shown(self, index: int) -> Buffer:
+    def _visible(self, index: int) -> Buffer:
         view = self.view[index]
         return self.current[index] if view is None else view.values
 
-    def reply(self, index: int, version: int, current_version: int, mark: int, min_clock: int) -> Reply:
-        """What a worker is sent of a slice at `version`. mark: of the view that it holds; a view's is version + 1."""
-        if version == current_version and index in self.telling.made:
-            return self.telling.reply(index, self.current[index], version, mark, min_clock)
-        view = self.view[index]
-        marked = 0 if view is None else version + 1
-        if view is not None and mark == marked:
-            return SAME, NOTHING, None, marked, version, min_clock
-        if view is not None and mark == version == current_version:
-            return *view.last_frame(), marked, version, min_clock
-        kept = self.at(index, version, current_version)
-        return RAW, kept.array, kept, marked, version, min_clock
+    def reply(self, index: int, version: int, current_version: int, view_version: int, min_clock: int) -> Reply:
+        """Build a worker's pull reply for a slice at `version`.
 
-    def reply_to_reader(self, index: int, version: int, mark: int, min_clock: int) -> Reply:
-        """The current values as they are, where it does not have them. mark: the version that it has, plus 1."""
-        if mark == version + 1:
-            return SAME, NOTHING, None, mark, version, min_clock
-        kept = self.current[index]
-        return RAW, kept.array, kept, 0, version, min_clock
+        `view_version` identifies the view that the worker holds; the view of slice version v has view version v + 1.
+        """
+        if version == current_version and index in self.telling.made:
+            return self.telling.reply(index, self.current[index], version, view_version, min_clock)
+        view = self.view[index]
+        new_view_version = 0 if view is None else version + 1
+        if view is not None and view_version == new_view_version:
+            return SAME, NOTHING, None, new_view_version, version, min_clock
+        if view is not None and view_version == version == current_version:
+            return *view.last_frame(), new_view_version, version, min_clock
+        buffer = self.at(index, version, current_version)
+        return RAW, buffer.array, buffer, new_view_version, version, min_clock
+
+    def reply_to_reader(self, index: int, version: int, view_version: int, min_clock: int) -> Reply:
+        """Build a read-only client's reply: the uncompressed current values, unless it already has them.
+
+        `view_version` is the slice version that the client holds, plus 1.
+        """
+        if view_version == version + 1:
+            return SAME, NOTHING, None, view_version, version, min_clock
+        buffer = self.current[index]
+        return RAW, buffer.array, buffer, 0, version, min_clock
 
     def commit(self, commit: Commit, frames: Sequence[Frame]) -> list[Array]:
-        """Applies one commit of these frames (in the order of its contributions).
+        """Combine a commit's frames, given in contribution order, and apply the update.
 
-        Returns what `step` took, for followers: valid until the next commit; nothing for an empty round. Where workers
-        have told something beside gradients, followers need the frames themselves.
+        Returns:
+            The arrays passed to `step`, for replication. They are valid until the next commit, and absent for an empty
+                round. If the commit contains overrides, followers need the original frames instead.
         """
-        adds = self.optimizer.TAKES == "sum"
+        takes_sum = self.optimizer.TAKES == "sum"
         if self.tables and (bucket := self.tables.get(commit.slice)) is not None:
-            self._commit_rows(bucket, commit, frames, adds)
+            self._commit_rows(bucket, commit, frames, takes_sum)
             return []
-        is_itself = len(frames) == 1 and (commit.contributions[0].weight == 1 or not (self.gathers or adds))
-        if is_itself and frames[0].codec == RAW:  # no sum or mean of it is anything else
+        is_passthrough = len(frames) == 1 and (commit.contributions[0].weight == 1 or not (self.gathers or takes_sum))
+        if is_passthrough and frames[0].codec == RAW:  # the combined gradient equals the single frame
             self.step(commit, frames[0].data)
             return [frames[0].data]
         notes: list[Frame] = []
         if not NOTES.isdisjoint([frame.codec for frame in frames]):
-            noted = [pair for pair in zip(commit.contributions, frames, strict=True) if pair[1].codec in NOTES]
-            notes = [frame for _, frame in sorted(noted, key=lambda one: -one[0].worker)]  # the lowest rank comes last
+            override_pushes = [
+                pair for pair in zip(commit.contributions, frames, strict=True) if pair[1].codec in NOTES
+            ]
+            notes = [
+                frame for _, frame in sorted(override_pushes, key=lambda pair: -pair[0].worker)
+            ]  # the lowest rank comes last
             frames = [frame for frame in frames if frame.codec not in NOTES]
         if not frames:
             self.step(commit, notes=notes)
             return []
-        return self._commit_mean(commit, frames, notes, adds)
+        return self._commit_mean(commit, frames, notes, takes_sum)
 
-    def _commit_mean(self, commit: Commit, frames: Sequence[Frame], notes: Sequence[Frame], adds: bool) -> list[Array]:
-        """As `commit`, of gradients that are to be combined, and what was told beside them."""
-        weights, adds = self._weights(commit, adds)
-        item, before = self.slices[commit.slice], self.telling.made.get(commit.slice)
+    def _commit_mean(
+        self, commit: Commit, frames: Sequence[Frame], notes: Sequence[Frame], takes_sum: bool
+    ) -> list[Array]:
+        """Combine gradient frames, apply them together with the overrides and return the arrays passed to `step`."""
+        weights, takes_sum = self._weights(commit, takes_sum)
+        item, previous = self.slices[commit.slice], self.telling.made.get(commit.slice)
         combined = self.pool.take(item.dtype, item.size)
-        places = self._combine(item, frames, weights, adds, combined.array)
-        taken = [combined.array] if places is None else [combined.array, places]
-        self.step(commit, *taken, notes=notes)
+        members = self._combine(item, frames, weights, takes_sum, combined.array)
+        step_args = [combined.array] if members is None else [combined.array, members]
+        self.step(commit, *step_args, notes=notes)
         combined.release()
-        if all_have(frames) and all(note.codec == RULE for note in notes) and self._can_be_told(commit.slice):
-            self.telling.note(commit, frames, _total(weights, adds, item.dtype), self._stepped(commit), before)
-        return taken
+        if (
+            all_have(frames)
+            and all(override.codec == RULE for override in notes)
+            and self._is_reproducible(commit.slice)
+        ):
+            self.telling.note(
+                commit, frames, _divisor(weights, takes_sum, item.dtype), self._describe_step(commit), previous
+            )
+        return step_args
 
-    def _can_be_told(self, index: int) -> bool:
-        """A worker that has its factors can make the same step."""
+    def _is_reproducible(self, index: int) -> bool:
+        """Return whether a worker that has the factored gradients can reproduce the slice's update."""
         return self.view[index] is None and not self.optimizer.needs_base
 
-    def _stepped(self, commit: Commit) -> Stepped:
-        """How the slice, which has a single member, has been stepped by this commit, the last one."""
-        index, step = commit.slice, self._scalars(commit)
+    def _describe_step(self, commit: Commit) -> Stepped:
+        """Describe how the most recent commit updated a single-member slice."""
+        index, step = commit.slice, self._hyperparameters(commit)
         if index in self.stepping:
             return self.stepping[index].of_one(self.optimizer, self.state[index], step)
         return Stepped("", (0, *self.optimizer.state), step, self.state[index])
 
-    def _commit_rows(self, bucket: Bucket, commit: Commit, frames: Sequence[Frame], adds: bool) -> None:
-        """As `commit`, of rows of a table."""
+    def _commit_rows(self, bucket: Bucket, commit: Commit, frames: Sequence[Frame], takes_sum: bool) -> None:
+        """Apply a commit to the rows of a table bucket."""
         if self.keep_versions:
             bucket.undo.begin(commit.version - 1)
         bucket.reach(max([commit.clock, *[push.clock for push in commit.contributions]]))
         if not frames:
             return
-        weights, adds = self._weights(commit, adds)
-        total = _total(weights, adds, self.slices[commit.slice].dtype)
+        weights, takes_sum = self._weights(commit, takes_sum)
+        total = _divisor(weights, takes_sum, self.slices[commit.slice].dtype)
         key_U, grad = bucket.mean([frame.data for frame in frames], weights, total)
         if self.clip_value is not None:
-            grad = np.clip(grad, -self.clip_value, self.clip_value)  # it may lie in the worker's memory
+            # not in place: this may be the worker's shared memory
+            grad = np.clip(grad, -self.clip_value, self.clip_value)
         rate = commit.lr * self.slices[commit.slice].options.lr_scale
         bucket.step(self.optimizer, key_U, grad, Step(rate, 0.0, commit.number, commit.staleness))
 
-    def _weights(self, commit: Commit, adds: bool) -> tuple[list[float], bool]:
-        """Of its gradients, and whether their sum is taken as it is."""
+    def _weights(self, commit: Commit, takes_sum: bool) -> tuple[list[float], bool]:
+        """Return the weights of a commit's gradients, and whether to use their sum without normalizing it."""
         weights = [push.weight for push in commit.contributions if push.weight]
-        if not self.gathers and (not adds or weights[0] == 1.0):
-            return [1.0], True  # whatever its weight was
-        return weights, adds
+        if not self.gathers and (not takes_sum or weights[0] == 1.0):
+            return [1.0], True  # the weight of a single asynchronous push cancels out
+        return weights, takes_sum
 
     def _combine(
-        self, item: Slice, frames: Sequence[Frame], weights: Sequence[float], adds: bool, out_N: Float
+        self, item: Slice, frames: Sequence[Frame], weights: Sequence[float], takes_sum: bool, out_N: Float
     ) -> Int64 | None:
-        """(sum in rank order of weight * g) / sum of weights; the sum alone where the optimizer `adds`.
+        """Write the weighted mean of the gradients, or their weighted sum, to `out_N`, adding in rank order.
 
-        Returns the members of a bundle that came at all; None: all of the slice.
+        Returns:
+            The members of a bundled slice that received a gradient, or None for the whole slice.
         """
         if not any(frame.codec == SOME for frame in frames):
-            self.codecs.mean(item, frames, weights, _total(weights, adds, item.dtype), out_N)
+            self.codecs.mean(item, frames, weights, _divisor(weights, takes_sum, item.dtype), out_N)
             return None
         weight_CM = np.zeros((len(frames), len(item.pieces)), item.dtype)
         rows = zip(frames, weights, weight_CM, strict=True)
-        grads = [self._spread(item, frame, weight, weight_M) for frame, weight, weight_M in rows]
+        grads = [self._densify(item, frame, weight, weight_M) for frame, weight, weight_M in rows]
         if not self.gathers and self.optimizer.TAKES == "mean":
             weight_CM = (weight_CM > 0).astype(item.dtype)
-        return bundles.mean(item, weight_CM, grads, adds, out_N)
+        return bundles.mean(item, weight_CM, grads, takes_sum, out_N)
 
-    def _spread(self, item: Slice, frame: Frame, weight: float, weight_M: Float) -> Float:
-        """The gradient of one frame, as long as the slice. Fills in the weight of each member of the bundle."""
+    def _densify(self, item: Slice, frame: Frame, weight: float, weight_M: Float) -> Float:
+        """Decode a frame into a full-length gradient, and write each bundle member's weight to `weight_M`."""
         weight_M[:] = weight
         if frame.codec == RAW:
             return frame.data
@@ -212,120 +234,130 @@ class Values:
         if frame.codec != SOME:
             self.codecs.decode_add(item, frame, grad_N, 1.0)
             return grad_N
-        places, values, weights = bundles.decode(item, frame.data)
-        weight_M[:], weight_M[places] = 0, weights
-        grad_N[bundles.elements(item, places)] = values
+        members, values, weights = bundles.decode(item, frame.data)
+        weight_M[:], weight_M[members] = 0, weights
+        grad_N[bundles.elements(item, members)] = values
         return grad_N
 
     def step(
-        self, commit: Commit, grad_N: Float | None = None, places: Int64 | None = None, *, notes: Sequence[Frame] = ()
+        self, commit: Commit, grad_N: Float | None = None, members: Int64 | None = None, *, notes: Sequence[Frame] = ()
     ) -> None:
-        """Applies one commit. No gradient: an empty round, the values stay and only the version moves on.
+        """Apply a commit whose gradient is already combined.
 
-        places: the members of a bundle that the gradient is for, None: all. The others stay as they are. notes: what
-        workers have told beside gradients; it holds for this commit already.
+        Args:
+            commit: The commit to apply.
+            grad_N: The gradient, or None for an empty round, which only advances the version.
+            members: The bundle members to update, or None for all.
+            overrides: Optimizer overrides and written values. They take effect before this update.
         """
-        index, is_written = commit.slice, bool(notes) and any(note.codec == WRITTEN for note in notes)
+        index, is_written = commit.slice, bool(notes) and any(override.codec == WRITTEN for override in notes)
         self.telling.made.pop(index, None)
         if self.keep_versions:
-            self.kept[index][commit.version - 1] = self._shown(index).hold()
-        for note in notes:
-            if note.codec == RULE:
-                stepping = self._stepping(index, commit.number - (grad_N is not None))
-                for where, rule in rules_of(self.slices[index], note.data):
-                    stepping.follow(where, rule, self.optimizer, self.state[index])
+            self.kept[index][commit.version - 1] = self._visible(index).hold()
+        for override in notes:
+            if override.codec == RULE:
+                groups = self._param_groups(index, commit.number - (grad_N is not None))
+                for targets, rule in rules_of(self.slices[index], override.data):
+                    groups.follow(targets, rule, self.optimizer, self.state[index])
         if is_written:
-            self._write(index, [note.data.view(self.slices[index].dtype) for note in notes if note.codec == WRITTEN])
+            self._write(
+                index, [override.data.view(self.slices[index].dtype) for override in notes if override.codec == WRITTEN]
+            )
         if grad_N is not None:
-            self._update(commit, grad_N, places)
+            self._update(commit, grad_N, members)
         if (view := self.view[index]) is not None:
             if commit.clock > view.codec.warmup and not is_written:
                 view.move(self.current[index].array)
             else:
                 view.jump(self.pool.copy(self.current[index].array))
 
-    def _stepping(self, index: int, steps: int) -> Stepping:
-        """steps: made of the slice before."""
+    def _param_groups(self, index: int, steps: int) -> Stepping:
+        """Return a slice's parameter groups, creating them with `steps` completed steps if necessary."""
         if index not in self.stepping:
             self.stepping[index] = Stepping(self.slices[index], steps)
         return self.stepping[index]
 
     def _write(self, index: int, written: Sequence[Float]) -> None:
-        """What scripts have written takes the place of the values."""
+        """Overwrite a slice's elements with the values that training scripts wrote directly."""
         if self.current[index].holders > 1:
             copied = self.pool.copy(self.current[index].array)
             self.current[index].release()
             self.current[index] = copied
-        for one in written:
-            write(one, self.current[index].array)
+        for written_N in written:
+            write(written_N, self.current[index].array)
 
-    def _scalars(self, commit: Commit, base_N: Float | None = None) -> Step:
-        """Of the step that it makes."""
+    def _hyperparameters(self, commit: Commit, base_N: Float | None = None) -> Step:
+        """Return the optimizer hyperparameters for a commit."""
         options = self.slices[commit.slice].options
         decay = self.optimizer.weight_decay if options.weight_decay is None else options.weight_decay
         return Step(commit.lr * options.lr_scale, decay, commit.number, commit.staleness, base_N)
 
-    def _update(self, commit: Commit, grad_N: Float, places: Int64 | None) -> None:
+    def _update(self, commit: Commit, grad_N: Float, members: Int64 | None) -> None:
         index = commit.slice
         old = self.current[index]
         in_place = old.holders == 1
         new = old if in_place else self.pool.take(old.array.dtype, old.array.size)
         base = self.base.get((commit.contributions[0].worker, index)) if self.base else None
-        step = self._scalars(commit, None if base is None else base.array)
+        step = self._hyperparameters(commit, None if base is None else base.array)
         clipped = None if self.clip_value is None else self._clipped(grad_N, self.clip_value)
-        taken_N = grad_N if clipped is None else clipped.array
-        if places is None and index not in self.stepping:
-            self.optimizer.update(old.array, taken_N, self.state[index], new.array, step)
+        input_N = grad_N if clipped is None else clipped.array
+        if members is None and index not in self.stepping:
+            self.optimizer.update(old.array, input_N, self.state[index], new.array, step)
         else:
-            arrays = (old.array, taken_N, new.array)
-            self._stepping(index, commit.number - 1).update(self.optimizer, self.state[index], *arrays, places, step)
+            arrays = (old.array, input_N, new.array)
+            self._param_groups(index, commit.number - 1).update(
+                self.optimizer, self.state[index], *arrays, members, step
+            )
         if clipped is not None:
             clipped.release()
         self.current[index] = new
         if not in_place:
             old.release()
 
-    def _clipped(self, grad_N: Float, most: float) -> Buffer:
-        """The gradient clipped by value."""
+    def _clipped(self, grad_N: Float, limit: float) -> Buffer:
+        """Return a pool buffer with the gradient clipped to [-limit, limit]."""
         buffer = self.pool.take(grad_N.dtype, grad_N.size)
-        np.clip(grad_N, -most, most, out=buffer.array)
+        np.clip(grad_N, -limit, limit, out=buffer.array)
         return buffer
 
     def remember(self, worker: int, index: int) -> None:
-        """The worker is sent the current values: its next push is measured against them."""
-        if (before := self.base.get((worker, index))) is not None:
-            before.release()
+        """Retain the current values as the base for delay compensation of the worker's next push."""
+        if (previous := self.base.get((worker, index))) is not None:
+            previous.release()
         self.base[worker, index] = self.current[index].hold()
 
     def forget(self, version_S: Sequence[int]) -> None:
-        """Kept versions below these are needed no longer."""
-        for kept, version in zip(self.kept, version_S, strict=True):
-            for old in [v for v in kept if v < version]:
-                kept.pop(old).release()
+        """Free the retained versions below `version_S` (one limit per slice)."""
+        for retained, version in zip(self.kept, version_S, strict=True):
+            for old in [v for v in retained if v < version]:
+                retained.pop(old).release()
         for index, bucket in self.tables.items():
             bucket.undo.forget(version_S[index])
 
     def contents(self) -> list[bytes]:
-        """Values and state of all slices, as bytes; equal on primary and follower."""
+        """Serialize every slice's values and optimizer state. The bytes are identical on primary and follower."""
         return list(self.parts())
 
     def parts(self) -> Iterator[bytes]:
-        """As `contents`, one slice at a time."""
+        """Yield each slice's serialized values and optimizer state."""
         for index, (buffer, state) in enumerate(zip(self.current, self.state, strict=True)):
             if index in self.tables:
                 yield self.tables[index].contents()
                 continue
-            more = self.stepping[index].contents() if index in self.stepping else ()
-            yield b"".join((*(one.tobytes() for one in (buffer.array, self._shown(index).array, *state)), *more))
+            group_state = self.stepping[index].contents() if index in self.stepping else ()
+            yield b"".join(
+                (*(array.tobytes() for array in (buffer.array, self._visible(index).array, *state)), *group_state)
+            )
 
 
-def checksum(parts: Iterable[bytes], before: int = 0) -> int:
-    """crc32 of all that `Values.parts` gives, behind parts whose crc32 is `before`."""
-    for part in parts:
-        before = zlib.crc32(part, before)
-    return before
+def checksum(contents: Iterable[bytes], crc: int = 0) -> int:
+    """Return the CRC-32 of the byte strings, continuing from the running checksum `crc`."""
+    for data in contents:
+        crc = zlib.crc32(data, crc)
+    return crc
 
 
-def _total(weights: Sequence[float], adds: bool, dtype: str) -> float:
-    """By which a weighted sum is divided."""
-    return 1.0 if adds else math.fsum(np.array(weights, dtype))  # exact: np.sum adds in a tree of its own
+def _divisor(weights: Sequence[float], takes_sum: bool, dtype: str) -> float:
+    """Return the divisor of a weighted sum: the total weight, or 1 if the optimizer takes the plain sum."""
+    # fsum is exact, whereas np.sum depends on its summation order
+    return 1.0 if takes_sum else math.fsum(np.array(weights, dtype))

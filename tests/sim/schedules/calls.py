@@ -1,9 +1,9 @@
-"""Each call of the cores on random schedules, and the actions that came of it, as text.
+"""A text trace of every call into the worker and server cores on random schedules, with the actions returned.
 
-Whoever makes the cores faster must change none of it. One line a schedule, with the digest of its calls:
+Refactoring and optimization must not change the trace. The golden file has one digest per schedule:
 
-    python -m tests.sim.schedules.calls > tests/golden/calls.txt     # after a change that is meant
-    python -m tests.sim.schedules.calls --all bsp 3                   # every call of one, to be compared by diff
+    python -m tests.sim.schedules.calls > tests/golden/calls.txt  # regenerate after an intended change
+    python -m tests.sim.schedules.calls --all bsp 3               # print one full trace, for diffing
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ WATCHED: dict[type[Any], tuple[str, ...]] = {
 }  # fmt: skip
 
 
-def plain(value: Any) -> Any:
-    """The same text for arrays, lists and tuples of the same numbers, and for messages that hold them."""
+def normalize(value: Any) -> Any:
+    """Convert a value to plain data, so that arrays, lists and tuples with equal contents print identically."""
     if is_dataclass(value) and not isinstance(value, type):
-        return type(value).__name__, *(plain(getattr(value, field.name)) for field in fields(value))
+        return type(value).__name__, *(normalize(getattr(value, field.name)) for field in fields(value))
     if isinstance(value, np.ndarray | list | tuple):
-        return [plain(one) for one in (value.tolist() if isinstance(value, np.ndarray) else value)]
+        return [normalize(item) for item in (value.tolist() if isinstance(value, np.ndarray) else value)]
     if isinstance(value, dict):
-        return [[plain(key), plain(one)] for key, one in value.items()]
+        return [[normalize(key), normalize(item)] for key, item in value.items()]
     if isinstance(value, str) and " " in value:
         return "text"  # rewording a message is not a change of behavior
     if isinstance(value, np.generic):
@@ -49,47 +49,47 @@ def plain(value: Any) -> Any:
 
 
 @contextmanager
-def listening(calls: list[str]) -> Iterator[None]:
-    """Every call from outside is added, with its arguments and what it gave."""
-    numbers: dict[int, tuple[int, Any]] = {}  # by id; the objects are kept, so that none is given out again
+def trace_calls(calls: list[str]) -> Iterator[None]:
+    """Append every top-level core call, with its arguments and result, to `calls`."""
+    numbers: dict[int, tuple[int, Any]] = {}  # by id(); keeping the objects alive prevents id reuse
     depth = 0
 
-    def heard(core: type[Any], name: str) -> Any:
+    def wrap(core: type[Any], name: str) -> Any:
         method = getattr(core, name)
 
-        def call(self: Any, *args: Any, **named: Any) -> Any:
+        def call(self: Any, *args: Any, **kwargs: Any) -> Any:
             nonlocal depth
-            asked = "" if depth else repr(plain([*args, named]))
+            arguments = "" if depth else repr(normalize([*args, kwargs]))
             depth += 1
             try:
-                answer = method(self, *args, **named)
+                result = method(self, *args, **kwargs)
             finally:
                 depth -= 1
             if not depth:
                 number, _ = numbers.setdefault(id(self), (len(numbers), self))
-                calls.append(f"{core.__name__} {number} {name}{asked} -> {plain(answer)!r}")
-            return answer
+                calls.append(f"{core.__name__} {number} {name}{arguments} -> {normalize(result)!r}")
+            return result
 
         return call
 
     with ExitStack() as patches:
         for core, names in WATCHED.items():
-            patches.enter_context(mock.patch.multiple(core, **{name: heard(core, name) for name in names}))
+            patches.enter_context(mock.patch.multiple(core, **{name: wrap(core, name) for name in names}))
         yield
 
 
 def calls_of(name: str, seed: int) -> list[str]:
-    """All calls of the schedule of this seed. Every other one has servers that die."""
-    model, drawn = MODELS[name]
+    """Return the call trace of one schedule. Odd seeds include server crashes."""
+    model, options = MODELS[name]
     calls: list[str] = []
-    with listening(calls):
-        report = run_schedule(draw_schedule(seed, model, kills=KILLS * (seed % 2), **drawn), model)
+    with trace_calls(calls):
+        report = run_schedule(draw_schedule(seed, model, kills=KILLS * (seed % 2), **options), model)
     assert report.check is None and report.counts["pushes"], report
     return calls
 
 
 def digest(name: str, seed: int) -> str:
-    """One line of the golden file."""
+    """Return a schedule's line of the golden file."""
     calls = calls_of(name, seed)
     return f"{hashlib.sha256(chr(10).join(calls).encode()).hexdigest()[:16]} {len(calls):5} calls  {seed} {name}"
 

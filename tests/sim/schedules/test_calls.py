@@ -1,4 +1,4 @@
-"""What the cores decide does not change by accident: see `calls`."""
+"""A golden test that detects unintended changes in the behavior of the cores; see `calls.py`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,6 @@ GOLDEN = (Path(__file__).parents[2] / "golden" / "calls.txt").read_text().splitl
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_the_cores_decide_as_before(name: str) -> None:
-    """After a change that is meant: python -m tests.sim.schedules.calls > tests/golden/calls.txt."""
+def test_core_calls_match_golden_trace(name: str) -> None:
+    """After an intended change, run `python -m tests.sim.schedules.calls > tests/golden/calls.txt`."""
     assert [digest(name, seed) for seed in SEEDS] == [line for line in GOLDEN if line.endswith(f" {name}")]

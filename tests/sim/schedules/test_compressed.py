@@ -1,7 +1,7 @@
-"""Random fault schedules with encoded pushes and pulls, under every model: same promises, same witness.
+"""Random fault schedules with compressed pushes and pulls, under every consistency model.
 
-What the witness adds here: each frame is what its codec makes of gradient and residual; values are what the decoded
-frames give; all views are the same on both sides, bit for bit, whatever was lost or repeated on the way.
+In addition to the usual invariants, each frame must encode the gradient plus the residual, the values must follow from
+the decoded frames, and server and worker views must stay bitwise identical despite lost or duplicated messages.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ SEEDS, SOAK_SEEDS = 3, 100
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("model", MODELS)
-def test_both_directions_encoded(model: str, codec: str) -> None:
-    """Optimizers take turns: each meets every model and every codec."""
+def test_compressed_pushes_and_pulls(model: str, codec: str) -> None:
+    """Optimizers are rotated so that each is tested with every model and every codec."""
     spec, turn = CODECS[codec], list(MODELS).index(model) + list(CODECS).index(codec)
     optimizer = OPTIMIZERS[turn % len(OPTIMIZERS)]
     check_schedules(MODELS[model], range(SEEDS), push=spec, pull=spec, optimizer=optimizer)
@@ -48,39 +48,39 @@ def test_both_directions_encoded(model: str, codec: str) -> None:
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("model", MODELS)
-def test_both_directions_encoded_for_long(model: str, codec: str, optimizer: str) -> None:
+def test_compressed_pushes_and_pulls_soak(model: str, codec: str, optimizer: str) -> None:
     spec = CODECS[codec]
     check_schedules(MODELS[model], range(SOAK_SEEDS), push=spec, pull=spec, optimizer=optimizer)
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_moves_of_elastic_averaging_encoded(codec: str) -> None:
+def test_compressed_elastic_averaging(codec: str) -> None:
     spec = CODECS[codec]
     check_schedules("easgd:alpha=0.3,every=2,local_lr=0.5", range(2 * SEEDS), push=spec, pull=spec)
 
 
 @pytest.mark.parametrize("push", ["threshold:min_elements=0", "dgc:min_elements=0,ratio=0.1", "qsgd:min_elements=0"])
-def test_codecs_of_pushes_alone(push: str) -> None:
+def test_push_only_codecs(push: str) -> None:
     check_schedules("async", range(10), push=push, optimizer="sgd:lr=0.5")
 
 
-def test_the_schedules_do_encode(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Most frames that could be encoded are, in both directions."""
-    seen: Counter[int] = Counter()
+def test_schedules_exercise_compression(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guard against vacuous tests: most eligible frames must be compressed, in both directions."""
+    pulls: Counter[int] = Counter()
     received = Views.received
 
-    def counted(self: Views, worker: int, slice_id: int, version: int, frame: Any) -> Any:
-        seen[frame.codec] += self.codec(slice_id) is not None
+    def count_and_receive(self: Views, worker: int, slice_id: int, version: int, frame: Any) -> Any:
+        pulls[frame.codec] += self.codec(slice_id) is not None
         return received(self, worker, slice_id, version, frame)
 
-    monkeypatch.setattr(Views, "received", counted)
+    monkeypatch.setattr(Views, "received", count_and_receive)
     pushes: Counter[int] = Counter()
     spec = CODECS["onebit"]
     for seed in range(20):
         run = Run(draw_schedule(seed, "async", push=spec, pull=spec), "async")
         run.run()
-        for (_, slice_id), made in run.witness.pushes.items():
-            if run.witness.keyspace.slices[slice_id].size > 40 and made:
-                pushes.update(push.codec for push in made.values())
-    assert set(seen) == {0, 1} and seen[1] > 100
+        for (_, slice_id), by_seq in run.witness.pushes.items():
+            if run.witness.keyspace.slices[slice_id].size > 40 and by_seq:
+                pushes.update(push.codec for push in by_seq.values())
+    assert set(pulls) == {0, 1} and pulls[1] > 100
     assert set(pushes) == {1}

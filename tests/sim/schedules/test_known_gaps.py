@@ -1,4 +1,4 @@
-"""What random schedules found and leave out until it is closed; an expected failure that passes is a failure."""
+"""Known protocol limitations that the random schedules avoid, as strict expected failures."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ ONE = np.ones(2, np.float32)
 
 
 @pytest.mark.xfail(
-    reason="who is late on a slice and does not pull it never delivers it; others wait there, it waits for them here",
+    reason="a worker that is late on a slice and never pulls it never finishes its round, which deadlocks the run",
     raises=AssertionError,
 )
-def test_quorum_workers_that_pull_part_of_the_slices_do_not_wait_for_one_another() -> None:
+def test_quorum_with_partial_pulls_does_not_deadlock() -> None:
     def train(client: Client) -> None:
         client.register({"a": ONE, "b": ONE}, {"b": Options(lr_scale=0.5)})  # two slices
         client.pull()

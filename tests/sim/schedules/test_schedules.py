@@ -1,6 +1,6 @@
-"""Random fault schedules: 80 of each model here, all of 10,000 in `make soak`, shared out among its variants.
+"""Random fault schedules: 80 per consistency model by default and 10,000 in `make soak`, spread over its variants.
 
-A failure carries the seed and a shortened schedule; paste that into test_found.py.
+A failure reports the seed and a shrunk schedule. Add that schedule to `test_regressions.py`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import pytest
 from ps.testing.schedules import check_schedules
 
 SEEDS, SOAK_SEEDS = 500, 10_000
-CHUNK = 50  # a chunk is one test, so that xdist can share them out
-PART = 8  # of a chunk, outside of `make soak`
+CHUNK = 50  # seeds per test, so that xdist can distribute them
+QUICK_SEEDS = 8  # seeds per test outside `make soak`
 
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "bsp, wait": ("bsp", {"on_worker_loss": "wait"}),
@@ -36,23 +36,23 @@ MODELS: dict[str, tuple[str, dict[str, Any]]] = {
 }
 
 
-def shares(seeds: int) -> Iterator[tuple[str, int]]:
-    """(variant, first seed): the chunks of each model go round its variants."""
+def seed_ranges(seeds: int) -> Iterator[tuple[str, int]]:
+    """Yield (variant, first seed) pairs, assigning each model's seed ranges to its variants round-robin."""
     variants: dict[str, list[str]] = {}
     for name, (model, _) in MODELS.items():
         variants.setdefault(model.partition(":")[0], []).append(name)
     for names in variants.values():
-        yield from ((names[place % len(names)], place * CHUNK) for place in range(seeds // CHUNK))
+        yield from ((names[index % len(names)], index * CHUNK) for index in range(seeds // CHUNK))
 
 
-@pytest.mark.parametrize(("name", "first"), list(shares(SEEDS)))
+@pytest.mark.parametrize(("name", "first"), list(seed_ranges(SEEDS)))
 def test_random_schedules(name: str, first: int) -> None:
-    model, drawn = MODELS[name]
-    check_schedules(model, range(first, first + PART), **drawn)
+    model, options = MODELS[name]
+    check_schedules(model, range(first, first + QUICK_SEEDS), **options)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("name", "first"), list(shares(SOAK_SEEDS)))
-def test_random_schedules_for_long(name: str, first: int) -> None:
-    model, drawn = MODELS[name]
-    check_schedules(model, range(first, first + CHUNK), **drawn)
+@pytest.mark.parametrize(("name", "first"), list(seed_ranges(SOAK_SEEDS)))
+def test_random_schedules_soak(name: str, first: int) -> None:
+    model, options = MODELS[name]
+    check_schedules(model, range(first, first + CHUNK), **options)

@@ -1,4 +1,4 @@
-"""Runs one training function on every worker of a simulated cluster with one server, and shows each of its commits."""
+"""Helpers that run a training function on a simulated single-server cluster and observe every commit."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 
 F64 = NDArray[np.float64]
-LINK_S = 1e-6  # virtual seconds that a message takes: next to nothing beside a step, and the same for all
-PATIENCE_S = 1e9  # nothing is ever sent again, nobody gives up: virtual seconds cost nothing
+LINK_S = 1e-6  # constant message latency, negligible compared with a step
+NEVER_S = 1e9  # long enough to disable retransmission and timeouts
 
 
 def simulate(
@@ -25,14 +25,17 @@ def simulate(
     staleness: str | None = None,
     **options: Any,
 ) -> list[Any]:
-    """What `train` returned, by rank. on_commit: sees every commit and the values that it made, which it must copy.
-    staleness: imposed on a single asynchronous worker."""
+    """Run `train` on every worker and return the results by rank.
+
+    `on_commit` receives each commit and the resulting values, which it must copy to keep. `staleness` is imposed on a
+    single asynchronous worker.
+    """
 
     def watch(shard: int, record: Record) -> None:
         if on_commit is not None and isinstance(record, Commit):
             on_commit(record, simulator.servers[0].values.current[record.slice].array)
 
-    config = RunConfig.check(dict(resend_s=PATIENCE_S, timeout_s=PATIENCE_S) | options)
+    config = RunConfig.check(dict(resend_s=NEVER_S, timeout_s=NEVER_S) | options)
     simulator = Simulator(config, LinkFaults(delay_s=LINK_S, jitter_s=0.0), watch=watch, staleness=staleness)
     scripts = [simulator.run_worker(rank, train) for rank in range(config.workers)]
     simulator.run()
@@ -50,10 +53,10 @@ def round_robin(
     optimizer: str,
     keep: Callable[[F64], Any] = np.copy,
 ) -> F64:
-    """Asynchronous workers of equal speed take turns on one parameter; at least so many commits.
+    """Let equally fast asynchronous workers update one parameter in turn, for at least `commits` commits.
 
-    Row t is what `keep` makes of the values after t commits, row 0 of x0. A gradient is committed P - 1 commits after
-    its values were pulled, less only at the start, where all have pulled x0: this is checked.
+    Row t of the result is `keep` applied to the values after t commits. Checks that every gradient has staleness P - 1
+    for P workers, except at the start, when all have pulled x0.
     """
     rows = [keep(x0_N)]
     staleness = []
@@ -65,7 +68,7 @@ def round_robin(
         for _ in range(-(-commits // client.size)):
             client.spend(client.size)
             x_N = client.push_pull({"x": gradient(x_N)})["x"]
-        client.barrier()  # who leaves early raises the rate 1/live of the others
+        client.barrier()  # an early exit would raise the others' 1/live learning rate
 
     def on_commit(commit: Commit, values_N: F64) -> None:
         rows.append(keep(values_N.reshape(x0_N.shape)))
@@ -85,9 +88,9 @@ def imposed(
     optimizer: str,
     keep: Callable[[F64], Any] = np.copy,
 ) -> tuple[F64, list[int]]:
-    """One worker on whose pushes the simulator imposes a staleness; rows as of `round_robin`, and what was imposed."""
+    """Run one worker with imposed staleness. Returns rows as in `round_robin`, and each commit's staleness."""
     rows = [keep(x0_N)]
-    found = []
+    observed = []
 
     def train(client: Client) -> None:
         client.register({"x": x0_N})
@@ -97,7 +100,7 @@ def imposed(
 
     def on_commit(commit: Commit, values_N: F64) -> None:
         rows.append(keep(values_N.reshape(x0_N.shape)))
-        found.append(commit.staleness)
+        observed.append(commit.staleness)
 
     simulate(train, on_commit, staleness, consistency="async", workers=1, optimizer=optimizer)
-    return np.array(rows), found
+    return np.array(rows), observed

@@ -1,4 +1,4 @@
-"""Headers and entries that are whole and say what nothing of ours says: the error has what came, and where."""
+"""Error messages for recording headers and entries that have valid checksums but invalid contents."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ps.errors import ConfigError, FrameError
 from ps.server.replay_log.format import VERSION, Header, unpacked
 
 
-def test_a_config_that_this_release_does_not_know_is_named_with_its_file() -> None:
+def test_invalid_config_error_names_file() -> None:
     path, config = Path("tape/server-0.record"), {"optimizer": "no_module_of_mine:Mine:lr=0.1"}
     text = json.dumps({"recording": VERSION, "shard": 0, "job": "00", "config": config})
     line = f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
@@ -24,7 +24,7 @@ def test_a_config_that_this_release_does_not_know_is_named_with_its_file() -> No
 
 
 @pytest.mark.parametrize(
-    ("seconds", "sizes", "words"),
+    ("seconds", "sizes", "message"),
     [
         (float("nan"), [], "expected finite seconds, got nan"),
         ("soon", [], "expected finite seconds, got 'soon'"),
@@ -32,7 +32,9 @@ def test_a_config_that_this_release_does_not_know_is_named_with_its_file() -> No
         (1.0, [(0, 4, -1)], "expected 4 bytes of buffers, got 0"),
     ],
 )
-def test_what_an_entry_says_instead_is_named(seconds: object, sizes: list[tuple[int, int, int]], words: str) -> None:
+def test_malformed_entry_error_names_bad_value(
+    seconds: object, sizes: list[tuple[int, int, int]], message: str
+) -> None:
     header = msgpack.packb([0, seconds, [], sizes])
-    with pytest.raises(FrameError, match=f"^{re.escape(words)}$"):
+    with pytest.raises(FrameError, match=f"^{re.escape(message)}$"):
         unpacked(header, np.empty(0, np.uint8))

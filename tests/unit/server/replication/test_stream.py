@@ -1,4 +1,4 @@
-"""A follower in another process: it gets all that there is, then each record, and ends with the same bytes."""
+"""The replication stream: after an initial sync and the log, a follower is bitwise identical to its primary."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ from ps.types import PeerId
 FOLLOWER = PeerId("follower:0")
 
 
-def test_arrays_come_back_as_they_were(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_round_trips_arrays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ps.server.replication.stream.PART_BYTES_MAX", 40)
     arrays = [np.arange(30.0).reshape(5, 6), np.zeros((2, 0, 3), np.int64), np.array([True, False]), np.float32(3)]
-    what, head, found = unpacked(packed("slice", [1, "ä", [None, 2.5]], [np.asarray(one) for one in arrays]))
-    assert (what, head) == ("slice", [1, "ä", [None, 2.5]])
-    for one, other in zip(arrays, found, strict=True):
-        assert np.asarray(one).dtype == other.dtype and np.array_equal(one, other) and other.flags.writeable
+    kind, meta, decoded = unpacked(
+        packed("slice", [1, "ä", [None, 2.5]], [np.asarray(original) for original in arrays])
+    )
+    assert (kind, meta) == ("slice", [1, "ä", [None, 2.5]])
+    for original, copy in zip(arrays, decoded, strict=True):
+        assert np.asarray(original).dtype == copy.dtype and np.array_equal(original, copy) and copy.flags.writeable
 
 
 @pytest.mark.parametrize("raw", [[], [np.zeros(3, np.uint8)], packed("slice", [], [np.ones(3)])[:1]])
-def test_other_bytes_are_refused(raw: list[Any]) -> None:
-    with pytest.raises(FrameError, match="expected a part of a server's stream"):
+def test_malformed_message_is_rejected(raw: list[Any]) -> None:
+    with pytest.raises(FrameError, match="Malformed replication stream message"):
         unpacked(raw)
 
 
@@ -47,26 +49,26 @@ def test_other_bytes_are_refused(raw: list[Any]) -> None:
     ids=["adam", "compensated", "onebit", "quorum"],
 )
 @pytest.mark.parametrize(("at", "fill_bytes"), [(0.0, 1 << 20), (0.2, 1 << 20), (0.1, 1)])
-def test_who_follows_from_any_moment_on_ends_with_the_same_bytes(
+def test_follower_started_at_any_time_matches_primary(
     options: dict[str, Any], at: float, fill_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """fill_bytes: with 1 each slice is asked for when the last one is there, and commits come in between."""
+    """With `fill_bytes=1`, each slice is sent after the previous one is acknowledged, so commits interleave."""
     monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", fill_bytes)
     config = RunConfig.check({"workers": 3, "seed": 2, **options})
     sim = Simulator(config, seed=2)
-    server, receiving, asked = sim.servers[0], Receiving(0, 5, partial(build_follower, config)), []
+    server, receiver, acks = sim.servers[0], Receiving(0, 5, partial(build_follower, config)), []
 
-    def hear(message: Message) -> None:
+    def deliver(message: Message) -> None:
         for body in wire.decode(message.header, JOB):
             if isinstance(body, Fed):
-                asked.append(answer := receiving.take(body, message.buffers))
-                assert answer == Had(body.stream, body.position)
+                acks.append(ack := receiver.take(body, message.buffers))
+                assert ack == Had(body.stream, body.position)
         message.release()
 
-    send = server._stream_box._send
-    server._stream_box._send = lambda to, message: hear(message) if to == FOLLOWER else send(to, message)
+    send = server._stream_outbox._send
+    server._stream_outbox._send = lambda to, message: deliver(message) if to == FOLLOWER else send(to, message)
 
-    def say(body: Any) -> None:
+    def send_to_primary(body: Any) -> None:
         server.receive(FOLLOWER, Message(wire.encode(JOB, body)), sim.now)
 
     def train(client: Any) -> None:
@@ -75,44 +77,44 @@ def test_who_follows_from_any_moment_on_ends_with_the_same_bytes(
             client.spend(0.02 + 0.01 * client.rank)
             client.push({name: (array + 1) / 4 for name, array in client.pull().items()})
             client.tick()
-            while asked:
-                sim.at(sim.now, partial(say, asked.pop(0)))
+            while acks:
+                sim.at(sim.now, partial(send_to_primary, acks.pop(0)))
 
-    sim.at(at, lambda: say(Followed(0, 5)))
-    sim.at(at, lambda: say(Follow(0, 5, 0)))
+    sim.at(at, lambda: send_to_primary(Followed(0, 5)))
+    sim.at(at, lambda: send_to_primary(Follow(0, 5, 0)))
     scripts = [sim.run_worker(rank, train) for rank in range(3)]
     for _ in range(100_000):
-        if sim.is_quiet and not asked:
+        if sim.is_quiet and not acks:
             break
-        while asked:
-            say(asked.pop(0))
+        while acks:
+            send_to_primary(acks.pop(0))
         if not sim.is_empty:
             sim.step()
     assert [script.error for script in scripts] == [None] * 3 and all(script.is_over for script in scripts)
-    assert receiving.follower is not None
-    assert receiving.follower.values.contents() == server.values.contents()
-    assert receiving.follower.ledger.state() == server.shard.ledger.state()
+    assert receiver.follower is not None
+    assert receiver.follower.values.contents() == server.values.contents()
+    assert receiver.follower.ledger.state() == server.shard.ledger.state()
 
 
-def test_nobody_waits_for_a_follower_that_has_not_got_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It confirms nothing, and training ends all the same; its last word is what it had to say to lead."""
+def test_training_does_not_wait_for_unsynced_follower(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The follower acknowledges nothing: training still finishes, and the follower never becomes promotable."""
     monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
     sim = Simulator(RunConfig.check({"workers": 1, "consistency": "async", "optimizer": "add"}), seed=1)
     server, sent = sim.servers[0], list[Fed]()
-    send = server._stream_box._send
+    send = server._stream_outbox._send
 
-    def keep(to: PeerId, message: Message) -> None:
+    def capture(to: PeerId, message: Message) -> None:
         sent.extend(wire.decode(message.header, JOB)) if to == FOLLOWER else send(to, message)
 
-    server._stream_box._send = keep
+    server._stream_outbox._send = capture
 
-    def say(body: Any) -> None:
+    def send_to_primary(body: Any) -> None:
         server.receive(FOLLOWER, Message(wire.encode(JOB, body)), sim.now)
 
     def train(client: Any) -> float:
         client.register({"w": np.zeros(4, np.float32), "b": np.zeros(2)})
-        say(Followed(0, 7))
-        say(Follow(0, 7, 0))
+        send_to_primary(Followed(0, 7))
+        send_to_primary(Follow(0, 7, 0))
         for _ in range(5):
             client.push_pull({"w": np.ones(4, np.float32), "b": np.ones(2)})
         return float(client.pull()["w"][0])
@@ -123,10 +125,11 @@ def test_nobody_waits_for_a_follower_that_has_not_got_all(monkeypatch: pytest.Mo
     assert sent[-1].position > 5 and not sim.controller.core.seats.whole
 
 
-def test_a_question_that_comes_twice_begins_one_stream() -> None:
+def test_duplicate_sync_request_starts_one_stream() -> None:
     sim = Simulator(RunConfig.check({"workers": 1}), seed=1)
     for body in (Follow(0, 7, 0), Followed(0, 7), Follow(0, 6, 0), Follow(0, 7, 0), Follow(0, 7, 0)):
         sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, body)), 0.0)
     assert sim.servers[0]._streams == 1
-    sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, Follow(0, 7, 1))), 0.0)  # it has lost some of it
+    # the follower reports a gap in stream 1
+    sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, Follow(0, 7, 1))), 0.0)
     assert sim.servers[0]._streams == 2

@@ -1,4 +1,4 @@
-"""Views and encoded frames on a server: what is held stays as it is, what no frame can say travels whole."""
+"""Server-side views for compressed pulls: copy-on-write updates, and the fallback to dense values."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ def normal(seed: int) -> Float32:
     return np.random.default_rng(seed).standard_normal(N).astype(np.float32)
 
 
-def codec_of(spec: str) -> Codec:
+def make_codec(spec: str) -> Codec:
     codec = compressor(spec)
     assert isinstance(codec, Codec)
     return codec
 
 
-def view_of(spec: str) -> View:
+def make_view(spec: str) -> View:
     pool = Pool()
-    return View(codec_of(spec), ITEM, pool, pool.copy(normal(1)))
+    return View(make_codec(spec), ITEM, pool, pool.copy(normal(1)))
 
 
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("held", [False, True])
-def test_a_view_moves_by_its_frame_and_what_is_held_stays(spec: str, held: bool) -> None:
-    view = view_of(spec)
+def test_view_advances_by_its_frame_without_changing_held_buffer(spec: str, held: bool) -> None:
+    view = make_view(spec)
     before = view.values
     if held:
         before.hold()
@@ -53,8 +53,8 @@ def test_a_view_moves_by_its_frame_and_what_is_held_stays(spec: str, held: bool)
 @pytest.mark.parametrize("spec", SPECS)
 @pytest.mark.parametrize("held", [False, True])
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
-def test_values_that_are_not_finite_travel_whole(spec: str, held: bool, bad: float) -> None:
-    view, w_N = view_of(spec), normal(2)
+def test_nonfinite_values_are_sent_dense(spec: str, held: bool, bad: float) -> None:
+    view, w_N = make_view(spec), normal(2)
     w_N[N // 2] = bad
     before = view.values
     if held:
@@ -65,13 +65,13 @@ def test_values_that_are_not_finite_travel_whole(spec: str, held: bool, bad: flo
     if held:
         assert before.array.tobytes() == normal(1).tobytes()
     view.move(normal(3))
-    assert view.last_frame()[0] == RAW, "a view that is not finite cannot be moved by a frame"
+    assert view.last_frame()[0] == RAW, "a non-finite view must be replaced, not advanced"
     view.move(normal(4))
     assert view.last_frame()[0] == view.codec.ID
 
 
-def test_a_frame_that_is_no_shorter_than_the_slice_is_not_sent() -> None:
-    view = view_of("onebit:group=1")
+def test_frame_without_size_saving_is_sent_dense() -> None:
+    view = make_view("onebit:group=1")
     view.move(normal(2))
     codec, frame, _ = view.last_frame()
     assert codec == RAW and frame.tobytes() == normal(2).tobytes()
@@ -79,16 +79,16 @@ def test_a_frame_that_is_no_shorter_than_the_slice_is_not_sent() -> None:
 
 @pytest.mark.parametrize("kinds", ["ee", "re", "er", "rr", "e"])
 @pytest.mark.parametrize("total", [1.0, 5.0])
-def test_raw_and_encoded_frames_are_summed_in_their_order(kinds: str, total: float) -> None:
-    codecs, codec, weights = Codecs("onebit"), codec_of("onebit"), [2.0, 3.0][: len(kinds)]
+def test_raw_and_encoded_frames_are_summed_in_order(kinds: str, total: float) -> None:
+    codecs, codec, weights = Codecs("onebit"), make_codec("onebit"), [2.0, 3.0][: len(kinds)]
     frames, expected = [], np.full(N, -0.0 if kinds == "rr" else 0.0, np.float32)
     for seed, kind in enumerate(kinds):
         data = normal(seed)
         if kind == "e":
-            space = np.zeros(codec.bytes_max(1, N), np.uint8)
-            codec.encode(data, Memory(1, N, None), space)
-            frames.append(Frame(codec.ID, space))
-            codec.decode_add(space, expected, weights[seed])
+            encoded = np.zeros(codec.bytes_max(1, N), np.uint8)
+            codec.encode(data, Memory(1, N, None), encoded)
+            frames.append(Frame(codec.ID, encoded))
+            codec.decode_add(encoded, expected, weights[seed])
         else:
             frames.append(Frame(RAW, data))
             expected += np.float32(weights[seed]) * data

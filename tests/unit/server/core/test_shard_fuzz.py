@@ -1,4 +1,4 @@
-"""A shard under honest workers in any order, and under any message at all."""
+"""Fuzz tests of the shard state machine, with valid events in random order and with arbitrary messages."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ps.server.core.ledger import Ledger
 from ps.server.core.log_records import Commit, Refused
 from tests.scenarios.drive import Drive
 
-# ---- any schedule ---------------------------------------------------------------------------------------------------
+# ---- random event order ----
 
 ALL_MODELS = [
     "bsp",
@@ -32,73 +32,73 @@ ALL_MODELS = [
 ]
 
 
-def wander(shard: Drive, seed: int, events: int) -> list[str]:
-    """Honest workers in any order, with copies, restarts, losses, joiners, new slices and slow applies."""
+def run_random_events(driver: Drive, seed: int, events: int) -> list[str]:
+    """Run random valid events, including duplicates, restarts, losses, joins, new slices and slow applies."""
     random, lines = Random(seed), []
     for number in range(events):
-        shard.now = float(number)
-        worker = random.choice(sorted(shard.books))
-        books = shard.books[worker]
+        driver.now = float(number)
+        worker = random.choice(sorted(driver.books))
+        state = driver.books[worker]
         match random.choices(
-            ["push", "tick", "pull", "applied", "again", "restart", "lost", "join", "leave", "place"],
+            ["push", "tick", "pull", "applied", "duplicate", "restart", "lost", "join", "leave", "place"],
             [9, 9, 6, 9, 3, 0.4, 0.2, 0.2, 0.1, 0.3],
         )[0]:
             case "push":
-                lines += shard.push(worker)
+                lines += driver.push(worker)
             case "tick":
-                lines += shard.tick(worker)
+                lines += driver.tick(worker)
             case "pull":
-                lines += shard.pull(worker)
-            case "applied" if shard.applies:
-                lines += shard.applied()
-            case "again":
-                numbers = [max(number - random.randrange(3), 0) for number in books.number.values()]
-                lines += shard.push(worker, slices=list(books.number), number=numbers)
+                lines += driver.pull(worker)
+            case "applied" if driver.applies:
+                lines += driver.applied()
+            case "duplicate":
+                numbers = [max(number - random.randrange(3), 0) for number in state.number.values()]
+                lines += driver.push(worker, slices=list(state.number), number=numbers)
             case "restart":
-                lines += shard.join(worker, books.incarnation + 1)
+                lines += driver.join(worker, state.incarnation + 1)
             case "lost":
-                lines += shard.lost(worker)
-            case "join" if len(shard.books) < 6:
-                lines += shard.join(len(shard.books))
+                lines += driver.lost(worker)
+            case "join" if len(driver.books) < 6:
+                lines += driver.join(len(driver.books))
             case "leave":
-                lines += shard.leave(worker)
-            case "place" if shard.slices < 4:
-                lines += shard.place() + shard.init(0)
-    return lines + shard.settle()
+                lines += driver.leave(worker)
+            case "place" if driver.slices < 4:
+                lines += driver.place() + driver.init(0)
+    return lines + driver.settle()
 
 
 @pytest.mark.parametrize("model", ALL_MODELS)
 @settings(max_examples=25)
 @given(seed=st.integers(0, 10**6))
-def test_after_any_schedule_the_log_tells_all_and_every_push_counts_once(model: str, seed: int) -> None:
-    shard = Drive(model, workers=3, slices=2)
-    lines = wander(shard, seed, events=80)
+def test_log_reproduces_ledger_and_each_push_counts_once(model: str, seed: int) -> None:
+    driver = Drive(model, workers=3, slices=2)
+    lines = run_random_events(driver, seed, events=80)
     replayed = Ledger(3)
     versions: dict[int, int] = {}
     settled: set[tuple[int, int, int]] = set()
-    for record in shard.records:
+    for record in driver.records:
         if isinstance(record, Commit):
             assert record.version == versions.get(record.slice, record.version - 1) + 1, "versions run without gaps"
             versions[record.slice] = record.version
-            ends = [(push.worker, record.slice, push.seq) for push in record.contributions]
-            ends += [(worker, record.slice, seq) for worker, seq in record.late]
+            results = [(push.worker, record.slice, push.seq) for push in record.contributions]
+            results += [(worker, record.slice, seq) for worker, seq in record.late]
         elif isinstance(record, Refused):
-            ends = [(record.worker, record.slice, record.seq)]
+            results = [(record.worker, record.slice, record.seq)]
         else:
-            ends = []
-        assert not settled & set(ends) and len(set(ends)) == len(ends), "one verdict for each push"
-        settled |= set(ends)
+            results = []
+        assert not settled & set(results) and len(set(results)) == len(results), "each push has one result"
+        settled |= set(results)
         replayed.apply(record)
-    assert replayed.state() == shard.shard.ledger.state()
-    again = Drive(model, workers=3, slices=2)
-    assert wander(again, seed, events=80) == lines, "same events, same actions"
+    assert replayed.state() == driver.shard.ledger.state()
+    second = Drive(model, workers=3, slices=2)
+    assert run_random_events(second, seed, events=80) == lines, "the shard must be deterministic"
 
 
-# ---- any message at all ---------------------------------------------------------------------------------------------
+# ---- arbitrary messages ----
 
 
-def any_value(kind: wire_fields.Kind, length: int, random: Random) -> Any:
-    """Values that come near what the shard knows, and some that are far off."""
+def random_field(kind: wire_fields.Kind, length: int, random: Random) -> Any:
+    """Return a random value for a wire field: usually plausible, sometimes far out of range."""
     numbers = [0, 0, 1, 1, 2, 3, 2**62]
     if "i8" in kind.expected:
         chosen = [random.choice(numbers) for _ in range(length)]
@@ -120,13 +120,13 @@ def any_value(kind: wire_fields.Kind, length: int, random: Random) -> Any:
 
 @settings(max_examples=40)
 @given(model=st.sampled_from(ALL_MODELS), keep=st.booleans(), seed=st.integers(0, 10**6))
-def test_no_message_however_odd_stops_a_shard(model: str, keep: bool, seed: int) -> None:
+def test_arbitrary_messages_never_crash_shard(model: str, keep: bool, seed: int) -> None:
     random = Random(seed)
-    shard = Drive(model, keep=keep)
+    driver = Drive(model, keep=keep)
     classes = [cls for cls in wire.CODES.values() if cls is not Read]  # the runtime answers readers itself
     for _ in range(60):
         cls = random.choice(classes[:7] if random.random() < 0.8 else classes)
         length = random.randrange(3)
-        message = cls(*(any_value(kind, length, random) for kind in wire_fields._layout(cls).kinds))
+        message = cls(*(random_field(kind, length, random) for kind in wire_fields._layout(cls).kinds))
         with suppress(PeerError):
-            shard.shard.handle(message, 0.0)
+            driver.shard.handle(message, 0.0)
