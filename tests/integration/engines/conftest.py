@@ -1,4 +1,4 @@
-"""Engines on this machine, each as its users have it. One that is not installed is left out, and says so."""
+"""Fixtures that set up each launcher backend on this machine. Backends that are not installed are skipped."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ ENGINES = ("command", "ssh", "mpi", "slurm", "kubernetes", "ray", "spark")
 
 
 class Lab(NamedTuple):
-    """What `psctl run` is given, and its environment."""
+    """The flags and environment with which `psctl run` uses a test backend."""
 
     flags: list[str]
     env: dict[str, str]
 
 
 @pytest.fixture(scope="session", params=ENGINES)
-def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Two hosts of one engine."""
+def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    """Set up one launcher backend with room for two workers."""
     folder = tmp_path_factory.mktemp(request.param)
-    with ExitStack() as closing:
-        made = {"command": command, "ssh": ssh, "mpi": mpi, "slurm": slurm, "kubernetes": kubernetes}
-        made |= {"ray": ray, "spark": spark}
-        yield made[request.param](folder, closing)
+    with ExitStack() as cleanup:
+        factories = {"command": command, "ssh": ssh, "mpi": mpi, "slurm": slurm, "kubernetes": kubernetes}
+        factories |= {"ray": ray, "spark": spark}
+        yield factories[request.param](folder, cleanup)
 
 
-def command(folder: Path, closing: ExitStack) -> Lab:
-    """No network: what `ssh` is given last runs here, through a shell, as it would there."""
+def command(folder: Path, cleanup: ExitStack) -> Lab:
+    """Install a fake `ssh` that runs its last argument in a local shell."""
     (folder / "ssh").write_text('#!/bin/sh\nfor last; do :; done\nexec sh -c "$last"\n')
     (folder / "ssh").chmod(0o755)
     return Lab(["--on", "ssh", "--hosts", "here,there"], {"PATH": f"{folder}:{os.environ['PATH']}"})
 
 
-def ssh(folder: Path, closing: ExitStack) -> Lab:
-    """A server of its own, with keys of its own."""
-    daemon = needed("sshd", "openssh-server")
+def ssh(folder: Path, cleanup: ExitStack) -> Lab:
+    """Start a private sshd on loopback with temporary keys."""
+    daemon = require_program("sshd", "openssh-server")
     for name in ("host", "user"):
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name)], check=True)
     port = free_port()
@@ -55,42 +55,42 @@ def ssh(folder: Path, closing: ExitStack) -> Lab:
         f"StrictModes no\nUsePAM no\nPidFile none\n"
     )
     if os.getuid() == 0:
-        Path("/run/sshd").mkdir(exist_ok=True)  # where it confines itself
-    serving = subprocess.Popen([daemon, "-D", "-f", str(folder / "sshd_config")], stderr=subprocess.DEVNULL)
-    closing.callback(serving.wait)
-    closing.callback(serving.terminate)
+        Path("/run/sshd").mkdir(exist_ok=True)  # privilege separation directory
+    sshd = subprocess.Popen([daemon, "-D", "-f", str(folder / "sshd_config")], stderr=subprocess.DEVNULL)
+    cleanup.callback(sshd.wait)
+    cleanup.callback(sshd.terminate)
     (folder / "config").write_text(
         f"Host here there\n HostName 127.0.0.1\n Port {port}\n IdentityFile {folder}/user\n IdentitiesOnly yes\n"
         f" StrictHostKeyChecking no\n UserKnownHostsFile /dev/null\n"
     )
-    until_it_works(["ssh", "-F", str(folder / "config"), "here", "true"])
+    retry_until_success(["ssh", "-F", str(folder / "config"), "here", "true"])
     return Lab(["--on", "ssh", "--hosts", "here,there", f"--engine-args=-F {folder}/config"], {})
 
 
-def mpi(folder: Path, closing: ExitStack) -> Lab:
-    """Open MPI, which needs no daemon on one machine."""
-    needed("mpirun", "openmpi-bin")
+def mpi(folder: Path, cleanup: ExitStack) -> Lab:
+    """Configure Open MPI, which needs no daemon on a single machine."""
+    require_program("mpirun", "openmpi-bin")
     flags = "--oversubscribe" + " --allow-run-as-root" * (os.getuid() == 0)
     return Lab(["--on", "mpi", "--hosts", "localhost", f"--engine-args={flags}"], {})
 
 
-def slurm(folder: Path, closing: ExitStack) -> Lab:
-    """A controller and two nodes on this machine, with a munge of their own."""
+def slurm(folder: Path, cleanup: ExitStack) -> Lab:
+    """Start a private Slurm controller, two nodes and a munge daemon."""
     for name in ("slurmctld", "slurmd", "munged"):
-        needed(name, "slurmctld slurmd slurm-client munge")
+        require_program(name, "slurmctld slurmd slurm-client munge")
     if os.getuid():
         pytest.skip("slurm: needs root for its daemons")
-    own = socket.gethostname().partition(".")[0]
+    hostname = socket.gethostname().partition(".")[0]
     for name in ("munge", "state", "spool"):
         (folder / name).mkdir(mode=0o700)
     (folder / "munge/key").write_bytes(os.urandom(128))
     (folder / "munge/key").chmod(0o400)
     nodes = "".join(
-        f"NodeName={name} NodeHostname={own} NodeAddr=127.0.0.1 Port={free_port()} CPUs=2 RealMemory=1000\n"
+        f"NodeName={name} NodeHostname={hostname} NodeAddr=127.0.0.1 Port={free_port()} CPUs=2 RealMemory=1000\n"
         for name in ("n1", "n2")
     )
     (folder / "slurm.conf").write_text(
-        f"ClusterName=lab\nSlurmctldHost={own}(127.0.0.1)\nSlurmctldPort={free_port()}\nSlurmUser=root\n"
+        f"ClusterName=lab\nSlurmctldHost={hostname}(127.0.0.1)\nSlurmctldPort={free_port()}\nSlurmUser=root\n"
         f"SlurmdUser=root\nAuthInfo=socket={folder}/munge/sock\nStateSaveLocation={folder}/state\n"
         f"SlurmctldPidFile={folder}/slurmctld.pid\nSlurmdPidFile={folder}/%n.pid\nSlurmdSpoolDir={folder}/spool/%n\n"
         f"SlurmctldLogFile={folder}/slurmctld.log\nSlurmdLogFile={folder}/%n.log\nProctrackType=proctrack/linuxproc\n"
@@ -108,12 +108,12 @@ def slurm(folder: Path, closing: ExitStack) -> Lab:
         ["slurmd", "-D", "-N", "n2"],
     ):
         daemon = subprocess.Popen(argv, env={**os.environ, **env}, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        closing.callback(daemon.wait)
-        closing.callback(daemon.kill)  # slurmd waits for what still ends
+        cleanup.callback(daemon.wait)
+        cleanup.callback(daemon.kill)  # on SIGTERM, slurmd would wait for its job steps
         if argv[0] == "munged":
-            until_it_works(["test", "-S", f"{folder}/munge/sock"])
+            retry_until_success(["test", "-S", f"{folder}/munge/sock"])
     try:
-        until_it_works(["sh", "-c", "test $(sinfo -h -t idle -o %D) = 2"], env)
+        retry_until_success(["sh", "-c", "test $(sinfo -h -t idle -o %D) = 2"], env)
     except AssertionError:
         if "cgroup" in (log := (folder / "n1.log").read_text()):
             pytest.skip(f"slurm: {log.splitlines()[-1]}")
@@ -122,24 +122,24 @@ def slurm(folder: Path, closing: ExitStack) -> Lab:
 
 
 KUBECTL = """#!{python}
-# Takes what `psctl run --on kubernetes` asks for, and runs what its pods would.
+# Fake kubectl: accepts the Job and Secret and runs each pod's command locally.
 import json, os, pathlib, subprocess, sys
 
 here = pathlib.Path(__file__).parent
 if sys.argv[1] == "create":
-    made = json.load(sys.stdin)
-    if made["kind"] == "Job":
-        made["metadata"]["uid"] = "1"
-        (here / "job").write_text(json.dumps(made))
-        print(json.dumps(made))
+    manifest = json.load(sys.stdin)
+    if manifest["kind"] == "Job":
+        manifest["metadata"]["uid"] = "1"
+        (here / "job").write_text(json.dumps(manifest))
+        print(json.dumps(manifest))
     else:
         spec = json.loads((here / "job").read_text())["spec"]
         (container,) = spec["template"]["spec"]["containers"]
-        words = [sys.executable, *container["command"][1:]]
+        argv = [sys.executable, *container["command"][1:]]
         for index in range(0 if "WAITS_FOR" in os.environ else spec["completions"]):
-            env = {{**os.environ, "PS_SLOT": made["stringData"]["slot"], "JOB_COMPLETION_INDEX": str(index)}}
+            env = {{**os.environ, "PS_SLOT": manifest["stringData"]["slot"], "JOB_COMPLETION_INDEX": str(index)}}
             quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-            subprocess.Popen(words, env=env, cwd="/", **quiet)
+            subprocess.Popen(argv, env=env, cwd="/", **quiet)
 elif sys.argv[1] == "get":
     reason = os.environ.get("WAITS_FOR")
     waiting = {{"reason": reason, "message": "no such image"}} if reason else {{}}
@@ -148,41 +148,51 @@ elif sys.argv[1] == "get":
 """
 
 
-def kubernetes(folder: Path, closing: ExitStack) -> Lab:
-    """No cluster, but what stands for its command."""
+def kubernetes(folder: Path, cleanup: ExitStack) -> Lab:
+    """Install a fake `kubectl`, so that no cluster is needed."""
     (folder / "kubectl").write_text(KUBECTL.format(python=sys.executable))
     (folder / "kubectl").chmod(0o755)
     path = f"{folder}:{os.environ['PATH']}"
     return Lab(["--on", "kubernetes", "--engine-args=--image ps"], {"PATH": path})
 
 
-def ray(folder: Path, closing: ExitStack) -> Lab:
-    """Two nodes on this machine."""
+def ray(folder: Path, cleanup: ExitStack) -> Lab:
+    """Start two Ray nodes on this machine."""
     pytest.importorskip("ray", reason="ray is not installed (pip install ray: 240 MB)")
     tool, port = str(Path(sys.executable).with_name("ray")), free_port()
-    short = closing.enter_context(TemporaryDirectory(prefix="r", dir="/tmp"))  # its sockets have long names
-    rest = ["--block", "--num-cpus=1", "--node-ip-address=127.0.0.1", "--object-store-memory=100000000"]
-    first = ["--head", f"--port={port}", "--include-dashboard=false", f"--temp-dir={short}", "--disable-usage-stats"]
-    for flags in (first, [f"--address=127.0.0.1:{port}"]):
-        node = subprocess.Popen([tool, "start", *flags, *rest], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        closing.callback(node.wait)
-        closing.callback(node.terminate)
-        until_it_works([tool, "status", f"--address=127.0.0.1:{port}"])
+    temp_dir = cleanup.enter_context(
+        TemporaryDirectory(prefix="r", dir="/tmp")
+    )  # Unix socket paths have a length limit
+    node_flags = ["--block", "--num-cpus=1", "--node-ip-address=127.0.0.1", "--object-store-memory=100000000"]
+    head_flags = [
+        "--head",
+        f"--port={port}",
+        "--include-dashboard=false",
+        f"--temp-dir={temp_dir}",
+        "--disable-usage-stats",
+    ]
+    for flags in (head_flags, [f"--address=127.0.0.1:{port}"]):
+        node = subprocess.Popen(
+            [tool, "start", *flags, *node_flags], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
+        cleanup.callback(node.wait)
+        cleanup.callback(node.terminate)
+        retry_until_success([tool, "status", f"--address=127.0.0.1:{port}"])
     return Lab(["--on", "ray", f"--engine-args=--address 127.0.0.1:{port}"], {})
 
 
-def spark(folder: Path, closing: ExitStack) -> Lab:
-    """Two executors, each a process of its own."""
+def spark(folder: Path, cleanup: ExitStack) -> Lab:
+    """Configure a local Spark cluster with two executor processes."""
     pytest.importorskip("pyspark", reason="pyspark is not installed (pip install pyspark: 490 MB)")
-    needed("java", "openjdk-17-jre-headless")
+    require_program("java", "openjdk-17-jre-headless")
     settings = {"spark.executor.memory": "1g", "spark.ui.enabled": "false", "spark.driver.host": "127.0.0.1"}
     flags = " ".join(f"--conf {name}={value}" for name, value in settings.items())
     env = {"SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable}
     return Lab(["--on", "spark", f"--engine-args=--master local-cluster[2,1,1024] {flags}"], env)
 
 
-def needed(name: str, package: str) -> str:
-    """The path of a program."""
+def require_program(name: str, package: str) -> str:
+    """Return the path of a program, or skip the test if it is not installed."""
     path = shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
     if path is None:
         pytest.skip(f"{name} is not installed (Debian: {package})")
@@ -190,12 +200,12 @@ def needed(name: str, package: str) -> str:
 
 
 def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as door:
-        port: int = door.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port: int = listener.getsockname()[1]
         return port
 
 
-def until_it_works(argv: list[str], env: dict[str, str] | None = None) -> None:
+def retry_until_success(argv: list[str], env: dict[str, str] | None = None) -> None:
     deadline = time.monotonic() + START_S
     while subprocess.run(argv, env={**os.environ, **(env or {})}, capture_output=True).returncode:
         assert time.monotonic() < deadline, f"expected {argv} to work within {START_S:g} s"

@@ -1,4 +1,4 @@
-"""`psctl run --on ENGINE`: the run of one machine, on others."""
+"""End-to-end tests of `psctl run --on` with each launcher backend."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.engines.conftest import Lab
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 100.0
 
-# Each clock takes 1 off. The server is killed, then a worker, which computes its clock again.
+# Each clock subtracts 1. The script kills the server, then a worker, which repeats its clock after the restart.
 TRAIN = """
 import json, os, pathlib, signal, subprocess, sys
 import numpy as np
@@ -50,101 +50,101 @@ import ps
 
 with ps.connect() as client:
     if client.rank == 1:
-        raise ValueError("of a wrong sort")
+        raise ValueError("injected failure")
     client.barrier()
 """
 
 
-def command_of(lab: Lab, *flags: str) -> list[str]:
+def build_command(backend: Lab, *flags: str) -> list[str]:
     run = [sys.executable, "-m", "ps.cli.main", "run", "--workers", "2"]
-    return [*run, *lab.flags, *flags, "train.py", "--rate", "a b"]
+    return [*run, *backend.flags, *flags, "train.py", "--rate", "a b"]
 
 
-def environment(lab: Lab) -> dict[str, str]:
-    own = {name: value for name, value in os.environ.items() if not name.startswith("PS_")}
-    return {**own, "PYTHONPATH": str(CHECKOUT), **lab.env}
+def environment(backend: Lab) -> dict[str, str]:
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PS_")}
+    return {**inherited, "PYTHONPATH": str(CHECKOUT), **backend.env}
 
 
-def psctl_run(folder: Path, lab: Lab, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
+def psctl_run(folder: Path, backend: Lab, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
     (folder / "train.py").write_text(script)
-    own = {"env": environment(lab), "cwd": folder, "capture_output": True, "text": True, "timeout": DEADLINE_S}
-    return subprocess.run(command_of(lab, *flags), **own)
+    run_args = {"env": environment(backend), "cwd": folder, "capture_output": True, "text": True, "timeout": DEADLINE_S}
+    return subprocess.run(build_command(backend, *flags), **run_args)
 
 
-def left_in(folder: Path) -> list[str]:
-    """Command lines of processes that work in this folder."""
-    found = []
+def processes_in(folder: Path) -> list[str]:
+    """Return the command lines of processes whose working directory is `folder`."""
+    commands = []
     for process in Path("/proc").glob("[0-9]*"):
         try:
             if (process / "cwd").resolve() == folder.resolve():
-                found.append((process / "cmdline").read_text().replace("\0", " "))
-        except OSError:  # it has just ended
+                commands.append((process / "cmdline").read_text().replace("\0", " "))
+        except OSError:  # the process just exited
             continue
-    return found
+    return commands
 
 
-def said_by_whole_run(folder: Path, lab: Lab, script: str) -> str:
-    """All that a run of 20 clocks has said, whose values are what they should be."""
+def run_and_verify(folder: Path, backend: Lab, script: str) -> str:
+    """Run a 20-clock script, verify the saved parameters and return the combined output."""
     flags = ("--replicas", "2", "--optimizer", "sgd:lr=1", "--max-restarts", "1", "--save", "model.safetensors")
-    done = psctl_run(folder, lab, script, *flags)
-    said = done.stdout + done.stderr
-    assert done.returncode == 0, said
+    result = psctl_run(folder, backend, script, *flags)
+    output = result.stdout + result.stderr
+    assert result.returncode == 0, output
     np.testing.assert_array_equal(load_file(folder / "model.safetensors")["w"], np.full(6, 80, np.float32))
-    return said
+    return output
 
 
-def test_a_run_outlives_its_server_and_a_worker(tmp_path: Path, lab: Lab) -> None:
-    said = said_by_whole_run(tmp_path, lab, TRAIN)
-    assert "its follower leads, and nothing is lost" in said
-    assert "worker 1: killed by SIGKILL without leaving the cluster; restart 1 of 1" in said
-    assert "[worker 0] worker 0 of 2 0 ['--rate', 'a b']" in said
-    assert left_in(tmp_path) == []
+def test_run_survives_server_and_worker_crash(tmp_path: Path, backend: Lab) -> None:
+    output = run_and_verify(tmp_path, backend, TRAIN)
+    assert "its follower leads, and nothing is lost" in output
+    assert "worker 1: killed by SIGKILL without leaving the cluster; restart 1 of 1" in output
+    assert "[worker 0] worker 0 of 2 0 ['--rate', 'a b']" in output
+    assert processes_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("lab", ["command"], indirect=True)
-def test_a_server_that_hangs_elsewhere_is_ended_and_replaced(tmp_path: Path, lab: Lab) -> None:
+@pytest.mark.parametrize("backend", ["command"], indirect=True)
+def test_hung_remote_server_is_killed_and_replaced(tmp_path: Path, backend: Lab) -> None:
     script = TRAIN.replace('os.kill(server["pid"], signal.SIGKILL)', 'os.kill(server["pid"], signal.SIGSTOP)')
-    said = said_by_whole_run(tmp_path, lab, script)
-    assert "Starting a replacement." in said
-    assert left_in(tmp_path) == []
+    output = run_and_verify(tmp_path, backend, script)
+    assert "Starting a replacement." in output
+    assert processes_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("lab", ["command", "slurm", "ray"], indirect=True)
-def test_the_traceback_of_a_worker_is_the_last_thing_that_is_said(tmp_path: Path, lab: Lab) -> None:
-    done = psctl_run(tmp_path, lab, FAIL)
-    assert done.returncode == 1, done.stdout + done.stderr
-    assert (done.stderr if "slurm" not in lab.flags else done.stdout).endswith("ValueError: of a wrong sort\n")
-    assert left_in(tmp_path) == []
+@pytest.mark.parametrize("backend", ["command", "slurm", "ray"], indirect=True)
+def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: Lab) -> None:
+    result = psctl_run(tmp_path, backend, FAIL)
+    assert result.returncode == 1, result.stdout + result.stderr
+    assert (result.stderr if "slurm" not in backend.flags else result.stdout).endswith("ValueError: injected failure\n")
+    assert processes_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("lab", ["command", "ray"], indirect=True)
-def test_nothing_is_left_of_a_run_whose_launcher_was_killed(tmp_path: Path, lab: Lab) -> None:
+@pytest.mark.parametrize("backend", ["command", "ray"], indirect=True)
+def test_killed_launcher_leaves_no_remote_processes(tmp_path: Path, backend: Lab) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("client.clock < 20", "True"))
-    how = {"env": environment(lab), "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen(command_of(lab), **how) as run:
+    popen_args = {"env": environment(backend), "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(build_command(backend), **popen_args) as run:
         assert run.stdout is not None
         next(line for line in run.stdout if "worker 0 of 2" in line)
         run.kill()
     deadline = time.monotonic() + DEADLINE_S
-    while left := left_in(tmp_path):
-        assert time.monotonic() < deadline, f"expected all to end, got {left}"
+    while remaining := processes_in(tmp_path):
+        assert time.monotonic() < deadline, f"still running: {remaining}"
         time.sleep(0.05)
 
 
-@pytest.mark.parametrize("lab", ["command"], indirect=True)
-def test_a_host_that_does_not_answer_is_named_before_anything_starts(tmp_path: Path, lab: Lab) -> None:
+@pytest.mark.parametrize("backend", ["command"], indirect=True)
+def test_unreachable_host_is_reported_before_launch(tmp_path: Path, backend: Lab) -> None:
     tools = tmp_path / "tools"
     tools.mkdir()
     (tools / "ssh").write_text("#!/bin/sh\necho no route to it >&2\nexit 255\n")
     (tools / "ssh").chmod(0o755)
-    done = psctl_run(tmp_path, lab._replace(env={"PATH": f"{tools}:{os.environ['PATH']}"}), FAIL)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr == "psctl run: --on ssh: here: Could not start ps on the host: no route to it\n"
+    result = psctl_run(tmp_path, backend._replace(env={"PATH": f"{tools}:{os.environ['PATH']}"}), FAIL)
+    assert (result.returncode, result.stdout) == (2, "")
+    assert result.stderr == "psctl run: --on ssh: here: Could not start ps on the host: no route to it\n"
 
 
-@pytest.mark.parametrize("lab", ["kubernetes"], indirect=True)
-def test_an_image_that_is_not_there_is_named(tmp_path: Path, lab: Lab) -> None:
-    done = psctl_run(tmp_path, lab._replace(env={**lab.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
-    assert (done.returncode, done.stdout) == (2, "")
-    why = "Only 0 of 2 tasks connected to this machine: ErrImagePull: no such image"
-    assert done.stderr == f"psctl run: --on kubernetes: {why}\n"
+@pytest.mark.parametrize("backend", ["kubernetes"], indirect=True)
+def test_missing_image_is_reported(tmp_path: Path, backend: Lab) -> None:
+    result = psctl_run(tmp_path, backend._replace(env={**backend.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
+    assert (result.returncode, result.stdout) == (2, "")
+    message = "Only 0 of 2 tasks connected to this machine: ErrImagePull: no such image"
+    assert result.stderr == f"psctl run: --on kubernetes: {message}\n"

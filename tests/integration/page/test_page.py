@@ -1,4 +1,4 @@
-"""The page of a real run in a real browser: a straggler is seen, the axis of the curves changes, text stays text."""
+"""Browser tests for the dashboard."""
 
 from __future__ import annotations
 
@@ -39,72 +39,72 @@ with ps.connect() as client:
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
-    made = Stage(tmp_path)
-    yield made
-    made.close()
+def harness(tmp_path: Path) -> Iterator[Stage]:
+    instance = Stage(tmp_path)
+    yield instance
+    instance.close()
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Chrome]:
-    found = [shutil.which(name) for name in ("chromium", "chromedriver")]
-    if None in found:
+    binaries = [shutil.which(name) for name in ("chromium", "chromedriver")]
+    if None in binaries:
         pytest.skip("no chromium and chromedriver: apt-get install chromium-driver")
     options = ChromeOptions()
-    options.binary_location = found[0]
+    options.binary_location = binaries[0]
     for flag in [*FLAGS.split(), *(["--no-sandbox"] if os.geteuid() == 0 else [])]:
         options.add_argument(flag)
-    made = Chrome(options, Service(found[1]))
-    made.set_window_size(1300, 1000)
-    yield made
-    made.quit()
+    driver = Chrome(options, Service(binaries[1]))
+    driver.set_window_size(1300, 1000)
+    yield driver
+    driver.quit()
 
 
-def address(run: Running) -> str:
-    """Of the page, as the run has printed it."""
-    wait_until("it names its page", lambda: "Dashboard: http" in run.said(), 30.0)
+def dashboard_url(run: Running) -> str:
+    """Return the dashboard URL that the run printed."""
+    wait_until("the dashboard URL is printed", lambda: "Dashboard: http" in run.said(), 30.0)
     return re.findall(r"Dashboard: (\S+)", run.said())[0]
 
 
 def texts(browser: Chrome, selector: str) -> list[str]:
-    script = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
-    found: list[str] = browser.execute_script(script, selector)
-    return found
+    script = "return [...document.querySelectorAll(arguments[0])].map((node) => node.textContent)"
+    contents: list[str] = browser.execute_script(script, selector)
+    return contents
 
 
-def test_the_newest_event_is_seen_after_hundreds_and_curves_over_clocks_go_forwards(browser: Chrome) -> None:
-    with on_show("127.0.0.1:0", None) as page:
-        assert page is not None
-        board = page.board
+def test_event_list_updates_when_full_and_clock_axis_is_sorted(browser: Chrome) -> None:
+    with on_show("127.0.0.1:0", None) as dashboard:
+        assert dashboard is not None
+        state = dashboard.board
         for number in range(EVENTS_MAX + 1):
-            board.event(f"event {number}")
-        # A straggler logs now and then, alone in its span.
-        board.logged(Report(float(second), 0, second if second % 7 else 0, "loss", 1.0) for second in range(50))
-        browser.get(f"http://{page.address}")
+            state.event(f"event {number}")
+        # Every seventh bucket holds only a straggler's value, at clock 0.
+        state.logged(Report(float(second), 0, second if second % 7 else 0, "loss", 1.0) for second in range(50))
+        browser.get(f"http://{dashboard.address}")
         wait = WebDriverWait(browser, DEADLINE_S, 0.2)
         wait.until(lambda _: texts(browser, "#events span")[:1] == [f"event {EVENTS_MAX}"])
-        board.event("the newest")
+        state.event("the newest")
         wait.until(lambda _: texts(browser, "#events span")[0] == "the newest")
         wait.until(lambda _: texts(browser, "figcaption span") == ["loss"])
         browser.find_element(By.CSS_SELECTOR, "input[value='1']").click()
         line = browser.execute_script("return document.querySelector('.mean').getAttribute('points')")
-        places = [float(point.partition(",")[0]) for point in line.split()]
-        assert len(places) == 50 and places == sorted(places)
+        x_positions = [float(point.partition(",")[0]) for point in line.split()]
+        assert len(x_positions) == 50 and x_positions == sorted(x_positions)
 
 
-def test_a_straggler_is_seen_and_what_is_logged_stays_text(stage: Stage, browser: Chrome) -> None:
-    script = stage.folder / "<i>train.py"
+def test_straggler_is_shown_and_logged_markup_is_escaped(harness: Stage, browser: Chrome) -> None:
+    script = harness.folder / "<i>train.py"
     script.write_text(SCRIPT)
     flags = dict(workers=3, consistency="ssp:staleness=1", optimizer="sgd:lr=1", http="127.0.0.1:0")
-    slow = dict(compute_s=0.02, stragglers="persistent:factor=10")  # the last one
-    run = stage.psctl(script, **flags, **slow)
-    browser.get(address(run))
+    slow = dict(compute_s=0.02, stragglers="persistent:factor=10")  # slows down the last rank
+    run = harness.psctl(script, **flags, **slow)
+    browser.get(dashboard_url(run))
 
-    def until(what: Callable[[Chrome], object]) -> None:
+    def until(condition: Callable[[Chrome], object]) -> None:
         try:
-            WebDriverWait(browser, DEADLINE_S, 0.2).until(what)
+            WebDriverWait(browser, DEADLINE_S, 0.2).until(condition)
         except TimeoutException:
-            pytest.fail(f"not in {DEADLINE_S:g} s; the page:\n{texts(browser, 'body')[0]}\n{run.said()}")
+            pytest.fail(f"Timed out after {DEADLINE_S:g} s. Page contents:\n{texts(browser, 'body')[0]}\n{run.said()}")
 
     until(
         lambda _: [
@@ -116,13 +116,13 @@ def test_a_straggler_is_seen_and_what_is_logged_stays_text(stage: Stage, browser
     assert "<i>train.py" in browser.title
     assert not browser.find_elements(By.CSS_SELECTOR, "img, i")
 
-    def last() -> str:
+    def last_tick_label() -> str:
         return texts(browser, "figure:first-child svg text")[-1]
 
-    assert re.fullmatch(r"\d+:\d\d", last())
+    assert re.fullmatch(r"\d+:\d\d", last_tick_label())
     browser.find_element(By.CSS_SELECTOR, "input[value='1']").click()
-    assert last().isdecimal(), "clocks"
+    assert last_tick_label().isdecimal(), "the x axis must show clocks"
     run.process.terminate()
     until(lambda _: texts(browser, "#state")[0].endswith("ended: interrupted"))
     run.wait()
-    assert not [one for one in browser.get_log("browser") if "ERR_CONNECTION" not in one["message"]]
+    assert not [entry for entry in browser.get_log("browser") if "ERR_CONNECTION" not in entry["message"]]

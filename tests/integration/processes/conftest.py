@@ -1,4 +1,4 @@
-"""Every test here runs real processes on a stage of its own, which ends them with the test."""
+"""Fixture that gives each test a process harness and kills its processes afterward."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from tests.integration.processes.helpers import Stage
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Iterator[Stage]:
-    made = Stage(tmp_path)
+def harness(tmp_path: Path) -> Iterator[Stage]:
+    instance = Stage(tmp_path)
     try:
-        yield made
+        yield instance
     finally:
-        made.close()
+        instance.close()

@@ -1,4 +1,4 @@
-"""What the scripts compute, and what must come of it: shared by scripts and tests."""
+"""Workloads and their expected results, shared by the scripts and the tests."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ Array = np.ndarray[Any, Any]
 
 SEED = 5
 CLOCKS = 4
-WIDE: dict[str, tuple[int, ...]] = {"wide": (1100, 1000)}  # 4.4 MB in two slices: its messages have parts
+WIDE: dict[str, tuple[int, ...]] = {"wide": (1100, 1000)}  # 4.4 MB in two slices, so messages are chunked
 
 
 def bsp_problem(workers: int) -> Problem:
-    """Many kinds of parameters; gradients depend on what was read; uneven weights, several pushes a clock."""
+    """Return a problem with varied parameters, value-dependent gradients, uneven weights and repeated pushes."""
     return Problem(SEED, workers, CLOCKS, repeated=True, groups=(BUNDLE, DOUBLE, LARGE, WIDE))
 
 
@@ -24,21 +24,21 @@ SHAPES: dict[str, tuple[int, ...]] = {"w": (3, 4), "b": (5,), "whole": (41, 100)
 
 
 def start_values() -> dict[str, Array]:
-    """Zeros."""
+    """Return all-zero initial parameters."""
     return {name: np.zeros(shape, np.float32) for name, shape in SHAPES.items()}
 
 
 def integers(rank: int, clock: int) -> dict[str, Array]:
-    """What a worker adds in a clock: sums of such are exact in any order."""
+    """Return a worker's update for one clock. Small integers sum exactly in any order."""
     rng = np.random.default_rng([SEED, rank, clock])
     return {name: rng.integers(-8, 9, shape).astype(np.float32) for name, shape in SHAPES.items()}
 
 
 def total(clocks: dict[int, int]) -> dict[str, Array]:
-    """Of so many clocks of each rank."""
+    """Return the expected parameters after each rank has completed the given number of clocks."""
     values = start_values()
     for rank, count in clocks.items():
         for clock in range(count):
-            for name, part in integers(rank, clock).items():
-                values[name] += part
+            for name, update in integers(rank, clock).items():
+                values[name] += update
     return values

@@ -1,4 +1,4 @@
-"""Factors over real processes and sockets: the bytes of one process, and of the formula."""
+"""Tests that factored gradients over sockets match the in-process result and the predicted traffic."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from tests.integration.processes.helpers import Stage, assert_bytes_equal
 
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=pytest.mark.soak), 2])
-def test_factors_over_processes_equal_one_process_bit_for_bit(stage: Stage, servers: int) -> None:
-    run = stage.psctl("factors.py", workers=2, servers=servers, optimizer="momentum:lr=0.1,decay=0.8")
+def test_factored_gradients_match_in_process_run_bitwise(harness: Stage, servers: int) -> None:
+    run = harness.psctl("factors.py", workers=2, servers=servers, optimizer="momentum:lr=0.1,decay=0.8")
     with ps.LocalCluster(servers, 2, optimizer="momentum:lr=0.1,decay=0.8", seed=1) as cluster:
         expected = cluster.run(train, timeout=60.0)
     code, _, err = run.wait()
     assert code == 0, err
     for rank in range(2):
-        values = stage.result(f"worker-{rank}")
+        values = harness.result(f"worker-{rank}")
         assert values.pop("push") == expected[rank].pop("push") == expected_bytes(servers)
         assert_bytes_equal(values, expected[rank])
 
 
-def test_workers_that_have_each_others_factors_come_to_the_same_bytes(stage: Stage) -> None:
+def test_factor_broadcast_matches_in_process_run_bitwise(harness: Stage) -> None:
     options = {"servers": 2, "workers": 3, "optimizer": "adam:lr=0.01"}
-    run = stage.psctl("factors.py", factors="workers", **options)
+    run = harness.psctl("factors.py", factors="workers", **options)
     with ps.LocalCluster(**options, seed=1) as cluster:
         expected = cluster.run(train, timeout=60.0)
     code, out, err = run.wait()
     assert code == 0 and "ps: w: factors between workers, by the time of a step with K = 8: dense 1, " in out, out + err
     for rank in range(3):
-        values = stage.result(f"worker-{rank}")
+        values = harness.result(f"worker-{rank}")
         assert values.pop("push") == expected[rank].pop("push") == expected_bytes(2)
         assert values.pop("factor") > expected[rank].pop("factor") == 0
         assert_bytes_equal(values, expected[rank])

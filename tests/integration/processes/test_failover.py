@@ -1,4 +1,4 @@
-"""Servers die or hang while workers train: each has a follower, and nothing is lost or counted twice."""
+"""Tests that server failover and controller recovery lose or duplicate no updates."""
 
 from __future__ import annotations
 
@@ -19,64 +19,64 @@ WORKERS, UNTIL = 2, 1500
 
 
 @pytest.mark.parametrize("consistency", ["async", pytest.param("bsp", marks=pytest.mark.soak)])
-def test_training_goes_on_when_servers_die_or_hang(stage: Stage, consistency: str) -> None:
-    (stage.folder / "until").write_text(str(UNTIL))
+def test_training_survives_killed_and_hung_servers(harness: Stage, consistency: str) -> None:
+    (harness.folder / "until").write_text(str(UNTIL))
     flags = {"workers": WORKERS, "servers": 2, "replicas": 2, "consistency": consistency, "optimizer": "add"}
-    run = stage.psctl("counts.py", **flags)
+    run = harness.psctl("counts.py", **flags)
 
     def servers() -> list[int]:
         return [pid for pid in descendants(run.pid) if is_server(pid)]
 
-    stage.sign("begins 0 0", run, 60.0)
+    harness.sign("begins 0 0", run, 60.0)
     environment = Path(f"/proc/{servers()[0]}/environ").read_bytes().split(b"\0")
-    [address] = [one.partition(b"=")[2].decode() for one in environment if one.startswith(b"PS_CONTROLLER=")]
+    [address] = [entry.partition(b"=")[2].decode() for entry in environment if entry.startswith(b"PS_CONTROLLER=")]
 
-    gone: list[int] = []
+    victims: list[int] = []
 
-    def may_lose_one() -> bool:
-        there = servers()
-        is_noticed = len(there) == 4 and not set(there) & set(gone)
-        return is_noticed and all(server["follower"] == "ready" for server in status(address)["servers"])
+    def can_fail_over() -> bool:
+        pids = servers()
+        is_replaced = len(pids) == 4 and not set(pids) & set(victims)
+        return is_replaced and all(server["follower"] == "ready" for server in status(address)["servers"])
 
-    for one, how in enumerate((signal.SIGKILL, signal.SIGSTOP)):  # it leads or it follows
-        wait_until("each server has a follower that could lead", may_lose_one, 40.0)
-        gone.append(servers()[one])
-        os.kill(gone[-1], how)
+    for index, number in enumerate((signal.SIGKILL, signal.SIGSTOP)):  # the victim may be a primary or a follower
+        wait_until("every shard has a ready follower", can_fail_over, 40.0)
+        victims.append(servers()[index])
+        os.kill(victims[-1], number)
     code, _, err = run.wait(60.0)
     assert code == 0 and err.count("Starting a replacement.") == 2, err
     for rank in range(WORKERS):
-        for name, array in stage.result(f"values-{rank}").items():
+        for name, array in harness.result(f"values-{rank}").items():
             np.testing.assert_array_equal(array, WORKERS * UNTIL * (UNTIL + 1) / 2, err_msg=name)
 
 
-def test_a_controller_that_is_killed_goes_on_with_the_run(stage: Stage) -> None:
-    """While it is away workers come to their last barrier, which waits for it."""
-    (stage.folder / "until").write_text("200")
+def test_killed_controller_resumes_from_state_file(harness: Stage) -> None:
+    """Workers reach their final barrier while the controller is down and must wait for it."""
+    (harness.folder / "until").write_text("200")
     psctl = [sys.executable, "-m", "ps.cli.main"]
-    flags = ["--state", stage.folder / "state", "--workers", WORKERS, "--optimizer", "add", "--port"]
-    first = stage.start("controller", [*psctl, "controller", *flags, 0])
-    wait_until("it listens", lambda: "PS_CONTROLLER=" in first.said())
+    flags = ["--state", harness.folder / "state", "--workers", WORKERS, "--optimizer", "add", "--port"]
+    first = harness.start("controller", [*psctl, "controller", *flags, 0])
+    wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in first.said())
     [address] = re.findall(r"PS_CONTROLLER=(\S+)", first.said())
     command = [*psctl, "server", "--controller", address]
-    others = [stage.start("server", command)]
+    others = [harness.start("server", command)]
     for rank in range(WORKERS):
-        script = [SCRIPTS / "counts.py", stage.folder]
-        others.append(stage.start(f"worker {rank}", [*psctl, "worker", "--controller", address, *script]))
-    stage.sign("begins 1 0", first, 60.0)
+        script = [SCRIPTS / "counts.py", harness.folder]
+        others.append(harness.start(f"worker {rank}", [*psctl, "worker", "--controller", address, *script]))
+    harness.sign("begins 1 0", first, 60.0)
     first.end()
-    again = stage.start("again", [*psctl, "controller", *flags, 0])
-    ends = [running.wait(60.0) for running in (again, *others)]
+    restarted = harness.start("again", [*psctl, "controller", *flags, 0])
+    ends = [running.wait(60.0) for running in (restarted, *others)]
     assert [end.code for end in ends] == [0] * (WORKERS + 2), "\n".join(map(str, ends))
-    assert not (stage.folder / "state").exists()
+    assert not (harness.folder / "state").exists()
     for rank in range(WORKERS):
-        for name, array in stage.result(f"values-{rank}").items():
+        for name, array in harness.result(f"values-{rank}").items():
             np.testing.assert_array_equal(array, WORKERS * 200 * 201 / 2, err_msg=name)
 
 
-def test_servers_that_are_started_by_hand_follow_and_lead() -> None:
-    """The benchmark waits until the status says "ready", and counts at the end."""
+def test_manually_started_servers_fail_over() -> None:
+    """The benchmark waits for a ready follower before each kill and verifies the sums at the end."""
     command = [sys.executable, "-m", "benchmarks.failover", "--kills", "2", "--size", "3000"]
     run = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, timeout=100, check=False)
     assert run.returncode == 0, run.stderr
-    said = json.loads(run.stdout)
-    assert (said["kills"], said["wrong values"]) == (2, 0) and said["pushes"] > 2
+    summary = json.loads(run.stdout)
+    assert (summary["kills"], summary["wrong values"]) == (2, 0) and summary["pushes"] > 2

@@ -1,7 +1,6 @@
-"""Processes that are killed, stopped or restarted: the others go on or everyone ends, in time, and it is said why.
+"""Tests that killing, pausing or restarting processes leads to recovery or to a prompt, explained failure.
 
-One model shows here that it holds for real processes, the others under `make soak`; tests/sim has deaths, restarts and
-outages under all of them.
+Each test runs one consistency model by default and the others under `make soak`. tests/sim covers all models.
 """
 
 from __future__ import annotations
@@ -34,171 +33,169 @@ MODELS = [
     "ssp:staleness=1",
     pytest.param("async", marks=pytest.mark.soak),
 ]
-END_S = 15.0  # after a failure everyone has ended by then
+END_S = 15.0  # deadline for all processes to exit after a failure
 STOP_S = 1.0
 LEASE_S = 1.0
 
 
 @pytest.mark.parametrize("consistency", MODELS)
-def test_when_a_worker_is_killed_the_others_finish_without_it(stage: Stage, consistency: str) -> None:
-    """What it had pushed counts. The exit code tells of the loss, as a shell would."""
-    stage.gate("1")
+def test_others_finish_after_worker_is_killed(harness: Stage, consistency: str) -> None:
+    """The killed worker's earlier pushes count, and the exit code is 128 + signal."""
+    harness.gate("1")
     flags = dict(workers=2, servers=2, consistency=consistency, optimizer="add", on_worker_loss="drop")
-    run = stage.psctl("sums.py", CLOCKS, "1:2:before", **flags)
-    os.kill(int(stage.sign("held 1", run)[0]), signal.SIGKILL)
+    run = harness.psctl("sums.py", CLOCKS, "1:2:before", **flags)
+    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGKILL)
     code, _, err = run.wait()
     assert code == 128 + signal.SIGKILL, err
     assert "worker 1: killed by SIGKILL without leaving the cluster; the others have finished" in err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: 2}))
 
 
 @pytest.mark.parametrize(
-    ("consistency", "place"),
+    ("consistency", "when"),
     [
-        pytest.param("bsp", "after", marks=pytest.mark.soak),  # the next test has it to the bit
+        pytest.param("bsp", "after", marks=pytest.mark.soak),  # the next test covers BSP bitwise
         ("ssp:staleness=1", "after"),
         pytest.param("async", "before", marks=pytest.mark.soak),  # test_record.py replays such a run
     ],
 )
-def test_a_killed_worker_is_restarted_and_each_of_its_clocks_counts_once(
-    stage: Stage, consistency: str, place: str
-) -> None:
-    stage.gate("1")
+def test_restarted_worker_applies_each_clock_once(harness: Stage, consistency: str, when: str) -> None:
+    harness.gate("1")
     flags = dict(workers=2, servers=2, consistency=consistency, optimizer="add", max_restarts=1)
-    run = stage.psctl("sums.py", CLOCKS, f"1:2:{place}", **flags)
-    os.kill(int(stage.sign("held 1", run)[0]), signal.SIGKILL)
+    run = harness.psctl("sums.py", CLOCKS, f"1:2:{when}", **flags)
+    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGKILL)
     code, _, err = run.wait()
     assert code == 0, err
     assert "worker 1: killed by SIGKILL without leaving the cluster; restart 1 of 1" in err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
 
 
-def test_bsp_ends_on_the_same_bytes_whether_a_worker_was_restarted_or_not(stage: Stage) -> None:
-    stage.gate("1")
+def test_bsp_result_is_bitwise_identical_after_worker_restart(harness: Stage) -> None:
+    harness.gate("1")
     flags = dict(workers=2, servers=2, optimizer=MOMENTUM, seed=SEED, max_restarts=1)
-    run = stage.psctl("bsp.py", 2, 1, 2, **flags)
-    os.kill(int(stage.sign("held 1", run)[0]), signal.SIGKILL)
+    run = harness.psctl("bsp.py", 2, 1, 2, **flags)
+    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGKILL)
     expected = in_one_process(2, MOMENTUM)[-1]
     code, _, err = run.wait()
     assert code == 0 and "restart 1 of 1" in err, err
     for rank in range(2):
-        values = stage.result(f"worker-{rank}")
+        values = harness.result(f"worker-{rank}")
         del values["digests"]
         assert_bytes_equal(values, expected)
 
 
-def test_without_restarts_left_a_killed_worker_that_others_wait_for_ends_the_run(stage: Stage) -> None:
-    stage.gate("1")
+def test_killed_worker_fails_run_under_wait_without_restarts(harness: Stage) -> None:
+    harness.gate("1")
     flags = dict(workers=2, optimizer="add", on_worker_loss="wait")
-    run = stage.psctl("sums.py", CLOCKS, "1:2:before", **flags)
-    os.kill(int(stage.sign("held 1", run)[0]), signal.SIGKILL)
+    run = harness.psctl("sums.py", CLOCKS, "1:2:before", **flags)
+    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGKILL)
     code, _, err = run.wait(END_S)
     assert code == 128 + signal.SIGKILL and "worker 1: killed by SIGKILL" in err, err
 
 
 @pytest.mark.parametrize(
-    ("who", "consistency"),
+    ("role", "consistency"),
     [("worker", "bsp"), pytest.param("worker", "async", marks=pytest.mark.soak), ("server", "async")],
 )
-def test_a_process_that_stands_still_for_a_while_goes_on(stage: Stage, who: str, consistency: str) -> None:
-    """SIGSTOP while a push is under way; nobody gives it up, what is sent again is not counted twice."""
-    stage.gate("1")
+def test_paused_process_resumes(harness: Stage, role: str, consistency: str) -> None:
+    """After SIGSTOP during a push, the process is not declared lost and resent messages are not applied twice."""
+    harness.gate("1")
     flags = dict(workers=2, servers=2, consistency=consistency, optimizer="add", resend_s=0.2)
-    run = stage.psctl("sums.py", CLOCKS, "1:1:after", **flags)
-    worker = int(stage.sign("held 1", run)[0])
-    pid = worker if who == "worker" else next(filter(is_server, descendants(run.pid)))
+    run = harness.psctl("sums.py", CLOCKS, "1:1:after", **flags)
+    worker = int(harness.sign("held 1", run)[0])
+    pid = worker if role == "worker" else next(filter(is_server, descendants(run.pid)))
     os.kill(pid, signal.SIGSTOP)
-    stage.open_gate("1")
-    time.sleep(STOP_S)  # how long it stands still is what is tested
+    harness.open_gate("1")
+    time.sleep(STOP_S)  # the pause is the fault under test
     os.kill(pid, signal.SIGCONT)
     code, _, err = run.wait()
     assert code == 0, err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
 
 
-def test_a_worker_that_stands_still_beyond_its_lease_is_dropped_and_it_is_said(stage: Stage) -> None:
-    stage.gate("1")
+def test_worker_paused_beyond_lease_is_dropped_and_reported(harness: Stage) -> None:
+    harness.gate("1")
     flags = dict(workers=2, consistency="async", optimizer="add", on_worker_loss="drop", lease_s=LEASE_S)
-    run = stage.psctl("sums.py", CLOCKS, "1:2:before", **flags)
-    os.kill(int(stage.sign("held 1", run)[0]), signal.SIGSTOP)
+    run = harness.psctl("sums.py", CLOCKS, "1:2:before", **flags)
+    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGSTOP)
     code, _, err = run.wait(END_S)
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: 2}))
     assert code != 0 and re.search(r"worker 1.*no progress", err), err
 
 
-def test_a_dropped_worker_that_comes_back_does_not_end_the_others(stage: Stage) -> None:
-    """It is told that it was given up, by an exception; what the others go on without cannot fail them."""
-    stage.gate("0")
-    stage.gate("1")
+def test_returning_dropped_worker_does_not_stop_others(harness: Stage) -> None:
+    """The dropped worker gets an exception, which must not affect the remaining workers."""
+    harness.gate("0")
+    harness.gate("1")
     flags = dict(workers=2, consistency="async", optimizer="add", on_worker_loss="drop", lease_s=LEASE_S)
-    run = stage.psctl("sums.py", CLOCKS, "1:2:before", "0:3:before:alive", **flags)
-    pid, controller, _ = stage.sign("held 1", run)
-    stage.sign("held 0", run)
+    run = harness.psctl("sums.py", CLOCKS, "1:2:before", "0:3:before:alive", **flags)
+    pid, controller, _ = harness.sign("held 1", run)
+    harness.sign("held 0", run)
     wait_until("worker 1 is lost", lambda: status(controller)["workers"][1]["state"] == "lost")
-    stage.open_gate("1")
+    harness.open_gate("1")
     assert wait_ended([int(pid)], END_S) == []
-    stage.open_gate("0")
+    harness.open_gate("0")
     _, _, err = run.wait(END_S)
     assert "it was declared lost" in err, err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: 2}))
 
 
-def test_when_the_only_copy_of_a_shard_is_killed_everyone_ends_and_it_is_named(stage: Stage) -> None:
-    stage.gate("1")
-    run = stage.psctl("sums.py", 1000, "1:2:before", workers=2, servers=2, consistency="async", optimizer="add")
-    stage.sign("held 1", run)
-    everyone = descendants(run.pid)
-    victim = max(pid for pid in everyone if is_server(pid))
+def test_killing_unreplicated_server_fails_run_and_names_lost_slices(harness: Stage) -> None:
+    harness.gate("1")
+    run = harness.psctl("sums.py", 1000, "1:2:before", workers=2, servers=2, consistency="async", optimizer="add")
+    harness.sign("held 1", run)
+    pids = descendants(run.pid)
+    victim = max(pid for pid in pids if is_server(pid))
     os.kill(victim, signal.SIGKILL)
-    stage.open_gate("1")
+    harness.open_gate("1")
     code, _, err = run.wait(END_S)
     assert code == 128 + signal.SIGKILL, err
     assert re.search(r"server \d was lost .* with the only copy of '(w|whole|wide)'", err), err
     assert re.search(r"\[server \d\] killed by SIGKILL", err), err
-    assert wait_ended(everyone, 5.0) == []
+    assert wait_ended(pids, 5.0) == []
 
 
-def test_training_goes_on_to_the_last_clock_without_a_controller(stage: Stage) -> None:
-    """Killed in the middle: workers finish their clocks and leave, servers end after the last of them."""
-    stage.gate("middle")
-    controller = stage.start("controller", [sys.executable, SCRIPTS / "controller.py", stage.folder, 2, 2])
-    address, job = stage.sign("controller", controller)
-    joined = environment(PS_CONTROLLER=address, PS_JOB=job)
-    servers = [stage.start(f"server-{n}", [sys.executable, "-m", "ps.launch.server"], joined) for n in range(2)]
-    script = [sys.executable, SCRIPTS / "unattended.py", stage.folder, CLOCKS, 1]
-    workers = [stage.start(f"worker-{n}", script, {**joined, "PS_RANK": str(n)}) for n in range(2)]
+def test_training_finishes_after_controller_is_killed(harness: Stage) -> None:
+    """Workers complete their clocks, and the servers exit after the last worker leaves."""
+    harness.gate("middle")
+    controller = harness.start("controller", [sys.executable, SCRIPTS / "controller.py", harness.folder, 2, 2])
+    address, job = harness.sign("controller", controller)
+    cluster_env = environment(PS_CONTROLLER=address, PS_JOB=job)
+    servers = [harness.start(f"server-{n}", [sys.executable, "-m", "ps.launch.server"], cluster_env) for n in range(2)]
+    script = [sys.executable, SCRIPTS / "unattended.py", harness.folder, CLOCKS, 1]
+    workers = [harness.start(f"worker-{n}", script, {**cluster_env, "PS_RANK": str(n)}) for n in range(2)]
     for rank, worker in enumerate(workers):
-        stage.sign(f"held {rank}", worker)
+        harness.sign(f"held {rank}", worker)
     assert [server["state"] for server in status(address)["servers"]] == ["running", "running"]
     controller.process.kill()
-    stage.open_gate("middle", 2)
+    harness.open_gate("middle", 2)
     for rank, worker in enumerate(workers):
         code, _, err = worker.wait(END_S)
         assert code == 0, err
         assert f"controller at {address}" in err and "training goes on without it" in err, err
-        assert_bytes_equal(stage.result(f"sum-{rank}"), total({0: CLOCKS, 1: CLOCKS}))
+        assert_bytes_equal(harness.result(f"sum-{rank}"), total({0: CLOCKS, 1: CLOCKS}))
     for server in servers:
         assert server.wait(END_S).code == 0
 
 
-def test_nothing_is_left_behind_when_psctl_itself_is_killed(stage: Stage) -> None:
-    stage.gate("1")
-    run = stage.psctl("sums.py", CLOCKS, "1:1:before", workers=2, optimizer="add")
-    stage.sign("held 1", run)
-    everyone = descendants(run.pid)
-    assert len(everyone) >= 3
+def test_killed_psctl_leaves_no_processes(harness: Stage) -> None:
+    harness.gate("1")
+    run = harness.psctl("sums.py", CLOCKS, "1:1:before", workers=2, optimizer="add")
+    harness.sign("held 1", run)
+    pids = descendants(run.pid)
+    assert len(pids) >= 3
     run.process.kill()
-    assert wait_ended(everyone, 5.0) == []
+    assert wait_ended(pids, 5.0) == []
 
 
-def test_ctrl_c_ends_a_run_in_seconds(stage: Stage) -> None:
-    """One worker waits for the other, which waits for us."""
-    stage.gate("1")
-    run = stage.psctl("sums.py", CLOCKS, "1:1:before", workers=2, optimizer="add")
-    stage.sign("held 1", run)
-    everyone = descendants(run.pid)
+def test_ctrl_c_stops_run_promptly(harness: Stage) -> None:
+    """One worker is blocked at a gate, and the other is waiting for it."""
+    harness.gate("1")
+    run = harness.psctl("sums.py", CLOCKS, "1:1:before", workers=2, optimizer="add")
+    harness.sign("held 1", run)
+    pids = descendants(run.pid)
     os.kill(run.pid, signal.SIGINT)
     code, _, err = run.wait(END_S)
     assert code == 128 + signal.SIGINT, err
-    assert wait_ended(everyone, 5.0) == []
-    assert Path(stage.folder / "sum.npz").exists() is False
+    assert wait_ended(pids, 5.0) == []
+    assert Path(harness.folder / "sum.npz").exists() is False

@@ -1,4 +1,4 @@
-"""Probes and metrics of real processes: who may read them, and what they say when a server is lost."""
+"""Tests for the health probes and metrics endpoints of real processes, including authorization and failover."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DEADLINE_S = 30.0
 
 
 def get(address: str, path: str, token: str = "") -> tuple[int, str]:
-    """Status and text."""
+    """Return the status and body of a GET request, or (0, "") if the connection fails."""
     headers = {"Authorization": f"Bearer {token}"} if token else {}
     try:
         with build_opener().open(Request(f"http://{address}{path}", headers=headers), timeout=DEADLINE_S) as reply:
@@ -37,91 +37,99 @@ def get(address: str, path: str, token: str = "") -> tuple[int, str]:
 
 
 def total(address: str, name: str, token: str = "", **labels: str) -> float:
-    """Of all samples with these labels."""
-    found = text_string_to_metric_families(get(address, "/metrics", token)[1])
-    rows = [one for family in found for one in family.samples if one.name == name]
-    return sum(one.value for one in rows if labels.items() <= one.labels.items())
+    """Return the sum of a metric's samples that have the given labels."""
+    families = text_string_to_metric_families(get(address, "/metrics", token)[1])
+    rows = [sample for family in families for sample in family.samples if sample.name == name]
+    return sum(sample.value for sample in rows if labels.items() <= sample.labels.items())
 
 
 class Cluster:
-    """Parts that are started one by one, each with an address of its own for probes."""
+    """A manually started cluster in which every process has its own HTTP address."""
 
-    def __init__(self, stage: Stage, *flags: object, **env: str) -> None:
-        self._stage, self._env = stage, env
-        self.controller, self.page = self.start("controller", "--port", 0, "--optimizer", "add", *flags)
-        wait_until("it listens", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
+    def __init__(self, harness: Stage, *flags: object, **env: str) -> None:
+        self._harness, self._env = harness, env
+        self.controller, self.dashboard = self.start("controller", "--port", 0, "--optimizer", "add", *flags)
+        wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
         self._env |= {"PS_CONTROLLER": re.findall(r"PS_CONTROLLER=(\S+)", self.controller.said())[0]}
 
     def start(self, command: str, *flags: object, name: str = "") -> tuple[Running, str]:
-        """The process, and where it answers."""
+        """Start a `psctl` command and return the process and its HTTP address."""
         argv = [*PSCTL, command, "--http", "127.0.0.1:0", *flags]
-        started = self._stage.start(name or command, argv, environment(**self._env))
-        said = re.compile(r"(?:metrics|Prometheus): http://([^/]+)/")
-        wait_until("it says where it answers", lambda: said.search(started.said()) is not None, 30.0)
-        return started, said.findall(started.said())[0]
+        started = self._harness.start(name or command, argv, environment(**self._env))
+        pattern = re.compile(r"(?:metrics|Prometheus): http://([^/]+)/")
+        wait_until("the HTTP address is printed", lambda: pattern.search(started.said()) is not None, 30.0)
+        return started, pattern.findall(started.said())[0]
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_each_process_answers_for_itself_and_the_controller_for_all(
-    stage: Stage, tmp_path: Path, has_key: bool
+def test_each_process_serves_own_metrics_and_controller_serves_all(
+    harness: Stage, tmp_path: Path, has_key: bool
 ) -> None:
-    env, word = {}, ""
+    env, bearer = {}, ""
     if has_key:
         make_key(str(tmp_path / "key"))
-        env, word = {"PS_KEY": str(tmp_path / "key")}, token(read_key(str(tmp_path / "key")))
-    stage.gate("0")
-    cluster = Cluster(stage, **env)
-    server, of_server = cluster.start("server")
-    worker, of_worker = cluster.start("worker", SCRIPTS / "sums.py", stage.folder, CLOCKS, "0:2:after")
-    stage.sign("held 0", worker)
-    for where in (cluster.page, of_server, of_worker):
-        assert get(where, "/alive") == get(where, "/ready") == (200, "yes\n")
-        assert get(where, "/metrics")[0] == (401 if has_key else 200)
-    pushed = total(of_worker, "ps_push_messages_total", word, direction="sent", process="worker:0")
+        env, bearer = {"PS_KEY": str(tmp_path / "key")}, token(read_key(str(tmp_path / "key")))
+    harness.gate("0")
+    cluster = Cluster(harness, **env)
+    server, server_http = cluster.start("server")
+    worker, worker_http = cluster.start("worker", SCRIPTS / "sums.py", harness.folder, CLOCKS, "0:2:after")
+    harness.sign("held 0", worker)
+    for address in (cluster.dashboard, server_http, worker_http):
+        assert get(address, "/alive") == get(address, "/ready") == (200, "yes\n")
+        assert get(address, "/metrics")[0] == (401 if has_key else 200)
+    pushed = total(worker_http, "ps_push_messages_total", bearer, direction="sent", process="worker:0")
     assert pushed > 0
-    # What is held has been pushed by the script, and may still be on its way.
+    # The blocked worker's last push may still be in flight.
     wait_until(
-        "the server has it",
-        lambda: total(of_server, "ps_push_messages_total", word, direction="received", process="server:0") == pushed,
+        "the server has received all pushes",
+        lambda: (
+            total(server_http, "ps_push_messages_total", bearer, direction="received", process="server:0") == pushed
+        ),
     )
     wait_until(
-        "the controller has heard of it",
-        lambda: total(cluster.page, "ps_push_messages_total", word, direction="received") == pushed,
+        "the controller has the server's metrics",
+        lambda: total(cluster.dashboard, "ps_push_messages_total", bearer, direction="received") == pushed,
     )
-    stage.open_gate("0")
-    assert [one.wait().code for one in (worker, server, cluster.controller)] == [0, 0, 0]
+    harness.open_gate("0")
+    assert [running.wait().code for running in (worker, server, cluster.controller)] == [0, 0, 0]
 
 
-def test_who_has_used_the_link_of_a_run_gets_another(stage: Stage, tmp_path: Path) -> None:
+def test_status_command_prints_new_dashboard_link(harness: Stage, tmp_path: Path) -> None:
     make_key(str(tmp_path / "key"))
-    stage.gate("0")
-    run = stage.psctl("sums.py", CLOCKS, "0:2:after", http="127.0.0.1:0", key=tmp_path / "key")
-    stage.sign("held 0", run)
+    harness.gate("0")
+    run = harness.psctl("sums.py", CLOCKS, "0:2:after", http="127.0.0.1:0", key=tmp_path / "key")
+    harness.sign("held 0", run)
     command = re.findall(r"To get a new dashboard link, run: psctl (.*)", run.said())[0]
-    said = subprocess.run([*PSCTL, *command.split()], capture_output=True, text=True, timeout=DEADLINE_S).stdout
+    link = subprocess.run([*PSCTL, *command.split()], capture_output=True, text=True, timeout=DEADLINE_S).stdout
     address = re.findall(r"Dashboard \(.*\): http://([^/]+)/", run.said())[0]
-    assert said.startswith(f"http://{address}/?pass=") and said not in run.said()
-    stage.open_gate("0")
+    assert link.startswith(f"http://{address}/?pass=") and link not in run.said()
+    harness.open_gate("0")
     assert run.wait().code == 0
 
 
-def test_a_server_is_ready_only_while_its_values_have_a_copy(stage: Stage) -> None:
-    """So who takes machines away one after another, and waits for ready ones, never takes the only copy."""
-    stage.gate("0")
-    cluster = Cluster(stage, "--replicas", 2)
-    leader, at = cluster.start("server", name="first")
-    wait_until("it leads", lambda: get(at, "/ready") == (503, "no follower is in sync yet\n"), 30.0)
-    assert get(at, "/alive") == (200, "yes\n")
-    other, other_at = cluster.start("server", name="second")
-    worker, _ = cluster.start("worker", SCRIPTS / "sums.py", stage.folder, CLOCKS, "0:2:after")
-    stage.sign("held 0", worker)
-    for where in (at, other_at):
-        wait_until("both have all", lambda where=where: get(where, "/ready")[0] == 200, 30.0)  # type: ignore[misc]
-    os.kill(leader.pid, signal.SIGKILL)
-    wait_until("the other one leads, alone", lambda: get(other_at, "/ready")[0] == 503, 30.0)
-    third, third_at = cluster.start("server", name="third")
+def test_server_is_ready_only_while_shard_is_replicated(harness: Stage) -> None:
+    """A rolling restart that waits for readiness therefore never removes a shard's only replica."""
+    harness.gate("0")
+    cluster = Cluster(harness, "--replicas", 2)
+    primary, primary_http = cluster.start("server", name="first")
     wait_until(
-        "there is a copy again", lambda: get(other_at, "/ready") == get(third_at, "/ready") == (200, "yes\n"), 30.0
+        "the first server is primary",
+        lambda: get(primary_http, "/ready") == (503, "no follower is in sync yet\n"),
+        30.0,
     )
-    stage.open_gate("0")
-    assert [one.wait().code for one in (worker, other, third, cluster.controller)] == [0, 0, 0, 0]
+    assert get(primary_http, "/alive") == (200, "yes\n")
+    other, other_http = cluster.start("server", name="second")
+    worker, _ = cluster.start("worker", SCRIPTS / "sums.py", harness.folder, CLOCKS, "0:2:after")
+    harness.sign("held 0", worker)
+    for address in (primary_http, other_http):
+        wait_until("both replicas are ready", lambda address=address: get(address, "/ready")[0] == 200, 30.0)  # type: ignore[misc]
+    os.kill(primary.pid, signal.SIGKILL)
+    wait_until("the follower is promoted", lambda: get(other_http, "/ready")[0] == 503, 30.0)
+    third, third_http = cluster.start("server", name="third")
+    wait_until(
+        "the shard is replicated again",
+        lambda: get(other_http, "/ready") == get(third_http, "/ready") == (200, "yes\n"),
+        30.0,
+    )
+    harness.open_gate("0")
+    assert [running.wait().code for running in (worker, other, third, cluster.controller)] == [0, 0, 0, 0]

@@ -1,4 +1,4 @@
-"""Runs that are ended before their end: by Ctrl-C, or by a scheduler that ends everything at once."""
+"""Tests for runs interrupted by Ctrl-C, or by a scheduler that signals all processes."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from tests.integration.processes.helpers import Stage, descendants, wait_ended
 from tests.integration.processes.problems import total
 
 
-@pytest.mark.parametrize("everybody", [False, True], ids=["ctrl-c", "a scheduler"])
-def test_an_interrupted_run_saves_its_values(stage: Stage, everybody: bool) -> None:
-    """Both workers have pushed clock 0; one then waits for us, the other for that one.
+@pytest.mark.parametrize("signal_all", [False, True], ids=["ctrl-c", "a scheduler"])
+def test_interrupted_run_saves_parameters(harness: Stage, signal_all: bool) -> None:
+    """Both workers have pushed clock 0. Worker 1 is blocked at a gate, and worker 0 is waiting for it.
 
-    Who ends all at once may end that one first: what the other has pushed of clock 1 then counts without it.
+    If all processes are signaled, worker 1 may die first. Worker 0's push for clock 1 is then committed without it.
     """
-    stage.gate("1")
-    target = stage.folder / "model.safetensors"
-    run = stage.psctl("sums.py", 100, "1:1:before", workers=2, servers=2, optimizer="add", save=target)
-    stage.sign("held 1", run)
-    number = signal.SIGTERM if everybody else signal.SIGINT
+    harness.gate("1")
+    target = harness.folder / "model.safetensors"
+    run = harness.psctl("sums.py", 100, "1:1:before", workers=2, servers=2, optimizer="add", save=target)
+    harness.sign("held 1", run)
+    number = signal.SIGTERM if signal_all else signal.SIGINT
     processes = descendants(run.pid)
-    for pid in [*(processes if everybody else ()), run.pid]:
+    for pid in [*(processes if signal_all else ()), run.pid]:
         os.kill(pid, number)
     code, _, err = run.wait()
     assert code == 128 + number, err
     assert err.endswith(f"interrupted; parameters saved to {target}\n"), err
-    right = [total({0: 1, 1: 1}), *([total({0: 2, 1: 1})] if everybody else [])]
+    acceptable = [total({0: 1, 1: 1}), *([total({0: 2, 1: 1})] if signal_all else [])]
     saved = load_file(target)
-    assert saved.keys() == right[0].keys()
+    assert saved.keys() == acceptable[0].keys()
     for name, value in saved.items():
-        assert value.tobytes() in [one[name].tobytes() for one in right], name
+        assert value.tobytes() in [candidate[name].tobytes() for candidate in acceptable], name
     assert wait_ended(processes, 5.0) == []

@@ -1,4 +1,4 @@
-"""Clusters with a key: they train as without, and who has another key or none is told so and stays outside."""
+"""Tests that a cluster with a key trains normally and rejects peers with a missing or different key."""
 
 from __future__ import annotations
 
@@ -27,61 +27,59 @@ from tests.integration.processes.test_models import MOMENTUM, in_one_process
 
 PSCTL = [sys.executable, "-m", "ps.cli.main"]
 END_S = 60.0
-OTHER = "give the same --key FILE (or PS_KEY) to everybody"
+KEY_HINT = "give the same --key FILE (or PS_KEY) to everybody"
 
 
 @pytest.fixture
-def key(stage: Stage) -> Path:
-    """Made as a user does."""
-    made = stage.start("make-key", [*PSCTL, "key", stage.folder / "key"]).wait(END_S)
-    assert made.code == 0, made.err
-    return stage.folder / "key"
+def key(harness: Stage) -> Path:
+    """Create a key file with `psctl key`."""
+    result = harness.start("make-key", [*PSCTL, "key", harness.folder / "key"]).wait(END_S)
+    assert result.code == 0, result.err
+    return harness.folder / "key"
 
 
 @pytest.mark.parametrize("servers", [2, "colocated"])
-def test_a_run_with_a_key_ends_on_the_same_bytes(stage: Stage, key: Path, servers: object) -> None:
-    """As without, which are those of one process."""
-    code, _, err = stage.psctl("bsp.py", 2, workers=2, servers=servers, optimizer=MOMENTUM, seed=SEED, key=key).wait()
+def test_run_with_key_matches_in_process_run_bitwise(harness: Stage, key: Path, servers: object) -> None:
+    code, _, err = harness.psctl("bsp.py", 2, workers=2, servers=servers, optimizer=MOMENTUM, seed=SEED, key=key).wait()
     assert code == 0, err
     for rank in range(2):
-        values = stage.result(f"worker-{rank}")
+        values = harness.result(f"worker-{rank}")
         del values["digests"]
         assert_bytes_equal(values, in_one_process(2, MOMENTUM)[-1])
 
 
-def test_a_killed_worker_comes_back_with_the_key_which_no_command_line_shows(stage: Stage, key: Path) -> None:
-    stage.gate("1")
+def test_restarted_worker_gets_key_without_exposing_it(harness: Stage, key: Path) -> None:
+    harness.gate("1")
     flags = dict(workers=2, servers=2, consistency="ssp:staleness=1", optimizer="add", max_restarts=1, key=key)
-    run = stage.psctl("sums.py", CLOCKS, "1:2:after", **flags)
-    worker = int(stage.sign("held 1", run)[0])
+    run = harness.psctl("sums.py", CLOCKS, "1:2:after", **flags)
+    worker = int(harness.sign("held 1", run)[0])
     lines = [Path(f"/proc/{pid}/cmdline").read_bytes() for pid in descendants(run.pid)]
     assert not [line for line in lines if str(key).encode() in line or b"BEGIN" in line]
     os.kill(worker, signal.SIGKILL)
     code, out, err = run.wait()
     assert code == 0, err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
     secrets = [pair.secret.decode() for pair in (read_key(str(key)).servers, read_key(str(key)).dialers)]
     assert not [secret for secret in (*secrets, "BEGIN") if secret in out + err]
 
 
 class Cluster:
-    """A controller; the others as the test goes on."""
+    """A running controller to which a test adds other processes."""
 
-    def __init__(self, stage: Stage, *flags: object) -> None:
-        self.stage = stage
+    def __init__(self, harness: Stage, *flags: object) -> None:
+        self.harness = harness
         run = [*PSCTL, "controller", "--port", 0, "--optimizer", "add", *flags]
-        self.controller = stage.start("controller", run)
-        wait_until("it listens", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
+        self.controller = harness.start("controller", run)
+        wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
         self.address = re.findall(r"PS_CONTROLLER=(\S+)", self.controller.said())[0]
 
     def start(self, command: str, *argv: object, name: str = "", **env: str) -> Running:
         run = [*PSCTL, command, *argv]
-        return self.stage.start(name or command, run, environment(PS_CONTROLLER=self.address, **env))
+        return self.harness.start(name or command, run, environment(PS_CONTROLLER=self.address, **env))
 
 
-def test_a_cluster_by_hand_from_its_files_and_variables(stage: Stage, key: Path) -> None:
-    """The script takes the key as an argument of `connect`; status and stop by flag."""
-    script = stage.folder / "train.py"
+def test_key_is_accepted_from_flag_file_variable_and_argument(harness: Stage, key: Path) -> None:
+    script = harness.folder / "train.py"
     script.write_text(
         "import sys, numpy as np, ps\n"
         "with ps.connect(key=sys.argv[1]) as client:\n"
@@ -90,68 +88,78 @@ def test_a_cluster_by_hand_from_its_files_and_variables(stage: Stage, key: Path)
         "    while not client.should_stop:\n"
         "        client.push_pull({'w': np.ones(4, np.float32)})\n"
     )
-    (stage.folder / "server.toml").write_text(f'key = "{key}"\n')
-    cluster = Cluster(stage, "--key", key)
-    server = cluster.start("server", "--config", stage.folder / "server.toml")
-    by_hand = environment(PS_CONTROLLER=cluster.address)
-    worker = stage.start("worker", [sys.executable, script, key], by_hand)
-    wait_until("it trains", lambda: "in" in worker.said().splitlines(), 30.0)
-    seen = cluster.start("status", "--key", key).wait(END_S)
-    assert seen.code == 0 and "server  state" in seen.out, seen.err
-    for name, more in (("without", []), ("other", ["--key", other_key(stage)])):
-        refused = cluster.start("stop", *more, name=f"stop-{name}").wait(END_S)
-        assert refused.code == 2 and refused.err.endswith(f"; {OTHER}\n"), refused.err
+    (harness.folder / "server.toml").write_text(f'key = "{key}"\n')
+    cluster = Cluster(harness, "--key", key)
+    server = cluster.start("server", "--config", harness.folder / "server.toml")
+    worker_env = environment(PS_CONTROLLER=cluster.address)
+    worker = harness.start("worker", [sys.executable, script, key], worker_env)
+    wait_until("the worker is training", lambda: "in" in worker.said().splitlines(), 30.0)
+    cluster_status = cluster.start("status", "--key", key).wait(END_S)
+    assert cluster_status.code == 0 and "server  state" in cluster_status.out, cluster_status.err
+    for name, key_flags in (("without", []), ("other", ["--key", other_key(harness)])):
+        refused = cluster.start("stop", *key_flags, name=f"stop-{name}").wait(END_S)
+        assert refused.code == 2 and refused.err.endswith(f"; {KEY_HINT}\n"), refused.err
     assert status(cluster.address, read_key(str(key)))["stopped"] is None
     assert cluster.start("stop", PS_KEY=str(key)).wait(END_S).code == 0
-    assert [one.wait(END_S).code for one in (worker, server, cluster.controller)] == [0, 0, 0]
+    assert [process.wait(END_S).code for process in (worker, server, cluster.controller)] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("keyed", [True, False])
-def test_who_has_another_key_is_told_within_seconds(stage: Stage, key: Path, keyed: bool) -> None:
-    cluster = Cluster(stage, *(["--key", key] if keyed else []))
-    other = other_key(stage)
-    ways: dict[str, list[object]] = {"server": [], "worker": [SCRIPTS / "sums.py", stage.folder, CLOCKS], "status": []}
-    ways |= {"agent": [], "submit": ["train.py"]}
-    strangers = []
-    for who, argv in ways.items():
-        command = "worker" if who == "agent" else who
-        for name, more in (("other", ["--key", other]), ("none", [])):
-            if keyed or more:
-                strangers.append(cluster.start(command, *more, *argv, name=f"{who}-{name}"))
-    for stranger in strangers:
-        code, _, err = stranger.wait(END_S)
-        assert code != 0 and f"controller at {cluster.address}: expected one with" in err and OTHER in err, err
-    found = cluster.start("doctor", "--key", other).wait(END_S)
-    assert found.code == 1 and f"ok       key: {other} in use" in found.out and OTHER in found.out, found
-    seen = status(cluster.address, read_key(str(key)) if keyed else None)
-    assert seen["stopped"] is None and not seen["agents"]
+def test_key_mismatch_is_reported_promptly(harness: Stage, key: Path, keyed: bool) -> None:
+    cluster = Cluster(harness, *(["--key", key] if keyed else []))
+    other = other_key(harness)
+    args_by_role: dict[str, list[object]] = {
+        "server": [],
+        "worker": [SCRIPTS / "sums.py", harness.folder, CLOCKS],
+        "status": [],
+    }
+    args_by_role |= {"agent": [], "submit": ["train.py"]}
+    rejected_peers = []
+    for role, argv in args_by_role.items():
+        command = "worker" if role == "agent" else role
+        for name, key_flags in (("other", ["--key", other]), ("none", [])):
+            if keyed or key_flags:
+                rejected_peers.append(cluster.start(command, *key_flags, *argv, name=f"{role}-{name}"))
+    for peer in rejected_peers:
+        code, _, err = peer.wait(END_S)
+        assert code != 0 and f"controller at {cluster.address}: expected one with" in err and KEY_HINT in err, err
+    diagnosis = cluster.start("doctor", "--key", other).wait(END_S)
+    assert diagnosis.code == 1 and f"ok       key: {other} in use" in diagnosis.out and KEY_HINT in diagnosis.out, (
+        diagnosis
+    )
+    cluster_status = status(cluster.address, read_key(str(key)) if keyed else None)
+    assert cluster_status["stopped"] is None and not cluster_status["agents"]
 
 
-def test_a_job_is_submitted_with_the_key(stage: Stage, key: Path) -> None:
-    """The agent hands it on to its worker, whose folder is another one."""
-    cluster = Cluster(stage, "--key", key)
-    (stage.folder / "agent").mkdir()
-    named = os.path.relpath(key, stage.folder / "agent")
+def test_submit_works_with_key(harness: Stage, key: Path) -> None:
+    """The agent's relative key path must still work for its worker, which runs in another directory."""
+    cluster = Cluster(harness, "--key", key)
+    (harness.folder / "agent").mkdir()
+    relative_key = os.path.relpath(key, harness.folder / "agent")
     server = cluster.start("server", PS_KEY=str(key))
-    agent = cluster.start("worker", "--key", named, "--directory", SCRIPTS, name="agent")
-    submit = cluster.start("submit", "--key", key, "sums.py", stage.folder, CLOCKS)
-    assert [one.wait(END_S).code for one in (submit, agent, server, cluster.controller)] == [0, 0, 0, 0], submit.said()
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS}))
+    agent = cluster.start("worker", "--key", relative_key, "--directory", SCRIPTS, name="agent")
+    submit = cluster.start("submit", "--key", key, "sums.py", harness.folder, CLOCKS)
+    assert [process.wait(END_S).code for process in (submit, agent, server, cluster.controller)] == [0, 0, 0, 0], (
+        submit.said()
+    )
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS}))
 
 
-def test_beyond_loopback_with_a_key(stage: Stage, key: Path) -> None:
-    """Without one it is refused, and the key is what the refusal names first."""
-    refused = stage.start("refused", [*PSCTL, "controller", "--port", 0, "--host", "0.0.0.0"]).wait(END_S)
+def test_listening_beyond_loopback_requires_key(harness: Stage, key: Path) -> None:
+    """The error must suggest a key as the first remedy."""
+    refused = harness.start("refused", [*PSCTL, "controller", "--port", 0, "--host", "0.0.0.0"]).wait(END_S)
     assert refused.code == 2 and "; give --key FILE or PS_KEY (made by psctl key FILE, " in refused.err
-    cluster = Cluster(stage, "--host", "0.0.0.0", "--key", key)
+    cluster = Cluster(harness, "--host", "0.0.0.0", "--key", key)
     cluster.address = f"127.0.0.1:{cluster.address.rpartition(':')[2]}"
     flags = ["--listen", "0.0.0.0:0", "--advertise", "127.0.0.1", "--key", key]
     server = cluster.start("server", *flags)
-    worker = cluster.start("worker", "--key", key, SCRIPTS / "sums.py", stage.folder, CLOCKS, PYTHONPATH=str(CHECKOUT))
-    assert [one.wait(END_S).code for one in (worker, server, cluster.controller)] == [0, 0, 0]
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS}))
+    worker = cluster.start(
+        "worker", "--key", key, SCRIPTS / "sums.py", harness.folder, CLOCKS, PYTHONPATH=str(CHECKOUT)
+    )
+    assert [process.wait(END_S).code for process in (worker, server, cluster.controller)] == [0, 0, 0]
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS}))
 
 
-def other_key(stage: Stage) -> str:
-    make_key(path := str(stage.folder / "other"))
+def other_key(harness: Stage) -> str:
+    make_key(path := str(harness.folder / "other"))
     return path

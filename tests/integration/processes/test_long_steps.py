@@ -1,4 +1,4 @@
-"""Steps of minutes: of workers that say nothing, read nothing, or are stopped, none is lost."""
+"""Tests that workers are not declared lost during steps that last minutes."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ import pytest
 
 from tests.integration.processes.helpers import Stage
 
-STEP_S = 170.0  # longer than any patience of gRPC, ZeroMQ and the kernel
+STEP_S = 170.0  # longer than any gRPC, ZeroMQ or kernel timeout
 STOP_S = 70.0
 WORKERS = 3
 
 
 @pytest.mark.soak
-def test_a_step_of_minutes_costs_nothing_but_time(stage: Stage) -> None:
-    """100 MB of values are on their way to each worker meanwhile; one stands still, as under a debugger."""
+def test_workers_survive_minutes_long_step(harness: Stage) -> None:
+    """Each worker has a 100 MB pull in flight, and one is paused as if under a debugger."""
     flags = dict(workers=WORKERS, consistency="async", optimizer="add", timeout_s=2 * STEP_S)
-    run = stage.psctl("long_step.py", STEP_S, **flags)
-    pids = [int(stage.sign(f"computes {rank}", run)[0]) for rank in range(WORKERS)]
+    run = harness.psctl("long_step.py", STEP_S, **flags)
+    pids = [int(harness.sign(f"computes {rank}", run)[0]) for rank in range(WORKERS)]
     os.kill(pids[-1], signal.SIGSTOP)
-    time.sleep(STOP_S)  # how long it stands still is what is tested
+    time.sleep(STOP_S)  # the pause is the fault under test
     os.kill(pids[-1], signal.SIGCONT)
     code, _, err = run.wait(2 * STEP_S)
     assert code == 0, err
     for rank in range(WORKERS):
-        values = stage.result(f"values-{rank}")
+        values = harness.result(f"values-{rank}")
         assert np.all(values["seen"] >= 1) and np.all(values["after"] == WORKERS), values

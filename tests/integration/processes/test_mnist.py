@@ -1,4 +1,4 @@
-"""MNIST under `psctl run`: the accuracy of the data sets' README, under every model at one learning rate."""
+"""Tests that MNIST reaches its reference accuracy under `psctl run` with every consistency model."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from tests.integration.processes.helpers import Stage
 from tests.integration.test_mnist import SOFTMAX, activations
 
 SEED = 1
-BATCH = 200  # twice that of the runs in one process: half as many clocks, and the same accuracy
+BATCH = 200  # twice the in-process tests' batch size: half the clocks for the same accuracy
 Array = np.ndarray[Any, Any]
 
 
 @pytest.fixture(scope="module")
 def mnist(data_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with images and labels of both parts as .npy, which all workers map."""
+    """Return a directory with the train and test sets as .npy files, which the workers memory-map."""
     source = data_dir / "mnist"
     if not source.is_dir():
-        pytest.skip(f"no MNIST: {source} is no folder; it would hold train-images-idx3-ubyte.gz and three more")
+        pytest.skip(f"MNIST not found: {source} must contain train-images-idx3-ubyte.gz and the other three files")
     folder = tmp_path_factory.mktemp("mnist")
 
     def read(name: str, header: int) -> Array:
@@ -38,19 +38,17 @@ def mnist(data_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize(
     ("consistency", "expected"),
     [
-        # test_models.py shows that it equals one process to the bit
+        # test_models.py shows that BSP matches the in-process run bitwise.
         pytest.param("bsp", SOFTMAX.expected, marks=pytest.mark.soak),
-        # no two runs are alike where gradients are stale: those of async end from 91.4 to 91.7 %
+        # Stale gradients make runs nondeterministic: async reaches 91.4 to 91.7%.
         pytest.param("ssp:staleness=3", SOFTMAX.expected - 0.005, marks=pytest.mark.soak),
         ("async", SOFTMAX.expected - 0.005),
     ],
 )
-def test_mnist_reaches_its_known_accuracy_over_processes(
-    stage: Stage, mnist: Path, consistency: str, expected: float
-) -> None:
+def test_mnist_reaches_reference_accuracy(harness: Stage, mnist: Path, consistency: str, expected: float) -> None:
     flags = dict(workers=4, servers=2, consistency=consistency, optimizer=f"sgd:lr={SOFTMAX.lr}", seed=SEED)
-    code, _, err = stage.psctl("mnist.py", mnist, SOFTMAX.epochs, BATCH, **flags).wait()
+    code, _, err = harness.psctl("mnist.py", mnist, SOFTMAX.epochs, BATCH, **flags).wait()
     assert code == 0, err
     images = (np.load(mnist / "test-images.npy") / np.float32(255) - np.float32(0.1307)) / np.float32(0.3081)
-    right = activations(stage.result("values"), images)[-1].argmax(axis=1) == np.load(mnist / "test-labels.npy")
-    assert right.mean() >= expected, f"{consistency}: {right.mean():.2%}, expected {expected:.2%}"
+    correct = activations(harness.result("values"), images)[-1].argmax(axis=1) == np.load(mnist / "test-labels.npy")
+    assert correct.mean() >= expected, f"{consistency}: {correct.mean():.2%}, expected {expected:.2%}"

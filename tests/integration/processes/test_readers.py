@@ -1,4 +1,4 @@
-"""Readers beside real processes: what they see when servers die, and after the end."""
+"""Tests for read-only clients during server failover and at the end of a job."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Any
 from tests.integration.processes.helpers import SCRIPTS, Stage, status, wait_until
 
 
-def test_an_evaluator_sees_all_to_the_end_though_servers_die(stage: Stage) -> None:
-    stage.gate("half")
+def test_evaluator_reads_final_parameters_despite_failover(harness: Stage) -> None:
+    harness.gate("half")
     flags = {"workers": 2, "servers": 2, "replicas": 2, "consistency": "async", "optimizer": "add"}
-    run = stage.psctl("halves.py", evaluator=SCRIPTS / "looks.py", **flags)
+    run = harness.psctl("halves.py", evaluator=SCRIPTS / "looks.py", **flags)
     for rank in range(2):
-        (controller,) = stage.sign(f"half {rank}", run)
+        (controller,) = harness.sign(f"half {rank}", run)
     wait_until("the evaluator has seen the first half", lambda: "[evaluator] sees 40.0\n" in run.said())
     for shard in range(2):
 
-        def leading(shard: int = shard) -> dict[str, Any]:
+        def primary(shard: int = shard) -> dict[str, Any]:
             server: dict[str, Any] = status(controller)["servers"][shard]
             return server
 
-        wait_until(f"server {shard} has a follower that is ready", lambda: leading()["follower"] == "ready")
-        os.kill(leading()["pid"], signal.SIGKILL)
-    stage.open_gate("half", 2)
+        wait_until(f"server {shard} has a follower that is ready", lambda: primary()["follower"] == "ready")
+        os.kill(primary()["pid"], signal.SIGKILL)
+    harness.open_gate("half", 2)
     code, out, err = run.wait()
     assert code == 0 and err.count("its follower leads, and nothing is lost") == 2, err
     assert [line for line in out.splitlines() if "[evaluator]" in line][-1] == "[evaluator] sees 80.0", out

@@ -1,4 +1,4 @@
-"""The same command goes on where it was: after a SIGKILL of everything, and after Ctrl-C."""
+"""Tests for resuming from checkpoints after SIGKILL, Ctrl-C or a server crash."""
 
 from __future__ import annotations
 
@@ -16,46 +16,46 @@ WORKERS = 2
 
 
 @pytest.mark.parametrize("consistency", ["async", pytest.param("bsp", marks=pytest.mark.soak)])
-def test_the_same_command_goes_on_where_it_was(stage: Stage, consistency: str) -> None:
-    folder = stage.folder / "checkpoints"
+def test_rerunning_command_resumes_from_checkpoint(harness: Stage, consistency: str) -> None:
+    folder = harness.folder / "checkpoints"
     series = Series(Store(str(folder)))
 
     def command() -> Running:
         flags = {"workers": WORKERS, "servers": 2, "consistency": consistency, "optimizer": "add"}
-        return stage.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="20clocks")
+        return harness.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="20clocks")
 
-    (stage.folder / "until").write_text(str(10**9))
+    (harness.folder / "until").write_text(str(10**9))
     first = command()
     wait_until("there are two checkpoints", lambda: len(series.numbers()) >= 2, 60.0)
-    first.end()  # by SIGKILL, all at once
+    first.end()  # SIGKILL to all processes
 
-    begun, _ = series.newest()
-    assert begun is not None
+    resume_point, _ = series.newest()
+    assert resume_point is not None
     second = command()
     for rank in range(WORKERS):
-        assert stage.sign(f"begins {rank} {begun.clocks[rank]}", second) == []
-    wait_until("there is another", lambda: max(series.numbers()) > begun.number, 60.0)
+        assert harness.sign(f"begins {rank} {resume_point.clocks[rank]}", second) == []
+    wait_until("there is a newer checkpoint", lambda: max(series.numbers()) > resume_point.number, 60.0)
     os.kill(second.pid, signal.SIGINT)
     code, _, err = second.wait(60.0)
-    assert code == 130 and f"goes on from checkpoint {begun.number} in {folder}" in err, err
+    assert code == 130 and f"goes on from checkpoint {resume_point.number} in {folder}" in err, err
     last, _ = series.newest()
     assert last is not None and f"Wrote checkpoint {last.number}: clock {last.clock}" in err, err
 
     until = max(last.clocks.values()) + 10
-    (stage.folder / "until").write_text(str(until))
+    (harness.folder / "until").write_text(str(until))
     code, _, err = command().wait(60.0)
     assert code == 0, err
     for rank in range(WORKERS):
-        for name, array in stage.result(f"values-{rank}").items():
+        for name, array in harness.result(f"values-{rank}").items():
             np.testing.assert_array_equal(array, WORKERS * until * (until + 1) / 2, err_msg=name)
 
 
-def test_a_lost_server_is_no_end_where_there_are_checkpoints(stage: Stage) -> None:
-    folder = stage.folder / "checkpoints"
+def test_server_crash_restarts_run_from_checkpoint(harness: Stage) -> None:
+    folder = harness.folder / "checkpoints"
     series = Series(Store(str(folder)))
-    (stage.folder / "until").write_text("400")
+    (harness.folder / "until").write_text("400")
     flags = {"workers": WORKERS, "servers": 2, "consistency": "async", "optimizer": "add", "max_restarts": 1}
-    run = stage.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="10clocks")
+    run = harness.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="10clocks")
     wait_until("there is a checkpoint", lambda: len(series.numbers()) > 0, 60.0)
     os.kill(next(pid for pid in descendants(run.pid) if is_server(pid)), signal.SIGKILL)
     code, _, err = run.wait(60.0)
@@ -63,4 +63,4 @@ def test_a_lost_server_is_no_end_where_there_are_checkpoints(stage: Stage) -> No
         code == 0 and "was lost" in err and "Restarting all processes from the last checkpoint (restart 1 of 1)." in err
     ), err
     for rank in range(WORKERS):
-        np.testing.assert_array_equal(stage.result(f"values-{rank}")["w"], WORKERS * 400 * 401 / 2)
+        np.testing.assert_array_equal(harness.result(f"values-{rank}")["w"], WORKERS * 400 * 401 / 2)

@@ -1,4 +1,4 @@
-"""`psctl run` as a user meets it: what it says, its exit codes, its logs, and scripts without it."""
+"""End-to-end tests for the output, exit codes and logs of `psctl run`, and for scripts run without it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ps.cli.main import main
 from tests.integration.processes.helpers import DEADLINE_S, SCRIPTS, Stage, assert_bytes_equal, environment
 from tests.integration.processes.problems import CLOCKS, total
 
-ADDS = """
+TRAIN_SCRIPT = """
 import ps, numpy as np
 
 with ps.connect() as client:
@@ -33,11 +33,9 @@ def train(tmp_path: Path) -> Path:
     return tmp_path / "train.py"
 
 
-def test_the_traceback_of_a_worker_that_raises_in_its_third_step_is_the_last_that_one_sees(
-    stage: Stage, train: Path
-) -> None:
-    train.write_text(ADDS.replace("INSERT", "assert (step, client.rank) != (2, 1), 'a mistake in step 3'"))
-    code, out, err = stage.psctl(train, workers=2, servers=2, optimizer="add").wait(30.0)
+def test_worker_traceback_is_printed_last(harness: Stage, train: Path) -> None:
+    train.write_text(TRAIN_SCRIPT.replace("INSERT", "assert (step, client.rank) != (2, 1), 'a mistake in step 3'"))
+    code, out, err = harness.psctl(train, workers=2, servers=2, optimizer="add").wait(30.0)
     assert code == 1
     last = err[err.index("[worker 1] exit code 1; last output:") :].splitlines()
     assert last[1] == "Traceback (most recent call last):"
@@ -46,7 +44,7 @@ def test_the_traceback_of_a_worker_that_raises_in_its_third_step_is_the_last_tha
     assert "worker 1 failed at clock 2" in err and "sum" not in out
 
 
-RAISES = """
+FAILING_OPTIMIZER = """
 from dataclasses import dataclass
 from ps.optim.base import Optimizer
 
@@ -54,28 +52,28 @@ from ps.optim.base import Optimizer
 class Raises(Optimizer):
     lr: float = 0.1
     def update(self, w_N, grad_N, state, out_N, step):
-        raise ZeroDivisionError("mine")
+        raise ZeroDivisionError("injected")
 """
 
 
-def test_the_exception_that_has_ended_a_server_is_the_last_that_one_sees(stage: Stage, train: Path) -> None:
-    """It comes from the user's own optimizer, in the folder where psctl is started."""
-    train.write_text(ADDS.replace("INSERT", "pass"))
-    (_made(stage.folder / "run") / "own_optimizer.py").write_text(RAISES)
-    run = stage.psctl(train, workers=2, consistency="async", optimizer="own_optimizer:Raises")
+def test_server_traceback_is_printed_last(harness: Stage, train: Path) -> None:
+    """The exception comes from a custom optimizer in the working directory."""
+    train.write_text(TRAIN_SCRIPT.replace("INSERT", "pass"))
+    (_make_dir(harness.folder / "run") / "own_optimizer.py").write_text(FAILING_OPTIMIZER)
+    run = harness.psctl(train, workers=2, consistency="async", optimizer="own_optimizer:Raises")
     code, _, err = run.wait()
-    assert code == 1 and ": server 0 was lost (ZeroDivisionError: mine)" in err, err
+    assert code == 1 and ": server 0 was lost (ZeroDivisionError: injected)" in err, err
     assert "\n[server 0] exit code 1; last output:\nTraceback" in err, err
-    assert err.endswith("\nZeroDivisionError: mine\n")
+    assert err.endswith("\nZeroDivisionError: injected\n")
 
 
-def test_a_good_run_leaves_logs_and_every_logged_value(stage: Stage, train: Path) -> None:
-    train.write_text(ADDS.replace("INSERT", "pass"))
-    run = stage.psctl(train, workers=2, optimizer="add", log_dir=stage.folder / "logs")
+def test_successful_run_writes_logs_and_metrics(harness: Stage, train: Path) -> None:
+    train.write_text(TRAIN_SCRIPT.replace("INSERT", "pass"))
+    run = harness.psctl(train, workers=2, optimizer="add", log_dir=harness.folder / "logs")
     code, out, err = run.wait()
     assert code == 0, err
     assert sorted(out.splitlines()) == ["[worker 0] sum 10.0 10.0 10.0", "[worker 1] sum 10.0 10.0 10.0"]
-    (folder,) = (stage.folder / "logs").iterdir()
+    (folder,) = (harness.folder / "logs").iterdir()
     assert (folder / "worker-0.log").read_text() == "sum 10.0 10.0 10.0\n"
     first, *logged, last = (json.loads(line) for line in (folder / "run.jsonl").read_text().splitlines())
     assert (first["event"], first["config"]["workers"]) == ("start", 2)
@@ -86,10 +84,10 @@ def test_a_good_run_leaves_logs_and_every_logged_value(stage: Stage, train: Path
         )
 
 
-def test_a_log_folder_that_cannot_be_made_costs_one_warning(stage: Stage, train: Path) -> None:
-    train.write_text(ADDS.replace("INSERT", "print('x' * 1000)"))
-    (stage.folder / "occupied").write_text("a file")
-    code, out, err = stage.psctl(train, optimizer="add", log_dir=stage.folder / "occupied").wait()
+def test_uncreatable_log_directory_warns_once(harness: Stage, train: Path) -> None:
+    train.write_text(TRAIN_SCRIPT.replace("INSERT", "print('x' * 1000)"))
+    (harness.folder / "occupied").write_text("a file")
+    code, out, err = harness.psctl(train, optimizer="add", log_dir=harness.folder / "occupied").wait()
     assert code == 0 and "[worker 0] sum 5.0 5.0 5.0" in out
     assert [line for line in err.splitlines() if "Cannot create" in line or "Cannot write" in line] == [
         line for line in err.splitlines() if line.startswith("ps: Log files are disabled. Cannot create ")
@@ -97,49 +95,48 @@ def test_a_log_folder_that_cannot_be_made_costs_one_warning(stage: Stage, train:
     assert err.count("Log files are disabled") == 1, err
 
 
-def test_a_disk_that_is_full_costs_one_warning_for_each_log(stage: Stage, train: Path) -> None:
-    """No file of these processes may grow beyond 8 KiB: a write then fails like one to a full disk."""
-    train.write_text(ADDS.replace("INSERT", "print('x' * 4000)"))
+def test_full_disk_warns_once_per_log(harness: Stage, train: Path) -> None:
+    """An 8 KiB file size limit emulates a full disk."""
+    train.write_text(TRAIN_SCRIPT.replace("INSERT", "print('x' * 4000)"))
     limited = ["bash", "-c", 'ulimit -f 8; exec "$@"', "limited", sys.executable, "-m", "ps.cli.main", "run"]
-    logs = stage.folder / "logs"
-    run = stage.start("run", [*limited, "--optimizer", "add", "--quiet", "--log-dir", logs, train], environment())
+    logs = harness.folder / "logs"
+    run = harness.start("run", [*limited, "--optimizer", "add", "--quiet", "--log-dir", logs, train], environment())
     code, _, err = run.wait()
     assert code == 0, err
     (worker_log,) = logs.glob("*/worker-0.log")
     assert err == f"ps: Cannot write {worker_log}: File too large. The run continues without this log.\n"
 
 
-def test_two_clusters_on_one_host_do_not_meet(stage: Stage, tmp_path: Path) -> None:
-    """Both are in the middle of their runs at the same time."""
-    stages = [stage, Stage(_made(tmp_path / "other"))]
+def test_concurrent_clusters_on_one_host_are_isolated(harness: Stage, tmp_path: Path) -> None:
+    clusters = [harness, Stage(_make_dir(tmp_path / "other"))]
     try:
         runs = []
-        for one in stages:
-            one.gate("1")
+        for cluster in clusters:
+            cluster.gate("1")
             flags = dict(workers=2, consistency="async", optimizer="add")
-            runs.append(one.psctl("sums.py", CLOCKS, "1:2:after", **flags))
-        jobs = {one.sign("held 1", run)[2] for one, run in zip(stages, runs, strict=True)}
+            runs.append(cluster.psctl("sums.py", CLOCKS, "1:2:after", **flags))
+        jobs = {cluster.sign("held 1", run)[2] for cluster, run in zip(clusters, runs, strict=True)}
         assert len(jobs) == 2
-        for one, run in zip(stages, runs, strict=True):
-            one.open_gate("1")
+        for cluster, run in zip(clusters, runs, strict=True):
+            cluster.open_gate("1")
             code, _, err = run.wait()
             assert code == 0, err
-            assert_bytes_equal(one.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+            assert_bytes_equal(cluster.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
     finally:
-        stages[1].close()
+        clusters[1].close()
 
 
-def test_a_script_without_psctl_is_a_cluster_of_one_worker_and_says_so(stage: Stage) -> None:
+def test_script_without_psctl_runs_as_single_worker_with_notice(harness: Stage) -> None:
     env = environment(PS_OPTIMIZER="add", PS_CONSISTENCY="ssp:staleness=1")
-    run = stage.start("alone", [sys.executable, SCRIPTS / "sums.py", stage.folder, CLOCKS], env)
+    run = harness.start("alone", [sys.executable, SCRIPTS / "sums.py", harness.folder, CLOCKS], env)
     code, _, err = run.wait(DEADLINE_S)
     assert code == 0, err
     assert "one-worker" in err or "one worker" in err, err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS}))
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS}))
 
 
 @pytest.mark.parametrize(
-    ("argv", "words"),
+    ("argv", "fragments"),
     [
         (["--worker", "2", "train.py"], ["--worker", "--help"]),
         (["--workers", "0", "train.py"], ["--workers", "expected", "1", "got '0'"]),
@@ -152,23 +149,23 @@ def test_a_script_without_psctl_is_a_cluster_of_one_worker_and_says_so(stage: St
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else None,
 )
-def test_a_wrong_command_line_is_one_line_and_exit_code_2(
+def test_usage_error_is_one_line_with_exit_code_2(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
     argv: list[str],
-    words: list[str],
+    fragments: list[str],
 ) -> None:
     (tmp_path / "train.py").write_text("raise SystemExit('it was started')")
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         main(["run", *argv])
     out, err = capfd.readouterr()
-    assert (ended.value.code, out, err.count("\n")) == (2, "", 1), err
-    assert err.startswith("psctl run: ") and all(word in err for word in words), err
-    assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "nothing else was made"
+    assert (exit_info.value.code, out, err.count("\n")) == (2, "", 1), err
+    assert err.startswith("psctl run: ") and all(fragment in err for fragment in fragments), err
+    assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "no files may be created"
 
 
-def _made(folder: Path) -> Path:
+def _make_dir(folder: Path) -> Path:
     folder.mkdir()
     return folder

@@ -1,4 +1,4 @@
-"""`psctl submit`: a job for the agents of a cluster, from its start to its end, and who is told what."""
+"""End-to-end tests for `psctl submit` with real agents."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.integration.processes.problems import CLOCKS, total
 PSCTL = [sys.executable, "-m", "ps.cli.main"]
 END_S = 30.0
 
-RAISES = """
+FAILING_SCRIPT = """
 import numpy as np, ps
 
 with ps.connect() as client:
@@ -43,197 +43,205 @@ with ps.connect() as client:
 
 
 class Cluster:
-    """A controller and a server; agents and jobs as the test goes on."""
+    """A running controller and server to which a test adds agents and jobs."""
 
-    def __init__(self, stage: Stage, *flags: object, workers: int = 2) -> None:
-        self.stage = stage
+    def __init__(self, harness: Stage, *flags: object, workers: int = 2) -> None:
+        self.harness = harness
         run = [*PSCTL, "controller", "--port", 0, "--workers", workers, "--optimizer", "add", *flags]
-        self.controller = stage.start("controller", run)
-        wait_until("it listens", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
+        self.controller = harness.start("controller", run)
+        wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in self.controller.said(), 30.0)
         self.address = re.findall(r"PS_CONTROLLER=(\S+)", self.controller.said())[0]
-        self.server = stage.start("server", [*PSCTL, "server", "--controller", self.address])
+        self.server = harness.start("server", [*PSCTL, "server", "--controller", self.address])
         self.agents: list[Running] = []
 
     def agent(self, directory: Path) -> Running:
-        """Once it waits for a job."""
+        """Start an agent and wait until it has registered."""
         number = len(self.agents)
         run = [*PSCTL, "worker", "--controller", self.address, "--directory", directory]
-        agent = self.stage.start(f"agent-{number}", run)
+        agent = self.harness.start(f"agent-{number}", run)
         self.agents.append(agent)
-        wait_until("the controller knows the agent", lambda: agent.pid in self.known(), 30.0)
+        wait_until("the controller knows the agent", lambda: agent.pid in self.agent_pids(), 30.0)
         return agent
 
-    def known(self) -> list[int]:
+    def agent_pids(self) -> list[int]:
         return [agent["pid"] for agent in status(self.address)["agents"]]
 
     def submit(self, *argv: object, name: str = "submit") -> Running:
-        return self.stage.start(name, [*PSCTL, "submit", "--controller", self.address, *argv])
+        return self.harness.start(name, [*PSCTL, "submit", "--controller", self.address, *argv])
 
-    def codes(self) -> list[int]:
-        """Of the controller, the server and all agents: everything ends with the job."""
-        return [one.wait(END_S).code for one in (self.controller, self.server, *self.agents)]
+    def exit_codes(self) -> list[int]:
+        """Wait for the controller, the server and all agents, and return their exit codes."""
+        return [process.wait(END_S).code for process in (self.controller, self.server, *self.agents)]
 
-    def held(self, rank: int, submit: Running) -> int:
-        """The pid of the worker of this rank, which waits at its gate."""
-        return int(self.stage.sign(f"held {rank}", submit)[0])
+    def wait_until_held(self, rank: int, submit: Running) -> int:
+        """Wait until a worker blocks at its gate and return its pid."""
+        return int(self.harness.sign(f"held {rank}", submit)[0])
 
     def agent_of(self, worker: int) -> Running:
-        """The agent that has started the process."""
+        """Return the agent that started a worker process."""
         return next(agent for agent in self.agents if worker in descendants(agent.pid))
 
 
-def last(ended: Ended) -> str:
-    return ended.err.splitlines()[-1]
+def last_error_line(result: Ended) -> str:
+    return result.err.splitlines()[-1]
 
 
-def test_a_submitted_example_runs_to_its_end_on_two_agents(stage: Stage) -> None:
-    cluster = Cluster(stage, "--optimizer", "sgd:lr=0.5", "--consistency", "ssp:staleness=3")
+def test_submitted_example_completes_on_two_agents(harness: Stage) -> None:
+    cluster = Cluster(harness, "--optimizer", "sgd:lr=0.5", "--consistency", "ssp:staleness=3")
     for _ in range(2):
         cluster.agent(CHECKOUT / "examples")
-    done = cluster.submit("first_steps.py").wait()
-    assert done.code == 0 and re.fullmatch(r"ps: ended after \d+\.\d s: all workers are done", last(done)), done
-    assert re.fullmatch(r"\d+ s, clocks? .*", done.out.splitlines()[-1]), done.out
-    assert cluster.codes() == [0, 0, 0, 0]
-    said = cluster.agents[0].said() + cluster.agents[1].said()
-    assert "[worker 0] " in said and "test accuracy: " in said
+    result = cluster.submit("first_steps.py").wait()
+    assert result.code == 0 and re.fullmatch(
+        r"ps: ended after \d+\.\d s: all workers are done", last_error_line(result)
+    ), result
+    assert re.fullmatch(r"\d+ s, clocks? .*", result.out.splitlines()[-1]), result.out
+    assert cluster.exit_codes() == [0, 0, 0, 0]
+    output = cluster.agents[0].said() + cluster.agents[1].said()
+    assert "[worker 0] " in output and "test accuracy: " in output
 
 
-def test_the_traceback_of_a_script_that_raises_is_the_last_that_who_submits_sees(stage: Stage) -> None:
-    (stage.folder / "train.py").write_text(RAISES)
-    cluster = Cluster(stage)
+def test_submitter_sees_worker_traceback_last(harness: Stage) -> None:
+    (harness.folder / "train.py").write_text(FAILING_SCRIPT)
+    cluster = Cluster(harness)
     for _ in range(2):
-        cluster.agent(stage.folder)
-    done = cluster.submit("train.py").wait()
-    assert done.code == 1
-    lines = done.err[done.err.index("[worker 1] exit code 1; last output:") :].splitlines()
+        cluster.agent(harness.folder)
+    result = cluster.submit("train.py").wait()
+    assert result.code == 1
+    lines = result.err[result.err.index("[worker 1] exit code 1; last output:") :].splitlines()
     assert lines[1] == "Traceback (most recent call last):" and lines[-1] == "AssertionError: a mistake in step 3"
-    assert f'File "{stage.folder / "train.py"}", line 8, in <module>' in lines[2]
-    assert "worker 1 failed at clock 2" in done.err
-    assert cluster.codes() == [1, 1, 0, 0]
+    assert f'File "{harness.folder / "train.py"}", line 8, in <module>' in lines[2]
+    assert "worker 1 failed at clock 2" in result.err
+    assert cluster.exit_codes() == [1, 1, 0, 0]
 
 
-def test_a_script_outside_of_the_agents_directory_is_not_run(stage: Stage) -> None:
-    (stage.folder / "scripts").mkdir()
-    (stage.folder / "secret.py").write_text("raise SystemExit('it was started')")
-    (stage.folder / "scripts/link.py").symlink_to(stage.folder / "secret.py")
-    cluster = Cluster(stage, workers=1)
-    agent = cluster.agent(stage.folder / "scripts")
-    done = cluster.submit("link.py").wait()
-    assert done.code == 2 and f"got 'link.py', which resolves to {stage.folder / 'secret.py'}; put it there" in last(
-        done
+def test_script_outside_agent_directory_is_rejected(harness: Stage) -> None:
+    (harness.folder / "scripts").mkdir()
+    (harness.folder / "secret.py").write_text("raise SystemExit('it was started')")
+    (harness.folder / "scripts/link.py").symlink_to(harness.folder / "secret.py")
+    cluster = Cluster(harness, workers=1)
+    agent = cluster.agent(harness.folder / "scripts")
+    result = cluster.submit("link.py").wait()
+    assert (
+        result.code == 2
+        and f"got 'link.py', which resolves to {harness.folder / 'secret.py'}; put it there" in last_error_line(result)
     )
-    assert f"worker 0: the agent on {os.uname().nodename}: SCRIPT: expected a Python file in its directory" in last(
-        done
+    assert (
+        f"worker 0: the agent on {os.uname().nodename}: SCRIPT: expected a Python file in its directory"
+        in last_error_line(result)
     )
-    assert cluster.codes() == [1, 1, 0] and "it was started" not in agent.said()
+    assert cluster.exit_codes() == [1, 1, 0] and "it was started" not in agent.said()
 
 
-def test_what_is_submitted_is_trained_saved_and_logged_and_a_second_job_is_told_of_it(stage: Stage) -> None:
-    stage.gate("1")
-    cluster = Cluster(stage, "--save", "model.safetensors", "--log-dir", "logs")
+def test_detached_job_is_saved_and_logged_and_second_job_is_rejected(harness: Stage) -> None:
+    harness.gate("1")
+    cluster = Cluster(harness, "--save", "model.safetensors", "--log-dir", "logs")
     for _ in range(2):
         cluster.agent(SCRIPTS)
-    first = cluster.submit("--detach", "sums.py", stage.folder, CLOCKS, "1:2:before").wait()
-    assert first.code == 0 and f"sums.py {stage.folder} {CLOCKS} 1:2:before" in first.err
-    cluster.held(1, cluster.controller)
+    first = cluster.submit("--detach", "sums.py", harness.folder, CLOCKS, "1:2:before").wait()
+    assert first.code == 0 and f"sums.py {harness.folder} {CLOCKS} 1:2:before" in first.err
+    cluster.wait_until_held(1, cluster.controller)
     second = cluster.submit("other.py", name="second").wait()
     assert second.code == 2 and second.err.count("\n") == 1
     assert second.err.startswith("psctl submit: job: expected a cluster without a job, got one that has 'sums.py ")
     assert re.search(r"submitted \d+ s ago by .*, pid \d+; wait for its end, or end it: psctl stop\n", second.err)
-    stage.open_gate("1")
-    assert cluster.codes() == [0, 0, 0, 0]
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
-    assert_bytes_equal(load_file(stage.folder / "controller/model.safetensors"), total({0: CLOCKS, 1: CLOCKS}))
-    (journal,) = (stage.folder / "controller/logs").glob("*/run.jsonl")
-    rows = [json.loads(line) for line in journal.read_text().splitlines()]
+    harness.open_gate("1")
+    assert cluster.exit_codes() == [0, 0, 0, 0]
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+    assert_bytes_equal(load_file(harness.folder / "controller/model.safetensors"), total({0: CLOCKS, 1: CLOCKS}))
+    (log_file,) = (harness.folder / "controller/logs").glob("*/run.jsonl")
+    rows = [json.loads(line) for line in log_file.read_text().splitlines()]
     assert (rows[0]["event"], rows[-1]["event"], rows[-1]["exit_code"]) == ("start", "end", 0)
     submitted = next(row for row in rows if row.get("event") == "submitted")
-    assert (submitted["script"], submitted["args"]) == ("sums.py", [str(stage.folder), str(CLOCKS), "1:2:before"])
+    assert (submitted["script"], submitted["args"]) == ("sums.py", [str(harness.folder), str(CLOCKS), "1:2:before"])
 
 
-def test_without_an_agent_that_is_killed_the_others_finish_and_it_is_said(stage: Stage) -> None:
-    stage.gate("1")
-    cluster = Cluster(stage, "--on-worker-loss", "drop")
+def test_killed_agent_is_reported_and_others_finish(harness: Stage) -> None:
+    harness.gate("1")
+    cluster = Cluster(harness, "--on-worker-loss", "drop")
     for _ in range(2):
         cluster.agent(SCRIPTS)
-    submit = cluster.submit("sums.py", stage.folder, CLOCKS, "1:2:before")
-    worker = cluster.held(1, submit)
+    submit = cluster.submit("sums.py", harness.folder, CLOCKS, "1:2:before")
+    worker = cluster.wait_until_held(1, submit)
     victim = cluster.agent_of(worker)
     os.kill(victim.pid, signal.SIGKILL)
-    assert wait_ended([worker], 5.0) == [], "its worker is not left behind"
-    done = submit.wait()
-    assert done.code == 1, done.err
-    words = rf"worker 1: its agent on .*, pid {victim.pid} was lost; the others"
-    assert re.search(rf"{words} (continue without it|have finished)", done.err), done.err
-    assert re.search(rf"ps: failed after \d+\.\d s: {words} have finished", last(done)), done.err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
-    assert sorted(cluster.codes()) == [-signal.SIGKILL, 0, 0, 0]
+    assert wait_ended([worker], 5.0) == [], "the worker must die with its agent"
+    result = submit.wait()
+    assert result.code == 1, result.err
+    pattern = rf"worker 1: its agent on .*, pid {victim.pid} was lost; the others"
+    assert re.search(rf"{pattern} (continue without it|have finished)", result.err), result.err
+    assert re.search(rf"ps: failed after \d+\.\d s: {pattern} have finished", last_error_line(result)), result.err
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: 2}))
+    assert sorted(cluster.exit_codes()) == [-signal.SIGKILL, 0, 0, 0]
 
 
-def test_another_agent_takes_the_place_of_a_lost_one_that_is_waited_for(stage: Stage) -> None:
-    stage.gate("1")
-    cluster = Cluster(stage, "--on-worker-loss", "wait")
+def test_new_agent_replaces_lost_agent_under_wait(harness: Stage) -> None:
+    harness.gate("1")
+    cluster = Cluster(harness, "--on-worker-loss", "wait")
     for _ in range(2):
         cluster.agent(SCRIPTS)
-    submit = cluster.submit("sums.py", stage.folder, CLOCKS, "1:2:before")
-    victim = cluster.agent_of(cluster.held(1, submit))
+    submit = cluster.submit("sums.py", harness.folder, CLOCKS, "1:2:before")
+    victim = cluster.agent_of(cluster.wait_until_held(1, submit))
     os.kill(victim.pid, signal.SIGKILL)
     cluster.agent(SCRIPTS)
-    done = submit.wait()
-    assert done.code == 0 and "waiting 60 s for another agent to replace it" in done.err, done.err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
-    assert sorted(cluster.codes()) == [-signal.SIGKILL, 0, 0, 0, 0]
+    result = submit.wait()
+    assert result.code == 0 and "waiting 60 s for another agent to replace it" in result.err, result.err
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+    assert sorted(cluster.exit_codes()) == [-signal.SIGKILL, 0, 0, 0, 0]
 
 
-def test_a_worker_that_is_killed_gives_its_exit_code_to_who_submits(stage: Stage) -> None:
-    stage.gate("1")
-    cluster = Cluster(stage)
+def test_submit_returns_killed_workers_exit_code(harness: Stage) -> None:
+    harness.gate("1")
+    cluster = Cluster(harness)
     for _ in range(2):
         cluster.agent(SCRIPTS)
-    submit = cluster.submit("sums.py", stage.folder, CLOCKS, "1:2:before")
-    os.kill(cluster.held(1, submit), signal.SIGKILL)
-    done = submit.wait()
-    assert done.code == 128 + signal.SIGKILL, done.err
-    assert "worker 1: killed by SIGKILL without leaving the cluster; the others have finished" in done.err
-    assert cluster.codes() == [0, 0, 0, 0]
+    submit = cluster.submit("sums.py", harness.folder, CLOCKS, "1:2:before")
+    os.kill(cluster.wait_until_held(1, submit), signal.SIGKILL)
+    result = submit.wait()
+    assert result.code == 128 + signal.SIGKILL, result.err
+    assert "worker 1: killed by SIGKILL without leaving the cluster; the others have finished" in result.err
+    assert cluster.exit_codes() == [0, 0, 0, 0]
 
 
-def test_agents_that_are_missing_are_named_and_the_job_may_be_submitted_again(stage: Stage) -> None:
-    cluster = Cluster(stage, "--timeout-s", 2)
+def test_missing_agents_are_reported_and_job_can_be_resubmitted(harness: Stage) -> None:
+    cluster = Cluster(harness, "--timeout-s", 2)
     agent = cluster.agent(SCRIPTS)
-    early = cluster.submit("sums.py", stage.folder, CLOCKS, name="early").wait()
+    early = cluster.submit("sums.py", harness.folder, CLOCKS, name="early").wait()
     assert early.code == 2, early.err
-    there = rf"1 of 2 agents \({os.uname().nodename}, pid {agent.pid}\), none for worker 1"
-    assert re.search(rf"agents: expected 2, got .*{there} after 2 s; start them", last(early)), early.err
+    registered = rf"1 of 2 agents \({os.uname().nodename}, pid {agent.pid}\), none for worker 1"
+    assert re.search(rf"agents: expected 2, got .*{registered} after 2 s; start them", last_error_line(early)), (
+        early.err
+    )
     cluster.agent(SCRIPTS)
-    assert cluster.submit("sums.py", stage.folder, CLOCKS).wait().code == 0
-    assert cluster.codes() == [0, 0, 0, 0]
+    assert cluster.submit("sums.py", harness.folder, CLOCKS).wait().code == 0
+    assert cluster.exit_codes() == [0, 0, 0, 0]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
-def test_an_agent_that_is_told_to_end_takes_its_worker_along(stage: Stage, number: signal.Signals) -> None:
-    stage.gate("1")
-    cluster = Cluster(stage)
+def test_signaled_agent_terminates_its_worker(harness: Stage, number: signal.Signals) -> None:
+    harness.gate("1")
+    cluster = Cluster(harness)
     for _ in range(2):
         cluster.agent(SCRIPTS)
-    submit = cluster.submit("sums.py", stage.folder, CLOCKS, "1:2:before")
-    worker = cluster.held(1, submit)
+    submit = cluster.submit("sums.py", harness.folder, CLOCKS, "1:2:before")
+    worker = cluster.wait_until_held(1, submit)
     agent = cluster.agent_of(worker)
     os.kill(agent.pid, number)
     assert agent.wait(END_S).code == 128 + number and wait_ended([worker], 5.0) == []
-    done = submit.wait()
-    assert done.code == 128 + signal.SIGTERM and "worker 1: killed by SIGTERM without leaving" in done.err, done.err
-    assert_bytes_equal(stage.result("sum"), total({0: CLOCKS, 1: 2}))
+    result = submit.wait()
+    assert result.code == 128 + signal.SIGTERM and "worker 1: killed by SIGTERM without leaving" in result.err, (
+        result.err
+    )
+    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: 2}))
 
 
-def test_stop_ends_a_submitted_job_in_order(stage: Stage) -> None:
-    stage.gate("0")
-    cluster = Cluster(stage, workers=1)
+def test_stop_ends_submitted_job_gracefully(harness: Stage) -> None:
+    harness.gate("0")
+    cluster = Cluster(harness, workers=1)
     cluster.agent(SCRIPTS)
-    submit = cluster.submit("sums.py", stage.folder, 100, "0:2:before")
-    cluster.held(0, submit)
-    assert stage.start("stop", [*PSCTL, "stop", cluster.address, "--reason", "enough"]).wait().code == 0
-    stage.open_gate("0")
-    done = submit.wait()
-    assert done.code == 0 and last(done).endswith("s: enough"), done.err
-    assert cluster.codes() == [0, 0, 0]
+    submit = cluster.submit("sums.py", harness.folder, 100, "0:2:before")
+    cluster.wait_until_held(0, submit)
+    assert harness.start("stop", [*PSCTL, "stop", cluster.address, "--reason", "enough"]).wait().code == 0
+    harness.open_gate("0")
+    result = submit.wait()
+    assert result.code == 0 and last_error_line(result).endswith("s: enough"), result.err
+    assert cluster.exit_codes() == [0, 0, 0]

@@ -1,4 +1,4 @@
-"""`psctl` as it is typed: flags, help, and one line for what is wrong."""
+"""Tests for `psctl` flag parsing, help output and usage errors."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ CHECKOUT = Path(__file__).resolve().parents[3]
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
-    """Exit code, stdout, stderr."""
-    with pytest.raises(SystemExit) as ended:
+    """Run `psctl` in this process and return (exit code, stdout, stderr)."""
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(list(argv))
-    said = capsys.readouterr()
-    return int(ended.value.code or 0), said.out, said.err
+    captured = capsys.readouterr()
+    return int(exit_info.value.code or 0), captured.out, captured.err
 
 
 @pytest.fixture
-def asked(monkeypatch: pytest.MonkeyPatch) -> list[RunOptions]:
-    """What `run_cluster` was called with; it runs nothing and gives 7."""
+def run_calls(monkeypatch: pytest.MonkeyPatch) -> list[RunOptions]:
+    """Replace `run_cluster` with a stub that returns 7, and return the list of options that it receives."""
     calls: list[RunOptions] = []
 
     def run_cluster(options: RunOptions) -> int:
@@ -38,10 +38,21 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[RunOptions]:
     return calls
 
 
-def test_flags_after_the_script_are_its_own(capsys: pytest.CaptureFixture[str], asked: list[RunOptions]) -> None:
-    ours = ["--servers", "2", "--consistency=ssp:staleness=3", "--save", "m.st", "--max-restarts", "3", "--quiet"]
-    assert psctl(capsys, "run", *ours, "train.py", "--servers", "9", "--", "-x")[0] == 7
-    assert asked == [
+def test_flags_after_script_are_passed_to_script(
+    capsys: pytest.CaptureFixture[str], run_calls: list[RunOptions]
+) -> None:
+    psctl_flags = [
+        "--servers",
+        "2",
+        "--consistency=ssp:staleness=3",
+        "--save",
+        "m.st",
+        "--max-restarts",
+        "3",
+        "--quiet",
+    ]
+    assert psctl(capsys, "run", *psctl_flags, "train.py", "--servers", "9", "--", "-x")[0] == 7
+    assert run_calls == [
         RunOptions(
             script="train.py",
             args=("--servers", "9", "--", "-x"),
@@ -53,24 +64,24 @@ def test_flags_after_the_script_are_its_own(capsys: pytest.CaptureFixture[str], 
     ]
 
 
-def test_a_flag_of_ours_behind_the_script_is_told(
-    capsys: pytest.CaptureFixture[str], asked: list[RunOptions], tmp_path: Path
+def test_psctl_flag_after_script_warns(
+    capsys: pytest.CaptureFixture[str], run_calls: list[RunOptions], tmp_path: Path
 ) -> None:
-    """Unless the script speaks of such a flag, or what follows is behind --."""
+    """There is no warning for a flag that the script mentions or that follows `--`."""
     script = tmp_path / "train.py"
     script.write_text('parser.add_argument("--seed")')
-    words = ["--seed", "1", "--workers=2", "--epochs", "3", "--", "--servers", "2"]
-    _, _, err = psctl(capsys, "run", str(script), *words)
+    script_args = ["--seed", "1", "--workers=2", "--epochs", "3", "--", "--servers", "2"]
+    _, _, err = psctl(capsys, "run", str(script), *script_args)
     assert err.startswith(f"psctl run: Passing --workers to {script}. ") and err.count("\n") == 1
-    assert asked[0].args == tuple(words)
+    assert run_calls[0].args == tuple(script_args)
 
 
-def test_every_option_of_a_run_is_a_flag(capsys: pytest.CaptureFixture[str], asked: list[RunOptions]) -> None:
+def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_calls: list[RunOptions]) -> None:
     assert set(command.CONFIG_HELP) == set(SPELLED)
-    given = {name: f"<{name}>" for name in SPELLED}
-    flags = [part for name, text in given.items() for part in (f"--{name.replace('_', '-')}", text)]
+    config = {name: f"<{name}>" for name in SPELLED}
+    flags = [part for name, text in config.items() for part in (f"--{name.replace('_', '-')}", text)]
     assert psctl(capsys, "run", *flags, "train.py")[0] == 7
-    assert asked[0].config == given and asked[0] == RunOptions(script="train.py", config=given)
+    assert run_calls[0].config == config and run_calls[0] == RunOptions(script="train.py", config=config)
 
 
 @pytest.mark.parametrize(
@@ -144,12 +155,14 @@ def test_every_option_of_a_run_is_a_flag(capsys: pytest.CaptureFixture[str], ask
         (["walk"], "psctl: No such command 'walk'; see psctl --help"),
     ],
 )
-def test_mistakes_are_one_line_and_code_2(capsys: pytest.CaptureFixture[str], argv: list[str], text: str) -> None:
+def test_usage_error_is_one_line_with_exit_code_2(
+    capsys: pytest.CaptureFixture[str], argv: list[str], text: str
+) -> None:
     code, out, err = psctl(capsys, *argv)
     assert (code, out, err.count("\n")) == (2, "", 1) and err.startswith(text)
 
 
-def test_a_script_that_is_misspelled_is_found(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_misspelled_script_gets_suggestion(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     (tmp_path / "train.py").touch()
     assert psctl(capsys, "run", str(tmp_path / "trian.py"))[2].endswith(f"did you mean {tmp_path / 'train.py'}?\n")
 
@@ -168,14 +181,13 @@ def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert psctl(capsys, "--version") == (0, f"psctl {ps.__version__}\n", "")
 
 
-def test_examples_in_help_keep_their_lines(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_examples_are_not_rewrapped(capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("run", "controller", "submit", "profile", "replay"):
         out = psctl(capsys, name, "--help")[1]
         assert f"\n    psctl {name} " in out and "\\b" not in out
 
 
-def test_the_command_itself_is_light() -> None:
-    """`psctl --version` loads no arrays and no config."""
+def test_entry_point_imports_no_heavy_dependencies() -> None:
     code = "import sys; import ps.cli.main; print(*sorted({'numpy', 'pydantic', 'rich', 'grpc'} & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=CHECKOUT, timeout=60)
-    assert (done.stdout, done.stderr) == ("\n", "")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=CHECKOUT, timeout=60)
+    assert (result.stdout, result.stderr) == ("\n", "")

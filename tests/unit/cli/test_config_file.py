@@ -1,4 +1,4 @@
-"""`--config FILE`: flags win over the file, and what is wrong in it is one line with its place."""
+"""Tests for `--config`: flags override the file, and errors name the file and line."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ log_dir = "logs"
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
-    """Exit code, stdout, stderr."""
-    with pytest.raises(SystemExit) as ended:
+    """Run `psctl` in this process and return (exit code, stdout, stderr)."""
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(list(argv))
-    said = capsys.readouterr()
-    return int(ended.value.code or 0), said.out, said.err
+    captured = capsys.readouterr()
+    return int(exit_info.value.code or 0), captured.out, captured.err
 
 
 @pytest.fixture
@@ -43,20 +43,22 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-def test_flags_of_a_run_win(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path) -> None:
-    asked: list[RunOptions] = []
+def test_run_flags_override_file(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path
+) -> None:
+    calls: list[RunOptions] = []
 
     def run_cluster(options: RunOptions) -> int:
-        asked.append(options)
+        calls.append(options)
         return 7
 
     monkeypatch.setattr(command, "run_cluster", run_cluster)
     flags = ["--servers", "1", "--log-dir", "elsewhere", "--max-restarts", "0"]
-    assert psctl(capsys, "run", "--config", str(path), *flags, "train.py", "--config", "its own")[0] == 7
-    assert asked == [
+    assert psctl(capsys, "run", "--config", str(path), *flags, "train.py", "--config", "script.toml")[0] == 7
+    assert calls == [
         RunOptions(
             script="train.py",
-            args=("--config", "its own"),
+            args=("--config", "script.toml"),
             config={"servers": "1", "consistency": "ssp:staleness=3"},
             stop_after="5clocks",
             max_restarts=0,
@@ -66,13 +68,13 @@ def test_flags_of_a_run_win(capsys: pytest.CaptureFixture[str], monkeypatch: pyt
     ]
 
 
-def test_flags_of_a_controller_win(
+def test_controller_flags_override_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path
 ) -> None:
-    asked: list[Any] = []
+    calls: list[Any] = []
 
-    def run_controller(*given: Any) -> int:
-        asked.append(given)
+    def run_controller(*received: Any) -> int:
+        calls.append(received)
         return 0
 
     monkeypatch.setattr(controller_command, "run_controller", run_controller)
@@ -81,13 +83,13 @@ def test_flags_of_a_controller_win(
     )
     assert psctl(capsys, "controller", "--config", str(path), "--servers", "2", "--port", "0")[0] == 0
     options = ControllerOptions("127.0.0.1", 0, save="m.st", log_dir="x", quiet=False)
-    ((config, rules, sinks, given),) = asked
-    assert (config, rules, given) == (RunConfig(servers=2, workers=4), [StopAfter(5, "clocks")], options)
+    ((config, rules, sinks, received),) = calls
+    assert (config, rules, received) == (RunConfig(servers=2, workers=4), [StopAfter(5, "clocks")], options)
     assert list(sinks) == ["jsonl", "tensorboard"]
 
 
 @pytest.mark.parametrize(
-    ("source", "words"),
+    ("source", "message"),
     [
         ("bogus = 1", ":1: bogus: expected one of checkpoint_dir, "),
         ("\nservers = 0", ":2: servers: expected greater than or equal to 1, got 0\n"),
@@ -105,45 +107,47 @@ def test_flags_of_a_controller_win(
     ],
 )
 @pytest.mark.parametrize("run", [True, False])
-def test_mistakes_are_one_line_with_their_place(
-    capsys: pytest.CaptureFixture[str], path: Path, source: str, words: str, run: bool
+def test_file_error_is_one_line_with_location(
+    capsys: pytest.CaptureFixture[str], path: Path, source: str, message: str, run: bool
 ) -> None:
     path.write_text(source)
     name, *script = ["run", __file__] if run else ["controller"]
     code, out, err = psctl(capsys, name, "--config", str(path), *script)
-    assert (code, out, err.count("\n")) == (2, "", 1) and err.startswith(f"psctl {name}: {path}{words}")
+    assert (code, out, err.count("\n")) == (2, "", 1) and err.startswith(f"psctl {name}: {path}{message}")
 
 
 @pytest.mark.parametrize(
-    ("source", "words"),
+    ("source", "message"),
     [
         ('evaluator = "none.py"', ":1: evaluator: expected a Python file, got 'none.py', which does not exist\n"),
         ('save = "/"', ":1: save: expected a file to write, got the folder '/'\n"),
     ],
 )
-def test_files_that_a_file_names(capsys: pytest.CaptureFixture[str], path: Path, source: str, words: str) -> None:
+def test_invalid_path_in_file_is_reported_with_location(
+    capsys: pytest.CaptureFixture[str], path: Path, source: str, message: str
+) -> None:
     path.write_text(source)
     code, out, err = psctl(capsys, "run", "--config", str(path), __file__)
-    assert (code, out, err) == (2, "", f"psctl run: {path}{words}")
+    assert (code, out, err) == (2, "", f"psctl run: {path}{message}")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_may_begin_with_a_byte_order_mark(path: Path, encoding: str) -> None:
+def test_file_may_start_with_byte_order_mark(path: Path, encoding: str) -> None:
     path.write_bytes(FILE.replace("\n", "\r\n").encode(encoding))
-    options, places = read_file(str(path), RunFile)
-    assert (options["servers"], options["log_dir"], places["log_dir"]) == (3, "logs", f"{path}:6")
+    options, locations = read_file(str(path), RunFile)
+    assert (options["servers"], options["log_dir"], locations["log_dir"]) == (3, "logs", f"{path}:6")
 
 
-def test_a_flags_mistake_stays_the_flags(capsys: pytest.CaptureFixture[str], path: Path) -> None:
+def test_invalid_flag_is_not_attributed_to_file(capsys: pytest.CaptureFixture[str], path: Path) -> None:
     code, _, err = psctl(capsys, "run", "--config", str(path), "--consistency", "bps", __file__)
     assert code == 2 and err.startswith("psctl run: --consistency: expected one of ")
 
 
-def test_a_file_that_is_not_there(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_file_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     for name, script in (("run", [__file__]), ("controller", [])):
         code, _, err = psctl(capsys, name, "--config", "no.toml", *script)
-        words = "no.toml: expected a TOML file that can be read, got No such file or directory"
-        assert (code, err) == (2, f"psctl {name}: {words}\n")
+        message = "no.toml: expected a TOML file that can be read, got No such file or directory"
+        assert (code, err) == (2, f"psctl {name}: {message}\n")
 
 
 SERVER = """
@@ -154,38 +158,42 @@ controller = "host1:7070"
 """
 
 
-def test_a_file_for_a_server(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path) -> None:
-    asked: list[Any] = []
-    monkeypatch.setenv("PS_CONTROLLER", "")  # what the command sets is taken back
+def test_server_reads_config_file(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path
+) -> None:
+    calls: list[Any] = []
+    monkeypatch.setenv("PS_CONTROLLER", "")  # makes monkeypatch undo the command's change
     monkeypatch.delenv("PS_CONTROLLER")
 
-    def serve(listen: str, advertise: str, by: object) -> LinkEnd:
-        asked.append((os.environ["PS_CONTROLLER"], listen, advertise))
+    def serve(listen: str, advertise: str, signals: object) -> LinkEnd:
+        calls.append((os.environ["PS_CONTROLLER"], listen, advertise))
         return LinkEnd("all workers are done", failed=False, gone=False)
 
     monkeypatch.setattr("ps.launch.server.serve", serve)
     path.write_text(SERVER)
     assert psctl(capsys, "server", "--config", str(path)) == (0, "", "psctl server: all workers are done\n")
     assert psctl(capsys, "server", "--config", str(path), "--listen", "127.0.0.1:0", "--controller", "host2:1")[0] == 0
-    assert asked == [("host1:7070", "0.0.0.0:7071", "host4"), ("host2:1", "127.0.0.1:0", "host4")]
+    assert calls == [("host1:7070", "0.0.0.0:7071", "host4"), ("host2:1", "127.0.0.1:0", "host4")]
 
 
-def test_a_file_for_an_agent(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path) -> None:
-    asked: list[Any] = []
+def test_agent_reads_config_file(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path
+) -> None:
+    calls: list[Any] = []
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
 
-    def run_agent(*given: str | None) -> int:
-        asked.append(given)
+    def run_agent(*received: str | None) -> int:
+        calls.append(received)
         return 7
 
     monkeypatch.setattr("ps.launch.agent.run_agent", run_agent)
     path.write_text(f'controller = "host1:7070"\ndirectory = "{path.parent}"\nlog_dir = "logs"\n')
     assert psctl(capsys, "worker", "--config", str(path), "--log-dir", "x")[0] == 7
-    assert asked == [("host1:7070", str(path.parent), "x", None)]
+    assert calls == [("host1:7070", str(path.parent), "x", None)]
 
 
 @pytest.mark.parametrize(
-    ("name", "source", "words"),
+    ("name", "source", "message"),
     [
         ("server", 'controller = "host1"', ":1: controller: expected host:port of a controller, got 'host1'\n"),
         ("server", "\ncontroller = 7070", ":2: controller: expected a valid string, got 7070\n"),
@@ -209,13 +217,18 @@ def test_a_file_for_an_agent(capsys: pytest.CaptureFixture[str], monkeypatch: py
         ("worker", 'controller = "h:1"\nkey = "none"', ":2: key: none: expected a key file, got No such file or d"),
     ],
 )
-def test_mistakes_in_files_of_servers_and_workers(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, path: Path, name: str, source: str, words: str
+def test_server_and_worker_file_errors_have_location(
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    path: Path,
+    name: str,
+    source: str,
+    message: str,
 ) -> None:
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
     path.write_text(source)
     code, out, err = psctl(capsys, name, "--config", str(path))
-    assert (code, out, err.count("\n")) == (2, "", 1) and err.startswith(f"psctl {name}: {path}{words}"), err
+    assert (code, out, err.count("\n")) == (2, "", 1) and err.startswith(f"psctl {name}: {path}{message}"), err
 
 
 PARAMETERS = """
@@ -231,20 +244,20 @@ lr_scale = {lr_scale}
 """
 
 
-def test_a_file_says_what_holds_for_parameters_by_name(
+def test_file_sets_per_parameter_overrides(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    asked: list[RunOptions] = []
-    monkeypatch.setattr(command, "run_cluster", lambda options: asked.append(options) or 0)  # type: ignore[func-returns-value,redundant-expr]
+    calls: list[RunOptions] = []
+    monkeypatch.setattr(command, "run_cluster", lambda options: calls.append(options) or 0)  # type: ignore[func-returns-value,redundant-expr]
     path = tmp_path / "run.toml"
     path.write_text(PARAMETERS.format(lr_scale=2.0))
     assert psctl(capsys, "run", "--config", str(path), "train.py")[0] == 0
-    config = RunConfig.check(dict(asked[0].config))
+    config = RunConfig.check(dict(calls[0].config))
     assert config.options_of("l1.bias", Options()) == Options(push_compression="none")
     assert config.options_of("embedding", Options()) == Options(lr_scale=2.0)
 
 
-def test_a_wrong_table_of_parameters_is_named(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_invalid_parameters_table_is_reported_with_location(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     path = tmp_path / "run.toml"
     path.write_text(PARAMETERS.format(lr_scale=-1.0))
     code, _, error = psctl(capsys, "run", "--config", str(path), "train.py")

@@ -1,4 +1,4 @@
-"""`psctl doctor` as it is typed."""
+"""Tests for the `psctl doctor` command."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ KEYLESS = "ok       key: none in use: clusters are limited to loopback unless st
 
 
 def doctor(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
-    """Exit code, stdout, stderr."""
-    with pytest.raises(SystemExit) as ended:
+    """Run `psctl doctor` in this process and return (exit code, stdout, stderr)."""
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(["doctor", *argv])
-    said = capsys.readouterr()
-    return int(ended.value.code or 0), said.out, said.err
+    captured = capsys.readouterr()
+    return int(exit_info.value.code or 0), captured.out, captured.err
 
 
 @pytest.fixture
-def found(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
-    """All that the machine's only check finds; no port is looked at."""
+def stub_findings(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
+    """Stub out the machine and port checks, and return the list of findings that the stub reports."""
     findings: list[Finding] = []
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
     monkeypatch.delenv("PS_KEY", raising=False)
@@ -40,22 +40,22 @@ def found(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
     return findings
 
 
-def test_warnings_are_no_failure(capsys: pytest.CaptureFixture[str], found: list[Finding]) -> None:
-    found += [ok("cores", "8"), warning("memory", "little", "buy some")]
+def test_warnings_exit_with_code_0(capsys: pytest.CaptureFixture[str], stub_findings: list[Finding]) -> None:
+    stub_findings += [ok("cores", "8"), warning("memory", "little", "buy some")]
     lines = "ok       cores: 8\nwarning  memory: little; buy some\nok       port 7070: free\n"
     assert doctor(capsys) == (0, lines + KEYLESS, "")
 
 
-def test_a_problem_is(capsys: pytest.CaptureFixture[str], found: list[Finding]) -> None:
-    found += [problem("numpy", "none", "pip install numpy")]
+def test_problems_exit_with_code_1(capsys: pytest.CaptureFixture[str], stub_findings: list[Finding]) -> None:
+    stub_findings += [problem("numpy", "none", "pip install numpy")]
     assert doctor(capsys)[:2] == (1, "problem  numpy: none; pip install numpy\nok       port 7070: free\n" + KEYLESS)
     code, out, err = doctor(capsys, "--json")
     first = {"level": "problem", "what": "numpy", "found": "none", "remedy": "pip install numpy"}
     assert (code, err) == (1, "") and json.loads(out)["problems"] == 1 and json.loads(out)["findings"][0] == first
 
 
-def test_a_terminal_sees_what_is_looked_at(
-    capsys: pytest.CaptureFixture[str], found: list[Finding], monkeypatch: pytest.MonkeyPatch
+def test_progress_is_shown_on_terminal(
+    capsys: pytest.CaptureFixture[str], stub_findings: list[Finding], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     _, out, err = doctor(capsys)
@@ -63,8 +63,8 @@ def test_a_terminal_sees_what_is_looked_at(
     assert err.startswith("\r\x1b[KChecking everything ...\r\x1b[K") and err.endswith("\r\x1b[K")
 
 
-def test_the_controller_is_named_by_flag_or_variable(
-    capsys: pytest.CaptureFixture[str], found: list[Finding], monkeypatch: pytest.MonkeyPatch
+def test_controller_comes_from_flag_or_environment(
+    capsys: pytest.CaptureFixture[str], stub_findings: list[Finding], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Cluster() as cluster:
         first = KEYLESS + rf"ok       controller: tried {re.escape(cluster.server.address)}: reached after \d+\.\d ms\n"
@@ -78,37 +78,37 @@ def test_the_controller_is_named_by_flag_or_variable(
     )
 
 
-def test_packages_that_are_broken_do_not_keep_it_from_the_rest() -> None:
-    """It runs where typer does: that is what it is for."""
-    gone = ("numpy", "zmq", "grpc", "google", "msgpack")
-    code = f"import sys; sys.modules.update(dict.fromkeys({gone})); import ps.cli.main as c; c.main(['doctor'])"
+def test_broken_packages_do_not_prevent_other_checks() -> None:
+    """The command must work whenever Typer can be imported."""
+    broken = ("numpy", "zmq", "grpc", "google", "msgpack")
+    code = f"import sys; sys.modules.update(dict.fromkeys({broken})); import ps.cli.main as c; c.main(['doctor'])"
     env = {name: text for name, text in os.environ.items() if name != "PS_CONTROLLER"}
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, cwd=CHECKOUT, timeout=60, env=env
     )
-    assert (done.returncode, done.stderr) == (1, "")
-    lines = done.stdout.splitlines()
-    bad = [line.partition(":")[0].split()[1:] for line in lines if line.startswith("problem")]
+    assert (result.returncode, result.stderr) == (1, "")
+    lines = result.stdout.splitlines()
+    problems = [line.partition(":")[0].split()[1:] for line in lines if line.startswith("problem")]
     planes = [["data", "plane"], ["shared", "memory"], ["control", "plane"]]
-    assert bad == [["packages"], ["kernels"], *planes], done.stdout
+    assert problems == [["packages"], ["kernels"], *planes], result.stdout
     assert {"limits", "malloc:", "clock:"} & {line.split()[1] for line in lines} == {"malloc:", "clock:"}
 
 
-def test_a_wrong_address_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_address_is_one_line_error(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = doctor(capsys, "--controller", "here")
     assert (code, out, err) == (2, "", "psctl doctor: --controller: expected host:port, got 'here'\n")
     assert "Check this machine" in doctor(capsys, "--help")[1]
 
 
-def test_all_of_this_machine(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_machine_has_no_problems(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
     code, out, err = doctor(capsys)
     assert code == 0 and err == "" and "kernels: " in out
     assert all(re.match(r"(ok     |warning)  \S.*: \S", line) for line in out.splitlines()), out
 
 
-def test_the_key_is_named(
-    capsys: pytest.CaptureFixture[str], found: list[Finding], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_key_file_is_reported_and_validated(
+    capsys: pytest.CaptureFixture[str], stub_findings: list[Finding], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     make_key(file := str(tmp_path / "key"))
     assert f"ok       key: {file} in use: " in doctor(capsys, "--key", file)[1]

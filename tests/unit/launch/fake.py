@@ -1,7 +1,7 @@
-"""A stand-in for `ps.controller.rpc.service.ControlServer`, and the scripts of its workers and servers.
+"""A fake `ControlServer`, with minimal worker and server scripts that talk to it.
 
-Servers ask as rank -1. Workers say `RANK clock 5`, `RANK log loss 0.5`, `RANK done`, `RANK failed TEXT`, each a line on
-a connection of its own that is answered once it counts: no test waits by time.
+Workers send lines such as `RANK clock 5`, `RANK log loss 0.5`, `RANK done` or `RANK failed TEXT`, one per connection.
+Servers use rank -1. The reply is sent after the line has taken effect, so tests need no sleeps.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from ps.controller.rpc.metric_queue import Logged
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 
-# At the head of a worker's script.
+# Prepended to every worker script.
 SAY = """
 import os, signal, socket, sys
 rank = int(os.environ["PS_RANK"])
-def say(*words):
+def send(*fields):
     host, port = os.environ["PS_CONTROLLER"].split(":")
     with socket.create_connection((host, int(port)), timeout=60) as link:
-        link.sendall(" ".join([str(rank), *map(str, words)]).encode() + b"\\n")
+        link.sendall(" ".join([str(rank), *map(str, fields)]).encode() + b"\\n")
         return link.makefile().readline().strip()
 def until_stopped():
-    while say("stopped?") != "yes":
+    while send("stopped?") != "yes":
         pass
 """
 
-# A server: it ends when the controller says that all is over.
+# A server that exits when the controller reports the end of the job.
 SERVER_SCRIPT = """
 import os, socket, time
 host, port = os.environ["PS_CONTROLLER"].split(":")
@@ -48,7 +48,7 @@ SERVER = (sys.executable, "-S", "-c", SERVER_SCRIPT)
 
 
 class FakeControl:
-    """Members and outcome as the real one has them, as far as the launcher looks at them."""
+    """A controller that models only the membership and outcome that the launcher reads."""
 
     def __init__(self, config: RunConfig) -> None:
         self.config, self.job = config, bytes(range(16))
@@ -66,8 +66,8 @@ class FakeControl:
         class Handler(socketserver.StreamRequestHandler):
             def handle(self) -> None:
                 line = self.rfile.readline().decode()
-                if line.endswith("\n"):  # else its process has died in the middle of a word
-                    self.wfile.write(control.hear(line.split(" ", 2)).encode() + b"\n")
+                if line.endswith("\n"):  # otherwise the sender died mid-line
+                    self.wfile.write(control.handle_line(line.split(" ", 2)).encode() + b"\n")
 
         self._server = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler)
         self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,), name="fake control")
@@ -76,28 +76,28 @@ class FakeControl:
         self._thread.start()
         return f"127.0.0.1:{self._server.server_address[1]}"
 
-    def hear(self, words: list[str]) -> str:
-        rank, what, rest = int(words[0]), words[1].strip(), words[2].strip() if len(words) > 2 else ""
+    def handle_line(self, fields: list[str]) -> str:
+        rank, command, rest = int(fields[0]), fields[1].strip(), fields[2].strip() if len(fields) > 2 else ""
         with self._lock:
             worker = self.workers[max(rank, 0)]
-            if what == "stopped?":
+            if command == "stopped?":
                 failed = self.outcome is not None and self.outcome[1]
                 return "yes" if self.outcome is not None and (failed or self.released or rank >= 0) else "no"
-            if what == "states?":
-                return " ".join(str(one["state"]) for one in self.workers)
-            worker["state"] = "done" if what in ("done", "failed") else "running"
-            if what == "clock":
+            if command == "states?":
+                return " ".join(str(member["state"]) for member in self.workers)
+            worker["state"] = "done" if command in ("done", "failed") else "running"
+            if command == "clock":
                 worker["clock"] = int(rest)
-            elif what == "log":
+            elif command == "log":
                 name, value = rest.split()
                 self.logs.append(Logged(time.monotonic(), rank, worker["clock"], {name: float(value)}))
-            elif what == "server":
+            elif command == "server":
                 reason = f"server {rest} was lost (its connection ended) with the only copy of its slices"
                 self._stop(reason, True, f"server:{rest}")
-            elif what == "failed":
+            elif command == "failed":
                 self._stop(f"worker {rank} failed at clock {worker['clock']}:\n{rest}", True, f"worker:{rank}")
-            over = ("done",) if self.config.on_worker_loss == "wait" else ("done", "lost")
-            if all(one["state"] in over for one in self.workers):
+            final_states = ("done",) if self.config.on_worker_loss == "wait" else ("done", "lost")
+            if all(member["state"] in final_states for member in self.workers):
                 self._stop("all workers are done", False)
         return "ok"
 
@@ -133,16 +133,16 @@ class FakeControl:
             logs, self.logs = self.logs, []
         return logs
 
-    def worker_lost(self, rank: int, why: str) -> None:
+    def worker_lost(self, rank: int, reason: str) -> None:
         with self._lock:
-            self.calls.append(f"lost {rank}: {why}")
+            self.calls.append(f"lost {rank}: {reason}")
             self.workers[rank]["state"] = "lost"
-            if self.config.on_worker_loss == "drop" and all(one["state"] == "lost" for one in self.workers):
-                self._stop(f"worker {rank} was lost ({why}), and no other is left", True, f"worker:{rank}")
+            if self.config.on_worker_loss == "drop" and all(member["state"] == "lost" for member in self.workers):
+                self._stop(f"worker {rank} was lost ({reason}), and no other is left", True, f"worker:{rank}")
 
-    def server_lost(self, shard: int, why: str) -> None:
+    def server_lost(self, shard: int, reason: str) -> None:
         with self._lock:
-            self._stop(f"server {shard} was lost ({why}) with the only copy of its slices", True, f"server:{shard}")
+            self._stop(f"server {shard} was lost ({reason}) with the only copy of its slices", True, f"server:{shard}")
 
     def close(self) -> None:
         if self._thread.is_alive():

@@ -1,4 +1,4 @@
-"""What an agent runs: scripts of its directory, and nothing else."""
+"""Tests that an agent runs only scripts inside its directory."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ def home(tmp_path: Path) -> Path:
     (home / "inside.py").symlink_to(home / "deep/train.py")
     (home / "outside.py").symlink_to(tmp_path / "other.py")
     (home / "up").symlink_to(tmp_path)
-    (home / "round.py").symlink_to(home / "round.py")
+    (home / "loop.py").symlink_to(home / "loop.py")
     return home
 
 
-def test_scripts_of_its_directory(home: Path) -> None:
+def test_script_inside_directory_is_resolved(home: Path) -> None:
     assert script_in(home, "train.py") == script_in(home, str(home / "train.py")) == home / "train.py"
     assert script_in(home, "./deep/train.py") == script_in(home, "inside.py") == home / "deep/train.py"
 
 
 @pytest.mark.parametrize(
-    ("script", "words"),
+    ("script", "message"),
     [
         ("../other.py", "with a `..`; use a path relative to that directory"),
         ("deep/../train.py", "with a `..`; use a path relative to that directory"),
@@ -41,7 +41,7 @@ def test_scripts_of_its_directory(home: Path) -> None:
         ),
         ("outside.py", "got 'outside.py', which resolves to "),
         ("up/other.py", "got 'up/other.py', which resolves to "),
-        ("round.py", "got 'round.py' "),
+        ("loop.py", "got 'loop.py' "),
         ("deep", "got the folder '"),
         ("trian.py", "which does not exist; did you mean "),
         ("-c", "-c', which does not exist; put it there"),
@@ -49,7 +49,7 @@ def test_scripts_of_its_directory(home: Path) -> None:
         ("", "got the folder '"),
     ],
 )
-def test_what_is_not_there_or_elsewhere_is_named_with_the_host(home: Path, script: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=re.escape(words)) as raised:
+def test_missing_or_outside_script_is_rejected_with_host_name(home: Path, script: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=re.escape(message)) as raised:
         script_in(home, script)
     assert re.match(r"the agent on \S+: SCRIPT: expected a Python file", str(raised.value))

@@ -1,4 +1,4 @@
-"""Option files: types and names are checked, and what is wrong is said with its line."""
+"""Tests for config file parsing, validation and error locations."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from ps.errors import ConfigError
 from ps.launch.config_file import ControllerFile, RunFile, key_lines, read_file
 
 
-def written(folder: Path, source: str | bytes) -> str:
+def write_config(folder: Path, source: str | bytes) -> str:
     path = folder / "run.toml"
     path.write_bytes(source.encode() if isinstance(source, str) else source)
     return str(path)
 
 
-def test_a_file_and_its_lines(tmp_path: Path) -> None:
-    path = written(tmp_path, '# two\r\nservers = 2\r\n\r\n"lease_s" = inf\r\nsave = "m.st"\r\nclip_norm = 1\r\n')
-    options, places = read_file(path, RunFile)
+def test_read_file_returns_options_and_locations(tmp_path: Path) -> None:
+    path = write_config(tmp_path, '# two\r\nservers = 2\r\n\r\n"lease_s" = inf\r\nsave = "m.st"\r\nclip_norm = 1\r\n')
+    options, locations = read_file(path, RunFile)
     assert options == {"servers": 2, "lease_s": float("inf"), "save": "m.st", "clip_norm": 1}
-    assert places == {"servers": f"{path}:2", "lease_s": f"{path}:4", "save": f"{path}:5", "clip_norm": f"{path}:6"}
-    assert read_file(written(tmp_path, ""), RunFile) == ({}, {})
+    assert locations == {"servers": f"{path}:2", "lease_s": f"{path}:4", "save": f"{path}:5", "clip_norm": f"{path}:6"}
+    assert read_file(write_config(tmp_path, ""), RunFile) == ({}, {})
 
 
-def test_every_option_of_a_run_may_stand_in_a_file() -> None:
-    own = {
+def test_schemas_cover_all_run_options() -> None:
+    launcher_keys = {
         "save",
         "stop_after",
         "stop_when",
@@ -38,18 +38,18 @@ def test_every_option_of_a_run_may_stand_in_a_file() -> None:
         "key",
         "http",
     }
-    assert set(RunFile.model_fields) == set(RunConfig.model_fields) | own | {
+    assert set(RunFile.model_fields) == set(RunConfig.model_fields) | launcher_keys | {
         "record",
         "on",
         "hosts",
         "engine_args",
         "page",
     }
-    own = own - {"evaluator", "max_restarts"} | {"state"}
-    assert set(ControllerFile.model_fields) == set(RunConfig.model_fields) | own
+    launcher_keys = launcher_keys - {"evaluator", "max_restarts"} | {"state"}
+    assert set(ControllerFile.model_fields) == set(RunConfig.model_fields) | launcher_keys
 
 
-def test_what_looks_like_a_key_in_a_text_is_none() -> None:
+def test_key_lines_ignores_strings_and_comments() -> None:
     source = (
         'a = """\nservers = 1\n[table]\n"""\nservers = 2 # workers = 3\n\nb = [\n1,\n2]\nx.y = 1\n[t]\nz = 1\n[[u]]'
     )
@@ -61,7 +61,7 @@ def test_what_looks_like_a_key_in_a_text_is_none() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "words"),
+    ("source", "message"),
     [
         ("servers = 1\nworkers = 0\n", ":2: workers: expected greater than or equal to 1, got 0"),
         ('seed = "1"', ":1: seed: expected a valid integer, got '1'"),
@@ -83,20 +83,20 @@ def test_what_looks_like_a_key_in_a_text_is_none() -> None:
         (b"seed = 1\nsave = '\xff'\n", ":2:9: expected TOML in UTF-8, got the byte 0xff"),
     ],
 )
-def test_mistakes(tmp_path: Path, source: str | bytes, words: str) -> None:
-    path = written(tmp_path, source)
+def test_invalid_file_is_reported_with_location(tmp_path: Path, source: str | bytes, message: str) -> None:
+    path = write_config(tmp_path, source)
     with pytest.raises(ConfigError) as raised:
         read_file(path, RunFile)
-    assert str(raised.value).startswith(path + words) and "\n" not in str(raised.value)
+    assert str(raised.value).startswith(path + message) and "\n" not in str(raised.value)
 
 
-def test_a_controller_restarts_nobody(tmp_path: Path) -> None:
+def test_controller_file_rejects_max_restarts(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"run.toml:1: max_restarts: expected .*, got an unknown key"):
-        read_file(written(tmp_path, "max_restarts = 1"), ControllerFile)
+        read_file(write_config(tmp_path, "max_restarts = 1"), ControllerFile)
 
 
-def test_files_that_cannot_be_read(tmp_path: Path) -> None:
-    for path, words in ((tmp_path / "none.toml", "No such file or directory"), (tmp_path, "Is a directory")):
+def test_unreadable_file_is_reported(tmp_path: Path) -> None:
+    for path, message in ((tmp_path / "none.toml", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(ConfigError) as raised:
             read_file(str(path), RunFile)
-        assert str(raised.value) == f"{path}: expected a TOML file that can be read, got {words}"
+        assert str(raised.value) == f"{path}: expected a TOML file that can be read, got {message}"

@@ -1,4 +1,4 @@
-"""`psctl controller`, `server` and `worker` as real processes on loopback."""
+"""Tests for `psctl controller`, `server` and `worker` as separate processes on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 60.0
-GONE = "(is gone.*; training goes on without it)"
+CONTROLLER_LOST = "(is gone.*; training goes on without it)"
 
 TRAIN = """
 import os, sys, time
@@ -42,13 +42,13 @@ with ps.connect() as client:
         raise ValueError("on purpose")
     while "endless" in sys.argv and not client.should_stop:
         client.pull()
-        time.sleep(0.01)  # a step: else these processes take all of the machine from each other
+        time.sleep(0.01)  # avoid starving the other processes
         client.tick()
 """
 
 
 class Place:
-    """A folder with a script, and the processes started in it."""
+    """A working directory with a training script, and the processes started in it."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -59,7 +59,7 @@ class Place:
         self.env |= {"PYTHONPATH": str(CHECKOUT), "OMP_NUM_THREADS": "1"}
 
     def psctl(self, *argv: str, **env: str) -> subprocess.Popen[str]:
-        """Starts it; stdout and stderr are one pipe."""
+        """Start a `psctl` command with stdout and stderr on one pipe."""
         pipes: Any = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         command = [sys.executable, "-m", "ps.cli.main", *argv]
         process = subprocess.Popen(command, env={**self.env, **env}, cwd=self.folder, **pipes)
@@ -67,7 +67,7 @@ class Place:
         return process
 
     def controller(self, *flags: str) -> subprocess.Popen[str]:
-        """Listening at `address`."""
+        """Start a controller, wait until it listens and store its address."""
         process = self.psctl("controller", "--port", "0", *flags)
         self.address = words(process, r"PS_CONTROLLER=(\S+) PS_JOB=[0-9a-f]{32}\n")
         return process
@@ -80,36 +80,39 @@ class Place:
 
 
 def words(process: subprocess.Popen[str], pattern: str) -> str:
-    """The first group in the next line that matches."""
+    """Read output until a line matches `pattern` and return the first group."""
     assert process.stdout is not None
-    before = []
+    skipped = []
     for line in process.stdout:
-        if (found := re.search(pattern, line)) is not None:
-            return found[1]
-        before.append(line)
-    raise AssertionError(f"no {pattern!r} in {before}")
+        if (match := re.search(pattern, line)) is not None:
+            return match[1]
+        skipped.append(line)
+    raise AssertionError(f"no {pattern!r} in {skipped}")
 
 
 def end(process: subprocess.Popen[str]) -> tuple[int, str]:
-    """Its exit code and what it said since then."""
+    """Wait for a process and return its exit code and remaining output."""
     out, _ = process.communicate(timeout=DEADLINE_S)
     return process.returncode, out
 
 
 @pytest.fixture
-def at(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    yield place
-    for process in place.started:
+def cluster(tmp_path: Path) -> Iterator[Place]:
+    manual_cluster = Place(tmp_path)
+    yield manual_cluster
+    for process in manual_cluster.started:
         process.kill()
         process.communicate()
 
 
-def test_a_cluster_by_hand(at: Place) -> None:
-    controller = at.controller("--servers", "2", "--workers", "2")
-    servers, workers = [at.server(PS_SHARD=str(1 - i)) for i in range(2)], [at.worker("--servers", "x"), at.worker()]
-    told = [end(process) for process in workers]
-    assert sorted(told) == [(0, "rank 0 ['--servers', 'x']\n"), (0, "rank 1 []\n")] or sorted(told) == [
+def test_manually_started_cluster_completes(cluster: Place) -> None:
+    controller = cluster.controller("--servers", "2", "--workers", "2")
+    servers, workers = (
+        [cluster.server(PS_SHARD=str(1 - i)) for i in range(2)],
+        [cluster.worker("--servers", "x"), cluster.worker()],
+    )
+    results = [end(process) for process in workers]
+    assert sorted(results) == [(0, "rank 0 ['--servers', 'x']\n"), (0, "rank 1 []\n")] or sorted(results) == [
         (0, "rank 0 []\n"),
         (0, "rank 1 ['--servers', 'x']\n"),
     ]
@@ -119,9 +122,9 @@ def test_a_cluster_by_hand(at: Place) -> None:
     assert "ps: All servers and workers have joined.\n" in out or "Waiting for" not in out
 
 
-def test_a_failed_job_fails_everywhere(at: Place) -> None:
-    controller = at.controller()
-    server, worker = at.server(), at.worker("fails")
+def test_worker_failure_fails_all_processes(cluster: Place) -> None:
+    controller = cluster.controller()
+    server, worker = cluster.server(), cluster.worker("fails")
     code, out = end(worker)
     assert code == 1 and out.endswith("ValueError: on purpose\n")
     code, out = end(controller)
@@ -132,39 +135,41 @@ def test_a_failed_job_fails_everywhere(at: Place) -> None:
 COMMAND = 'echo from sh: $PS_CONTROLLER $OMP_NUM_THREADS $*; exec {} train.py "$@"'
 
 
-def test_a_worker_may_be_any_command(at: Place) -> None:
-    """psctl becomes it: exit code, output and signals are its own."""
-    controller = at.controller("--workers", "2")
-    server = at.server()
-    at.env.pop("OMP_NUM_THREADS")
+def test_worker_runs_arbitrary_command(cluster: Place) -> None:
+    """`psctl` executes the command in place, so exit code, output and signals belong to the command."""
+    controller = cluster.controller("--workers", "2")
+    server = cluster.server()
+    cluster.env.pop("OMP_NUM_THREADS")
     shell = ["--", "sh", "-c", COMMAND.format(sys.executable), "sh"]
-    worker = at.psctl("worker", "--controller", at.address, *shell, "--", "-x", OMP_NUM_THREADS="3")
-    other = at.psctl("worker", *shell, PS_CONTROLLER=at.address)  # says nothing of threads
+    worker = cluster.psctl("worker", "--controller", cluster.address, *shell, "--", "-x", OMP_NUM_THREADS="3")
+    other = cluster.psctl("worker", *shell, PS_CONTROLLER=cluster.address)  # OMP_NUM_THREADS must stay unset
     for code, out in (end(worker), end(other)):
         assert code == 0
-        assert re.fullmatch(rf"from sh: {at.address}( 3 -- -x)?\nrank [01] (\['--', '-x'\]|\[\])\n", out), out
+        assert re.fullmatch(rf"from sh: {cluster.address}( 3 -- -x)?\nrank [01] (\['--', '-x'\]|\[\])\n", out), out
     assert end(server)[0] == 0 and end(controller)[0] == 0
 
 
-@pytest.mark.parametrize(("own", "code"), [({}, 0), ({"PS_LEAVES": "143"}, 143)])
-def test_a_command_that_is_asked_to_end_leaves_in_order(at: Place, own: dict[str, str], code: int) -> None:
-    """It is the only one, and nobody does the rest. A scheduler that starts others in its place takes 0 for done."""
+@pytest.mark.parametrize(("extra_env", "code"), [({}, 0), ({"PS_LEAVES": "143"}, 143)])
+def test_worker_leaves_gracefully_on_sigterm(cluster: Place, extra_env: dict[str, str], code: int) -> None:
+    """The job fails because its only worker left. PS_LEAVES sets a nonzero code, so a scheduler restarts the worker."""
     script = TRAIN.replace("import ps\n", "import ps\nimport atexit\natexit.register(print, 'all is written')\n")
-    (at.folder / "train.py").write_text(script)
-    controller = at.controller()
-    server = at.server()
-    worker = at.psctl("worker", "--controller", at.address, "--", sys.executable, "train.py", "endless", **own)
+    (cluster.folder / "train.py").write_text(script)
+    controller = cluster.controller()
+    server = cluster.server()
+    worker = cluster.psctl(
+        "worker", "--controller", cluster.address, "--", sys.executable, "train.py", "endless", **extra_env
+    )
     words(worker, "(rank 0)")
     worker.send_signal(signal.SIGTERM)
-    ended, out = end(worker)
-    assert ended == code and out.endswith("all is written\n")
+    exit_code, out = end(worker)
+    assert exit_code == code and out.endswith("all is written\n")
     assert end(controller)[0] == 1 and end(server)[0] == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
-def test_a_signal_to_the_controller_stops_the_job(at: Place, number: signal.Signals) -> None:
-    controller = at.controller()
-    server, worker = at.server(), at.worker("endless")
+def test_signal_to_controller_stops_job(cluster: Place, number: signal.Signals) -> None:
+    controller = cluster.controller()
+    server, worker = cluster.server(), cluster.worker("endless")
     words(worker, "(rank 0)")
     controller.send_signal(number)
     assert end(worker)[0] == 0 and end(server)[0] == 0
@@ -172,20 +177,20 @@ def test_a_signal_to_the_controller_stops_the_job(at: Place, number: signal.Sign
     assert code == 0 and out.endswith(f"ps: Job ended: interrupted by {number.name} to the controller\n"), out
 
 
-def test_a_second_signal_does_not_wait_for_workers(at: Place) -> None:
-    (at.folder / "train.py").write_text(
+def test_second_signal_stops_waiting_for_workers(cluster: Place) -> None:
+    (cluster.folder / "train.py").write_text(
         TRAIN.replace("    for clock", "    input() or sys.stdin.read()\n    for clock")
     )
-    controller, server = at.controller(), at.server()
+    controller, server = cluster.controller(), cluster.server()
     read, write = os.pipe()
     worker = subprocess.Popen(
-        [sys.executable, "-m", "ps.cli.main", "worker", "--controller", at.address, "train.py"],
-        stdin=read, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=at.env, cwd=at.folder,
+        [sys.executable, "-m", "ps.cli.main", "worker", "--controller", cluster.address, "train.py"],
+        stdin=read, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=cluster.env, cwd=cluster.folder,
     )  # fmt: skip
-    at.started.append(worker)
+    cluster.started.append(worker)
     words(worker, "(rank 0)")
     controller.send_signal(signal.SIGTERM)
-    wait_until("all are told", lambda: fetch_status(at.address)["stopped"] is not None)
+    wait_until("the job is stopping", lambda: fetch_status(cluster.address)["stopped"] is not None)
     controller.send_signal(signal.SIGTERM)
     code, out = end(controller)
     assert "ps: No longer waiting for worker 0.\n" in out and code == 0
@@ -195,100 +200,101 @@ def test_a_second_signal_does_not_wait_for_workers(at: Place) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
-def test_a_server_that_is_asked_to_stop_says_by_whom_and_what_is_lost(at: Place, number: signal.Signals) -> None:
-    controller = at.controller()
-    server, worker = at.server(), at.worker("endless")
+def test_signaled_server_reports_sender_and_lost_slices(cluster: Place, number: signal.Signals) -> None:
+    controller = cluster.controller()
+    server, worker = cluster.server(), cluster.worker("endless")
     words(worker, "(rank 0)")
-    wait_until("it has pushed", lambda: fetch_status(at.address)["workers"][0]["clock"] >= 3)
+    wait_until("the worker has pushed", lambda: fetch_status(cluster.address)["workers"][0]["clock"] >= 3)
     server.send_signal(number)
-    by = rf"{number.name} from pid {os.getpid()} \(.+\) on {os.uname().nodename}"
-    lost = rf"server 0 was lost \(it was asked to stop by {by}\) with the only copy of 'w'; start the run again\n"
+    sender = rf"{number.name} from pid {os.getpid()} \(.+\) on {os.uname().nodename}"
+    lost = rf"server 0 was lost \(it was asked to stop by {sender}\) with the only copy of 'w'; start the run again\n"
     code, out = end(server)
     assert code == 128 + number and re.fullmatch(f"psctl server: {lost}", out), out
     code, out = end(controller)
     assert code == 1 and re.search(f"ps: Job failed: {lost}", out), out
     code, out = end(worker)
-    assert code == 0 or "it was asked to stop by" in out, out  # it looks at should_stop, if its call does not raise
+    assert code == 0 or "it was asked to stop by" in out, out  # it either sees should_stop or raises
 
 
-def test_the_values_are_saved_and_what_is_logged_is_in_a_journal(at: Place) -> None:
-    controller = at.controller("--save", "model.st", "--log-dir", "logs")
-    (at.folder / "server.toml").write_text(f'controller = "{at.address}"\nlisten = "127.0.0.1:0"\n')
-    server, worker = at.psctl("server", "--config", "server.toml"), at.worker("logs")
+def test_controller_saves_parameters_and_logs_metrics(cluster: Place) -> None:
+    controller = cluster.controller("--save", "model.st", "--log-dir", "logs")
+    (cluster.folder / "server.toml").write_text(f'controller = "{cluster.address}"\nlisten = "127.0.0.1:0"\n')
+    server, worker = cluster.psctl("server", "--config", "server.toml"), cluster.worker("logs")
     assert [end(process)[0] for process in (worker, controller, server)] == [0, 0, 0]
-    assert load_file(at.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
-    (journal,) = at.folder.glob("logs/*/run.jsonl")
-    first, *logged, last = (json.loads(line) for line in journal.read_text().splitlines())
+    assert load_file(cluster.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
+    (log_file,) = cluster.folder.glob("logs/*/run.jsonl")
+    first, *logged, last = (json.loads(line) for line in log_file.read_text().splitlines())
     assert (first["event"], last["reason"], last["exit_code"]) == ("start", "all workers are done", 0)
     assert [(row["clock"], row["value"]) for row in logged if row["name"] == "half"] == [
         (clock, clock / 2) for clock in range(3)
     ]
 
 
-def test_when_everything_is_asked_to_end_at_once_the_values_are_saved(at: Place) -> None:
-    """As a scheduler does it, and the controller hears of it last."""
-    controller = at.controller("--save", "model.st")
-    server, worker = at.server(), at.worker("endless")
+def test_parameters_are_saved_when_all_processes_get_sigterm(cluster: Place) -> None:
+    """This emulates a scheduler that signals the controller last."""
+    controller = cluster.controller("--save", "model.st")
+    server, worker = cluster.server(), cluster.worker("endless")
     words(worker, "(rank 0)")
-    wait_until("it has pushed", lambda: fetch_status(at.address)["workers"][0]["clock"] >= 3)
+    wait_until("the worker has pushed", lambda: fetch_status(cluster.address)["workers"][0]["clock"] >= 3)
     for process in (worker, server, controller):
         process.send_signal(signal.SIGTERM)
     code, out = end(controller)
     assert code == 0 and "ps: Parameters saved to model.st\n" in out, out
-    assert load_file(at.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
+    assert load_file(cluster.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
     assert [end(process)[0] for process in (worker, server)] == [0, 128 + signal.SIGTERM]
 
 
-def test_values_that_cannot_be_saved_fail_the_job(at: Place) -> None:
-    (at.folder / "models").mkdir()
-    controller, server = at.controller("--save", "models/model.st"), at.server()
-    worker = at.worker("endless")
+def test_save_error_fails_job(cluster: Place) -> None:
+    (cluster.folder / "models").mkdir()
+    controller, server = cluster.controller("--save", "models/model.st"), cluster.server()
+    worker = cluster.worker("endless")
     words(worker, "(rank 0)")
-    (at.folder / "models").rmdir()
-    ask_stop(at.address, "enough")
+    (cluster.folder / "models").rmdir()
+    ask_stop(cluster.address, "enough")
     code, out = end(controller)
     assert code == 1 and "ps: Job failed: Could not save the parameters\n" in out, out
     assert out.splitlines()[-1].startswith("save: models/model.st: "), out
     assert end(worker)[0] == 0 and end(server)[0] == 0
 
 
-def test_stop_rules_hold_here_too(at: Place) -> None:
-    controller = at.controller("--stop-after", "5clocks")
-    _, worker = at.server(), at.worker("endless")
+def test_controller_applies_stop_rules(cluster: Place) -> None:
+    controller = cluster.controller("--stop-after", "5clocks")
+    _, worker = cluster.server(), cluster.worker("endless")
     assert end(worker)[0] == 0
     code, out = end(controller)
     assert code == 0 and out.endswith("ps: Job ended: --stop-after 5clocks is reached\n")
 
 
-def test_without_its_controller_and_workers_a_server_is_not_left_behind(at: Place) -> None:
-    controller = at.controller("--timeout-s", "0.5")
-    server = at.server()
-    # Then it has heard that it is let in: until then it would dial again.
-    wait_until("the server says what it measures", lambda: bool(fetch_status(at.address)["metrics"]), DEADLINE_S)
+def test_server_exits_without_controller_and_workers(cluster: Place) -> None:
+    controller = cluster.controller("--timeout-s", "0.5")
+    server = cluster.server()
+    # Metrics prove that the server has finished joining. Before that, it would try to reconnect.
+    wait_until("the server reports metrics", lambda: bool(fetch_status(cluster.address)["metrics"]), DEADLINE_S)
     controller.kill()
     code, out = end(server)
-    assert code == 1 and re.search(GONE, out)
+    assert code == 1 and re.search(CONTROLLER_LOST, out)
 
 
-def test_a_script_finishes_without_its_controller_and_then_its_server_does(at: Place) -> None:
+def test_worker_and_server_finish_after_controller_dies(cluster: Place) -> None:
     train = TRAIN.replace('    while "endless"', '    sys.stdin.readline()\n    while "endless"').replace("(3)", "(1)")
-    (at.folder / "train.py").write_text(train)
-    controller, server = at.controller("--timeout-s", "30"), at.server()
+    (cluster.folder / "train.py").write_text(train)
+    controller, server = cluster.controller("--timeout-s", "30"), cluster.server()
     worker = subprocess.Popen(
-        [sys.executable, "-m", "ps.cli.main", "worker", "--controller", at.address, "train.py"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=at.env, cwd=at.folder,
+        [sys.executable, "-m", "ps.cli.main", "worker", "--controller", cluster.address, "train.py"],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        env=cluster.env, cwd=cluster.folder,
     )  # fmt: skip
-    at.started.append(worker)
+    cluster.started.append(worker)
     words(worker, "(rank 0)")
     controller.kill()
-    words(server, GONE)
+    words(server, CONTROLLER_LOST)
     assert worker.stdin is not None
     out, _ = worker.communicate("go on\n", timeout=DEADLINE_S)
     assert worker.returncode == 0, out
-    assert end(server)[0] == 1  # at once: all workers have left
+    assert end(server)[0] == 1  # without waiting for the timeout, because all workers have left
 
 
-def test_who_is_missing_is_named(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_processes_are_reported(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     status = {
         "servers": [{"shard": 0, "state": "running"}, {"shard": 1, "state": "expected"}],
         "workers": [{"rank": 0, "state": "expected"}],
@@ -299,9 +305,9 @@ def test_who_is_missing_is_named(capsys: pytest.CaptureFixture[str], monkeypatch
     for later in (1.0, MISSING_EVERY_S, MISSING_EVERY_S + 1):
         missing.tell(status, now + later, view)
     assert capsys.readouterr().err == "ps: Waiting for server 1, worker 0\n"
-    status["stopped"] = "all workers are done"  # all between two looks
+    status["stopped"] = "all workers are done"  # the whole job ran between two polls
     missing.tell(status, now + 2 * MISSING_EVERY_S, view)
-    assert capsys.readouterr().err == "", "who has not come by now will not"
+    assert capsys.readouterr().err == "", "no reminders after the job has ended"
     status["servers"][1]["state"] = status["workers"][0]["state"] = "done"  # type: ignore[index]
     for _ in range(2):
         missing.tell(status, now + 100, view)

@@ -1,4 +1,4 @@
-"""Values in a safetensors file, whole or not at all."""
+"""Tests for atomic writing of safetensors files."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ from safetensors.numpy import load_file
 from ps.launch.save import write_safetensors
 
 
-def test_every_dtype_and_shape_comes_back(tmp_path: Path) -> None:
+def test_all_dtypes_and_shapes_round_trip(tmp_path: Path) -> None:
     values: dict[str, np.ndarray[Any, Any]] = {
         "layer/w": np.arange(6, dtype=np.float32).reshape(2, 3).T,  # not contiguous
         "half": np.ones(3, np.float16),
         "brain": np.array([1.5, -2.0], ml_dtypes.bfloat16),
-        "double": np.array(3.5),  # no dimension
+        "double": np.array(3.5),  # scalar
         "none": np.zeros((0, 4), np.float32),
     }
     write_safetensors(values, tmp_path / "model.safetensors")
-    back = load_file(tmp_path / "model.safetensors")
-    assert set(back) == set(values)
+    loaded = load_file(tmp_path / "model.safetensors")
+    assert set(loaded) == set(values)
     for name, value in values.items():
-        assert back[name].dtype == value.dtype and back[name].shape == value.shape
-        assert back[name].tobytes() == value.tobytes()
+        assert loaded[name].dtype == value.dtype and loaded[name].shape == value.shape
+        assert loaded[name].tobytes() == value.tobytes()
     with safe_open(tmp_path / "model.safetensors", framework="numpy") as file:
-        assert file.metadata()["format"] == "pt"  # accelerate and transformers refuse a file that says np
+        assert file.metadata()["format"] == "pt"  # accelerate and transformers reject the format "np"
 
 
-def test_a_failed_write_leaves_the_old_file(tmp_path: Path) -> None:
+def test_failed_write_keeps_old_file(tmp_path: Path) -> None:
     target = tmp_path / "model.safetensors"
     target.write_bytes(b"old")
     with pytest.raises(ValueError, match="setting an array element"):

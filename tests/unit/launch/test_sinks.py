@@ -1,4 +1,4 @@
-"""`--log-to`: what is read back from each system is what was logged; a sink that fails or hangs is its own trouble."""
+"""Tests for metric sinks: round trips through each backend, and isolation of failing or slow sinks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ps.launch.sinks.queued import Call, Queued
 from ps.launch.stop_rules import RUN, Report
 from tests.unit.launch.fake import CHECKOUT
 
-BEGAN = 1_700_000_000.0
+START_TIME = 1_700_000_000.0
 REPORTS = [
     Report(0.5, 0, 1, "loss", 0.75),
     Report(0.5, 0, 1, "loss", 0.5),  # twice in one clock
@@ -35,88 +35,92 @@ OUTCOME = {"reason": "all workers are done", "exit_code": 0, "seconds": 2.0, "cl
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The libraries start processes, which takes long beside other tests."""
+def long_flush_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend the flush timeout, because the libraries start subprocesses, which is slow under load."""
     monkeypatch.setattr(sink_fanout, "CLOSE_S", 60.0)
 
 
-def told(
+def run_sinks(
     sinks: Mapping[str, Sink], folder: Path | None, reports: Iterable[Report] = REPORTS, code: int = 0
 ) -> list[str]:
-    """A whole run through these sinks; the warnings."""
+    """Send a complete run through `sinks` and return the warnings."""
     warnings: list[str] = []
-    journal = Journal(sinks, warnings.append)
-    journal.start(Started("now-abc", folder, "train.py", ("--fast",), {"workers": 2, "seed": None}, BEGAN))
-    journal.submitted("other.py", ["--slow"], "host")
-    journal.logged(list(reports))
-    journal.end(**{**OUTCOME, "exit_code": code})
+    fanout = Journal(sinks, warnings.append)
+    fanout.start(Started("now-abc", folder, "train.py", ("--fast",), {"workers": 2, "seed": None}, START_TIME))
+    fanout.submitted("other.py", ["--slow"], "host")
+    fanout.logged(list(reports))
+    fanout.end(**{**OUTCOME, "exit_code": code})
     return warnings
 
 
-class Taker(Sink):
-    """Keeps what it is told; `at` is called first, with the name of each call."""
+class RecordingSink(Sink):
+    """A sink that records its calls and invokes `on_call` with each method's name."""
 
-    def __init__(self, at: Callable[[str], None] = lambda _: None) -> None:
-        self.at, self.calls = at, list[str]()
+    def __init__(self, on_call: Callable[[str], None] = lambda _: None) -> None:
+        self.on_call, self.calls = on_call, list[str]()
         self.reports: list[Report] = []
 
     def start(self, run: Started) -> None:
-        self._note("start")
+        self._record("start")
 
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
-        self._note("submitted")
+        self._record("submitted")
 
     def logged(self, reports: Iterable[Report]) -> None:
-        self._note("logged")
+        self._record("logged")
         self.reports += reports
 
     def end(self, outcome: Mapping[str, Any]) -> None:
-        self._note("end")
+        self._record("end")
 
-    def _note(self, call: str) -> None:
+    def _record(self, call: str) -> None:
         self.calls.append(call)
-        self.at(call)
+        self.on_call(call)
 
 
-# ---- what each system has got ---------------------------------------------------------------------------------------
+# ---- round trips ----------------------------------------------------------------------------------------------------
 
 
 def test_jsonl(tmp_path: Path) -> None:
-    assert told(sinks_of("jsonl"), tmp_path) == []
+    assert run_sinks(sinks_of("jsonl"), tmp_path) == []
     first, second, *rows, last = (json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines())
     assert first["event"] == "start" and first["config"] == {"workers": 2, "seed": None} and first["args"] == ["--fast"]
     assert second == {"event": "submitted", "script": "other.py", "args": ["--slow"], "by": "host"}
-    found = [(row["time"], row["rank"], row["clock"], row["name"], row["value"]) for row in rows]
-    assert found == [(t, None if rank == RUN else rank, *rest) for t, rank, *rest in REPORTS]
+    actual = [(row["time"], row["rank"], row["clock"], row["name"], row["value"]) for row in rows]
+    assert actual == [(t, None if rank == RUN else rank, *rest) for t, rank, *rest in REPORTS]
     assert last == {"event": "end", **OUTCOME}
 
 
 def test_tensorboard_has_a_run_for_each_worker(tmp_path: Path) -> None:
     event_accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    assert told(sinks_of("tensorboard"), tmp_path) == []
+    assert run_sinks(sinks_of("tensorboard"), tmp_path) == []
     assert {path.name for path in (tmp_path / "tensorboard").iterdir()} == {"run", "worker_0", "worker_1"}
 
     def read(name: str, folder: Path = tmp_path) -> Any:
         return event_accumulator.EventAccumulator(str(folder / "tensorboard" / name)).Reload()
 
     for rank, name in ((0, "worker_0"), (1, "worker_1"), (RUN, "run")):
-        seen = read(name)
-        found = [(e.wall_time, e.step, tag, e.value) for tag in seen.Tags()["scalars"] for e in seen.Scalars(tag)]
-        assert found == [(BEGAN + t, clock, tag, value) for t, of, clock, tag, value in REPORTS if of == rank]
+        events = read(name)
+        actual = [(e.wall_time, e.step, tag, e.value) for tag in events.Tags()["scalars"] for e in events.Scalars(tag)]
+        assert actual == [
+            (START_TIME + t, clock, tag, value) for t, report_rank, clock, tag, value in REPORTS if report_rank == rank
+        ]
     (config,), (outcome,) = (read("run").Tensors(tag) for tag in ("config", "outcome"))
     assert json.loads(config.tensor_proto.string_val[0]) == {"workers": 2, "seed": None}
     assert json.loads(outcome.tensor_proto.string_val[0]) == OUTCOME
 
     live = sinks_of("tensorboard")["tensorboard"]
-    live.start(Started("now-abc", tmp_path / "live", "", (), {}, BEGAN))
+    live.start(Started("now-abc", tmp_path / "live", "", (), {}, START_TIME))
     live.logged(REPORTS)
-    assert [e.value for e in read("worker_1", tmp_path / "live").Scalars("loss")] == [0.25], "who looks on sees it"
+    assert [e.value for e in read("worker_1", tmp_path / "live").Scalars("loss")] == [0.25], (
+        "values must be visible during the run"
+    )
     live.end(OUTCOME)
 
 
 @pytest.fixture
 def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """With a store of files."""
+    """Return the mlflow module, configured with a temporary file store."""
     module = pytest.importorskip("mlflow")
     for name, value in {
         "MLFLOW_TRACKING_URI": f"file:{tmp_path / 'mlruns'}",
@@ -128,9 +132,9 @@ def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
-def test_mlflow_in_files(tmp_path: Path, mlflow: Any) -> None:
+def test_mlflow_file_store_round_trip(tmp_path: Path, mlflow: Any) -> None:
     many = [Report(2.0, 0, clock, "odd#name", float(clock)) for clock in range(METRICS_MAX)]
-    assert told(sinks_of("mlflow"), tmp_path, [*REPORTS, *many], code=1) == []
+    assert run_sinks(sinks_of("mlflow"), tmp_path, [*REPORTS, *many], code=1) == []
     client = mlflow.MlflowClient()
     (run,) = client.search_runs([client.get_experiment_by_name("ps").experiment_id])
     assert (run.info.run_name, run.info.status, run.data.tags["reason"]) == ("now-abc", "FAILED", OUTCOME["reason"])
@@ -138,14 +142,14 @@ def test_mlflow_in_files(tmp_path: Path, mlflow: Any) -> None:
     for name in ("loss/worker_0", "loss/worker_1", "ps/staleness_mean"):
         rows = [(m.step, m.value, m.timestamp) for m in client.get_metric_history(run.info.run_id, name)]
         plain, _, rank = name.partition("/worker_")
-        wanted = [r for r in REPORTS if r.name == plain and r.rank == (int(rank) if rank else RUN)]
-        assert sorted(rows) == sorted((r.clock, r.value, round(1000 * (BEGAN + r.seconds))) for r in wanted)
+        expected = [r for r in REPORTS if r.name == plain and r.rank == (int(rank) if rank else RUN)]
+        assert sorted(rows) == sorted((r.clock, r.value, round(1000 * (START_TIME + r.seconds))) for r in expected)
     history = client.get_metric_history(run.info.run_id, "odd_name/worker_0")
     assert sorted(m.value for m in history) == [float(clock) for clock in range(METRICS_MAX)]
 
 
 @pytest.mark.parametrize(
-    ("name", "kept"),
+    ("name", "expected"),
     [
         ("a..b/.c", "a..b/_c/worker_{rank}"),
         ("../../loss", "_/_/loss/worker_{rank}"),
@@ -159,26 +163,26 @@ def test_mlflow_in_files(tmp_path: Path, mlflow: Any) -> None:
         ("long/" * 60 + "..", None),
     ],
 )
-def test_every_name_is_made_one_that_mlflow_takes(name: str, kept: str | None, tmp_path: Path, mlflow: Any) -> None:
-    reports = [Report(0.5, rank, 1, given, float(rank)) for rank in (0, 1) for given in (name, "x" + name)]
-    assert told(sinks_of("mlflow"), tmp_path, reports) == []
+def test_mlflow_metric_names_are_sanitized(name: str, expected: str | None, tmp_path: Path, mlflow: Any) -> None:
+    reports = [Report(0.5, rank, 1, metric, float(rank)) for rank in (0, 1) for metric in (name, "x" + name)]
+    assert run_sinks(sinks_of("mlflow"), tmp_path, reports) == []
     client = mlflow.MlflowClient()
     (run,) = client.search_runs([client.get_experiment_by_name("ps").experiment_id])
-    assert len(run.data.metrics) == 4, "names stay apart"
-    for found, value in run.data.metrics.items():
-        assert found.endswith(f"/worker_{value:.0f}")
-    if kept is not None:
-        assert run.data.metrics.items() >= {kept.format(rank=0): 0.0, kept.format(rank=1): 1.0}.items()
+    assert len(run.data.metrics) == 4, "sanitized names must stay distinct"
+    for metric_name, value in run.data.metrics.items():
+        assert metric_name.endswith(f"/worker_{value:.0f}")
+    if expected is not None:
+        assert run.data.metrics.items() >= {expected.format(rank=0): 0.0, expected.format(rank=1): 1.0}.items()
 
 
-def test_wandb_offline_leaves_a_run_and_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wandb_offline_writes_run_and_leaves_no_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pb = pytest.importorskip("wandb.proto.wandb_internal_pb2")
     monkeypatch.setenv("WANDB_MODE", "offline")
     monkeypatch.setenv("WANDB_SILENT", "true")
     for name in ("CONFIG", "CACHE", "DATA"):
         monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / name))
     before = children()
-    assert told(sinks_of("wandb"), tmp_path) == []
+    assert run_sinks(sinks_of("wandb"), tmp_path) == []
     (path,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     records = [pb.Record.FromString(raw) for raw in wandb_records(path.read_bytes())]
     history = [
@@ -198,119 +202,121 @@ def test_wandb_offline_leaves_a_run_and_no_process(tmp_path: Path, monkeypatch: 
 
 
 def children() -> set[str]:
-    """Processes that this one has started."""
+    """Return the pids of this process's children."""
     return {pid for path in Path("/proc/self/task").glob("*/children") for pid in path.read_text().split()}
 
 
 def wandb_records(raw: bytes) -> Iterable[bytes]:
-    """The records of a .wandb file: LevelDB's log format (blocks of 32 KiB) behind seven bytes."""
-    at, whole = 7, b""
-    while at + 7 <= len(raw):
-        if (left := -at % 32768) and left < 7:  # a header does not fit
-            at += left
+    """Yield the records of a .wandb file: a 7-byte header followed by LevelDB's log format (32 KiB blocks)."""
+    offset, record = 7, b""
+    while offset + 7 <= len(raw):
+        if (left := -offset % 32768) and left < 7:  # a header does not fit
+            offset += left
             continue
-        length, kind = int.from_bytes(raw[at + 4 : at + 6], "little"), raw[at + 6]
-        whole += raw[at + 7 : at + 7 + length]
-        at += 7 + length
-        if kind in (1, 4):  # the whole, or its last part
-            yield whole
-            whole = b""
+        length, kind = int.from_bytes(raw[offset + 4 : offset + 6], "little"), raw[offset + 6]
+        record += raw[offset + 7 : offset + 7 + length]
+        offset += 7 + length
+        if kind in (1, 4):  # FULL or LAST fragment
+            yield record
+            record = b""
 
 
-# ---- trouble --------------------------------------------------------------------------------------------------------
+# ---- failures -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("call", ["start", "logged", "end"])
 @pytest.mark.parametrize("error", [RuntimeError("no\nluck"), SystemExit(3), KeyError()])
-def test_a_sink_that_raises_is_named_once_and_the_others_go_on(call: str, error: BaseException) -> None:
-    def at(now: str) -> None:
-        if now == call:
+def test_failing_sink_warns_once_and_others_continue(call: str, error: BaseException) -> None:
+    def on_call(method: str) -> None:
+        if method == call:
             raise error
 
-    bad, good = Taker(at), Taker()
-    words = {RuntimeError: "no", SystemExit: "3", KeyError: "KeyError"}[type(error)]
-    assert told({"bad": bad, "good": good}, None) == [f"--log-to bad: {words}. The run continues without this sink."]
+    bad, good = RecordingSink(on_call), RecordingSink()
+    message = {RuntimeError: "no", SystemExit: "3", KeyError: "KeyError"}[type(error)]
+    assert run_sinks({"bad": bad, "good": good}, None) == [
+        f"--log-to bad: {message}. The run continues without this sink."
+    ]
     calls = ["start", "submitted", "logged", "end"]
     assert good.calls == calls and good.reports == REPORTS
     assert bad.calls == calls[: calls.index(call) + 1]
 
 
-def test_a_sink_that_blocks_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sink_fanout, "CLOSE_S", 0.0)  # a warning that the good one has not ended either does not count
-    go, ended, good_ended = threading.Event(), threading.Event(), threading.Event()
+def test_blocked_sink_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sink_fanout, "CLOSE_S", 0.0)  # a timeout warning for the good sink is acceptable
+    unblock, ended, good_ended = threading.Event(), threading.Event(), threading.Event()
 
-    def at(call: str) -> None:
-        go.wait()
+    def on_call(call: str) -> None:
+        unblock.wait()
         if call == "end":
             ended.set()
 
-    def at_good(call: str) -> None:
+    def on_good_call(call: str) -> None:
         if call == "end":
             good_ended.set()
 
-    bad, good = Taker(at), Taker(at_good)
+    bad, good = RecordingSink(on_call), RecordingSink(on_good_call)
     try:
-        warnings = told({"bad": bad, "good": good}, None)
+        warnings = run_sinks({"bad": bad, "good": good}, None)
         assert warnings[0] == "--log-to bad: Flushing timed out; 5 values may be missing."
-        assert good_ended.wait(20), "while the bad one blocks"
+        assert good_ended.wait(20), "the good sink must finish while the other is blocked"
         assert good.reports == REPORTS and bad.calls in ([], ["start"])
     finally:
-        go.set()
-    assert ended.wait(20), "once it goes on, it gets the rest"
+        unblock.set()
+    assert ended.wait(20), "the unblocked sink must receive the remaining calls"
 
 
-def handing_over(report: Report) -> Call:
+def make_log_call(report: Report) -> Call:
     return lambda sink: sink.logged([report])
 
 
-def test_what_does_not_fit_is_left_out_and_counted() -> None:
-    go = threading.Event()
+def test_full_queue_drops_and_counts_values() -> None:
+    unblock = threading.Event()
 
-    def at(_: str) -> None:
-        go.wait()
+    def on_call(_: str) -> None:
+        unblock.wait()
 
-    sink = Taker(at)
+    sink = RecordingSink(on_call)
     queue = Queued("slow", sink, values_max=3)
     for report in REPORTS:
-        queue.put(handing_over(report), 1)
+        queue.put(make_log_call(report), 1)
     queue.put(lambda sink: sink.end(OUTCOME), last=True)
-    (late,) = queue.warnings()
-    assert late.startswith("--log-to slow: The sink is too slow, ")
-    go.set()
+    (warning,) = queue.warnings()
+    assert warning.startswith("--log-to slow: The sink is too slow, ")
+    unblock.set()
     queue.close(time.monotonic() + 20)
     assert queue.warnings() == ["--log-to slow: 2 values were dropped."]
     assert sink.reports == REPORTS[:3] and sink.calls[-1] == "end"
 
 
-def test_a_full_disk_ends_jsonl_only(tmp_path: Path) -> None:
+def test_full_disk_disables_only_jsonl(tmp_path: Path) -> None:
     (tmp_path / "run.jsonl").symlink_to("/dev/full")
-    good = Taker()
-    assert told({**sinks_of("jsonl"), "good": good}, tmp_path) == [
+    good = RecordingSink()
+    assert run_sinks({**sinks_of("jsonl"), "good": good}, tmp_path) == [
         "--log-to jsonl: [Errno 28] No space left on device. The run continues without this sink."
     ]
     assert good.reports == REPORTS
 
 
-def test_without_a_folder_jsonl_is_silent_and_tensorboard_says_so() -> None:
-    (warning,) = told(sinks_of("jsonl,tensorboard"), None)
+def test_missing_log_directory_warns_only_for_tensorboard() -> None:
+    (warning,) = run_sinks(sinks_of("jsonl,tensorboard"), None)
     assert warning.startswith("--log-to tensorboard: The run has no log directory. ")
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("json", "expected a comma-separated list of jsonl, tensorboard, wandb, mlflow, got 'json'"),
         ("", "expected a comma-separated list of jsonl, tensorboard, wandb, mlflow, got ''"),
         ("jsonl, jsonl", "expected each name once, got 'jsonl' twice"),
     ],
 )
-def test_names_that_do_not_hold(text: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=f"^--log-to: {words}$"):
+def test_invalid_sink_list_is_rejected(text: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"^--log-to: {message}$"):
         sinks_of(text)
 
 
 @pytest.mark.parametrize("name", [name for name, kind in SINKS.items() if kind.package])
-def test_a_missing_package_is_one_line_before_anything_starts(
+def test_missing_package_fails_before_launch(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setitem(sys.modules, SINKS[name].package, None)
@@ -323,8 +329,8 @@ def test_a_missing_package_is_one_line_before_anything_starts(
     assert not (tmp_path / "logs").exists()
 
 
-def test_a_folder_of_that_name_is_no_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As wandb leaves where it has run."""
+def test_plain_directory_does_not_count_as_installed_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """wandb creates a `wandb/` directory wherever it runs."""
     (tmp_path / "wandb").mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     monkeypatch.delitem(sys.modules, "wandb", raising=False)

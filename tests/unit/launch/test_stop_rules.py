@@ -1,4 +1,4 @@
-"""Stop rules as functions of what workers have reported."""
+"""Tests for parsing and evaluating stop rules."""
 
 from __future__ import annotations
 
@@ -39,52 +39,52 @@ def test_stop_after(spec: str, before: Progress, after: Progress) -> None:
 @pytest.mark.parametrize(("sign", "value"), [(">=", 0.97), ("<=", 0.97), (">", 0.98), ("<", 0.96)])
 def test_stop_when(sign: str, value: float) -> None:
     rule = stop_when(f"val_acc {sign} 0.97")
-    here = Progress(0, [], [])
-    assert rule.reason(here, [report("acc", value), report("val_acc", 1.0 if "<" in sign else 0.5)]) is None
-    reason = rule.reason(here, [report("val_acc", value, rank=2)])
+    no_progress = Progress(0, [], [])
+    assert rule.reason(no_progress, [report("acc", value), report("val_acc", 1.0 if "<" in sign else 0.5)]) is None
+    reason = rule.reason(no_progress, [report("val_acc", value, rank=2)])
     assert reason == f"--stop-when val_acc{sign}0.97: worker 2 logged {value:g}"
 
 
-def test_patience_counts_reports_without_a_better_one() -> None:
-    rule, here = patience("val_loss:2"), Progress(0, [], [])
-    assert [rule.reason(here, [report("val_loss", value)]) for value in (1.0, 1.5, 0.9, 0.9)] == [None] * 4
-    assert rule.reason(here, [report("val_acc", 0.0)]) is None
-    reason = rule.reason(here, [report("val_loss", 2.0)])
+def test_patience_counts_reports_without_improvement() -> None:
+    rule, no_progress = patience("val_loss:2"), Progress(0, [], [])
+    assert [rule.reason(no_progress, [report("val_loss", value)]) for value in (1.0, 1.5, 0.9, 0.9)] == [None] * 4
+    assert rule.reason(no_progress, [report("val_acc", 0.0)]) is None
+    reason = rule.reason(no_progress, [report("val_loss", 2.0)])
     assert reason == "--patience val_loss:2: no improvement on 0.9 in 2 reports"
 
 
-def test_patience_takes_higher_for_better_unless_the_name_is_of_a_loss_or_an_error() -> None:
-    here = Progress(0, [], [])
+def test_patience_direction_follows_metric_name() -> None:
+    no_progress = Progress(0, [], [])
     for name, better in (("val_acc", 0.6), ("top1_Err", 0.4)):
         rule = patience(f"{name}:1")
-        assert rule.reason(here, [report(name, 0.5), report(name, better)]) is None
-        assert rule.reason(here, [report(name, 0.5)]) is not None
+        assert rule.reason(no_progress, [report(name, 0.5), report(name, better)]) is None
+        assert rule.reason(no_progress, [report(name, 0.5)]) is not None
 
 
 @pytest.mark.parametrize(
-    ("parse", "text"),
+    ("flag", "parse", "text"),
     [
-        *((stop_after, text) for text in ("5", "clocks", "0s", "-1s", "1.5clocks", "5 minutes", "")),
-        *((stop_when, text) for text in ("val_acc", "val_acc==1", ">=1", "val_acc>=high", "")),
-        *((patience, text) for text in ("val_loss", ":5", "val_loss:0", "val_loss:x", "")),
+        *(("--stop-after", stop_after, text) for text in ("5", "clocks", "0s", "-1s", "1.5clocks", "5 minutes", "")),
+        *(("--stop-when", stop_when, text) for text in ("val_acc", "val_acc==1", ">=1", "val_acc>=high", "")),
+        *(("--patience", patience, text) for text in ("val_loss", ":5", "val_loss:0", "val_loss:x", "")),
     ],
 )
-def test_wrong_spellings_name_the_flag(parse: Callable[[str], Rule], text: str) -> None:
-    with pytest.raises(ConfigError, match=rf"--{parse.__name__.replace('_', '-')}: expected .*, got '{text}'"):
+def test_invalid_spec_names_the_flag(flag: str, parse: Callable[[str], Rule], text: str) -> None:
+    with pytest.raises(ConfigError, match=rf"{flag}: expected .*, got '{text}'"):
         parse(text)
 
 
-def test_progress_counts_who_takes_part() -> None:
+def test_progress_counts_only_active_workers() -> None:
     workers = [worker(0, 5, epoch=2), worker(1, 3), worker(2, 1, "lost"), worker(3, 9, "done", epoch=9)]
     assert progress({"workers": workers}, 7.0) == Progress(7.0, [5, 3], [2, 0])
 
 
-def test_progress_of_workers_that_are_all_done_is_where_they_have_got_to() -> None:
+def test_progress_uses_finished_workers_when_none_is_active() -> None:
     workers = [worker(0, 240, "done", epoch=3), worker(1, 239, "done"), worker(2, 7, "lost")]
     assert progress({"workers": workers}, 7.0) == Progress(7.0, [240, 239], [3, 0])
 
 
-def test_every_logged_value_is_a_report_equal_ones_too() -> None:
+def test_every_logged_value_becomes_a_report_including_duplicates() -> None:
     logs = [Logged(101.0, 1, 5, {"loss": 0.5, "acc": 0.1}), Logged(103.0, 1, 6, {"loss": 0.5})]
     assert reports(logs, began=100.0) == [
         Report(1.0, 1, 5, "loss", 0.5),

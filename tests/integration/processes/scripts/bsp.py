@@ -1,6 +1,6 @@
-"""FOLDER WORKERS [RANK CLOCK]: the BSP problem; each worker leaves its last values and digests of all it has read.
+"""Train the BSP problem and save each worker's final parameters and a digest of every pull.
 
-With RANK CLOCK, that worker says its pid in the middle of that clock and waits there, in its first life.
+Usage: FOLDER WORKERS [RANK CLOCK]. Worker RANK announces its pid and blocks during CLOCK, unless it was restarted.
 """
 
 import hashlib
@@ -17,10 +17,10 @@ problem = bsp_problem(int(sys.argv[2]))
 victim = tuple(map(int, sys.argv[3:5])) or (-1, -1)
 
 with ps.connect() as client:
-    first_life = client.clock == 0
+    first_incarnation = client.clock == 0
 
     def hold(clock: int) -> float:
-        if (client.rank, clock) == victim and first_life:
+        if (client.rank, clock) == victim and first_incarnation:
             say("held", client.rank, os.getpid())
             wait_at(str(client.rank))
         return 0.0

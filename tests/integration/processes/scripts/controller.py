@@ -1,4 +1,4 @@
-"""FOLDER SERVERS WORKERS: a controller in a process of its own, until it is killed."""
+"""Run a controller until it is killed. Usage: FOLDER SERVERS WORKERS."""
 
 import signal
 import sys

@@ -1,7 +1,4 @@
-"""FOLDER: each worker adds 1 + clock to every element, up to the clock that the file FOLDER/until names.
-
-Some are rows of a table.
-"""
+"""Add 1 + clock to every dense element and table row, up to the clock in the file FOLDER/until. Usage: FOLDER."""
 
 import numpy as np
 
@@ -15,9 +12,9 @@ with ps.connect() as client:
     client.register({"w": np.zeros(5000), "b": np.zeros(3), "rows": ps.Table(2, init="zeros", buckets=4)})
     say("begins", client.rank, client.clock)
     while client.clock < until and not client.should_stop:
-        more = 1.0 + client.clock
-        rows = ps.Rows(IDS, np.full((len(IDS), 2), more))
-        client.push({"w": np.full(5000, more), "b": np.full(3, more), "rows": rows})
+        increment = 1.0 + client.clock
+        rows = ps.Rows(IDS, np.full((len(IDS), 2), increment))
+        client.push({"w": np.full(5000, increment), "b": np.full(3, increment), "rows": rows})
         client.tick()
         client.pull()
     if not client.should_stop:

@@ -1,4 +1,4 @@
-"""FOLDER: seeded pushes of factors; each worker leaves its last values and the bytes that it has pushed."""
+"""Push seeded factored gradients and save each worker's final parameters and byte counts. Usage: FOLDER."""
 
 import ps
 from tests.integration.processes.factor_problem import train

@@ -1,4 +1,4 @@
-"""FOLDER: each worker adds 1 to every element, 20 times, waits at the gate "half", and does it again."""
+"""Add 1 to every element for 20 clocks, block at the gate "half", then run 20 more clocks. Usage: FOLDER."""
 
 import os
 

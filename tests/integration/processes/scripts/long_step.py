@@ -1,4 +1,4 @@
-"""FOLDER SECONDS: one step, as long as that. Values travel meanwhile; rank 0 computes, the others sleep."""
+"""Run one long step with a pull in flight. Rank 0 spins and the others sleep. Usage: FOLDER SECONDS."""
 
 import os
 import sys
@@ -9,7 +9,7 @@ import numpy as np
 import ps
 from tests.integration.processes.stage import leave, say
 
-SIZE = 25_000_000  # 100 MB: more than a connection and libzmq hold
+SIZE = 25_000_000  # 100 MB: more than the socket and libzmq buffers hold
 
 with ps.connect() as client:
     client.register({"w": np.zeros(SIZE, np.float32)})

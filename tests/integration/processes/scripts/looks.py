@@ -1,4 +1,4 @@
-"""An evaluator that says whenever there is something new, until the job has ended and it has seen the last of it."""
+"""An evaluator that prints every new parameter version, including the final one."""
 
 import ps
 
@@ -6,8 +6,8 @@ version, last = 0, False
 with ps.connect("reader") as reader:
     while not last:
         last = reader.should_stop
-        new = reader.snapshot(have=version)
-        if new is not None:
-            assert new.version > version
-            version = new.version
-            print("sees", *sorted({float(x) for array in new.values.values() for x in array.flat}), flush=True)
+        snapshot = reader.snapshot(have=version)
+        if snapshot is not None:
+            assert snapshot.version > version
+            version = snapshot.version
+            print("sees", *sorted({float(x) for array in snapshot.values.values() for x in array.flat}), flush=True)

@@ -1,4 +1,7 @@
-"""FOLDER SEED STEPS: minimises `tests.minimising`; rank 1 is held in its third portion, rank 0 at the fourth point."""
+"""Minimize a logistic loss with L-BFGS. Usage: FOLDER SEED STEPS.
+
+Rank 1 blocks in its third work item, and rank 0 at the fourth evaluation point.
+"""
 
 import os
 import sys
@@ -10,21 +13,23 @@ from tests.integration.processes.stage import leave, say, wait_at
 from tests.minimising import ROWS, SIZE, by_name, flat, logistic
 
 loss = logistic(int(sys.argv[2]))
-points, portions = set(), []
+points, work_items = set(), []
 
 with ps.connect() as client:
 
     def gradient(values, rows):
         point = flat(values)
         points.add(point.tobytes())
-        portions.append(rows[0])
-        if (client.rank, len(portions)) == (1, 3) or (client.rank == 0 and len(points) == 4 and "held" not in portions):
-            portions.append("held")
+        work_items.append(rows[0])
+        if (client.rank, len(work_items)) == (1, 3) or (
+            client.rank == 0 and len(points) == 4 and "held" not in work_items
+        ):
+            work_items.append("held")
             say("held", client.rank, os.getpid())
             wait_at(str(client.rank))
         total, grad = loss(point, rows)
         return total, by_name(grad)
 
     client.register(by_name(np.zeros(SIZE)))
-    found = client.minimise(gradient, ROWS, steps=int(sys.argv[3]), memory=4, tolerance=0.0, portion=17)
-    leave(f"found-{client.rank}", loss=np.array(found.loss), passes=np.array(found.passes), point=flat(client.pull()))
+    result = client.minimise(gradient, ROWS, steps=int(sys.argv[3]), memory=4, tolerance=0.0, portion=17)
+    leave(f"found-{client.rank}", loss=np.array(result.loss), passes=np.array(result.passes), point=flat(client.pull()))

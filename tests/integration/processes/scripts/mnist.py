@@ -1,4 +1,4 @@
-"""FOLDER IMAGES EPOCHS BATCH: softmax regression of MNIST, images as bytes in .npy files; rank 0 leaves the values."""
+"""Train softmax regression on MNIST from .npy files; rank 0 saves the result. Usage: FOLDER IMAGES EPOCHS BATCH."""
 
 import sys
 
@@ -17,6 +17,6 @@ with ps.connect() as client:
         standard = (x / np.float32(255) - np.float32(0.1307)) / np.float32(0.3081)
         client.push(gradients(client.pull(), standard, y), weight=len(y))
         client.tick()
-    client.barrier()  # who leaves early leaves a larger share of the rate to the others
+    client.barrier()  # leaving early would raise the other workers' effective learning rate
     if client.rank == 0:
         leave("values", **client.pull())

@@ -1,6 +1,6 @@
-"""FOLDER CLOCKS [RANK:CLOCK]: two parts send each other whole numbers, and add what they get to their own parameter.
+"""Run two pipeline stages that exchange integers and add what they receive to their own parameter.
 
-RANK:CLOCK holds that worker in that clock, once it has received something, in its first life.
+Usage: FOLDER CLOCKS [RANK:CLOCK]. Worker RANK blocks after receiving in CLOCK, unless it was restarted.
 """
 
 import os
@@ -21,17 +21,17 @@ with ps.connect() as client:
     while client.clock < clocks and not client.should_stop:
         try:
             if client.part == 0:
-                client.send("on", np.arange(3.0) + client.clock + client.data_rank, other)
-            got = client.receive("on" if client.part else "back")
+                client.send("forward", np.arange(3.0) + client.clock + client.data_rank, other)
+            received = client.receive("forward" if client.part else "back")
             if hold == f"{client.rank}:{client.clock}" and client._worker.incarnation == 1:
                 say("held", os.getpid())
                 wait_at(str(client.rank))
             if client.part == 1:
-                client.send("back", 2 * got, other)
+                client.send("back", 2 * received, other)
         except StoppedError:
             continue
-        client.push_pull({name: got})
-    say(client.rank, "through", client.clock)
+        client.push_pull({name: received})
+    say(client.rank, "finished", client.clock)
     if not client.should_stop:
         client.barrier()
         if client.data_rank == 0:

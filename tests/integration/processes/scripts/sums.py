@@ -1,7 +1,7 @@
-"""FOLDER CLOCKS [RANK:CLOCK:PLACE ...]: adds integers; rank 0 leaves the sum, each worker what it saw at every read.
+"""Push integer updates. Rank 0 saves the sum, and every worker saves the clocks and versions of its pulls.
 
-RANK:CLOCK:PLACE holds that worker in that clock, `before` its push or `after` it, in its first life: it says its pid
-and waits at the gate of its rank. With `:alive` behind it, its lease runs on meanwhile.
+Usage: FOLDER CLOCKS [RANK:CLOCK:WHEN ...]. Unless it was restarted, worker RANK announces its pid and blocks at its
+gate in CLOCK, `before` or `after` its push. With the suffix `:alive`, it keeps renewing its lease while blocked.
 """
 
 import os
@@ -17,28 +17,28 @@ clocks = int(sys.argv[2])
 holds = {tuple(hold.split(":")[:3]): hold.endswith(":alive") for hold in sys.argv[3:]}
 
 with ps.connect() as client:
-    first_life = client._worker.incarnation == 1
+    first_incarnation = client._worker.incarnation == 1
     client.register(start_values())
     session = client._worker.session
 
-    def hold(place: str) -> None:
-        where = (str(client.rank), str(client.clock), place)
-        if where in holds and first_life:
+    def hold(when: str) -> None:
+        position = (str(client.rank), str(client.clock), when)
+        if position in holds and first_incarnation:
             say("held", client.rank, os.getpid(), os.environ["PS_CONTROLLER"], os.environ["PS_JOB"])
-            wait_at(str(client.rank), (lambda: client.log(waits=1.0)) if holds[where] else None)
+            wait_at(str(client.rank), (lambda: client.log(waits=1.0)) if holds[position] else None)
 
-    seen = []
+    pulls = []
     while client.clock < clocks:
         say(client.rank, "reads", client.clock)
         client.pull()
-        seen.append([client.clock, min(session.min_clock_S), *session.base_S])
+        pulls.append([client.clock, min(session.min_clock_S), *session.base_S])
         hold("before")
         client.push(integers(client.rank, client.clock))
         hold("after")
         client.tick()
-    seen_array = np.array(seen, np.int64).reshape(len(seen), -1)
-    leave(f"seen-{client.rank}", seen=seen_array)
-    say(client.rank, "through")
+    pulls_array = np.array(pulls, np.int64).reshape(len(pulls), -1)
+    leave(f"seen-{client.rank}", seen=pulls_array)
+    say(client.rank, "finished")
     client.barrier()
     if client.rank == 0:
         leave("sum", **client.pull())

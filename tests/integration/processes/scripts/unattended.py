@@ -1,4 +1,7 @@
-"""FOLDER CLOCKS CLOCK: adds integers without a barrier; all wait in that clock, and leave their last values."""
+"""Push integer updates without a barrier, so that no controller is needed, and save the final parameters.
+
+Usage: FOLDER CLOCKS CLOCK. All workers block at the gate "middle" in CLOCK.
+"""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""`ps/...`: what peers have measured becomes values of workers and of the run."""
+"""Tests for the built-in `ps/...` metrics."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ def server(*staleness: int) -> dict[str, Any]:
     return metrics.snapshot().to_dict()
 
 
-def test_figures_of_workers_and_of_the_run() -> None:
+def test_reports_worker_and_run_metrics() -> None:
     metrics = {
         "worker:0": worker(2_000_000, 500_000, [0.5, 0.25], 0.125),
-        "worker:1": worker(1_000_000, 250_000, [], float("nan")),  # what is not finite goes nowhere
+        "worker:1": worker(1_000_000, 250_000, [], float("nan")),  # non-finite values are dropped
         "server:0": server(*[0] * 19),
         "server:1": server(4),
     }
-    figures = Figures()
-    first = figures.reports(status([0, 0], metrics), 1.0)
-    assert figures.reports(status([9, 9], metrics), 1.0 + 0.9 * FIGURES_S) == []
-    found = figures.reports(status([10, 20], metrics), 1.0 + 2 * FIGURES_S)
-    assert {(r.rank, r.clock, r.name): r.value for r in found} == {
+    source = Figures()
+    first = source.reports(status([0, 0], metrics), 1.0)
+    assert source.reports(status([9, 9], metrics), 1.0 + 0.9 * FIGURES_S) == []
+    reports = source.reports(status([10, 20], metrics), 1.0 + 2 * FIGURES_S)
+    assert {(r.rank, r.clock, r.name): r.value for r in reports} == {
         (0, 10, "ps/pushed_mb"): 2.0,
         (0, 10, "ps/pulled_mb"): 0.5,
         (0, 10, "ps/waited_s"): 0.75,
@@ -61,29 +61,29 @@ def test_figures_of_workers_and_of_the_run() -> None:
         (RUN, 10, "ps/staleness_p95"): 0.0,
         (RUN, 10, "ps/staleness_max"): 4.0,
     }
-    assert {r.name for r in found} - {r.name for r in first} == {"ps/clocks_per_s"}  # it takes two looks
+    assert {r.name for r in reports} - {r.name for r in first} == {"ps/clocks_per_s"}  # a rate needs two samples
 
 
-def test_at_the_end_workers_that_are_done_are_told_of_once_more() -> None:
-    figures, metrics = Figures(), {"worker:0": worker(8, 8, [], 0.1)}
-    assert figures.reports(status([5], metrics, "done"), 0.0) == []
-    assert {r.name for r in figures.reports(status([5], metrics, "done"), 0.1, now=True)} >= {"ps/pushed_mb", "ps/lr"}
+def test_final_report_includes_finished_workers() -> None:
+    source, metrics = Figures(), {"worker:0": worker(8, 8, [], 0.1)}
+    assert source.reports(status([5], metrics, "done"), 0.0) == []
+    assert {r.name for r in source.reports(status([5], metrics, "done"), 0.1, now=True)} >= {"ps/pushed_mb", "ps/lr"}
 
 
-def test_no_speed_after_a_restart_and_after_the_end() -> None:
-    figures = Figures()
+def test_speed_is_omitted_after_restart_or_finish() -> None:
+    source = Figures()
 
     def speeds(seconds: float, clock: int, state: str = "running", now: bool = False) -> list[float]:
-        found = figures.reports(status([clock], {}, state), seconds, now)
-        return [report.value for report in found if report.name == "ps/clocks_per_s"]
+        reports = source.reports(status([clock], {}, state), seconds, now)
+        return [report.value for report in reports if report.name == "ps/clocks_per_s"]
 
     assert [speeds(0.0, 0), speeds(5.0, 50)] == [[], [10.0]]
-    assert [speeds(10.0, 20), speeds(15.0, 30)] == [[], [2.0]], "it began anew at an earlier clock"
-    assert speeds(20.0, 30) == [0.0], "it stands still"
+    assert [speeds(10.0, 20), speeds(15.0, 30)] == [[], [2.0]], "restarted at an earlier clock"
+    assert speeds(20.0, 30) == [0.0], "stalled"
     assert speeds(25.0, 40, "done") == []
-    assert speeds(26.0, 40, "done", now=True) == [], "it was done before the report before"
-    figures = Figures()
-    assert [speeds(0.0, 0), speeds(2.0, 8, "done", now=True)] == [[], [4.0]], "it ended since"
+    assert speeds(26.0, 40, "done", now=True) == [], "finished before the previous report"
+    source = Figures()
+    assert [speeds(0.0, 0), speeds(2.0, 8, "done", now=True)] == [[], [4.0]], "finished since the previous report"
 
 
 @pytest.mark.parametrize(
@@ -96,17 +96,17 @@ def test_no_speed_after_a_restart_and_after_the_end() -> None:
     ],
 )
 @pytest.mark.parametrize("peer", ["worker:0", "server:0"])
-def test_a_peer_that_tells_nonsense_has_no_figures(peer: str, bad: Any) -> None:
-    found = Figures().reports(status([5], {peer: bad}), 0.0)
-    assert not {r.name for r in found} & {"ps/pushed_mb", "ps/staleness_mean"}
+def test_malformed_peer_metrics_are_ignored(peer: str, bad: Any) -> None:
+    reports = Figures().reports(status([5], {peer: bad}), 0.0)
+    assert not {r.name for r in reports} & {"ps/pushed_mb", "ps/staleness_mean"}
 
 
-def test_metrics_whose_last_value_was_not_finite_are_named_with_their_workers() -> None:
-    ends = []
+def test_nonfinite_metrics_are_listed_with_ranks() -> None:
+    snapshots = []
     for last in (1, 0, 1):
         metrics = Metrics()
         metrics.gauge("nonfinite_log", last, metric="loss")
         metrics.gauge("nonfinite_log", 0, metric="accuracy")
-        ends.append(metrics.snapshot().to_dict())
-    found = nonfinite(status([5, 5, 5], {f"worker:{rank}": end for rank, end in enumerate(ends)}))
-    assert found == {"loss": [0, 2]}
+        snapshots.append(metrics.snapshot().to_dict())
+    reports = nonfinite(status([5, 5, 5], {f"worker:{rank}": snapshot for rank, snapshot in enumerate(snapshots)}))
+    assert reports == {"loss": [0, 2]}

@@ -1,4 +1,4 @@
-"""What one sees, with a terminal and without."""
+"""Tests for the live and plain console views."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def test_summary() -> None:
     assert summary(one_lost, 1, None) == "1 s, clock 7, lost: worker 0"
 
 
-def test_of_many_metrics_the_first_are_shown() -> None:
+def test_summary_truncates_long_metric_list() -> None:
     many = {f"norm/{layer}": 1.0 for layer in range(300)}
     text = summary(status([7], loss=0.5, **many), 1, None)
     assert text.startswith("1 s, clock 7, loss=0.5, norm/0=1, ") and text.endswith(", norm/6=1, 293 more")
 
 
-class Closed(io.StringIO):
+class ClosedTerminal(io.StringIO):
     """A terminal that is closed after the first write."""
 
     def write(self, text: str) -> int:
@@ -48,9 +48,9 @@ class Closed(io.StringIO):
         return super().write(text)
 
 
-def test_a_terminal_that_is_closed_ends_nothing() -> None:
-    """What its run does then is decided by SIGHUP, not by a line that cannot be printed."""
-    view = Live(Console(file=Closed(), force_terminal=True, width=80, height=24))
+def test_live_view_ignores_closed_terminal() -> None:
+    """SIGHUP, not a failed write, decides whether the run stops."""
+    view = Live(Console(file=ClosedTerminal(), force_terminal=True, width=80, height=24))
     for _ in range(2):
         view.line("worker 1", "a line")
         view.note("words")
@@ -64,11 +64,11 @@ def test_plain_lines(capsys: pytest.CaptureFixture[str]) -> None:
     view.line("worker 2", "hello [red]")
     for seconds in (1.0, 4.9, 5.0, 9.0):
         view.update(status([3]), seconds, None)
-    said = capsys.readouterr()
-    assert said.out == "[worker 2] hello [red]\n" and said.err == "ps: 5 s, clock 3\n"
+    captured = capsys.readouterr()
+    assert captured.out == "[worker 2] hello [red]\n" and captured.err == "ps: 5 s, clock 3\n"
 
 
-def test_quiet_has_no_progress(capsys: pytest.CaptureFixture[str]) -> None:
+def test_quiet_suppresses_progress_but_not_warnings(capsys: pytest.CaptureFixture[str]) -> None:
     view = open_view(quiet=True)
     view.update(status([3]), 99.0, None)
     view.note("a warning")
@@ -82,35 +82,36 @@ def test_live_prints_lines_above_its_table() -> None:
     view.line("worker 1", "[bold]not markup[/] " + "x" * 100)
     view.note("words")
     view.close()
-    shown = screen.getvalue()
-    assert "[worker 1] [bold]not markup[/] " + "x" * 100 + "\n" in shown and "ps: words\n" in shown
-    assert "clock 5" in shown and "loss=0.5" in shown and "1:01" in shown and "50%" in shown
+    output = screen.getvalue()
+    assert "[worker 1] [bold]not markup[/] " + "x" * 100 + "\n" in output and "ps: words\n" in output
+    assert "clock 5" in output and "loss=0.5" in output and "1:01" in output and "50%" in output
 
 
 def test_table_of_many_workers_shows_the_slowest() -> None:
     console = Console(file=io.StringIO(), width=80)
     console.print(table(status(list(range(100, 0, -1)), stopped="all is over\nreally"), 5.0, None, rows=3))
     assert isinstance(console.file, io.StringIO)
-    shown = console.file.getvalue()
-    assert "worker 99" in shown and "worker 0 " not in shown and "97 more" in shown
-    assert "all is over" in shown and "really" not in shown
+    output = console.file.getvalue()
+    assert "worker 99" in output and "worker 0 " not in output and "97 more" in output
+    assert "all is over" in output and "really" not in output
 
 
 @pytest.mark.parametrize(("term", "kind"), [("xterm", "Live"), ("dumb", "Plain")])
-def test_on_a_terminal(term: str, kind: str) -> None:
+def test_view_depends_on_terminal_type(term: str, kind: str) -> None:
     main, side = pty.openpty()
-    code = "from ps.launch.job.terminal import open_view; v = open_view(False); v.line('worker 0', 'hi'); v.close(); print(v)"
+    code = "from ps.launch.job.terminal import open_view; v = open_view(False); "
+    code += "v.line('worker 0', 'hi'); v.close(); print(v)"
     env = {**os.environ, "TERM": term, "NO_COLOR": "1"}
     subprocess.run([sys.executable, "-c", code], stdout=side, env=env, cwd=CHECKOUT, timeout=30, check=True)
     os.close(side)
-    shown = os.read(main, 65536).decode()
+    output = os.read(main, 65536).decode()
     os.close(main)
-    assert "[worker 0] hi\r\n" in shown and f"ps.launch.job.terminal.{kind} " in shown
-    assert "\x1b[36m" not in shown  # no colour
+    assert "[worker 0] hi\r\n" in output and f"ps.launch.job.terminal.{kind} " in output
+    assert "\x1b[36m" not in output  # no color
 
 
-def test_a_reader_that_goes_away_ends_nothing() -> None:
-    """`psctl run ... | head -1`: no error, no complaint of Python's at the exit."""
+def test_closed_pipe_is_ignored() -> None:
+    """As in `psctl run ... | head -1`, there must be no error, not even at interpreter shutdown."""
     code = (
         "from ps.launch.job.terminal import Plain\nview = Plain()\nview.line('worker 0', 'first')\ninput()\n"
         "for _ in range(3):\n    view.line('worker 0', 'x' * 100_000)\nview.note('still here')"
@@ -128,8 +129,8 @@ def test_a_reader_that_goes_away_ends_nothing() -> None:
         assert process.wait(30) == 0
 
 
-def test_a_disk_that_is_full_for_a_while_costs_lines_and_no_exit_code(tmp_path: Path) -> None:
-    """`psctl run ... > out.txt`, on a file that may not grow beyond its first line until there is room again."""
+def test_full_disk_drops_lines_without_changing_exit_code(tmp_path: Path) -> None:
+    """A file size limit emulates a disk that fills up, recovers and fills up again."""
     code = (
         "import resource as r\nfrom ps.launch.job.terminal import Plain\nview = Plain()\n"
         "hard = r.getrlimit(r.RLIMIT_FSIZE)[1]\nr.setrlimit(r.RLIMIT_FSIZE, (len('[worker 0] first\\n'), hard))\n"
@@ -140,6 +141,6 @@ def test_a_disk_that_is_full_for_a_while_costs_lines_and_no_exit_code(tmp_path: 
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with (tmp_path / "out.txt").open("wb") as out:
         command = [sys.executable, "-c", code]
-        done = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, cwd=CHECKOUT, env=buffered, timeout=30)
-    assert (done.returncode, done.stderr) == (0, b"")
+        result = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, cwd=CHECKOUT, env=buffered, timeout=30)
+    assert (result.returncode, result.stderr) == (0, b"")
     assert (tmp_path / "out.txt").read_text() == "[worker 0] first\n[worker 0] room\n"

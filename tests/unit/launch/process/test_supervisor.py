@@ -1,4 +1,4 @@
-"""Real children: prefixes, logs, exit codes, groups, and that nothing is left behind."""
+"""Tests for the supervisor with real children: output, logs, exit codes, process groups and orphans."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ def python(code: str) -> list[str]:
     return [sys.executable, "-S", "-c", code]
 
 
-def ends(supervisor: Supervisor, count: int = 1) -> list[Exit]:
-    """The next `count` exits."""
-    found: list[Exit] = []
+def wait_for_exits(supervisor: Supervisor, count: int = 1) -> list[Exit]:
+    """Wait for the next `count` exits and return them."""
+    exits: list[Exit] = []
     deadline = time.monotonic() + DEADLINE_S
-    while len(found) < count:
-        left = deadline - time.monotonic()
-        assert left > 0, f"still running: {list(supervisor.running)}"
-        found += supervisor.wait(left)
-    return found
+    while len(exits) < count:
+        remaining_s = deadline - time.monotonic()
+        assert remaining_s > 0, f"still running: {list(supervisor.running)}"
+        exits += supervisor.wait(remaining_s)
+    return exits
 
 
-class Seen:
-    """What the supervisor showed."""
+class OutputRecorder:
+    """A recorder of the supervisor's output lines and warnings."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, str]] = []
@@ -44,12 +44,12 @@ class Seen:
     def show(self, name: str, line: str) -> None:
         self.lines.append((name, line))
 
-    def of(self, name: str) -> list[str]:
-        return [line for who, line in self.lines if who == name]
+    def lines_from(self, name: str) -> list[str]:
+        return [line for child, line in self.lines if child == name]
 
 
-def gone(pid: int) -> bool:
-    """Waits for the process to end; it may be nobody's child here, and may be gone already."""
+def wait_for_pid(pid: int) -> bool:
+    """Return whether a process, which need not be a child, exits before the deadline."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -60,102 +60,102 @@ def gone(pid: int) -> bool:
         os.close(pidfd)
 
 
-def until_printed(seen: Seen, supervisor: Supervisor, name: str) -> None:
-    """Waits for the child's first line."""
+def wait_for_output(output: OutputRecorder, supervisor: Supervisor, name: str) -> None:
+    """Wait for a child's first line of output."""
     deadline = time.monotonic() + DEADLINE_S
-    while not seen.of(name):
+    while not output.lines_from(name):
         assert time.monotonic() < deadline and supervisor.wait(0.01) == []
 
 
-def test_lines_are_named_and_logged_raw(tmp_path: Path) -> None:
-    seen = Seen()
+def test_output_is_labeled_by_child_and_logged_verbatim(tmp_path: Path) -> None:
+    output = OutputRecorder()
     code = (
         "import sys; sys.stdout.write('one\\r\\ntwo \\xe9'); sys.stdout.flush(); sys.stderr.write(' 1%\\r 99%\\nend')"
     )
-    with Supervisor(seen.show, seen.notes.append, tmp_path / "deep" / "logs") as supervisor:
+    with Supervisor(output.show, output.notes.append, tmp_path / "deep" / "logs") as supervisor:
         supervisor.start("worker 2", python(code), {**os.environ, "PYTHONIOENCODING": "utf8"})
         supervisor.start("server 0", python("print('three')"), os.environ)
-        exits = {exit.name: exit for exit in ends(supervisor, 2)}
-    assert seen.of("worker 2") == ["one", " 99%", "end"]  # a bar that overwrites its line: as a terminal shows it
-    assert seen.of("server 0") == ["three"]
-    assert exits["worker 2"].tail == seen.of("worker 2") and exits["worker 2"].code == 0
+        exits = {exit.name: exit for exit in wait_for_exits(supervisor, 2)}
+    assert output.lines_from("worker 2") == ["one", " 99%", "end"]  # text before a carriage return is overwritten
+    assert output.lines_from("server 0") == ["three"]
+    assert exits["worker 2"].tail == output.lines_from("worker 2") and exits["worker 2"].code == 0
     assert (tmp_path / "deep/logs/worker-2.log").read_bytes() == "one\r\ntwo é 1%\r 99%\nend".encode()
     assert (tmp_path / "deep/logs/server-0.log").read_bytes() == b"three\n"
-    assert seen.notes == []
+    assert output.notes == []
 
 
-def test_exit_codes_in_words(tmp_path: Path) -> None:
-    seen = Seen()
-    with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+def test_exit_codes_and_descriptions(tmp_path: Path) -> None:
+    output = OutputRecorder()
+    with Supervisor(output.show, output.notes.append, None) as supervisor:
         supervisor.start("a", python("raise SystemExit(7)"), os.environ)
         supervisor.start("b", python("import os; os.kill(os.getpid(), 9)"), os.environ)
         supervisor.start("c", ["/no/such/program"], os.environ)
-        exits = {exit.name: exit for exit in ends(supervisor, 3)}
+        exits = {exit.name: exit for exit in wait_for_exits(supervisor, 3)}
     assert (exits["a"].words, exits["a"].shell_code, exits["a"].asked) == ("exit code 7", 7, False)
     assert (exits["b"].words, exits["b"].shell_code) == ("killed by SIGKILL", 137)
     assert exits["c"].code == 127 and "cannot start /no/such/program: " in exits["c"].tail[0]
     assert exits["a"].cpu_s > 0
 
 
-def test_children_have_a_group_and_nothing_of_ours_open() -> None:
-    seen = Seen()
+def test_child_has_own_process_group_and_inherits_no_descriptors() -> None:
+    output = OutputRecorder()
     code = "import os; print(os.getpgid(0) == os.getpid(), sorted(os.listdir('/proc/self/fd')))"
-    with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+    with Supervisor(output.show, output.notes.append, None) as supervisor:
         supervisor.start("a", python("print(0)"), os.environ)
         supervisor.start("b", python(code), os.environ)
-        ends(supervisor, 2)
-    assert seen.of("b") == ["True ['0', '1', '2', '3']"]  # 3 is the listing itself
+        wait_for_exits(supervisor, 2)
+    assert output.lines_from("b") == ["True ['0', '1', '2', '3']"]  # 3 is the listing itself
 
 
-def test_a_line_without_end_is_cut_and_a_child_never_waits() -> None:
-    seen = Seen()
-    with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+def test_long_line_is_split_without_blocking_child() -> None:
+    output = OutputRecorder()
+    with Supervisor(output.show, output.notes.append, None) as supervisor:
         supervisor.start("a", python("print('x' * 1_000_000)"), os.environ)
-        ends(supervisor)
-    assert sum(map(len, seen.of("a"))) == 1_000_000 and len(seen.of("a")) <= 20
+        wait_for_exits(supervisor)
+    assert sum(map(len, output.lines_from("a"))) == 1_000_000 and len(output.lines_from("a")) <= 20
 
 
 def test_sigterm_then_sigkill_after_the_grace_time() -> None:
-    seen = Seen()
+    output = OutputRecorder()
     stubborn = "import os, signal; signal.signal(15, signal.SIG_IGN); print(os.getpid(), flush=True); signal.pause()"
-    with Supervisor(seen.show, seen.notes.append, None, grace_s=0.2) as supervisor:
-        supervisor.start("meek", python("import signal; print(0, flush=True); signal.pause()"), os.environ)
+    with Supervisor(output.show, output.notes.append, None, grace_s=0.2) as supervisor:
+        supervisor.start("cooperative", python("import signal; print(0, flush=True); signal.pause()"), os.environ)
         supervisor.start("stubborn", python(stubborn), os.environ)
-        for name in ("meek", "stubborn"):
-            until_printed(seen, supervisor, name)
+        for name in ("cooperative", "stubborn"):
+            wait_for_output(output, supervisor, name)
         supervisor.terminate()
-        exits = {exit.name: exit for exit in ends(supervisor, 2)}
-    assert exits["meek"].words == "killed by SIGTERM" and exits["meek"].asked
+        exits = {exit.name: exit for exit in wait_for_exits(supervisor, 2)}
+    assert exits["cooperative"].words == "killed by SIGTERM" and exits["cooperative"].asked
     assert exits["stubborn"].words == "killed by SIGKILL"
 
 
-def test_a_stopped_child_hears_sigterm() -> None:
-    seen = Seen()
-    with Supervisor(seen.show, seen.notes.append, None, grace_s=DEADLINE_S) as supervisor:
+def test_terminate_resumes_stopped_child() -> None:
+    output = OutputRecorder()
+    with Supervisor(output.show, output.notes.append, None, grace_s=DEADLINE_S) as supervisor:
         pid = supervisor.start("a", python("import signal; print(0, flush=True); signal.pause()"), os.environ)
-        until_printed(seen, supervisor, "a")
+        wait_for_output(output, supervisor, "a")
         os.kill(pid, signal.SIGSTOP)
         os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
         supervisor.terminate()
-        assert ends(supervisor)[0].words == "killed by SIGTERM"
+        assert wait_for_exits(supervisor)[0].words == "killed by SIGTERM"
 
 
-def test_grandchildren_end_with_their_group() -> None:
-    """They hold the pipe open, too: the exit is told all the same."""
-    seen = Seen()
+def test_grandchildren_are_killed_with_their_group() -> None:
+    """The exit is reported even though the grandchild holds the output pipe open."""
+    output = OutputRecorder()
     code = (
         "import subprocess, sys;"
         "print(subprocess.Popen([sys.executable, '-S', '-c', 'import signal; signal.pause()']).pid, flush=True)"
     )
-    with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+    with Supervisor(output.show, output.notes.append, None) as supervisor:
         supervisor.start("a", python(code), os.environ)
-        (exit,) = ends(supervisor)
-        assert exit.code == 0 and gone(int(exit.tail[0]))
+        (exit,) = wait_for_exits(supervisor)
+        assert exit.code == 0 and wait_for_pid(int(exit.tail[0]))
 
 
 @pytest.mark.parametrize("guard_too", [False, True], ids=["", "guard killed before"])
-def test_nothing_outlives_a_killed_supervisor(guard_too: bool) -> None:
-    """Also without the guard, except for grandchildren: the kernel knows only children."""
+def test_killed_supervisor_leaves_no_orphans(guard_too: bool) -> None:
+    """Without the guard, the parent-death signal still kills children, but not grandchildren."""
     child = (
         "import os, signal, subprocess, sys; signal.signal(15, signal.SIG_IGN);"
         "grandchild = subprocess.Popen([sys.executable, '-S', '-c', 'import signal; signal.pause()']);"
@@ -172,16 +172,16 @@ def test_nothing_outlives_a_killed_supervisor(guard_too: bool) -> None:
         if guard_too:
             os.kill(guard, signal.SIGKILL)
         process.kill()
-    assert gone(pid)
+    assert wait_for_pid(pid)
     if guard_too:
         os.kill(grandchild, signal.SIGKILL)
-    assert gone(grandchild) and gone(guard)
+    assert wait_for_pid(grandchild) and wait_for_pid(guard)
 
 
-def test_signals_end_a_wait_and_are_given_back() -> None:
+def test_signal_interrupts_wait_and_handlers_are_restored() -> None:
     before = signal.getsignal(signal.SIGTERM)
-    seen = Seen()
-    with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+    output = OutputRecorder()
+    with Supervisor(output.show, output.notes.append, None) as supervisor:
         code = "import os, signal; os.kill(os.getppid(), 15); signal.pause()"
         supervisor.start("a", python(code), os.environ)
         started = time.monotonic()
@@ -190,53 +190,53 @@ def test_signals_end_a_wait_and_are_given_back() -> None:
     assert signal.getsignal(signal.SIGTERM) is before
 
 
-def test_what_runs_under_nohup_outlives_its_terminal() -> None:
+def test_sighup_stays_ignored_under_nohup() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        seen = Seen()
-        with Supervisor(seen.show, seen.notes.append, None) as supervisor:
+        output = OutputRecorder()
+        with Supervisor(output.show, output.notes.append, None) as supervisor:
             code = "import os; os.kill(os.getppid(), 1); os.kill(os.getppid(), 15)"
             supervisor.start("a", python(code), os.environ)
-            ends(supervisor)
+            wait_for_exits(supervisor)
             assert supervisor.signals == [signal.SIGTERM]
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     finally:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_a_log_that_fails_warns_once_and_the_child_goes_on() -> None:
+def test_failing_log_file_warns_once() -> None:
     notes: list[str] = []
     full = LogFile(Path("/dev/full"), notes.append)
     for _ in range(3):
         full.write(b"line\n")
     assert notes == ["Cannot write /dev/full: No space left on device. The run continues without this log."]
-    nowhere = LogFile(Path("/dev/null/logs/a.log"), notes.append)
-    nowhere.write(b"line\n")
+    unwritable = LogFile(Path("/dev/null/logs/a.log"), notes.append)
+    unwritable.write(b"line\n")
     assert len(notes) == 2 and "/dev/null/logs/a.log" in notes[1]
 
 
-def test_last_words_are_the_traceback_with_its_causes() -> None:
+def test_error_tail_includes_chained_tracebacks() -> None:
     first = ["Traceback (most recent call last):", "  line", "KeyError: 1"]
-    joint = ["", "During handling of the above exception, another exception occurred:", ""]
+    chain_marker = ["", "During handling of the above exception, another exception occurred:", ""]
     last = ["Traceback (most recent call last):", "  line", "ValueError: 2"]
     assert last_words(["a", *first, "b", *last]) == last
-    assert last_words(["a", *first, *joint, *last]) == [*first, *joint, *last]
+    assert last_words(["a", *first, *chain_marker, *last]) == [*first, *chain_marker, *last]
     assert last_words([str(number) for number in range(50)], lines=3) == ["47", "48", "49"]
 
 
-def test_lines_of_bytes() -> None:
+def test_stream_splits_and_decodes_lines() -> None:
     stream = Stream("a", -1, None)
     assert stream.lines(b"on") == [] and stream.lines(b"e\n\ntw\xff") == ["one", ""]
     assert stream.lines(b"") == ["tw�"]
 
 
-def test_a_line_that_does_not_end_is_shown_now_and_then() -> None:
-    """At once when it is a bar, which overwrites itself; dots may be a line that is just being printed."""
-    stream, seen = Stream("a", -1, None), []
+def test_unterminated_line_is_shown_periodically() -> None:
+    """A progress bar is shown immediately. Other text is delayed, because its newline may be about to arrive."""
+    stream, output = Stream("a", -1, None), []
     for tick in range(100):
         assert stream.lines(f"\rtraining: {tick}%".encode()) == []
-        seen.append(stream.so_far(now=1000 + 0.1 * tick))
-    assert [text for text in seen if text is not None] == ["training: 0%", "training: 50%"]
+        output.append(stream.so_far(now=1000 + 0.1 * tick))
+    assert [text for text in output if text is not None] == ["training: 0%", "training: 50%"]
     assert stream.lines(b"\rtraining: 100%\r\n") == ["training: 100%"] and list(stream.tail) == ["training: 100%"]
     assert stream.so_far(now=2000) is None
     assert [(stream.lines(b"."), stream.so_far(now=2000 + second)) for second in (0, 1, 6)] == [
