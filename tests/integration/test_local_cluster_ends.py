@@ -152,7 +152,7 @@ def test_virtual_time_that_stands_still_is_explained() -> None:
     with cluster(1, timeout_s=0.2) as one:
         one.start(train)
         assert inside.wait(DEADLINE_S)
-        with pytest.raises(ps.DeadlineError, match=r"virtual time has not moved: .*only one of them runs at a time"):
+        with pytest.raises(ps.DeadlineError, match=r"Virtual time has not advanced .*only one worker runs at a time"):
             one.status()
         release.set()
         one.results(timeout=DEADLINE_S)

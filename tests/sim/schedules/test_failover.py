@@ -1,4 +1,4 @@
-"""Servers die in the middle of everything, their followers lead, and nobody can tell from the results."""
+"""Server crashes at random times, with failover to followers, must not affect the results."""
 
 from __future__ import annotations
 
@@ -20,54 +20,54 @@ from ps.worker.core.session import Session
 from tests.cases import spread
 from tests.sim.schedules.test_schedules import MODELS
 
-KILLS = 3  # of each schedule
-SEEDS, CHUNK = 640, 10  # 10,240 schedules in `make soak`, a twentieth of them in each run
+KILLS = 3  # per schedule
+SEEDS, CHUNK = 640, 10  # 10,240 schedules in `make soak`; a normal run covers one in twenty
 
 
 @pytest.fixture(autouse=True)
-def _slice_by_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    """These models are tiny: a new follower would get all slices at one moment."""
+def _incremental_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Force an incremental initial sync. These tiny models would otherwise be synced in a single burst."""
     monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
 
 
 @pytest.mark.parametrize(("first", "name"), spread(20, range(0, SEEDS, CHUNK), MODELS))
-def test_random_schedules_with_dying_servers(first: int, name: str) -> None:
-    model, drawn = MODELS[name]
-    check_schedules(model, range(first, first + CHUNK), kills=KILLS, **drawn)
+def test_random_schedules_with_server_crashes(first: int, name: str) -> None:
+    model, options = MODELS[name]
+    check_schedules(model, range(first, first + CHUNK), kills=KILLS, **options)
 
 
-def forgets_the_last_tick(self: Session, shard: int, now: float, moved: Callable[..., None] = Session.moved) -> None:
-    """In rounds a clock is closed once its pushes are gathered, and these die with the server."""
+def skip_tick_resend(self: Session, shard: int, now: float, moved: Callable[..., None] = Session.moved) -> None:
+    """Bug: do not resend the last tick, although the gathered pushes that closed it died with the server."""
     self._last_tick.pop(shard, None)
     moved(self, shard, now)
 
 
-def calls_open_clocks_closed(self: Membership, worker: int, stays: Callable[..., Stays] = Membership.stays) -> Stays:
-    """A tick waits for a push that was lost, while the next follower is told how far the worker is."""
+def report_open_clock(self: Membership, worker: int, stays: Callable[..., Stays] = Membership.stays) -> Stays:
+    """Bug: report a clock as finished to a new follower while its tick still waits for a lost push."""
     return replace(stays(self, worker), clock=self.desk.members[worker].clock)
 
 
-def nothing(*_: Any) -> None:
+def do_nothing(*_: Any) -> None:
     return None
 
 
 BUGS: dict[str, tuple[type[Any], str, Any, str, int, str]] = {
-    "the last tick is not sent again": (Session, "moved", forgets_the_last_tick, "bsp", 2, "liveness"),
+    "the last tick is not sent again": (Session, "moved", skip_tick_resend, "bsp", 2, "liveness"),
     "a leave does not wait": (Session, "_has_unacked", lambda self, shard: False, "bsp", 73, "exactly once"),
-    "pushes of who left die": (Membership, "_entrust", nothing, "bsp", 40, "exactly once"),
-    "an open clock counts as closed": (Membership, "stays", calls_open_clocks_closed, "quorum:n=2", 67, "reads"),
-    "a leave that is known gets no answer": (Shard, "_answer_left", nothing, "ssp:staleness=2", 12, "liveness"),
-    "answers leave early": (Outbox, "_hand_over", Outbox._leave, "bsp", 0, "verdicts"),
+    "a departed worker's pushes are lost": (Membership, "_replicate_pending", do_nothing, "bsp", 40, "exactly once"),
+    "an open clock counts as closed": (Membership, "stays", report_open_clock, "quorum:n=2", 67, "reads"),
+    "a leave is not acknowledged again": (Shard, "_repeat_leave_ack", do_nothing, "ssp:staleness=2", 12, "liveness"),
+    "replies precede replication": (Outbox, "_hand_over", Outbox._leave, "bsp", 0, "verdicts"),
 }
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_is_found_by_its_check(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    where, method, bug, model, seed, check = BUGS[name]
-    monkeypatch.setattr(schedules, "EVENTS_MAX", 3000)  # some of them end in no other way
+def test_planted_bug_is_detected_by_expected_check(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    target, method, bug, model, seed, check = BUGS[name]
+    monkeypatch.setattr(schedules, "EVENTS_MAX", 3000)  # some bugs make the run endless
     schedule = draw_schedule(seed, model, kills=KILLS)
     check_schedule(schedule, model)
-    monkeypatch.setattr(where, method, bug)
+    monkeypatch.setattr(target, method, bug)
     assert run_schedule(schedule, model).check == check
 
 
@@ -81,7 +81,7 @@ def train(client: ps.Client) -> None:
 
 @pytest.mark.parametrize("optimizer", ["adam:lr=0.01", "momentum:lr=0.1,decay=0.9"])
 @pytest.mark.parametrize("compression", ["none", "onebit:min_elements=0"])
-def test_a_run_ends_in_the_same_bytes_whoever_dies(optimizer: str, compression: str) -> None:
+def test_failover_result_is_bitwise_identical(optimizer: str, compression: str) -> None:
     def run(*killed: str) -> str:
         options = {"optimizer": optimizer, "compression": compression, "on_worker_loss": "wait"}
         with ps.LocalCluster(2, 3, seed=4, replicas=2, **options) as cluster:  # type: ignore[arg-type]
@@ -94,7 +94,7 @@ def test_a_run_ends_in_the_same_bytes_whoever_dies(optimizer: str, compression: 
     assert run("server:0", "server:1") == run()
 
 
-def test_copies_are_for_virtual_time() -> None:
+def test_local_cluster_replication_requires_seed_and_at_most_two_replicas() -> None:
     with pytest.raises(ps.ConfigError, match="replicas: expected it with a seed"):
         ps.LocalCluster(replicas=2)
     with pytest.raises(ps.ConfigError, match=r"replicas: .*2, got 3"):
