@@ -1,1 +1,1 @@
-"""Benchmarks of `ps`, one file per theme: `python -m benchmarks --help`."""
+"""Benchmarks for `ps`. `python -m benchmarks` runs the `bench_*.py` suites; other benchmarks are standalone."""

@@ -1,4 +1,4 @@
-"""`python -m benchmarks`: runs them in full size; `make bench` is the same."""
+"""The entry point of `python -m benchmarks` and `make bench`."""
 
 import sys
 

@@ -1,8 +1,8 @@
-"""Steps of a whole cluster in this process: 1,000 parameters of 64 bytes and one of 4 MB, and no computing at all.
+"""Step throughput of an in-process cluster with 1,000 parameters of 64 bytes, one of 4 MB, and no compute.
 
-Every step is pull, push, tick, and moves the model twice for each worker; `bytes_moved` counts that. Beside it stand
-the copies that no exchange through memory can avoid (`copies`) and one process that steps the same arrays itself
-(`bare_sgd`). Under `bsp`, and with one worker, the cluster must end on the very bytes of `bare_sgd`: same checksum.
+Each step (pull, push, tick) transfers the model twice per worker, which `bytes_moved` counts. The baselines are the
+unavoidable memory copies (`copies`) and single-process SGD (`bare_sgd`). Under `bsp`, or with one worker, the cluster
+must produce the same checksum as `bare_sgd`.
 """
 
 from __future__ import annotations
@@ -16,34 +16,33 @@ from ps.types import Array, Float
 LR = 0.1
 
 
-def model(bench: Bench) -> tuple[dict[str, Float], dict[str, Float]]:
-    """(initial values, gradients) by name: many small arrays, which travel as one bundle, and a large one."""
+def make_model(bench: Bench) -> tuple[dict[str, Float], dict[str, Float]]:
+    """Return initial values and gradients for many small arrays, which are sent as one bundle, and a large one."""
     small, rows = bench.size(smoke=20, full=1_000), bench.size(smoke=64, full=1_024)
     shapes = {f"small{i}": (16,) for i in range(small)} | {"large": (rows, 1_024)}
     sizes = [int(np.prod(shape)) for shape in shapes.values()]
-    cuts = np.cumsum(sizes)[:-1]
+    offsets = np.cumsum(sizes)[:-1]
 
-    def cut(flat_N: Float) -> dict[str, Float]:
-        parts = np.split(flat_N, cuts)
-        return {name: part.reshape(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
+    def unflatten(flat_N: Float) -> dict[str, Float]:
+        chunks = np.split(flat_N, offsets)
+        return {name: chunk.reshape(shape) for (name, shape), chunk in zip(shapes.items(), chunks, strict=True)}
 
-    return cut(seeded_normal(sum(sizes), seed=1)), cut(seeded_normal(sum(sizes), seed=2))
+    return unflatten(seeded_normal(sum(sizes), seed=1)), unflatten(seeded_normal(sum(sizes), seed=2))
 
 
 def nbytes(arrays: dict[str, Float]) -> int:
-    """Payload of the model."""
     return sum(array.nbytes for array in arrays.values())
 
 
-def steps_of(bench: Bench) -> int:
-    """Steps of each worker."""
+def num_steps(bench: Bench) -> int:
+    """Return the number of steps per worker."""
     return bench.size(smoke=2, full=50)
 
 
 def bench_copies(bench: Bench) -> None:
-    """The model copied twice a step, each time in one piece: gradients out, values in."""
-    values, _ = model(bench)
-    steps, source_N = steps_of(bench), np.concatenate([array.reshape(-1) for array in values.values()])
+    """Baseline: two contiguous copies of the model per step, for the gradients and the parameters."""
+    values, _ = make_model(bench)
+    steps, source_N = num_steps(bench), np.concatenate([array.reshape(-1) for array in values.values()])
     target_N = np.zeros_like(source_N)
     with bench.timed(bytes_moved=2 * steps * source_N.nbytes):
         for _ in range(2 * steps):
@@ -52,9 +51,9 @@ def bench_copies(bench: Bench) -> None:
 
 
 def bench_bare_sgd(bench: Bench) -> None:
-    """The same steps by one process on its own arrays. It moves nothing; the count is the cluster's, to compare."""
-    values, grads = model(bench)
-    steps, scratch = steps_of(bench), {name: np.zeros_like(grad) for name, grad in grads.items()}
+    """Baseline: local SGD without any transfer. It reports the cluster's byte count so that rates are comparable."""
+    values, grads = make_model(bench)
+    steps, scratch = num_steps(bench), {name: np.zeros_like(grad) for name, grad in grads.items()}
     with bench.timed(bytes_moved=2 * steps * nbytes(values)):
         for _ in range(steps):
             for name, grad in grads.items():
@@ -64,11 +63,11 @@ def bench_bare_sgd(bench: Bench) -> None:
 
 
 def cluster_steps(consistency: str, workers: int, *, virtual: bool = False, reuse: bool = False) -> Function:
-    """One server; timed between two barriers of all workers. reuse: every pull fills the same arrays."""
+    """Create a one-server benchmark, timed between two barriers. With `reuse`, pulls write into the same arrays."""
 
     def bench_cluster(bench: Bench) -> None:
-        values, grads = model(bench)
-        steps = steps_of(bench)
+        values, grads = make_model(bench)
+        steps = num_steps(bench)
         bytes_moved = 2 * steps * workers * nbytes(values)
 
         def loop(client: ps.Client) -> None:

@@ -1,7 +1,7 @@
-"""What an event costs each core alone: no arrays of values, no threads, nothing encoded.
+"""Per-event cost of the server, worker and controller state machines, without tensors, threads or encoding.
 
-An event is one call of the training loop or one message with all its slices. Before the clock starts every message
-exists; finished applies are reported at once, as by a server that computes them itself.
+An event is one training-loop call or one message with all of its slices. Messages are built before timing starts, and
+updates complete immediately.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from ps.worker.core.session import Session
 SLICE_ELEMENTS = 4096  # 16 KiB of float32
 
 
-# ---- the floor ------------------------------------------------------------------------------------------------------
+# ---- Baseline ----
 
 
 def bench_floor(bench: Bench) -> None:
-    """What no core in Python can beat: find the handler of an event, change one number, return one action."""
+    """Baseline: the least work possible in Python, which is to dispatch, update a counter and return an action."""
     events = bench.size(smoke=100, full=200_000)
     ids = [0]
     pushes = [Push(WorkerId(0), 1, Clock(0), 1.0, ids, ids, ids)] * events
@@ -64,11 +64,11 @@ def bench_floor(bench: Bench) -> None:
     bench.check(checksum(count_S))
 
 
-# ---- Shard ----------------------------------------------------------------------------------------------------------
+# ---- Server ----
 
 
 def new_shard(model: str, slices: int, workers: int) -> Shard:
-    """A shard with initialised slices, whose workers have all joined."""
+    """Create a shard whose slices are initialized and whose workers have all joined."""
     rule = optimizer("sgd:lr=0.1")
     shard = Shard(0, workers, consistency(model), rule, schedule("constant"))
     specs = tuple(Spec.of(Parameter(f"w{i}", (SLICE_ELEMENTS,), "float32")) for i in range(slices))
@@ -80,16 +80,16 @@ def new_shard(model: str, slices: int, workers: int) -> Shard:
 
 
 def feed(shard: Shard, message: Any) -> list[Action]:
-    """One event and the applies that it starts."""
+    """Deliver one message, complete the updates that it triggers, and return all actions."""
     actions = shard.handle(message, 0.0)
-    for action in actions:  # grows while it is walked: an apply may free its slice for the next one
+    for action in actions:  # grows during iteration: finishing one update may start the next
         if isinstance(action, Apply):
             actions += shard.on_applied(action.commits, 0.0)
     return actions
 
 
-def pushes_of(model: str, slices: int, workers: int, clock: int) -> Iterator[Push]:
-    """Every worker's push of a clock, computed on what its last pull gave when workers come in rank order."""
+def make_pushes(model: str, slices: int, workers: int, clock: int) -> Iterator[Push]:
+    """Yield each worker's push for a clock, with the base versions that result from running in rank order."""
     ids = list(range(slices))
     for worker in range(workers):
         base = clock if model == "bsp" else max(0, (clock - 1) * workers + worker + 1)
@@ -97,22 +97,22 @@ def pushes_of(model: str, slices: int, workers: int, clock: int) -> Iterator[Pus
 
 
 def tick_after(push: Push) -> Tick:
-    """The end of the push's clock."""
+    """Return the tick that ends the clock of `push`."""
     return Tick(push.worker, 1, push.clock, push.slice_E, push.seq_E, push.base_E)
 
 
 def pull_at(worker: int, number: int, clock: int, slices: int) -> Pull:
-    """A pull at the start of `clock`, with one push in every clock before."""
+    """Return a pull at the start of `clock`, assuming one push in each earlier clock."""
     return Pull(WorkerId(worker), 1, number, number, Clock(clock), False, list(range(slices)), [clock] * slices)
 
 
-def clocks_of(bench: Bench, slices: int, workers: int) -> int:
-    """As many as give the same number of pushed slices, whatever their spread over events."""
+def num_clocks(bench: Bench, slices: int, workers: int) -> int:
+    """Return a clock count that keeps the total number of pushed slices about equal across benchmarks."""
     return bench.size(smoke=1, full=max(2, 4096 // (slices * workers)))
 
 
 def time_shard(bench: Bench, shard: Shard, messages: list[Any]) -> None:
-    """Times the events; checks the shard's whole state and what the last one led to."""
+    """Time the handling of `messages`, then checksum the shard's ledger and its last actions."""
     last: list[Action] = []
     with bench.timed(events=len(messages)):
         for message in messages:
@@ -121,12 +121,12 @@ def time_shard(bench: Bench, shard: Shard, messages: list[Any]) -> None:
 
 
 def shard_round(model: str, slices: int, workers: int) -> Function:
-    """Whole clocks: each worker in turn pushes, ticks and pulls."""
+    """Create a benchmark of full clocks, in which each worker in turn pushes, ticks and pulls."""
 
     def bench_shard(bench: Bench) -> None:
         messages: list[Any] = []
-        for clock in range(clocks_of(bench, slices, workers)):
-            for push in pushes_of(model, slices, workers, clock):
+        for clock in range(num_clocks(bench, slices, workers)):
+            for push in make_pushes(model, slices, workers, clock):
                 messages += (push, tick_after(push), pull_at(push.worker, clock + 1, clock + 1, slices))
         time_shard(bench, new_shard(model, slices, workers), messages)
 
@@ -134,22 +134,22 @@ def shard_round(model: str, slices: int, workers: int) -> Function:
 
 
 def shard_push(model: str, slices: int, workers: int) -> Function:
-    """Pushes alone: `async` applies each, `bsp` gathers them."""
+    """Create a benchmark of pushes only. `async` applies each push; `bsp` accumulates them."""
 
     def bench_shard(bench: Bench) -> None:
-        clocks = range(clocks_of(bench, slices, workers))
-        pushes: list[Any] = [push for clock in clocks for push in pushes_of(model, slices, workers, clock)]
+        clocks = range(num_clocks(bench, slices, workers))
+        pushes: list[Any] = [push for clock in clocks for push in make_pushes(model, slices, workers, clock)]
         time_shard(bench, new_shard(model, slices, workers), pushes)
 
     return bench_shard
 
 
 def shard_tick(model: str, slices: int, workers: int) -> Function:
-    """Ticks alone, their pushes are all in: under `bsp` each last one commits its clock."""
+    """Create a benchmark of ticks whose pushes have already arrived. Under `bsp`, a clock's last tick commits it."""
 
     def bench_shard(bench: Bench) -> None:
-        clocks = range(clocks_of(bench, slices, workers))
-        pushes = [push for clock in clocks for push in pushes_of(model, slices, workers, clock)]
+        clocks = range(num_clocks(bench, slices, workers))
+        pushes = [push for clock in clocks for push in make_pushes(model, slices, workers, clock)]
         shard = new_shard(model, slices, workers)
         for push in pushes:
             feed(shard, push)
@@ -159,14 +159,14 @@ def shard_tick(model: str, slices: int, workers: int) -> Function:
 
 
 def shard_pull(model: str, slices: int, workers: int) -> Function:
-    """Pulls alone, at a clock that is open to all."""
+    """Create a benchmark of pulls that never have to wait."""
 
     def bench_shard(bench: Bench) -> None:
         shard = new_shard(model, slices, workers)
-        for push in pushes_of(model, slices, workers, 0):
+        for push in make_pushes(model, slices, workers, 0):
             feed(shard, push)
             feed(shard, tick_after(push))
-        numbers = range(1, clocks_of(bench, slices, workers) + 1)
+        numbers = range(1, num_clocks(bench, slices, workers) + 1)
         time_shard(bench, shard, [pull_at(w, number, 1, slices) for number in numbers for w in range(workers)])
 
     return bench_shard
@@ -199,25 +199,25 @@ bench_shard_tick_async_64x64 = shard_tick("async", slices=64, workers=64)
 bench_shard_pull_async_64x64 = shard_pull("async", slices=64, workers=64)
 
 
-# ---- Session --------------------------------------------------------------------------------------------------------
+# ---- Worker ----
 
 
-def told(shard: Shard, sends: list[WorkerAction]) -> list[Any]:
-    """What the worker hears when these messages have reached the shard."""
-    heard: list[Any] = []
+def exchange(shard: Shard, sends: list[WorkerAction]) -> list[Any]:
+    """Deliver a worker's messages to the shard and return the replies."""
+    replies: list[Any] = []
     for send in sends:
         assert isinstance(send, WorkerSend)
         for action in feed(shard, send.body):
             match action:
                 case Send(to, body) if to != CONTROLLER:
-                    heard.append(body)
+                    replies.append(body)
                 case Answer(_, id, _, slices, _, version_E, min_clock_E, lr, rate):
-                    heard.append(Values(id, slices, version_E, min_clock_E, lr, rate))
-    return heard
+                    replies.append(Values(id, slices, version_E, min_clock_E, lr, rate))
+    return replies
 
 
 def joined_session(model: str, slices: int, welcome: list[Any]) -> Session:
-    """A session that knows its slices and was welcomed."""
+    """Create a worker session that knows the slice placement and has joined the shard."""
     session = Session(0, 1, consistency(model), shards=1)
     session.place([0] * slices, [64] * slices)
     session.join(0.0)
@@ -227,45 +227,49 @@ def joined_session(model: str, slices: int, welcome: list[Any]) -> Session:
 
 
 def session_round(model: str, slices: int) -> Function:
-    """Clocks of one worker: push, tick, pull, every answer, and the look at the timers that follows each of them.
+    """Create a benchmark of one worker's push, tick, pull and reply handling, with a timer check after each event.
 
-    The answers are those of a shard to an equal session before.
+    The replies are recorded beforehand from a shard and an identical session.
     """
 
     def bench_session(bench: Bench) -> None:
         clocks = range(bench.size(smoke=1, full=max(2, 4096 // slices)))
         ids = list(range(slices))
         shard = new_shard(model, slices, workers=1)
-        welcome = told(shard, [WorkerSend(worker_peer(0), Join(WorkerId(0), 1))])
+        welcome = exchange(shard, [WorkerSend(worker_peer(0), Join(WorkerId(0), 1))])
 
-        def clock_of(session: Session, hear: Callable[[list[WorkerAction]], None]) -> None:
-            hear(session.push(ids, 1.0, 0.0)[1])
-            hear(session.tick(0.0))
-            hear(session.pull(ids, 0.0)[1])
+        def run_clock(session: Session, deliver: Callable[[list[WorkerAction]], None]) -> None:
+            deliver(session.push(ids, 1.0, 0.0)[1])
+            deliver(session.tick(0.0))
+            deliver(session.pull(ids, 0.0)[1])
 
-        first, answers = joined_session(model, slices, welcome), deque[list[Any]]()
+        recording_session, recorded = joined_session(model, slices, welcome), deque[list[Any]]()
 
-        def rehearse(sends: list[WorkerAction]) -> None:
-            answers.append(told(shard, sends))
-            for message in answers[-1]:
-                first.handle(0, message, 0.0)
+        def record(sends: list[WorkerAction]) -> None:
+            recorded.append(exchange(shard, sends))
+            for message in recorded[-1]:
+                recording_session.handle(0, message, 0.0)
 
         for _ in clocks:
-            clock_of(first, rehearse)
-        second, sent = joined_session(model, slices, welcome), 0
+            run_clock(recording_session, record)
+        timed_session, sent = joined_session(model, slices, welcome), 0
 
         def replay(sends: list[WorkerAction]) -> None:
             nonlocal sent
-            sent += len(sends) + len(second.on_timer(0.0))
-            for message in answers.popleft():
-                second.handle(0, message, 0.0)
-                sent += len(second.on_timer(0.0))
+            sent += len(sends) + len(timed_session.on_timer(0.0))
+            for message in recorded.popleft():
+                timed_session.handle(0, message, 0.0)
+                sent += len(timed_session.on_timer(0.0))
 
-        with bench.timed(events=len(answers) + sum(map(len, answers))):
+        with bench.timed(events=len(recorded) + sum(map(len, recorded))):
             for _ in clocks:
-                clock_of(second, replay)
-        assert not second.pulls and second.is_settled
-        bench.check(checksum(np.array([second.seq_S, second.base_S, second.min_clock_S]), str(sent).encode()))
+                run_clock(timed_session, replay)
+        assert not timed_session.pulls and timed_session.is_settled
+        bench.check(
+            checksum(
+                np.array([timed_session.seq_S, timed_session.base_S, timed_session.min_clock_S]), str(sent).encode()
+            )
+        )
 
     return bench_session
 
@@ -278,11 +282,11 @@ bench_session_async_8 = session_round("async", slices=8)
 bench_session_async_64 = session_round("async", slices=64)
 
 
-# ---- Controller -----------------------------------------------------------------------------------------------------
+# ---- Controller ----
 
 
 def controller_clocks(workers: int) -> Function:
-    """Clocks in which every worker reports progress, logs a loss and meets the others at a barrier."""
+    """Create a benchmark in which every worker reports progress, logs a loss and enters a barrier on each clock."""
 
     def bench_controller(bench: Bench) -> None:
         clocks = bench.size(smoke=1, full=max(2, 16384 // workers))
@@ -301,8 +305,8 @@ def controller_clocks(workers: int) -> Function:
         with bench.timed(events=len(messages)):
             for worker, message in messages:
                 sends += controller.handle(peers[worker], message, 0.0)
-        opened = repr(sends[-workers:]).encode()
-        bench.check(checksum(opened, f"{len(sends)} {controller.clock()} {controller.members}".encode()))
+        barrier_replies = repr(sends[-workers:]).encode()
+        bench.check(checksum(barrier_replies, f"{len(sends)} {controller.clock()} {controller.members}".encode()))
 
     return bench_controller
 

@@ -1,4 +1,4 @@
-"""What `import ps` costs a fresh interpreter, beside the numpy that it cannot do without."""
+"""The time to `import ps` in a new interpreter, compared with importing only NumPy."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import sys
 from benchmarks.harness import FOLDER, Bench, checksum
 
 
-def fresh(code: str) -> str:
-    """Runs `code` in a new interpreter that imports from this checkout."""
+def run_python(code: str) -> str:
+    """Run `code` in a new interpreter that imports from this checkout, and return its output."""
     return subprocess.run(
         [sys.executable, "-c", code], cwd=FOLDER.parent, check=True, capture_output=True, text=True
     ).stdout
@@ -17,12 +17,12 @@ def fresh(code: str) -> str:
 
 def bench_numpy(bench: Bench) -> None:
     with bench.timed(events=1):
-        fresh("import numpy")
+        run_python("import numpy")
     bench.check(checksum(b"numpy"))
 
 
 def bench_ps(bench: Bench) -> None:
-    loaded = fresh("import sys, ps; print(sorted(name for name in sys.modules if name.partition('.')[0] == 'ps'))")
+    loaded = run_python("import sys, ps; print(sorted(name for name in sys.modules if name.partition('.')[0] == 'ps'))")
     with bench.timed(events=1):
-        fresh("import ps")
+        run_python("import ps")
     bench.check(checksum(loaded.encode()))

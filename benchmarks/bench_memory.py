@@ -1,8 +1,8 @@
-"""Peak resident memory of a whole cluster in one process, held against the formula of docs/memory.md.
+"""Peak resident memory of an in-process cluster, checked against the formula in docs/memory.md.
 
-Each run has an interpreter of its own: the peak is VmHWM at its end minus what was resident before the cluster was made
-(Linux only). A peak above the formula plus SLACK fails the benchmark, so that waste cannot creep in. The time is that
-of the whole interpreter and means little; `python -m benchmarks.bench_memory` prints the bytes.
+Each case runs in a new interpreter. Its peak is the final VmHWM minus the resident size before the cluster was created
+(Linux only). A peak above the formula plus SLACK fails the benchmark. The reported time includes interpreter startup
+and is not meaningful; `python -m benchmarks.bench_memory` prints the memory results.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from ps.config import RunConfig
 from ps.types import Array
 
 MB = 1 << 20
-SLACK = 64 * MB  # scratch blocks, buffers of one slice, thread stacks, objects of Python, holes in the heap
+SLACK = 64 * MB  # scratch blocks, single-slice buffers, thread stacks, Python objects, heap fragmentation
 PARAMETERS = 10
-STEPS = 4  # the peak is reached in the second: there are old values while new ones are pulled
+STEPS = 4  # the peak occurs in step two, when old parameters are still alive during a pull
 
 
 @dataclass(frozen=True)
 class Case:
-    """One run. reuse: pulls fill the arrays of the last pull. pulls: once a clock, else only in the first."""
+    """A configuration to measure. `reuse` pulls into existing arrays; without `pulls`, only the first clock pulls."""
 
     consistency: str
     workers: int = 1
@@ -40,13 +40,13 @@ class Case:
     pulls: bool = True
 
     def peak(self, model: int) -> int:
-        """The formula: bytes for a model of so many bytes."""
+        """Return the predicted peak memory in bytes for a model of `model` bytes."""
         config = RunConfig.check({"consistency": self.consistency, "optimizer": self.optimizer})
-        users = 2 + (not self.reuse)  # gradients; values; the values before them, until the new ones are there
+        script_copies = 2 + (not self.reuse)  # gradients, parameters, and the previous parameters during a pull
         frames = 1 if self.pulls else config.inflight_clocks
         server = 1 + len(config.rule().state)
-        held = self.workers - 1 if self.consistency == "async" else 0  # replies on their way while a push commits
-        return model * (self.workers * (users + frames) + server + held)
+        replies = self.workers - 1 if self.consistency == "async" else 0  # in flight while a push commits
+        return model * (self.workers * (script_copies + frames) + server + replies)
 
 
 CASES = {
@@ -60,15 +60,15 @@ CASES = {
 
 
 def run(name: str, megabytes: int) -> dict[str, Any]:
-    """{peak, checksum} of a case in an interpreter of its own."""
+    """Run a case in a new interpreter and return its peak memory and checksum."""
     command = [sys.executable, "-m", "benchmarks.bench_memory", name, str(megabytes)]
-    done = subprocess.run(command, cwd=FOLDER.parent, check=True, capture_output=True, text=True)
-    report: dict[str, Any] = json.loads(done.stdout)
+    result = subprocess.run(command, cwd=FOLDER.parent, check=True, capture_output=True, text=True)
+    report: dict[str, Any] = json.loads(result.stdout)
     return report
 
 
-def peak_of(name: str) -> Function:
-    """Runs a case and fails when it takes more than the formula says."""
+def memory_benchmark(name: str) -> Function:
+    """Create a benchmark that fails if the case uses more memory than predicted."""
 
     def bench_peak(bench: Bench) -> None:
         case, megabytes = CASES[name], bench.size(smoke=1, full=200)
@@ -82,25 +82,25 @@ def peak_of(name: str) -> Function:
     return bench_peak
 
 
-bench_bsp_1 = peak_of("bsp_1")
-bench_bsp_1_adam = peak_of("bsp_1_adam")
-bench_bsp_2 = peak_of("bsp_2")
-bench_async_1 = peak_of("async_1")
-bench_async_1_unpulled = peak_of("async_1_unpulled")
-bench_async_2 = peak_of("async_2")
+bench_bsp_1 = memory_benchmark("bsp_1")
+bench_bsp_1_adam = memory_benchmark("bsp_1_adam")
+bench_bsp_2 = memory_benchmark("bsp_2")
+bench_async_1 = memory_benchmark("async_1")
+bench_async_1_unpulled = memory_benchmark("async_1_unpulled")
+bench_async_2 = memory_benchmark("async_2")
 
 
-# ---- inside the interpreter of a run --------------------------------------------------------------------------------
+# ---- Subprocess ----
 
 
 def resident(field: str) -> int:
-    """A line of /proc/self/status, in bytes."""
+    """Return a memory field of /proc/self/status in bytes."""
     lines = Path("/proc/self/status").read_text(encoding="ascii").splitlines()
     return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(field + ":"))
 
 
 def train_and_measure(case: Case, megabytes: int) -> dict[str, Any]:
-    """Runs the steps of a case. Numbers are sums of few powers of two, so the order of arrival changes no bit."""
+    """Train and measure the peak. All values are exact in binary, so the arrival order cannot change the result."""
     before = resident("VmRSS")
 
     def filled(value: float) -> dict[str, Array]:
@@ -124,10 +124,10 @@ def train_and_measure(case: Case, megabytes: int) -> dict[str, Any]:
 
 
 def main(arguments: list[str]) -> int:
-    """With a case and its megabytes: runs it here. Without: all cases, seven times, as a table."""
+    """Run one case in this process if given its name and size in MB; otherwise print a table of all cases."""
     if arguments:
         case = CASES[arguments[0]]
-        train_and_measure(case, 1)  # what is loaded and started once is not the model's
+        train_and_measure(case, 1)  # warm up to exclude one-time allocations
         gc.collect()
         print(json.dumps(train_and_measure(case, int(arguments[1]))))
         return 0

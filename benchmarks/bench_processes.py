@@ -1,6 +1,6 @@
-"""Push and pull between real processes of one host, beside bare passes over the same memory and bare sockets.
+"""Push and pull throughput between processes on one host, compared with raw shared memory and raw sockets.
 
-One server process, and this process as its one worker. GB/s counts both directions.
+This process is the only worker and uses one server process. GB/s counts both directions.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from ps.transport.shm_region import Region, mapped
 from ps.types import Array
 
 SLICE_BYTES = 4 << 20
-IN_FLIGHT = 4  # echoed messages under way: more leave the cache and are slower
+IN_FLIGHT = 4  # echo messages in flight; more would overflow the CPU cache and be slower
 HEADER = bytes(60)
 ZMQ_ECHO = """
 import zmq
@@ -44,13 +44,13 @@ import sys
 import numpy as np, zmq
 from ps import kernels
 from ps.transport.shm_region import Region, mapped
-theirs = mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3]))
+peer_memory = mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3]))
 size, slices, first = (int(argument) for argument in sys.argv[4:])
-grads = theirs[first : first + 4 * size * slices].view(np.float32).reshape(slices, size)
+grads = peer_memory[first : first + 4 * size * slices].view(np.float32).reshape(slices, size)
 region = Region()
 values = [region.empty(size, "float32") for _ in range(slices)]
-for one in values:
-    one[:] = 0
+for value in values:
+    value[:] = 0
 socket = zmq.Context().socket(zmq.ROUTER)
 port = socket.bind_to_random_port("tcp://127.0.0.1")
 print(port, region.fd, region.token.hex(), region.place_of(values[0]), flush=True)
@@ -64,16 +64,16 @@ TCP_ECHO = """
 import socket
 server = socket.create_server(("127.0.0.1", 0))
 print(server.getsockname()[1], flush=True)
-one = server.accept()[0]
+connection = server.accept()[0]
 buffer = memoryview(bytearray(1 << 20))
-while (n := one.recv_into(buffer)) > 0:
-    one.sendall(buffer[:n])
+while (n := connection.recv_into(buffer)) > 0:
+    connection.sendall(buffer[:n])
 """
 
 
 @contextmanager
 def process(*argv: str, env: dict[str, str] | None = None) -> Iterator[subprocess.Popen[str]]:
-    """A child that is gone afterwards."""
+    """Start a child process and make sure that it has exited when the context ends."""
     with subprocess.Popen(argv, env={**os.environ, **(env or {})}, stdout=subprocess.PIPE, text=True) as child:
         try:
             yield child
@@ -84,17 +84,17 @@ def process(*argv: str, env: dict[str, str] | None = None) -> Iterator[subproces
 
 @contextmanager
 def cluster(consistency: str = "async", optimizer: str = "add", key: Key | None = None) -> Iterator[Client]:
-    """The client of a cluster with one server process."""
+    """Start a cluster with one server process and yield its client."""
     control = ControlServer(RunConfig.check({"consistency": consistency, "optimizer": optimizer}), key=key)
-    named = {"PS_CONTROLLER": control.start(), "PS_JOB": control.job.hex(), "PS_RANK": "0"}
-    named |= {} if key is None else {"PS_KEY": key.path}
+    variables = {"PS_CONTROLLER": control.start(), "PS_JOB": control.job.hex(), "PS_RANK": "0"}
+    variables |= {} if key is None else {"PS_KEY": key.path}
     try:
-        with process(sys.executable, "-m", "ps.launch.server", env=named):
-            os.environ.update(named)
+        with process(sys.executable, "-m", "ps.launch.server", env=variables):
+            os.environ.update(variables)
             try:
                 client = join_worker()
             finally:
-                for name in named:
+                for name in variables:
                     del os.environ[name]
             with client:
                 yield client
@@ -103,7 +103,7 @@ def cluster(consistency: str = "async", optimizer: str = "add", key: Key | None 
 
 
 def push_pull(bench: Bench, size: int, steps: int, key: Key | None = None) -> None:
-    """`steps` clocks with one parameter of `size` elements, which the server adds to."""
+    """Time `steps` push/pull rounds of one parameter with `size` elements, using the `add` optimizer."""
     grads, out = {"w": np.ones(size, np.float32)}, {"w": np.empty(size, np.float32)}
     with cluster(key=key) as client:
         client.register({"w": np.zeros(size, np.float32)})
@@ -124,20 +124,20 @@ def bench_push_pull_64mb(bench: Bench) -> None:
     push_pull(bench, bench.size(smoke=1 << 10, full=16 << 20), steps=bench.size(smoke=2, full=8))
 
 
-def bench_push_pull_64mb_with_a_key(bench: Bench) -> None:
+def bench_push_pull_64mb_encrypted(bench: Bench) -> None:
     with TemporaryDirectory() as folder:
         make_key(path := f"{folder}/key")
         key = read_key(path)
         push_pull(bench, bench.size(smoke=1 << 10, full=16 << 20), steps=bench.size(smoke=2, full=8), key=key)
 
 
-def bench_push_pull_64mb_beside_a_busy_loop(bench: Bench) -> None:
-    """A thread of the worker's process computes all the time, with the interpreter's lock in Python's hands."""
-    over = threading.Event()
+def bench_push_pull_64mb_gil_contention(bench: Bench) -> None:
+    """Measure push/pull while another thread of the worker competes for the GIL."""
+    stop = threading.Event()
 
     def compute() -> None:
         x = np.ones(1000)
-        while not over.is_set():
+        while not stop.is_set():
             x = x * 0.5 + 1.0
 
     busy = threading.Thread(target=compute)
@@ -145,11 +145,11 @@ def bench_push_pull_64mb_beside_a_busy_loop(bench: Bench) -> None:
     try:
         push_pull(bench, bench.size(smoke=1 << 10, full=16 << 20), steps=bench.size(smoke=2, full=8))
     finally:
-        over.set()
+        stop.set()
         busy.join()
 
 
-def bench_push_pull_of_1000_values_of_64_bytes(bench: Bench) -> None:
+def bench_push_pull_1000_small_params(bench: Bench) -> None:
     count, steps = bench.size(smoke=10, full=1000), bench.size(smoke=2, full=200)
     grads = {f"w{i}": np.ones(16, np.float32) for i in range(count)}
     with cluster() as client:
@@ -162,7 +162,7 @@ def bench_push_pull_of_1000_values_of_64_bytes(bench: Bench) -> None:
 
 
 def bench_pull_64_bytes(bench: Bench) -> None:
-    """One small request at a time: the time of each is 1 / rate."""
+    """Issue small pulls sequentially, so that the latency is 1 / rate."""
     pulls = bench.size(smoke=2, full=1000)
     with cluster() as client:
         client.register({"w": np.zeros(16, np.float32)})
@@ -174,12 +174,12 @@ def bench_pull_64_bytes(bench: Bench) -> None:
 
 
 def bench_pyzmq_echo(bench: Bench) -> None:
-    """The same frames through two bare sockets: what ZeroMQ leaves us."""
+    """Baseline: echo slice-sized frames through raw ZeroMQ sockets."""
     pyzmq_echo(bench, IN_FLIGHT)
 
 
 def bench_pyzmq_echo_one_at_a_time(bench: Bench) -> None:
-    """The like for a parameter that is one slice: it comes back before the next one leaves."""
+    """Baseline for a single-slice parameter: each frame returns before the next is sent."""
     pyzmq_echo(bench, 1)
 
 
@@ -192,30 +192,30 @@ def bench_bare_adder_64mib(bench: Bench) -> None:
 
 
 def bare_adder(bench: Bench, slices: int, steps: int) -> None:
-    """A bare server in memory that both map: a push is checked, copied there, checked again and added, and copied out.
+    """Baseline: a minimal shared-memory server without a protocol, a consistency model or other workers.
 
-    No protocol, no consistency, no second worker: the least that a push and a pull can cost here.
+    Each gradient is checked, copied to shared memory, checked again and added, and the result is copied out.
     """
     size = bench.size(smoke=1 << 13, full=SLICE_BYTES // 4)
     grads, out, region = np.ones((slices, size), np.float32), np.empty((slices, size), np.float32), Region()
     copied = region.empty(slices * size, "float32").reshape(slices, size)
-    place = str(os.getpid()), str(region.fd), region.token.hex(), str(size), str(slices), str(region.place_of(copied))
-    with closing(region), process(sys.executable, "-c", ADDER, *place) as child:
+    args = str(os.getpid()), str(region.fd), region.token.hex(), str(size), str(slices), str(region.place_of(copied))
+    with closing(region), process(sys.executable, "-c", ADDER, *args) as child:
         assert child.stdout is not None
         port, fd, token, first = child.stdout.readline().split()
-        theirs = mapped(child.pid, int(fd), bytes.fromhex(token))
-        assert theirs is not None
-        values = theirs[int(first) : int(first) + out.nbytes].view(np.float32).reshape(slices, size)
-        with zmq.Context() as context, context.socket(zmq.DEALER) as one:
-            one.connect(f"tcp://127.0.0.1:{port}")
+        peer_memory = mapped(child.pid, int(fd), bytes.fromhex(token))
+        assert peer_memory is not None
+        values = peer_memory[int(first) : int(first) + out.nbytes].view(np.float32).reshape(slices, size)
+        with zmq.Context() as context, context.socket(zmq.DEALER) as connection:
+            connection.connect(f"tcp://127.0.0.1:{port}")
 
             def push_pull() -> None:
                 for number in range(slices):
                     assert kernels.all_finite(grads[number])
-                    np.copyto(copied[number], grads[number])  # `push` returns at once: the caller may write on
-                    one.send(bytes([number]))
+                    np.copyto(copied[number], grads[number])  # like `push`, whose caller may reuse the array
+                    connection.send(bytes([number]))
                 for _ in range(slices):
-                    (number,) = one.recv()
+                    (number,) = connection.recv()
                     np.copyto(out[number], values[number])
 
             push_pull()
@@ -223,77 +223,77 @@ def bare_adder(bench: Bench, slices: int, steps: int) -> None:
                 for _ in range(steps):
                     push_pull()
             bench.check(checksum(out))
-            one.send(b"")
+            connection.send(b"")
 
 
 def bench_pyzmq_ping(bench: Bench) -> None:
-    """64 bytes there and back through two bare sockets, one at a time."""
+    """Baseline: sequential 64-byte round trips through raw ZeroMQ sockets."""
     count = bench.size(smoke=2, full=1000)
     with process(sys.executable, "-c", ZMQ_ECHO) as child:
         assert child.stdout is not None
-        with zmq.Context() as context, context.socket(zmq.DEALER) as one:
-            one.connect(f"tcp://127.0.0.1:{int(child.stdout.readline())}")
+        with zmq.Context() as context, context.socket(zmq.DEALER) as connection:
+            connection.connect(f"tcp://127.0.0.1:{int(child.stdout.readline())}")
             with bench.timed(events=count):
                 for _ in range(count):
-                    one.send_multipart([HEADER, bytes(64)])
-                    last = one.recv_multipart()
+                    connection.send_multipart([HEADER, bytes(64)])
+                    last = connection.recv_multipart()
             bench.check(checksum(last[-1]))
-            one.send(b"over")
+            connection.send(b"over")
 
 
 def pyzmq_echo(bench: Bench, in_flight: int) -> None:
-    """Messages of one slice there and back, so many under way."""
+    """Time the echo of slice-sized messages with `in_flight` of them outstanding."""
     keep_freed_memory()
     size, count = bench.size(smoke=1 << 10, full=SLICE_BYTES), bench.size(smoke=2, full=64)
     with process(sys.executable, "-c", ZMQ_ECHO) as child:
         assert child.stdout is not None
-        with zmq.Context() as context, context.socket(zmq.DEALER) as one:
-            one.connect(f"tcp://127.0.0.1:{int(child.stdout.readline())}")
-            parts = [np.full(size, number, np.uint8) for number in range(in_flight)]
+        with zmq.Context() as context, context.socket(zmq.DEALER) as connection:
+            connection.connect(f"tcp://127.0.0.1:{int(child.stdout.readline())}")
+            payloads = [np.full(size, number, np.uint8) for number in range(in_flight)]
 
             def send(number: int) -> None:
-                one.send_multipart([HEADER, parts[number % in_flight].data], copy=False)
+                connection.send_multipart([HEADER, payloads[number % in_flight].data], copy=False)
 
             def receive() -> Array:
-                return np.frombuffer(one.recv_multipart(copy=False)[-1].buffer, np.uint8)
+                return np.frombuffer(connection.recv_multipart(copy=False)[-1].buffer, np.uint8)
 
-            _exchanged(in_flight, in_flight, send, receive)
+            _exchange(in_flight, in_flight, send, receive)
             with bench.timed(bytes_moved=2 * size * count):
-                last = _exchanged(count, in_flight, send, receive)
+                last = _exchange(count, in_flight, send, receive)
             bench.check(checksum(last))
-            one.send(b"over")
+            connection.send(b"over")
 
 
 def bench_tcp_echo(bench: Bench) -> None:
-    """The same bytes through one bare socket."""
+    """Baseline: echo the same amount of data through a raw TCP socket."""
     size, count = bench.size(smoke=1 << 10, full=SLICE_BYTES), bench.size(smoke=2, full=64)
     with process(sys.executable, "-c", TCP_ECHO) as child:
         assert child.stdout is not None
-        with socket.create_connection(("127.0.0.1", int(child.stdout.readline()))) as one:
+        with socket.create_connection(("127.0.0.1", int(child.stdout.readline()))) as connection:
             sent, received = np.ones(size, np.uint8), np.zeros(size, np.uint8)
 
             def send() -> None:
                 for _ in range(count):
-                    one.sendall(sent.data)
+                    connection.sendall(sent.data)
 
             sender = threading.Thread(target=send)
             with bench.timed(bytes_moved=2 * size * count):
                 sender.start()
                 for _ in range(count):
-                    left = received.data
-                    while len(left):
-                        left = left[one.recv_into(left) :]
+                    remaining = received.data
+                    while len(remaining):
+                        remaining = remaining[connection.recv_into(remaining) :]
             sender.join()
             bench.check(checksum(received))
 
 
-def _exchanged(count: int, ahead: int, send: Callable[[int], None], receive: Callable[[], Array]) -> Array:
-    """Sends `count` messages, never more than `ahead` before what has come back; the last one that came."""
-    for number in range(min(ahead, count)):
+def _exchange(count: int, window: int, send: Callable[[int], None], receive: Callable[[], Array]) -> Array:
+    """Send `count` messages with at most `window` outstanding, and return the last reply."""
+    for number in range(min(window, count)):
         send(number)
-    for number in range(ahead, count):
+    for number in range(window, count):
         receive()
         send(number)
-    for _ in range(min(ahead, count) - 1):
+    for _ in range(min(window, count) - 1):
         receive()
     return receive()

@@ -1,4 +1,4 @@
-"""What an event costs in virtual time without payload: cores, cards and queues of a whole cluster."""
+"""Event throughput of the timing-only simulator, including state machines, NICs and queues."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ PROFILE = Profile({f"w{i}": (256, 1024) for i in range(SERVERS)}, lambda rank, r
 
 
 def scale(consistency: str) -> Function:
-    """Clocks of all workers; an event is one clock of one worker at one server."""
+    """Create a simulator benchmark in which an event is one clock of one worker on one server."""
 
     def bench_scale(bench: Bench) -> None:
         workers, clocks = bench.size(smoke=3, full=250), bench.size(smoke=2, full=5)

@@ -1,6 +1,6 @@
-"""A whole training step without sockets: worker, server and controller take turns in one thread.
+"""The CPU cost of a training step without sockets: worker, server and controller share one thread.
 
-What is left is what `ps` itself does for a step: decisions, headers, buffers, counters.
+This isolates the overhead of `ps` itself: protocol logic, headers, buffers and counters.
 """
 
 from __future__ import annotations
@@ -25,51 +25,51 @@ from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.worker.runtime import Worker
 
 JOB = bytes(16)
-ME = worker_peer(0)
-SMALL, OWN_SLICE = 16, 1024  # elements of a float32 parameter: the second is a slice of its own
+WORKER = worker_peer(0)
+SMALL, OWN_SLICE = 16, 1024  # float32 elements; the larger size is not bundled and gets its own slice
 
 
-class Turns:
-    """The port of the only worker. Its peers do their work whenever it would wait for a message."""
+class InlineDriver:
+    """A worker driver that runs the servers and the controller inline whenever the worker would wait."""
 
     waits_for_files = True
     place = ""
     empty = staticmethod(own_memory)
 
     def __init__(self, config: RunConfig) -> None:
-        self._mine: deque[tuple[PeerId, Message]] = deque()
-        self._theirs: deque[tuple[PeerId, PeerId, Message]] = deque()  # sender, to, message
-        self._controller = ControllerRuntime(build_controller(config), JOB, partial(self._carry, CONTROLLER))
+        self._worker_inbox: deque[tuple[PeerId, Message]] = deque()
+        self._peer_inbox: deque[tuple[PeerId, PeerId, Message]] = deque()  # sender, to, message
+        self._controller = ControllerRuntime(build_controller(config), JOB, partial(self._enqueue, CONTROLLER))
         peers = map(server_peer, range(config.servers))
         self._servers = {
-            peer: build_server(config, shard, JOB, partial(self._carry, peer)) for shard, peer in enumerate(peers)
+            peer: build_server(config, shard, JOB, partial(self._enqueue, peer)) for shard, peer in enumerate(peers)
         }
 
-    def _carry(self, sender: PeerId, to: PeerId, message: Message) -> None:
+    def _enqueue(self, sender: PeerId, to: PeerId, message: Message) -> None:
         message.sent()
-        if to == ME:
-            self._mine.append((sender, message))
+        if to == WORKER:
+            self._worker_inbox.append((sender, message))
         else:
-            self._theirs.append((sender, to, message))
+            self._peer_inbox.append((sender, to, message))
 
     def is_read_by(self, peer: PeerId) -> bool:
         return False
 
     def is_reached(self, worker: int, place: str) -> None:
-        """There is no other."""
+        """Do nothing, since there are no other workers."""
 
     def now(self) -> float:
         return time.monotonic()
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
-        self._carry(ME, to, message)
+        self._enqueue(WORKER, to, message)
 
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
-        while self._theirs:
-            sender, to, message = self._theirs.popleft()
+        while self._peer_inbox:
+            sender, to, message = self._peer_inbox.popleft()
             peer = self._controller if to == CONTROLLER else self._servers[to]
             peer.receive(sender, message, time.monotonic())
-        return self._mine.popleft() if self._mine else None
+        return self._worker_inbox.popleft() if self._worker_inbox else None
 
     def is_known_as(self, address: PeerId) -> None: ...
     def is_led(self, shard: int, seat: int, place: str) -> None: ...
@@ -78,10 +78,10 @@ class Turns:
     def close(self) -> None: ...
 
 
-def steps(bench: Bench, slices: int, **options: Any) -> None:
-    """`push_pull` of so many slices, again and again."""
+def time_steps(bench: Bench, slices: int, **options: Any) -> None:
+    """Time repeated `push_pull` calls on `slices` slices."""
     config, elements = RunConfig.check({"optimizer": "add", **options}), SMALL if slices == 1 else OWN_SLICE
-    client = Client(Worker(Turns(config), JOB, 0))
+    client = Client(Worker(InlineDriver(config), JOB, 0))
     client.register({f"w{i}": np.zeros(elements, np.float32) for i in range(slices)})
     grads = {f"w{i}": np.ones(elements, np.float32) for i in range(slices)}
     count = bench.size(smoke=10, full=3_000 // slices)
@@ -92,16 +92,16 @@ def steps(bench: Bench, slices: int, **options: Any) -> None:
 
 
 def bench_async(bench: Bench) -> None:
-    steps(bench, 1, consistency="async")
+    time_steps(bench, 1, consistency="async")
 
 
 def bench_async_64_slices(bench: Bench) -> None:
-    steps(bench, 64, consistency="async")
+    time_steps(bench, 64, consistency="async")
 
 
 def bench_bsp(bench: Bench) -> None:
-    steps(bench, 1)
+    time_steps(bench, 1)
 
 
 def bench_bsp_64_slices(bench: Bench) -> None:
-    steps(bench, 64)
+    time_steps(bench, 64)

@@ -1,7 +1,7 @@
-"""What a header costs: `wire.encode` and `wire.decode` beside bare MessagePack of the same fields, unchecked.
+"""Header serialization cost: `wire.encode` and `wire.decode` compared with unvalidated MessagePack.
 
-`python -m benchmarks.bench_wire` prints every message class; the benchmarks time those that travel in every step, and
-all classes once each.
+The benchmarks cover the messages sent on every step, and one message of each class. `python -m benchmarks.bench_wire`
+prints a table by message class.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ps.keyspace import Parameter
 from ps.types import Clock, WorkerId
 
 JOB = bytes(range(wire.JOB_BYTES))
-SLICES = 64  # of one message: 256 MB of float32 in large parameters
+SLICES = 64  # per message; corresponds to 256 MB of large float32 parameters
 IDS, NUMBERS, CODES = list(range(SLICES)), list(range(1_000, 1_000 + SLICES)), [int(m.Code.APPLIED)] * SLICES
 RANK, CLOCK, INCARNATION = WorkerId(3), Clock(1_000), 2
 SPECS = tuple(m.Spec.of(Parameter(f"layer{i}.weight", (512, 512), "float32")) for i in range(SLICES))
@@ -104,28 +104,28 @@ SAMPLES: tuple[Any, ...] = (
     m.Gradients(40, 12),
     m.Counted(40, 12),
 )
-STEP = (m.Push, m.Tick, m.Pull, m.Verdicts, m.Ticked, m.Values, m.Progress, m.Log)  # these travel in every step
+STEP = (m.Push, m.Tick, m.Pull, m.Verdicts, m.Ticked, m.Values, m.Progress, m.Log)  # sent on every step
 
 
 def samples(*classes: type[Any]) -> Sequence[Any]:
-    """The sample of each class; of all classes without one."""
+    """Return one sample message for each given class, or for all classes if none is given."""
     assert {type(body) for body in SAMPLES} == set(wire.CODES.values()), "a message class has no sample here"
     return [body for body in SAMPLES if not classes or type(body) in classes]
 
 
 def fields(body: Any) -> list[Any]:
-    """What MessagePack is given for a message: builtin types only."""
+    """Return a message's fields as the builtin types that MessagePack serializes."""
     unpacked: list[Any] = msgpack.unpackb(wire.encode(JOB, body), use_list=True)
     return unpacked
 
 
 def encode(*classes: type[Any]) -> Function:
-    """Messages to headers, one each."""
+    """Create a benchmark that encodes each message into its own header."""
 
     def bench_encode(bench: Bench) -> None:
-        times, bodies, headers = bench.size(smoke=1, full=2_000 // len(samples(*classes))), samples(*classes), []
-        with bench.timed(events=times * len(bodies)):
-            for _ in range(times):
+        repeats, bodies, headers = bench.size(smoke=1, full=2_000 // len(samples(*classes))), samples(*classes), []
+        with bench.timed(events=repeats * len(bodies)):
+            for _ in range(repeats):
                 headers = [wire.encode(JOB, body) for body in bodies]
         bench.check(checksum(*headers))
 
@@ -133,13 +133,13 @@ def encode(*classes: type[Any]) -> Function:
 
 
 def decode(*classes: type[Any]) -> Function:
-    """Headers to bodies, every field checked."""
+    """Create a benchmark that decodes and validates headers."""
 
     def bench_decode(bench: Bench) -> None:
-        times, bodies = bench.size(smoke=1, full=2_000 // len(samples(*classes))), []
+        repeats, bodies = bench.size(smoke=1, full=2_000 // len(samples(*classes))), []
         headers = [wire.encode(JOB, body) for body in samples(*classes)]
-        with bench.timed(events=times * len(headers)):
-            for _ in range(times):
+        with bench.timed(events=repeats * len(headers)):
+            for _ in range(repeats):
                 bodies = [wire.decode(header, JOB) for header in headers]
         bench.check(checksum(*(wire.encode(JOB, *body) for body in bodies)))
 
@@ -147,13 +147,13 @@ def decode(*classes: type[Any]) -> Function:
 
 
 def bare(*classes: type[Any]) -> Function:
-    """The limit of both: MessagePack packs the same fields and unpacks them again."""
+    """Create a baseline that packs and unpacks the same fields with plain MessagePack."""
 
     def bench_bare(bench: Bench) -> None:
-        times, headers = bench.size(smoke=1, full=2_000 // len(samples(*classes))), []
+        repeats, headers = bench.size(smoke=1, full=2_000 // len(samples(*classes))), []
         lists = [fields(body) for body in samples(*classes)]
-        with bench.timed(events=times * len(lists)):
-            for _ in range(times):
+        with bench.timed(events=repeats * len(lists)):
+            for _ in range(repeats):
                 headers = [msgpack.packb(values) for values in lists]
                 lists = [msgpack.unpackb(header, strict_map_key=True, use_list=True) for header in headers]
         bench.check(checksum(*headers))
@@ -171,15 +171,15 @@ bench_bare_step, bench_encode_step, bench_decode_step = bare(*STEP), encode(*STE
 bench_bare_every, bench_encode_every, bench_decode_every = bare(), encode(), decode()
 
 
-def best_us(do: Any) -> float:
-    """Microseconds of one call: the best of seven runs of about 10 ms."""
-    timer = timeit.Timer(do)
+def best_us(function: Any) -> float:
+    """Return the microseconds per call, as the best of seven runs of about 10 ms."""
+    timer = timeit.Timer(function)
     number = max(1, int(0.01 / max(timer.timeit(1), 1e-7)))
     return min(timer.repeat(7, number)) / number * 1e6
 
 
 def main() -> int:
-    """The table of all classes."""
+    """Print the size and serialization time of every message class."""
     print("message           bytes  encode us  packb us   ratio  decode us  unpackb us   ratio")
     for body in samples():
         header, plain = wire.encode(JOB, body), fields(body)

@@ -1,7 +1,7 @@
-"""FOLDER: learns digits until the clock that FOLDER/until names, and counts each push on every server.
+"""The worker script of chaos.py: train on digits until the clock in FOLDER/until, counting pushes on every server.
 
-The script of `benchmarks/chaos.py`, for its workers. They may die at any moment: what is in their files stays. The
-images are in the folder above, as arrays that a restarted worker has at once.
+Workers may be killed at any time, so their logs are unbuffered. The dataset is memory-mapped from the parent of FOLDER,
+which makes restarts fast.
 """
 
 from __future__ import annotations
@@ -16,26 +16,31 @@ import numpy as np
 import ps
 from examples.digits import accuracy, gradients, initial_values
 
-SIDE = 1000  # of the table whose cells are clocks
+SIDE = 1000  # clocks are arranged in a SIDE x SIDE grid
 LR, BATCH = 0.05, 64
-EPOCHS = 1_000_000  # nobody gets there
-PARTS = ("train-images", "train-labels", "test-images", "test-labels")
-TOLD = np.dtype([("clock", np.int64), ("ns", np.int64)])  # a push that was applied, and when this was heard
+EPOCHS = 1_000_000  # effectively unlimited
+DATA_FILES = ("train-images", "train-labels", "test-images", "test-labels")
+ACK = np.dtype([("clock", np.int64), ("ns", np.int64)])  # an applied push and the time of its acknowledgment
 
 
 def name_of(server: int) -> str:
-    """The parameter in which that server counts. All have one size and come first, so that each server gets one."""
+    """Return the name of a server's counter parameter.
+
+    Counters have equal size and are registered first, so each server gets one.
+    """
     return f"pushed/{server}"
 
 
-def place_of(clock: Any) -> tuple[list[int], list[Any]]:
-    """Column and row of a clock in the table, of which the sums are kept: a lost push and a doubled one hide each other
-    in one of them at most."""
+def counter_index(clock: Any) -> tuple[list[int], list[Any]]:
+    """Return the indices of a clock's column and row counters.
+
+    A lost push and a duplicated one can cancel out in at most one of the two.
+    """
     return [0, 1], [clock % SIDE, clock // SIDE % SIDE]
 
 
 def last_clock(folder: Path) -> int:
-    """Where to stop, once this is known."""
+    """Return the clock at which to stop, or the maximum if it has not been published yet."""
     try:
         return int((folder / "until").read_text())
     except FileNotFoundError:
@@ -43,37 +48,37 @@ def last_clock(folder: Path) -> int:
 
 
 def train(client: ps.Client, folder: Path) -> None:
-    images, labels, *test = (np.load(folder.parent / f"{part}.npy", mmap_mode="r") for part in PARTS)
+    images, labels, *test = (np.load(folder.parent / f"{stem}.npy", mmap_mode="r") for stem in DATA_FILES)
     counts = {name_of(server): np.zeros((client.size, 2, SIDE), np.float32) for server in range(client.config.servers)}
     client.register(counts)
     client.register(initial_values(images.shape[1], client.seed))
     values = client.pull()
-    with (folder / f"told-{client.rank}").open("ab", buffering=0) as told:
+    with (folder / f"acks-{client.rank}").open("ab", buffering=0) as ack_log:
         for batch in ps.data.shard((images, labels), client, batch=BATCH, epochs=EPOCHS):
             clock = client.clock
             if clock >= last_clock(folder):
                 break
             grads, _ = gradients(values, *batch)
-            one = np.zeros((client.size, 2, SIDE), np.float32)
-            one[client.rank][place_of(clock)] = 1
+            increment = np.zeros((client.size, 2, SIDE), np.float32)
+            increment[client.rank][counter_index(clock)] = 1
             push = client.push(
-                {name: grad * np.float32(-LR) for name, grad in grads.items()} | dict.fromkeys(counts, one)
+                {name: grad * np.float32(-LR) for name, grad in grads.items()} | dict.fromkeys(counts, increment)
             )
             client.tick()
             values = client.pull()
-            if not all(isinstance(verdict, ps.Applied) for verdict in push.result().values()):
+            if not all(isinstance(result, ps.Applied) for result in push.result().values()):
                 raise RuntimeError(
-                    f"worker {client.rank}, clock {clock}: expected that all is applied, got {push.verdicts()}"
+                    f"worker {client.rank}, clock {clock}: The push was not fully applied: {push.verdicts()}"
                 )
-            told.write(np.array([(clock, time.monotonic_ns())], TOLD).tobytes())
+            ack_log.write(np.array([(clock, time.monotonic_ns())], ACK).tobytes())
     client.barrier()
     if client.rank == 0:
         values = client.pull()
-        last = {} if client.config.consistency == "bsp" else client.push(dict.fromkeys(counts, 0 * one)).result()
-        versions = [verdict.version for verdict in last.values() if isinstance(verdict, ps.Applied)]
+        last = {} if client.config.consistency == "bsp" else client.push(dict.fromkeys(counts, 0 * increment)).result()
+        versions = [result.version for result in last.values() if isinstance(result, ps.Applied)]
         values["versions"] = np.array(versions)
-        np.savez(folder / "values.npz", **values)  # type: ignore[arg-type]  # no name is an option of savez
-        print(f"{accuracy(values, (test[0], test[1])):.1%} of {len(test[1]):,} test images right", flush=True)
+        np.savez(folder / "values.npz", **values)  # type: ignore[arg-type]  # no key is a savez option
+        print(f"test accuracy: {accuracy(values, (test[0], test[1])):.1%} ({len(test[1]):,} images)", flush=True)
 
 
 def main() -> None:

@@ -1,9 +1,9 @@
-"""The exchange of mlp_torch.py without `ps`: the same network, kernels and frames over bare ZeroMQ, workers in step.
+"""A baseline for mlp_torch.py without `ps`: the same model, kernels and frames, synchronously over raw ZeroMQ.
 
-No exactly-once, no deadlines, no placement, nothing checked but numbers: what this machine leaves for those.
+It has no exactly-once delivery, deadlines or placement, and checks only for finite values, so it bounds the throughput.
 
     python -m benchmarks.mlp_bare server tcp://127.0.0.1:7272 --workers 2 &
-    python -m benchmarks.mlp_bare worker tcp://127.0.0.1:7272                    # as often as there are workers
+    python -m benchmarks.mlp_bare worker tcp://127.0.0.1:7272                    # once per worker
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from ps.compression.onebit import OneBit
 
 Array = np.ndarray[Any, Any]
 CODEC = OneBit()
-RAW_BELOW = 1024  # elements
+RAW_BELOW = 1024  # arrays with fewer elements are sent uncompressed
 
 
-class Values:
+class ServerParameter:
     """One parameter on the server."""
 
     def __init__(self, size: int) -> None:
@@ -40,7 +40,7 @@ class Values:
         self.memory, self.frames = Memory(1, size, None), list[Array]()
 
     def commit(self, pool: Pool) -> bytes:
-        """One step with the mean of the frames; what takes the workers' copies there."""
+        """Apply the mean of the received gradients and return the frame that updates the workers' copies."""
         frames, self.frames = self.frames, []
         if self.w.size < RAW_BELOW:
             self.w -= np.float32(LR) * np.mean([frame.view(np.float32) for frame in frames], axis=0, dtype=np.float32)
@@ -54,32 +54,32 @@ class Values:
 
 
 def serve(endpoint: str, workers: int) -> None:
-    """Messages are (layer, frame of its matrix, of its bias); so are answers, once all have sent theirs."""
+    """Run the server. Requests and replies are (layer, weight frame, bias frame); replies wait for all workers."""
     socket = zmq.Context().socket(zmq.ROUTER)
     socket.bind(endpoint)
     pool, peers = Pool(), set[bytes]()
     linear = [module for module in network() if isinstance(module, torch.nn.Linear)]
-    values = [[Values(module.weight.numel()), Values(module.bias.numel())] for module in linear]
-    began, working = 0.0, workers
-    while working:
+    values = [[ServerParameter(module.weight.numel()), ServerParameter(module.bias.numel())] for module in linear]
+    start, active = 0.0, workers
+    while active:
         peer, layer, *frames = socket.recv_multipart(copy=False)
         if not frames:
-            working -= 1
+            active -= 1
             continue
-        began = began or cpu_s()
+        start = start or cpu_s()
         peers.add(peer.bytes)
         pair = values[int(layer.bytes)]
-        for one, frame in zip(pair, frames, strict=True):
-            one.frames.append(np.frombuffer(frame.buffer, np.uint8))
+        for param, frame in zip(pair, frames, strict=True):
+            param.frames.append(np.frombuffer(frame.buffer, np.uint8))
         if len(pair[0].frames) == workers:
-            answer = [one.commit(pool) for one in pair]
+            reply = [param.commit(pool) for param in pair]
             for to in peers:
-                socket.send_multipart([to, layer.bytes, *answer])
-    print(json.dumps({"server_cpu_s": cpu_s() - began}), flush=True)
+                socket.send_multipart([to, layer.bytes, *reply])
+    print(json.dumps({"server_cpu_s": cpu_s() - start}), flush=True)
 
 
 class Exchange:
-    """One worker's connection: a layer's gradients leave once both are there, its values come before it computes."""
+    """A worker's connection. It pushes each layer during backward and awaits the update before its next forward."""
 
     def __init__(self, model: torch.nn.Sequential, endpoint: str) -> None:
         self.socket = zmq.Context().socket(zmq.DEALER)
@@ -89,12 +89,12 @@ class Exchange:
         self.memory = [[Memory(1, p.numel(), np.zeros(p.numel(), np.float32)) for p in layer] for layer in self.layers]
         self.ready, self.pending = [0] * len(self.layers), set[int]()
         for number, module in enumerate(linear):
-            module.register_forward_pre_hook(self._wait(number))
+            module.register_forward_pre_hook(self._forward_hook(number))
             for parameter in self.layers[number]:
-                parameter.register_post_accumulate_grad_hook(self._computed(number))
+                parameter.register_post_accumulate_grad_hook(self._grad_hook(number))
 
-    def take(self) -> None:
-        """Adds one answer to the values."""
+    def receive(self) -> None:
+        """Receive one reply and apply it to the model's parameters."""
         layer, *frames = self.socket.recv_multipart(copy=False)
         for parameter, frame in zip(self.layers[int(layer.bytes)], frames, strict=True):
             values, data = parameter.data.numpy().reshape(-1), np.frombuffer(frame.buffer, np.uint8)
@@ -105,24 +105,24 @@ class Exchange:
                 CODEC.decode_add(data, values, 1.0)
         self.pending.discard(int(layer.bytes))
 
-    def _wait(self, number: int) -> Callable[..., None]:
+    def _forward_hook(self, number: int) -> Callable[..., None]:
         def wait(*_: Any) -> None:
             while number in self.pending:
-                self.take()
+                self.receive()
 
         return wait
 
-    def _computed(self, number: int) -> Callable[[torch.Tensor], None]:
-        def computed(_: torch.Tensor) -> None:
+    def _grad_hook(self, number: int) -> Callable[[torch.Tensor], None]:
+        def on_grad(_: torch.Tensor) -> None:
             self.ready[number] += 1
             if self.ready[number] % 2 == 0:
                 self.pending.add(number)
-                frames = [self._frame(p, m) for p, m in zip(self.layers[number], self.memory[number], strict=True)]
+                frames = [self._encode(p, m) for p, m in zip(self.layers[number], self.memory[number], strict=True)]
                 self.socket.send_multipart([str(number).encode(), *frames])
 
-        return computed
+        return on_grad
 
-    def _frame(self, parameter: torch.Tensor, memory: Memory) -> bytes:
+    def _encode(self, parameter: torch.Tensor, memory: Memory) -> bytes:
         assert parameter.grad is not None
         grad = parameter.grad.numpy().reshape(-1)
         assert kernels.all_finite(grad)
@@ -132,21 +132,21 @@ class Exchange:
         return frame[: CODEC.encode(grad, memory, frame)].tobytes()
 
 
-def work(endpoint: str, steps: int) -> None:
-    """The steps of mlp_torch.py."""
+def train(endpoint: str, steps: int) -> None:
+    """Run the same training steps as mlp_torch.py."""
     model = network()
     exchange = Exchange(model, endpoint)
     x, y = torch.randn(BATCH, 784), torch.randint(0, 10, (BATCH,))
-    began = used = 0.0
+    start = cpu = 0.0
     for step in range(WARM_UP + steps):
         if step == WARM_UP:
-            began, used = time.perf_counter(), cpu_s()
+            start, cpu = time.perf_counter(), cpu_s()
         model.zero_grad()
         torch.nn.functional.cross_entropy(model(x), y).backward()
     while exchange.pending:
-        exchange.take()
-    seconds, used = time.perf_counter() - began, cpu_s() - used
-    print(json.dumps({"images_per_s": BATCH * steps / seconds, "cpu_ms_per_step": 1e3 * used / steps}), flush=True)
+        exchange.receive()
+    seconds, cpu = time.perf_counter() - start, cpu_s() - cpu
+    print(json.dumps({"images_per_s": BATCH * steps / seconds, "cpu_ms_per_step": 1e3 * cpu / steps}), flush=True)
     exchange.socket.send(b"over")
 
 
@@ -160,7 +160,7 @@ def main() -> None:
     if options.role == "server":
         serve(options.endpoint, options.workers)
     else:
-        work(options.endpoint, options.steps)
+        train(options.endpoint, options.steps)
 
 
 if __name__ == "__main__":

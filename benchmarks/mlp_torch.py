@@ -1,4 +1,4 @@
-"""As mlp_worker.py, with ps.torch.DistributedOptimizer."""
+"""Per-worker training throughput of a 1.9M-parameter MLP with `ps.torch.DistributedOptimizer`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BATCH, WARM_UP, LR = 64, 20, 0.01
 
 
 def network() -> torch.nn.Sequential:
-    """1.9 M parameters, the same ones every time, computed by one thread."""
+    """Build the MLP with a fixed seed and restrict torch to one thread."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     layers = (torch.nn.Linear(784, 1024), torch.nn.ReLU(), torch.nn.Linear(1024, 1024), torch.nn.ReLU())
@@ -36,25 +36,25 @@ def main() -> None:
     if client is not None:
         optimizer = ps.torch.DistributedOptimizer(optimizer, model, client)
     x, y = torch.randn(BATCH, 784), torch.randint(0, 10, (BATCH,))
-    began, used = 0.0, 0.0
+    start, cpu = 0.0, 0.0
     for step in range(WARM_UP + options.steps):
         if step == WARM_UP:
-            began, used = time.perf_counter(), cpu_s()
+            start, cpu = time.perf_counter(), cpu_s()
         optimizer.zero_grad()
         torch.nn.functional.cross_entropy(model(x), y).backward()
         optimizer.step()
-    seconds, used = time.perf_counter() - began, cpu_s() - used
+    seconds, cpu = time.perf_counter() - start, cpu_s() - cpu
     if client is not None:
         client.barrier()
         client.close()
-    result = {"images_per_s": BATCH * options.steps / seconds, "cpu_ms_per_step": 1e3 * used / options.steps}
+    result = {"images_per_s": BATCH * options.steps / seconds, "cpu_ms_per_step": 1e3 * cpu / options.steps}
     print(json.dumps(result), flush=True)
 
 
 def cpu_s() -> float:
-    """Processor time of this process so far."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
+    """Return the CPU time used by this process so far."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return usage.ru_utime + usage.ru_stime
 
 
 if __name__ == "__main__":

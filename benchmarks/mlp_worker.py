@@ -1,7 +1,7 @@
-"""Images per second of one worker of a data-parallel MLP, 784-1024-1024-10 (1.9 M parameters), batch 64, made-up data.
+"""Per-worker training throughput of a 784-1024-1024-10 MLP (1.9M parameters) with the client API.
 
-A script for `psctl run` or, over real links, `psctl worker` on each host. Each matrix is pushed as soon as its gradient
-is there, the biases with the last. PyTorch computes where it is installed, else NumPy, with one thread either way.
+Uses synthetic batches of 64 images. Start it with `psctl run`, or with `psctl worker` on each host to use real links.
+Gradients are computed on one thread, with PyTorch if it is installed and otherwise with NumPy.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ UNITS, BATCH, WARM_UP, LR = (784, 1024, 1024, 10), 64, 20, 0.01
 Array = np.ndarray[Any, Any]
 
 
-def initial() -> dict[str, Array]:
+def init_params() -> dict[str, Array]:
     rng = np.random.default_rng(0)
     values: dict[str, Array] = {}
     for layer, (inputs, outputs) in enumerate(pairwise(UNITS)):
@@ -33,30 +33,30 @@ def initial() -> dict[str, Array]:
 
 
 class ByNumpy:
-    """Forward and backward by hand."""
+    """A manual forward and backward pass in NumPy."""
 
     def __init__(self) -> None:
         self.biases: dict[str, Array] = {}
 
     def layers(self, p: dict[str, Array], x: Array, y: Array) -> Iterator[dict[str, Array]]:
-        """Gradients of the mean cross-entropy: the last matrix first, with the first one all biases."""
+        """Yield the mean cross-entropy gradients from the last layer to the first, which includes all biases."""
         inputs = [x]
         for layer in range(2):
             inputs.append(np.maximum(inputs[-1] @ p[f"w{layer}"] + p[f"b{layer}"], 0))
-        scores = inputs[-1] @ p["w2"] + p["b2"]
-        back = np.exp(scores - scores.max(axis=1, keepdims=True))
-        back /= back.sum(axis=1, keepdims=True)
-        back[np.arange(BATCH), y] -= 1
-        back /= np.float32(BATCH)
+        logits = inputs[-1] @ p["w2"] + p["b2"]
+        grad = np.exp(logits - logits.max(axis=1, keepdims=True))
+        grad /= grad.sum(axis=1, keepdims=True)
+        grad[np.arange(BATCH), y] -= 1
+        grad /= np.float32(BATCH)
         for layer in (2, 1, 0):
-            self.biases[f"b{layer}"] = back.sum(axis=0)
-            yield {f"w{layer}": inputs[layer].T @ back, **({} if layer else self.biases)}
+            self.biases[f"b{layer}"] = grad.sum(axis=0)
+            yield {f"w{layer}": inputs[layer].T @ grad, **({} if layer else self.biases)}
             if layer:
-                back = (back @ p[f"w{layer}"].T) * (inputs[layer] > 0)
+                grad = (grad @ p[f"w{layer}"].T) * (inputs[layer] > 0)
 
 
 class ByTorch:
-    """The same network as autograd computes it; its parameters are the arrays of `p`."""
+    """The same network using torch autograd, sharing memory with the NumPy parameters."""
 
     def __init__(self, torch: Any) -> None:
         self.torch = torch
@@ -74,7 +74,7 @@ class ByTorch:
             yield {name: tensors[name].grad.numpy() for name in names}
 
 
-def computer() -> ByTorch | ByNumpy:
+def select_backend() -> ByTorch | ByNumpy:
     try:
         import torch
     except ImportError:
@@ -89,24 +89,24 @@ def main() -> None:
     options = parser.parse_args()
     rng = np.random.default_rng(1)
     x, y = rng.standard_normal((BATCH, 784)).astype(np.float32), rng.integers(0, 10, BATCH)
-    compute, p = computer(), initial()
+    backend, p = select_backend(), init_params()
     client = None if options.alone else ps.connect()
     if client is not None:
         client.register(p)
         client.pull(out=p)
-    began = 0.0
+    start = 0.0
     for step in range(WARM_UP + options.steps):
         if step == WARM_UP:
-            began = time.perf_counter()
+            start = time.perf_counter()
         grads: dict[str, Array] = {}
-        for layer in compute.layers(p, x, y):
+        for layer in backend.layers(p, x, y):
             grads.update(layer)
         if client is not None:
             client.push_pull(grads, weight=BATCH, out=p)
         else:
             for name, grad in grads.items():
                 p[name] -= LR * grad
-    seconds = time.perf_counter() - began
+    seconds = time.perf_counter() - start
     sizes: dict[str, float] = {}
     if client is not None:
         client.barrier()
@@ -114,8 +114,8 @@ def main() -> None:
         sizes["pushed"] = counters["push_bytes", (("direction", "sent"),)]
         sizes["pulled"] = counters["pull_bytes", (("direction", "received"),)]
         client.close()
-    by = type(compute).__name__
-    print(json.dumps({"images_per_s": BATCH * options.steps / seconds, "by": by, **sizes}), flush=True)
+    backend_name = type(backend).__name__
+    print(json.dumps({"images_per_s": BATCH * options.steps / seconds, "by": backend_name, **sizes}), flush=True)
 
 
 if __name__ == "__main__":

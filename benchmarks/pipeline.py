@@ -1,6 +1,6 @@
-"""A model in two parts: ps.torch.Pipeline beside torch.distributed.pipelining over gloo, and the whole model alone.
+"""Two-stage pipeline throughput: ps.torch.Pipeline, torch.distributed.pipelining over gloo, and a single process.
 
-python -m benchmarks.pipeline                  # prints batches per second of each, in turns, one thread a process
+python -m benchmarks.pipeline                  # alternates between the three, with one thread per process
 """
 
 from __future__ import annotations
@@ -25,29 +25,29 @@ PORT = "29533"
 
 
 def network() -> nn.Sequential:
-    """8.4 M parameters in layers that are alike, so that both halves compute equally long."""
+    """Build an 8.4M-parameter model of equal layers, so that the two stages are balanced."""
     torch.set_num_threads(1)
     torch.manual_seed(0)
     return nn.Sequential(*(layer for _ in range(LAYERS) for layer in (nn.Linear(WIDTH, WIDTH), nn.ReLU())))
 
 
 def data() -> tuple[torch.Tensor, torch.Tensor]:
-    """The same in every process."""
-    random = torch.Generator().manual_seed(0)
-    return torch.randn(BATCH, WIDTH, generator=random), torch.randint(0, WIDTH, (BATCH,), generator=random)
+    """Return a batch that is identical in every process."""
+    generator = torch.Generator().manual_seed(0)
+    return torch.randn(BATCH, WIDTH, generator=generator), torch.randint(0, WIDTH, (BATCH,), generator=generator)
 
 
 def measure(step: Any, steps: int) -> float:
-    """Steps per second."""
+    """Return the steps per second after a warm-up."""
     for _ in range(WARM_UP):
         step()
-    began = time.perf_counter()
+    start = time.perf_counter()
     for _ in range(steps):
         step()
-    return steps / (time.perf_counter() - began)
+    return steps / (time.perf_counter() - start)
 
 
-def whole(steps: int) -> None:
+def run_single_process(steps: int) -> None:
     model, (x, y) = network(), data()
     optimizer = torch.optim.SGD(model.parameters(), LR)
 
@@ -59,7 +59,7 @@ def whole(steps: int) -> None:
     print(json.dumps(measure(step, steps)))
 
 
-def by_ps(steps: int) -> None:
+def run_ps(steps: int) -> None:
     import ps
     import ps.torch
 
@@ -78,7 +78,7 @@ def by_ps(steps: int) -> None:
             print(json.dumps(speed), flush=True)
 
 
-def by_torch(rank: int, steps: int) -> None:
+def run_torch(rank: int, steps: int) -> None:
     from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=PORT)
@@ -103,33 +103,33 @@ def by_torch(rank: int, steps: int) -> None:
         print(json.dumps(speed))
 
 
-def in_turns(steps: int, rounds: int, logs: str) -> dict[str, list[float]]:
-    """Batches per second of each way, run after run."""
+def run_alternating(steps: int, rounds: int, logs: str) -> dict[str, list[float]]:
+    """Run the variants in alternation and return each one's batches per second for every round."""
     run = [sys.executable, "-m", "ps.cli.main", "run", "--workers", "2", "--parts", "2", "--quiet", "--log-dir", logs]
-    before = {"whole": [sys.executable], "torch": [sys.executable], "ps": run}
-    found: dict[str, list[float]] = {name: [] for name in before}
+    launchers = {"whole": [sys.executable], "torch": [sys.executable], "ps": run}
+    results: dict[str, list[float]] = {name: [] for name in launchers}
     for _ in range(rounds):
-        for name, command in before.items():
-            own = [__file__, "--steps", str(steps), "--one", name]
-            done = subprocess.run([*command, *own], capture_output=True, text=True, check=True)
-            found[name].append(json.loads(done.stdout.strip().splitlines()[-1].rpartition("] ")[2]))
-    return found
+        for name, command in launchers.items():
+            script = [__file__, "--steps", str(steps), "--one", name]
+            process = subprocess.run([*command, *script], capture_output=True, text=True, check=True)
+            results[name].append(json.loads(process.stdout.strip().splitlines()[-1].rpartition("] ")[2]))
+    return results
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--one", choices=["ps", "torch", "whole"], help="what a process of this benchmark runs")
-    given = parser.parse_args()
-    if given.one == "torch":
-        spawn(by_torch, (given.steps,), nprocs=2)
-    elif given.one:
-        {"ps": by_ps, "whole": whole}[given.one](given.steps)
+    parser.add_argument("--one", choices=["ps", "torch", "whole"], help="internal: the variant for a subprocess")
+    args = parser.parse_args()
+    if args.one == "torch":
+        spawn(run_torch, (args.steps,), nprocs=2)
+    elif args.one:
+        {"ps": run_ps, "whole": run_single_process}[args.one](args.steps)
     else:
         with TemporaryDirectory() as logs:
-            found = in_turns(given.steps, given.rounds, logs)
-        for name, speeds in found.items():
+            results = run_alternating(args.steps, args.rounds, logs)
+        for name, speeds in results.items():
             spread = f"{min(speeds):.1f} to {max(speeds):.1f}"
             print(f"{name:6} {statistics.median(speeds):6.1f} batches/s ({spread})")
 
