@@ -1,4 +1,4 @@
-# An image whose command is psctl. From the root of the repository:
+# An image with psctl as its entry point. Build it from the repository root:
 #   docker build -t ps -f deploy/docker/Dockerfile .
 #   docker build -t ps --build-arg EXTRAS=torch,experiments -f deploy/docker/Dockerfile .
 ARG PYTHON=3.13
@@ -14,15 +14,15 @@ ARG EXTRAS=
 # hadolint ignore=DL3013
 RUN --mount=type=cache,target=/root/.cache/pip \
     pip install --prefix /installed ".${EXTRAS:+[$EXTRAS]}"
-# Without a compiler the package installs, too, and is slower: an image must not be built like that unseen.
+# Fail the build if the native kernels are missing: pip would silently install the slower NumPy fallback.
 RUN ls /installed/lib/python*/site-packages/ps/kernels/_native*.so
 
 FROM python:${PYTHON}-slim
 COPY --from=build /installed /usr/local
-# Whoever the container runs as (--user) may write here; a new volume takes over these permissions.
+# Writable for any --user. New volumes inherit these permissions.
 RUN install -d -m 1777 /work /checkpoints
 WORKDIR /work
-# HOME: libraries keep caches there. PYTHONUNBUFFERED: what a script prints is in the log at once.
+# Libraries write their caches to HOME. Unbuffered output appears in the container log immediately.
 ENV HOME=/work PYTHONUNBUFFERED=1
 USER 1000:1000
 ENTRYPOINT ["psctl"]

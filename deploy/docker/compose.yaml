@@ -1,14 +1,14 @@
-# A cluster on this machine. It trains examples/digits.py and ends with it: docker compose up
+# A local cluster that trains examples/digits.py and then exits: docker compose up
 name: ps
 
-x-part: &part
+x-common: &common
   image: ps-digits
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
     args:
-      EXTRAS: demo # scikit-learn, which has the digits
-  user: ${UID:-1000}:1000 # the owner of cluster.key, whom `export UID` names: nobody else may read it
+      EXTRAS: demo # scikit-learn, for the digits dataset
+  user: ${UID:-1000}:1000 # run `export UID` first: only the owner of cluster.key can read it
   environment:
     PS_CONTROLLER: controller:7070
     PS_KEY: /run/secrets/cluster.key
@@ -16,7 +16,7 @@ x-part: &part
   secrets:
     - cluster.key
   volumes:
-    - checkpoints:/checkpoints # all parts write theirs to one folder
+    - checkpoints:/checkpoints # shared by all services
     - ../../examples:/scripts:ro
   tmpfs:
     - /tmp
@@ -29,13 +29,13 @@ x-part: &part
     - ALL
   security_opt:
     - no-new-privileges:true
-  stop_grace_period: 5m # for the last checkpoint
+  stop_grace_period: 5m # time to write the final checkpoint
 
 services:
-  # It is stopped first, while the others are there to write the last checkpoint: Compose stops in the order opposite
-  # to `depends_on`.
+  # Compose stops services in reverse `depends_on` order. The controller must stop first, while the others can still
+  # write the final checkpoint.
   controller:
-    <<: *part
+    <<: *common
     depends_on: [server-1, server-2, worker]
     command:
       - controller
@@ -51,15 +51,15 @@ services:
       - 127.0.0.1:7080:7080
 
   server-1:
-    <<: *part
+    <<: *common
     command: [server, --listen=0.0.0.0:7071, --advertise=server-1, --http=0.0.0.0:7080]
 
   server-2:
-    <<: *part
+    <<: *common
     command: [server, --listen=0.0.0.0:7071, --advertise=server-2, --http=0.0.0.0:7080]
 
   worker:
-    <<: *part
+    <<: *common
     command: [worker, --http=0.0.0.0:7080, /scripts/digits.py]
     deploy:
       replicas: ${WORKERS:-2}

@@ -1,4 +1,4 @@
-# A pod that sees the volume, to copy from it: kubectl cp ps-files:/data/model.safetensors model.safetensors
+# A pod for copying files from the volume: kubectl cp ps-files:/data/model.safetensors model.safetensors
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,7 +13,7 @@ spec:
     seccompProfile: {type: RuntimeDefault}
   containers:
     - name: ps
-      image: registry.example/ps:1 # yours
+      image: registry.example/ps:1 # replace with your image
       command: [sleep, infinity]
       securityContext:
         allowPrivilegeEscalation: false

@@ -1,11 +1,12 @@
-# Checkpoints, the controller's file, logs and the final values. Not part of a run: it outlives `kubectl delete -k`.
+# Storage for checkpoints, controller state, logs and the final model. It is applied separately from the run, so it
+# survives `kubectl delete -k`.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: ps-data
 spec:
-  # storageClassName: one that has this mode, where the cluster's default has not
-  accessModes: [ReadWriteMany] # ReadWriteOnce does with checkpoints in a bucket (../s3), or with a single node
+  # storageClassName: set this if the default class does not support the access mode
+  accessModes: [ReadWriteMany] # ReadWriteOnce is enough with checkpoints in S3 (./s3) or on a single node
   resources:
     requests:
       storage: 20Gi

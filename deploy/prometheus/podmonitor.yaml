@@ -1,4 +1,4 @@
-# For the Prometheus operator, beside deploy/kubernetes:
+# Scrape a deploy/kubernetes run with the Prometheus Operator. Create the token first:
 #   kubectl create secret generic ps-token --from-literal token="$(psctl key --token cluster.key)"
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -11,6 +11,6 @@ spec:
     - port: http
       authorization:
         credentials: {name: ps-token, key: token}
-      relabelings: # a controller that has moved to another pod is the same one
+      relabelings: # keep the same labels when the controller's pod is replaced
         - {sourceLabels: [namespace, __meta_kubernetes_pod_label_job_name], separator: /, targetLabel: instance}
         - {action: labeldrop, regex: pod}

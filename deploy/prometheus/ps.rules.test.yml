@@ -2,7 +2,7 @@
 rule_files: [ps.rules.yml]
 evaluation_interval: 1m
 tests:
-  - name: a run that is well, and ends, alerts nobody
+  - name: a healthy run that finishes raises no alerts
     interval: 1m
     input_series:
       - {series: 'ps_ended{instance="run"}', values: "0x58 1 _x200"}
@@ -22,7 +22,7 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[4h])', eval_time: 4h, exp_samples: []}
 
-  - name: a failed run is told of for an hour, unless it begins again
+  - name: a failed run alerts for an hour unless it restarts
     interval: 15s
     input_series:
       - {series: 'ps_failed{instance="over"}', values: "0x39 1 _x800"}
@@ -41,7 +41,7 @@ tests:
       - {alertname: PsRunFailed, eval_time: 75m, exp_alerts: []}
       - {alertname: PsControllerGone, eval_time: 20m, exp_alerts: []}
 
-  - name: a controller that goes away in the midst of a run
+  - name: the controller disappears during a run
     interval: 15s
     input_series:
       - {series: 'ps_ended{job="ps", instance="gone"}', values: "0x39 stale _x800"}
@@ -52,16 +52,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: ps, instance: gone}
             exp_annotations:
-              summary: The controller at gone does not answer, and its run was not over.
+              summary: The controller at gone stopped responding before its run finished.
               todo: docs/operations.md, At an alert
       - {alertname: PsControllerGone, eval_time: 75m, exp_alerts: []}
 
-  - name: no clocks
+  - name: no progress
     interval: 1m
     input_series:
-      - {series: 'ps_workers{instance="stands", state="running"}', values: "2x60"}
-      - {series: 'ps_worker_clock{instance="stands", worker="0"}', values: "0+9x10 90x50"}
-      - {series: 'ps_worker_clock{instance="stands", worker="1"}', values: "0+9x10 90x50"}
+      - {series: 'ps_workers{instance="stalled", state="running"}', values: "2x60"}
+      - {series: 'ps_worker_clock{instance="stalled", worker="0"}', values: "0+9x10 90x50"}
+      - {series: 'ps_worker_clock{instance="stalled", worker="1"}', values: "0+9x10 90x50"}
       - {series: 'ps_workers{instance="one works", state="running"}', values: "2x60"}
       - {series: 'ps_worker_clock{instance="one works", worker="0"}', values: "0+9x60"}
       - {series: 'ps_worker_clock{instance="one works", worker="1"}', values: "0x60"}
@@ -72,15 +72,15 @@ tests:
       - alertname: PsNoProgress
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {severity: critical, instance: stands}
+          - exp_labels: {severity: critical, instance: stalled}
             exp_annotations:
-              summary: No worker of stands has finished a clock for 15 minutes.
+              summary: No worker of stalled has finished a clock for 15 minutes.
               todo: docs/operations.md, At an alert
 
-  - name: who is lost, and who has no copy
+  - name: a lost worker and an unreplicated server
     interval: 1m
     input_series:
-      - {series: 'ps_worker_lost{instance="run", worker="0"}', values: "0x20 1x3 0x40"} # it was started again
+      - {series: 'ps_worker_lost{instance="run", worker="0"}', values: "0x20 1x3 0x40"} # restarted
       - {series: 'ps_worker_lost{instance="run", worker="1"}', values: "0x20 1x30 0x40"}
       - {series: 'ps_server_copied{instance="run", server="2"}', values: "1x20 0x30 1x40"}
     alert_rule_test:
@@ -89,19 +89,19 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: run, worker: 1}
             exp_annotations:
-              summary: Worker 1 of run was lost, and nobody has taken its place.
+              summary: Worker 1 of run was lost and has not been replaced.
               todo: docs/operations.md, At an alert
       - alertname: PsServerWithoutCopy
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, instance: run, server: 2}
             exp_annotations:
-              summary: Server 2 of run has the only copy of its values.
+              summary: Server 2 of run has no synchronized follower.
               todo: docs/operations.md, At an alert
       - {alertname: PsWorkerLost, eval_time: 55m, exp_alerts: []}
       - {alertname: PsServerWithoutCopy, eval_time: 55m, exp_alerts: []}
 
-  - name: two workers wait for the third, each at all servers at once
+  - name: two workers wait for the third, with overlapping waits on different servers
     interval: 1m
     input_series:
       - {series: 'ps_workers{instance="run", state="running"}', values: "3x60"}
@@ -139,7 +139,7 @@ tests:
               summary: loss of run is NaN or infinite at worker:0 worker:1.
               todo: docs/operations.md, At an alert
 
-  - name: checkpoints that fail, or hang
+  - name: checkpoints fail or hang
     interval: 1m
     input_series:
       - {series: 'ps_checkpoint_failing{instance="full disk"}', values: "0x9 1x60"}
@@ -152,21 +152,21 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: full disk}
             exp_annotations:
-              summary: The controller at full disk gets no new checkpoint.
+              summary: Checkpoints of full disk are failing or overdue.
               todo: docs/operations.md, At an alert
       - alertname: PsCheckpointsFail
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: warning, instance: full disk}
             exp_annotations:
-              summary: The controller at full disk gets no new checkpoint.
+              summary: Checkpoints of full disk are failing or overdue.
               todo: docs/operations.md, At an alert
           - exp_labels: {severity: warning, instance: hangs}
             exp_annotations:
-              summary: The controller at hangs gets no new checkpoint.
+              summary: Checkpoints of hangs are failing or overdue.
               todo: docs/operations.md, At an alert
 
-  - name: refused processes
+  - name: rejected peers
     interval: 1m
     input_series:
       - {series: 'ps_refused_peers_total{instance="run"}', values: "0x9 2x60"}
@@ -176,6 +176,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: run}
             exp_annotations:
-              summary: "Processes that the controller at run has refused: 2."
+              summary: "Peers rejected by the controller at run: 2."
               todo: docs/operations.md, At an alert
       - {alertname: PsPeersRefused, eval_time: 30m, exp_alerts: []}

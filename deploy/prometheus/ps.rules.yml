@@ -1,12 +1,12 @@
-# Alerts on the runs of `ps`. docs/operations.md says what to do at each.
+# Alerting rules for `ps` runs. The runbook is in docs/operations.md.
 #
-# A run that is over has no series any more. What is to be told of it looks back an hour, then it is forgotten.
+# A run stops exporting series when it ends, so alerts about ended runs look back one hour and then resolve.
 groups:
   - name: ps
     rules:
       - alert: PsRunFailed
         expr: last_over_time(ps_failed[1h]) == 1
-        for: 1m # one that begins again from its checkpoint is fine
+        for: 1m # do not alert if the run promptly resumes from a checkpoint
         labels: {severity: critical}
         annotations:
           summary: The run at {{ $labels.instance }} has failed.
@@ -17,14 +17,14 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The controller at {{ $labels.instance }} does not answer, and its run was not over.
+          summary: The controller at {{ $labels.instance }} stopped responding before its run finished.
           todo: docs/operations.md, At an alert
 
       - alert: PsNoProgress
         expr: |
           max by (job, instance) (changes(ps_worker_clock[5m])) == 0
             and on (job, instance) ps_workers{state="running"} > 0
-        for: 10m # longer than the longest clock, and than what a script does before its first
+        for: 10m # must exceed both the longest step and the script's startup time
         labels: {severity: critical}
         annotations:
           summary: No worker of {{ $labels.instance }} has finished a clock for 15 minutes.
@@ -35,7 +35,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Worker {{ $labels.worker }} of {{ $labels.instance }} was lost, and nobody has taken its place.
+          summary: Worker {{ $labels.worker }} of {{ $labels.instance }} was lost and has not been replaced.
           todo: docs/operations.md, At an alert
 
       - alert: PsServerWithoutCopy
@@ -43,11 +43,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Server {{ $labels.server }} of {{ $labels.instance }} has the only copy of its values.
+          summary: Server {{ $labels.server }} of {{ $labels.instance }} has no synchronized follower.
           todo: docs/operations.md, At an alert
 
       - alert: PsStraggler
-        expr: | # the share of all workers' time that is spent waiting for this one
+        expr: | # fraction of total worker time spent waiting for one worker
           sum by (job, instance, waited_for) (
             max by (job, instance, worker, waited_for) (
               rate(ps_gate_wait_seconds_sum{waited_for!~"|other"}[5m])
@@ -78,12 +78,12 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The controller at {{ $labels.instance }} gets no new checkpoint.
+          summary: Checkpoints of {{ $labels.instance }} are failing or overdue.
           todo: docs/operations.md, At an alert
 
       - alert: PsPeersRefused
         expr: increase(ps_refused_peers_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Processes that the controller at {{ $labels.instance }} has refused: {{ printf `%.0f` $value }}."
+          summary: "Peers rejected by the controller at {{ $labels.instance }}: {{ printf `%.0f` $value }}."
           todo: docs/operations.md, At an alert

@@ -1,6 +1,6 @@
-"""A cluster of Kubernetes with one node, all of it real and in namespaces of its own: no network leads out of it.
+"""A real single-node Kubernetes cluster, isolated in Linux namespaces without external network access.
 
-Pods see the programs and Python of this machine, read-only, so that no image has to be built.
+Pods mount this machine's programs and Python read-only, so no container image has to be built.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 ROOT = Path(__file__).resolve().parents[2]
-HERE = "10.88.0.1"  # the node, for its pods
+NODE_IP = "10.88.0.1"  # as seen from pods
 PAUSE = "registry.example/pause:1"
-CHECKOUT = "/checkout"  # in containers
-SHARED = "shared"  # a folder at the same place in containers
-API = f"https://{HERE}:6443"
-IMAGE = "registry.example/ps:1"  # which the manifests name; the node has one that is made below
+CHECKOUT = "/checkout"  # mount point inside containers
+SHARED = "shared"  # a folder with the same path on the host and in containers
+API = f"https://{NODE_IP}:6443"
+IMAGE = "registry.example/ps:1"  # the name used in the manifests; `write_images` creates it
 PROGRAMS = {
     "kube-apiserver kube-controller-manager kube-scheduler": "conda-forge: kubernetes-server",
     "kubelet": "conda-forge: kubernetes-node",
@@ -43,9 +43,9 @@ PROGRAMS = {
 }
 CNI = Path("/usr/lib/cni")  # Debian: containernetworking-plugins
 CGROUPS = Path("/sys/fs/cgroup")
-APART = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+UNSHARE = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 START_S, CALL_S = 60.0, 100.0
-# The node would set them for the whole machine: it finds files with what it wants instead.
+# kubelet would change these host-wide. Bind-mounting files with the expected values prevents that.
 SYSCTL = {
     "vm/overcommit_memory": 1,
     "vm/panic_on_oom": 0,
@@ -56,58 +56,58 @@ SYSCTL = {
 }
 
 
-def missing() -> str:
-    """What this machine lacks for a cluster; empty where it has all."""
+def unavailable_reason() -> str:
+    """Return the reason why this machine cannot run the cluster, or "" if it can."""
     for names, package in PROGRAMS.items():
         for name in names.split():
             if shutil.which(name) is None:
                 return f"{name} is not installed ({package})"
-    if not plugins().is_dir():
-        return "the plug-ins of CNI are not installed (Debian: containernetworking-plugins)"
+    if not cni_plugin_dir().is_dir():
+        return "the CNI plug-ins are not installed (Debian: containernetworking-plugins)"
     group = next((path for path in (CGROUPS / "memory", CGROUPS) if path.is_dir()), CGROUPS)
     if (
         os.geteuid()
         or not os.access(group, os.W_OK)
-        or subprocess.run([*APART, "true"], capture_output=True).returncode
+        or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode
     ):
-        return "a node needs root, and a machine that lets it make namespaces and control groups"
+        return "requires root and permission to create namespaces and cgroups"
     return ""
 
 
-def plugins() -> Path:
-    """Those of the network, beside Debian's programs wherever these lie."""
-    beside = Path(shutil.which("containerd") or "/usr/bin/x").parents[1] / "lib/cni"
-    return beside if beside.is_dir() else CNI
+def cni_plugin_dir() -> Path:
+    """Return the CNI plug-in folder, preferring the one under containerd's installation prefix."""
+    in_prefix = Path(shutil.which("containerd") or "/usr/bin/x").parents[1] / "lib/cni"
+    return in_prefix if in_prefix.is_dir() else CNI
 
 
 class Cluster:
-    """What tests do with it."""
+    """A handle to the running cluster."""
 
     def __init__(self, folder: Path, pid: int) -> None:
         self.folder = folder
-        self.inside = ["nsenter", f"--net=/proc/{pid}/ns/net"]  # before a command that shall reach it
+        self.nsenter = ["nsenter", f"--net=/proc/{pid}/ns/net"]  # command prefix for entering its network
         self.shared = folder / SHARED
         self.env = {**os.environ, "KUBECONFIG": str(folder / "admin.conf")}
 
-    def kubectl(self, *words: str, given: str | None = None, check: bool = True) -> str:
-        """What it prints."""
-        command = [*self.inside, "kubectl", *words]
-        done = subprocess.run(command, input=given, env=self.env, capture_output=True, text=True, timeout=CALL_S)
-        assert not check or done.returncode == 0, f"kubectl {' '.join(words)}: {done.stderr}{done.stdout}"
-        return done.stdout
+    def kubectl(self, *args: str, stdin: str | None = None, check: bool = True) -> str:
+        """Run kubectl against the cluster and return its stdout."""
+        command = [*self.nsenter, "kubectl", *args]
+        result = subprocess.run(command, input=stdin, env=self.env, capture_output=True, text=True, timeout=CALL_S)
+        assert not check or result.returncode == 0, f"kubectl {' '.join(args)}: {result.stderr}{result.stdout}"
+        return result.stdout
 
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[Cluster]:
-    """It ends with this process, whatever ends that. folder: a short path, as sockets lie in it."""
-    command = ["setpriv", "--pdeathsig", "KILL", *APART, sys.executable, "-m", __name__, str(folder)]
+    """Start a cluster that dies with this process. `folder` must be a short path because it holds Unix sockets."""
+    command = ["setpriv", "--pdeathsig", "KILL", *UNSHARE, sys.executable, "-m", __name__, str(folder)]
     with open(folder / "cluster.log", "wb") as log:
         process = subprocess.Popen(
             command, cwd=ROOT, stdout=log, stderr=log, env={**os.environ, "PYTHONPATH": str(ROOT)}
         )
     try:
         children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-        until(lambda: (folder / "ready").exists(), process, folder)
+        wait_until(lambda: (folder / "ready").exists(), process, folder)
         yield Cluster(folder, int(children.read_text()))
     finally:
         process.kill()
@@ -115,12 +115,12 @@ def cluster(folder: Path) -> Iterator[Cluster]:
         _remove_cgroups(folder.name)
 
 
-def until(holds: Any, process: subprocess.Popen[bytes] | None = None, folder: Path | None = None) -> None:
+def wait_until(condition: Any, process: subprocess.Popen[bytes] | None = None, folder: Path | None = None) -> None:
     deadline = time.monotonic() + START_S
-    while not holds():
+    while not condition():
         log = (folder / "cluster.log").read_text()[-3000:] if folder else ""
         assert process is None or process.poll() is None, log
-        assert time.monotonic() < deadline, f"expected it within {START_S:g} s: {log}"
+        assert time.monotonic() < deadline, f"Timed out after {START_S:g} s: {log}"
         time.sleep(0.05)
 
 
@@ -128,57 +128,59 @@ def _remove_cgroups(name: str) -> None:
     for top in [*CGROUPS.glob(f"*/{name}"), CGROUPS / name]:
         for path, _, _ in os.walk(top, topdown=False):
             for _ in range(100):
-                with suppress(OSError):  # the last process has not left yet
+                with suppress(OSError):  # the cgroup still contains a process
                     os.rmdir(path)
                     break
                 time.sleep(0.01)
 
 
-# ---- inside ---------------------------------------------------------------------------------------------------------
+# ---- Inside the namespaces ----
 
 
 def main(folder: Path) -> None:
-    """Starts all programs and stays until it is killed."""
+    """Start all cluster components and run until killed."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     for name, value in SYSCTL.items():
-        own = folder / name.replace("/", ".")
-        own.write_text(f"{value}\n")
-        run("mount", "--bind", str(own), f"/proc/sys/{name}")
-    (folder / "resolv.conf").write_text(f"nameserver {HERE}\n")
+        override = folder / name.replace("/", ".")
+        override.write_text(f"{value}\n")
+        run("mount", "--bind", str(override), f"/proc/sys/{name}")
+    (folder / "resolv.conf").write_text(f"nameserver {NODE_IP}\n")
     run("mount", "--bind", str(folder / "resolv.conf"), "/etc/resolv.conf")
-    for words in (
+    for command in (
         "link set lo up",
         "link add cni0 type bridge",
-        f"addr add {HERE}/16 dev cni0",
+        f"addr add {NODE_IP}/16 dev cni0",
         "link set cni0 up",
-        "route add default dev cni0",  # the API server wants one
+        "route add default dev cni0",  # required by the API server
     ):
-        run("ip", *words.split())
-    started = [*control_plane(folder), *node(folder)]
+        run("ip", *command.split())
+    processes = [*start_control_plane(folder), *start_node(folder)]
     admin = ["kubectl", f"--kubeconfig={folder}/admin.conf"]
-    until(lambda: "True" in said(*admin, "get", "nodes", "-o", "jsonpath={..conditions[?(@.type=='Ready')].status}"))
-    until(lambda: "default" in said(*admin, "get", "serviceaccounts", "-o", "name"))
+    wait_until(
+        lambda: "True" in output_of(*admin, "get", "nodes", "-o", "jsonpath={..conditions[?(@.type=='Ready')].status}")
+    )
+    wait_until(lambda: "default" in output_of(*admin, "get", "serviceaccounts", "-o", "name"))
     (folder / "ready").touch()
-    print(f"ready, with {len(started)} programs", flush=True)
+    print(f"ready, with {len(processes)} programs", flush=True)
     while True:
-        os.wait()  # the first process of these namespaces: it buries whom nobody else does
+        os.wait()  # as PID 1 of the namespace, reap orphaned processes
 
 
-def run(*words: str) -> None:
-    subprocess.run(words, check=True)
+def run(*args: str) -> None:
+    subprocess.run(args, check=True)
 
 
-def said(*words: str) -> str:
-    return subprocess.run(words, capture_output=True, text=True).stdout
+def output_of(*args: str) -> str:
+    return subprocess.run(args, capture_output=True, text=True).stdout
 
 
-def started(folder: Path, name: str, *flags: str) -> subprocess.Popen[bytes]:
+def spawn(folder: Path, name: str, *flags: str) -> subprocess.Popen[bytes]:
     with open(folder / f"{name}.log", "wb") as log:
         return subprocess.Popen([name, *flags], stdout=log, stderr=log)
 
 
-def control_plane(folder: Path) -> list[subprocess.Popen[bytes]]:
-    """etcd, and the three programs that are Kubernetes without a node."""
+def start_control_plane(folder: Path) -> list[subprocess.Popen[bytes]]:
+    """Start etcd, the API server, the controller manager and the scheduler."""
     private = rsa.generate_private_key(public_exponent=65537, key_size=2048)
     pem = private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     (folder / "accounts.pem").write_bytes(pem)
@@ -186,13 +188,13 @@ def control_plane(folder: Path) -> list[subprocess.Popen[bytes]]:
     (folder / "tokens.csv").write_text(f"{token},admin,1,system:masters\n")
     (folder / "admin.conf").write_text(json.dumps(kubeconfig(token)))
     config = f"--kubeconfig={folder}/admin.conf"
-    etcd = started(folder, "etcd", f"--data-dir={folder}/etcd", "--unsafe-no-fsync")
-    api = started(
+    etcd = spawn(folder, "etcd", f"--data-dir={folder}/etcd", "--unsafe-no-fsync")
+    api = spawn(
         folder,
         "kube-apiserver",
         "--etcd-servers=http://127.0.0.1:2379",
         f"--cert-dir={folder}/certificates",
-        f"--advertise-address={HERE}",
+        f"--advertise-address={NODE_IP}",
         "--service-cluster-ip-range=10.96.0.0/24",
         "--kubelet-preferred-address-types=InternalIP",
         f"--token-auth-file={folder}/tokens.csv",
@@ -201,19 +203,19 @@ def control_plane(folder: Path) -> list[subprocess.Popen[bytes]]:
         f"--service-account-key-file={folder}/accounts.pem",
         f"--service-account-signing-key-file={folder}/accounts.pem",
     )
-    until(lambda: said("kubectl", config, "get", "--raw=/readyz") == "ok")
-    manager = started(
+    wait_until(lambda: output_of("kubectl", config, "get", "--raw=/readyz") == "ok")
+    manager = spawn(
         folder,
         "kube-controller-manager",
         config,
         "--leader-elect=false",
         f"--service-account-private-key-file={folder}/accounts.pem",
     )
-    return [etcd, api, manager, started(folder, "kube-scheduler", config, "--leader-elect=false")]
+    return [etcd, api, manager, spawn(folder, "kube-scheduler", config, "--leader-elect=false")]
 
 
 def kubeconfig(token: str) -> dict[str, Any]:
-    """For whoever has this token."""
+    """Return a kubeconfig that authenticates with `token`."""
     return {
         "apiVersion": "v1",
         "kind": "Config",
@@ -224,22 +226,22 @@ def kubeconfig(token: str) -> dict[str, Any]:
     }
 
 
-def node(folder: Path) -> list[subprocess.Popen[bytes]]:
-    """containerd, kubelet, and names for Services."""
+def start_node(folder: Path) -> list[subprocess.Popen[bytes]]:
+    """Start CoreDNS, containerd and kubelet."""
     (folder / "Corefile").write_text(
-        f".:53 {{\n bind {HERE}\n errors\n kubernetes cluster.local {{\n  kubeconfig {folder}/admin.conf lab\n"
+        f".:53 {{\n bind {NODE_IP}\n errors\n kubernetes cluster.local {{\n  kubeconfig {folder}/admin.conf lab\n"
         f"  ttl 1\n }}\n file {folder}/zone .\n}}\n"
     )
-    (folder / "zone").write_text(". 60 IN SOA . . 1 60 60 60 1\n")  # there are no other names
-    names = started(folder, "coredns", "-conf", f"{folder}/Corefile")
+    (folder / "zone").write_text(". 60 IN SOA . . 1 60 60 60 1\n")  # empty root zone
+    dns = spawn(folder, "coredns", "-conf", f"{folder}/Corefile")
     socket = f"{folder}/c.sock"
-    spec = json.loads(said("ctr", "oci", "spec"))
+    spec = json.loads(output_of("ctr", "oci", "spec"))
     spec["mounts"] += [
-        {"destination": there, "source": here, "type": "bind", "options": ["rbind", "nosuid", access]}
-        for there, here, access in shown(folder)
+        {"destination": destination, "source": source, "type": "bind", "options": ["rbind", "nosuid", access]}
+        for destination, source, access in host_mounts(folder)
     ]
     (folder / "spec.json").write_text(json.dumps(spec))
-    ranges = [[{"subnet": "10.88.0.0/16", "gateway": HERE}]]
+    ranges = [[{"subnet": "10.88.0.0/16", "gateway": NODE_IP}]]
     addresses = {"type": "host-local", "dataDir": f"{folder}/addresses", "ranges": ranges}
     addresses["routes"] = [{"dst": "0.0.0.0/0"}]
     network = {"type": "bridge", "bridge": "cni0", "isGateway": True, "ipam": addresses}
@@ -256,15 +258,19 @@ sandbox_image = "{PAUSE}"
 disable_apparmor = true
 restrict_oom_score_adj = true
 [plugins."io.containerd.grpc.v1.cri".cni]
-bin_dir = "{plugins()}"
+bin_dir = "{cni_plugin_dir()}"
 conf_dir = "{folder}/cni"
 [plugins."io.containerd.grpc.v1.cri".containerd.runtimes.runc]
 runtime_type = "io.containerd.runc.v2"
 base_runtime_spec = "{folder}/spec.json"
 """)
-    runtime = started(folder, "containerd", f"--config={folder}/containerd.toml")
-    images(folder / "images.tar")
-    until(lambda: "ps:1" in said("ctr", f"--address={socket}", "-n=k8s.io", "images", "import", f"{folder}/images.tar"))
+    runtime = spawn(folder, "containerd", f"--config={folder}/containerd.toml")
+    write_images(folder / "images.tar")
+    wait_until(
+        lambda: (
+            "ps:1" in output_of("ctr", f"--address={socket}", "-n=k8s.io", "images", "import", f"{folder}/images.tar")
+        )
+    )
     for top in [*(path for path in CGROUPS.iterdir() if not path.is_symlink()), CGROUPS]:
         if (top / "cgroup.procs").exists():
             (top / folder.name).mkdir(exist_ok=True)
@@ -274,13 +280,13 @@ base_runtime_spec = "{folder}/spec.json"
     (folder / "kubelet.json").write_text(json.dumps({
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
         "containerRuntimeEndpoint": f"unix://{socket}", "cgroupDriver": "cgroupfs", "cgroupRoot": f"/{folder.name}",
-        "address": HERE, "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
-        "authorization": {"mode": "AlwaysAllow"}, "clusterDNS": [HERE], "clusterDomain": "cluster.local",
+        "address": NODE_IP, "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
+        "authorization": {"mode": "AlwaysAllow"}, "clusterDNS": [NODE_IP], "clusterDomain": "cluster.local",
         "failSwapOn": False, "failCgroupV1": False, "makeIPTablesUtilChains": False, "protectKernelDefaults": True,
         "evictionHard": {"memory.available": "1Mi"}, "imageGCHighThresholdPercent": 100,
         "resolvConf": "", "podLogsDir": f"{folder}/logs", "localStorageCapacityIsolation": False,
     }))  # fmt: skip
-    kubelet = started(
+    kubelet = spawn(
         folder,
         "kubelet",
         f"--config={folder}/kubelet.json",
@@ -288,13 +294,13 @@ base_runtime_spec = "{folder}/spec.json"
         f"--root-dir={folder}/kubelet-root",
         f"--cert-dir={folder}/certificates",
         "--hostname-override=node",
-        f"--node-ip={HERE}",
+        f"--node-ip={NODE_IP}",
     )
-    return [names, runtime, kubelet]
+    return [dns, runtime, kubelet]
 
 
-def shown(folder: Path) -> list[tuple[str, str, str]]:
-    """What containers see of this machine, and where: libraries, Python, this checkout, and a folder to write to."""
+def host_mounts(folder: Path) -> list[tuple[str, str, str]]:
+    """Return (destination, source, mode) mounts for system libraries, Python, this checkout and a writable folder."""
     paths = [path for path in ("/usr", "/bin", "/lib", "/lib64", "/etc/ssl") if Path(path).exists()]
     paths += [path for path in (sys.base_prefix, sys.prefix) if not path.startswith("/usr")]
     (folder / SHARED).mkdir()
@@ -303,38 +309,38 @@ def shown(folder: Path) -> list[tuple[str, str, str]]:
     return [*((path, path, "ro") for path in paths), (CHECKOUT, str(ROOT), "ro"), shared]
 
 
-def images(path: Path) -> None:
-    """As `docker save` writes them: they hold a user and a folder, and `sleep`, which is all that a pod itself runs."""
+def write_images(path: Path) -> None:
+    """Write minimal images in `docker save` format, with a user, a work folder and `sleep` for the pause container."""
     sleep = shutil.which("sleep") or "/bin/sleep"
-    programs = [sleep, *re.findall(r"/\S+", said("ldd", sleep))]
-    layer = tarred({
+    programs = [sleep, *re.findall(r"/\S+", output_of("ldd", sleep))]
+    layer = make_tar({
         "etc/passwd": b"ps:x:1000:1000::/work:/bin/sh\n",
         "work/.keep": b"",
         **{program[1:]: Path(program).read_bytes() for program in programs},
     })  # fmt: skip
     digest = sha256(layer).hexdigest()
     env = [f"PATH={sys.prefix}/bin:/usr/bin:/bin", f"PYTHONPATH={CHECKOUT}", "PYTHONDONTWRITEBYTECODE=1"]
-    made = {PAUSE: (["sleep", "infinity"], env[:1]), IMAGE: (["psctl"], env)}
+    specs = {PAUSE: (["sleep", "infinity"], env[:1]), IMAGE: (["psctl"], env)}
     files, manifest = {f"{digest}.tar": layer}, []
-    for number, (name, (entry, env)) in enumerate(made.items()):
+    for number, (name, (entry, env)) in enumerate(specs.items()):
         config = {"Entrypoint": entry, "Env": env, "User": "1000", "WorkingDir": "/work"}
-        processor = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
-        whole = {"architecture": processor, "os": "linux", "config": config}
-        whole["rootfs"] = {"type": "layers", "diff_ids": [f"sha256:{digest}"]}
-        files[f"{number}.json"] = json.dumps(whole).encode()
+        architecture = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
+        image = {"architecture": architecture, "os": "linux", "config": config}
+        image["rootfs"] = {"type": "layers", "diff_ids": [f"sha256:{digest}"]}
+        files[f"{number}.json"] = json.dumps(image).encode()
         manifest.append({"Config": f"{number}.json", "RepoTags": [name], "Layers": [f"{digest}.tar"]})
     files["manifest.json"] = json.dumps(manifest).encode()
-    path.write_bytes(tarred(files))
+    path.write_bytes(make_tar(files))
 
 
-def tarred(files: dict[str, bytes]) -> bytes:
-    whole = io.BytesIO()
-    with tarfile.open(fileobj=whole, mode="w") as tar:
+def make_tar(files: dict[str, bytes]) -> bytes:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, content in files.items():
             entry = tarfile.TarInfo(name)
             entry.size, entry.mode = len(content), 0o755
             tar.addfile(entry, io.BytesIO(content))
-    return whole.getvalue()
+    return buffer.getvalue()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""`deploy/kubernetes` and `psctl run --on kubernetes` on a cluster that is real: see `cluster.py`."""
+"""Tests of `deploy/kubernetes` and `psctl run --on kubernetes` on the real cluster from `cluster.py`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,17 @@ import pytest
 from safetensors.numpy import load_file
 
 from ps.transport.key import make_key
-from tests.deploy.cluster import CHECKOUT, IMAGE, PAUSE, ROOT, Cluster, cluster, kubeconfig, missing, until
+from tests.deploy.cluster import (
+    CHECKOUT,
+    IMAGE,
+    PAUSE,
+    ROOT,
+    Cluster,
+    cluster,
+    kubeconfig,
+    unavailable_reason,
+    wait_until,
+)
 
 TIMEOUT_S = 100
 CLOCKS = 60
@@ -35,7 +45,7 @@ spec:
       nodeSelectorTerms: [{{matchExpressions: [{{key: kubernetes.io/hostname, operator: In, values: [node]}}]}}]
 """
 
-# This node is small.
+# Lower the CPU requests so that all pods fit on the test node.
 SMALL = """
 resources: [../run]
 patches:
@@ -58,7 +68,7 @@ with ps.connect() as client:
         client.tick()
 """
 
-# Each clock takes 1 off. The other pod is deleted meanwhile.
+# Each clock subtracts 1. Worker 0 pauses at clock 10 while the test deletes the other pod.
 TRAIN = """
 import json, os, pathlib, subprocess, sys, time
 import numpy as np
@@ -87,14 +97,14 @@ with ps.connect() as client:
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Cluster]:
-    if why := missing():
-        pytest.skip(why)
-    with TemporaryDirectory(prefix="k", dir="/tmp") as folder, cluster(Path(folder)) as made:
-        made.kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
-        yield made
+    if reason := unavailable_reason():
+        pytest.skip(reason)
+    with TemporaryDirectory(prefix="k", dir="/tmp") as folder, cluster(Path(folder)) as running:
+        running.kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
+        yield running
 
 
-def test_a_run_ends_by_itself_though_a_server_and_a_worker_are_killed(lab: Cluster, tmp_path: Path) -> None:
+def test_run_completes_after_server_and_worker_are_killed(lab: Cluster, tmp_path: Path) -> None:
     folder, data = tmp_path / "kubernetes", lab.folder / "data"
     shutil.copytree(ROOT / "deploy/kubernetes", folder)
     (folder / "run/train.py").write_text(SCRIPT)
@@ -103,7 +113,7 @@ def test_a_run_ends_by_itself_though_a_server_and_a_worker_are_killed(lab: Clust
     (folder / "small/kustomization.yaml").write_text(SMALL)
     make_key(key := str(tmp_path / "cluster.key"))
     data.mkdir()
-    lab.kubectl("apply", "-f", "-", given=VOLUME.format(path=data))
+    lab.kubectl("apply", "-f", "-", stdin=VOLUME.format(path=data))
     lab.kubectl("create", "secret", "generic", "ps-key", f"--from-file={key}")
     lab.kubectl("apply", "-f", str(folder / "volume.yaml"))
     lab.kubectl("apply", "-k", str(folder / "small"))
@@ -120,50 +130,50 @@ def test_a_run_ends_by_itself_though_a_server_and_a_worker_are_killed(lab: Clust
 def psctl_run(
     lab: Cluster, engine_args: str, *flags: str, config: str = "admin.conf"
 ) -> Iterator[subprocess.Popen[str]]:
-    """With all that it says in one stream. It leaves nothing in the cluster but pods that end."""
+    """Start `psctl run` with stderr merged into stdout. On exit, wait until its Jobs and Secrets are removed."""
     (lab.shared / "train.py").write_text(TRAIN)
     run = [sys.executable, "-m", "ps.cli.main", "run", "--on", "kubernetes", "--workers", "2", *flags]
     env = {name: value for name, value in lab.env.items() if not name.startswith("PS_")}
     env |= {"PYTHONPATH": f"{ROOT}:{CHECKOUT}", "KUBECONFIG": str(lab.folder / config)}
-    command = [*lab.inside, *run, f"--engine-args=--cpu 10m --memory 200Mi {engine_args}", "train.py"]
+    command = [*lab.nsenter, *run, f"--engine-args=--cpu 10m --memory 200Mi {engine_args}", "train.py"]
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with subprocess.Popen(command, env=env, cwd=lab.shared, **output) as process:
         yield process
-    until(lambda: not lab.kubectl("get", "jobs,secrets", "-l", "app.kubernetes.io/name=ps-run", "-o", "name"))
+    wait_until(lambda: not lab.kubectl("get", "jobs,secrets", "-l", "app.kubernetes.io/name=ps-run", "-o", "name"))
 
 
 @pytest.mark.soak
-def test_psctl_run_outlives_a_pod(lab: Cluster) -> None:
+def test_psctl_run_survives_pod_deletion(lab: Cluster) -> None:
     flags = ("--replicas", "2", "--optimizer", "sgd:lr=1", "--max-restarts", "1", "--save", "model.safetensors")
     with psctl_run(lab, f"--image {IMAGE} --user 1000", *flags) as run:
         assert run.stdout is not None
-        said = list(iter(run.stdout.readline, "[worker 0] now\n"))
+        log = list(iter(run.stdout.readline, "[worker 0] now\n"))
         lab.kubectl("delete", "pod", "-l", "app.kubernetes.io/name=ps-run,batch.kubernetes.io/job-completion-index=1")
         (lab.shared / "deleted").touch()
-        said += run.stdout
-    assert run.returncode == 0, said
+        log += run.stdout
+    assert run.returncode == 0, log
     np.testing.assert_array_equal(load_file(lab.shared / "model.safetensors")["w"], np.full(6, 80, np.float32))
 
 
 @pytest.mark.parametrize(
-    ("engine_args", "why"),
+    ("engine_args", "reason"),
     [
         ("--image registry.example/none:1 --user 1000", "ErrImagePull: .* no such host"),
         (f"--image {PAUSE} --user 1000", ".*No module named 'ps'.*"),
         (f"--image {IMAGE}", 'violates PodSecurity "restricted:latest": runAsNonRoot != true .*'),
     ],
 )
-def test_what_keeps_pods_from_starting_is_one_line(lab: Cluster, engine_args: str, why: str) -> None:
+def test_pod_startup_failure_gives_one_line_error(lab: Cluster, engine_args: str, reason: str) -> None:
     with psctl_run(lab, engine_args) as run:
-        said, _ = run.communicate(timeout=TIMEOUT_S)
+        log, _ = run.communicate(timeout=TIMEOUT_S)
     start = "psctl run: --on kubernetes: Only 0 of 2 tasks connected to this machine: "
-    assert run.returncode == 2 and re.fullmatch(f"{start}{why}\n", said), said
+    assert run.returncode == 2 and re.fullmatch(f"{start}{reason}\n", log), log
 
 
-def test_an_account_without_rights_is_named(lab: Cluster) -> None:
-    lab.kubectl("create", "serviceaccount", "nobody")
-    token = lab.kubectl("create", "token", "nobody").strip()
-    (lab.folder / "nobody.conf").write_text(json.dumps(kubeconfig(token)))
-    with psctl_run(lab, f"--image {IMAGE}", config="nobody.conf") as run:
-        said, _ = run.communicate(timeout=TIMEOUT_S)
-    assert run.returncode == 2 and "cannot create resource" in said and said.count("\n") == 1, said
+def test_missing_permissions_give_one_line_error(lab: Cluster) -> None:
+    lab.kubectl("create", "serviceaccount", "unprivileged")
+    token = lab.kubectl("create", "token", "unprivileged").strip()
+    (lab.folder / "unprivileged.conf").write_text(json.dumps(kubeconfig(token)))
+    with psctl_run(lab, f"--image {IMAGE}", config="unprivileged.conf") as run:
+        log, _ = run.communicate(timeout=TIMEOUT_S)
+    assert run.returncode == 2 and "cannot create resource" in log and log.count("\n") == 1, log

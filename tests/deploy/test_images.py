@@ -1,4 +1,4 @@
-"""deploy/docker: the image, and the parts of the cluster that Compose starts fit together."""
+"""Static checks of the Dockerfile and the Compose file in deploy/docker."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ import yaml
 from tests.docs.commands import check_psctl
 from tests.docs.pages import ROOT
 
-HERE = ROOT / "deploy" / "docker"
+FOLDER = ROOT / "deploy" / "docker"
 COMPOSE: dict[str, Any] = yaml.safe_load(
-    re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", (HERE / "compose.yaml").read_text())  # as it is without any variable
+    re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", (FOLDER / "compose.yaml").read_text())  # substitute the variable defaults
 )
-PARTS: dict[str, dict[str, Any]] = COMPOSE["services"]
+SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 
 
-def flags(part: str) -> dict[str, str]:
-    """`--name=value`, by name."""
-    return dict(word[2:].split("=", 1) for word in PARTS[part]["command"] if word.startswith("--"))
+def flags(service: str) -> dict[str, str]:
+    """Return a service's `--name=value` flags as a dict."""
+    return dict(arg[2:].split("=", 1) for arg in SERVICES[service]["command"] if arg.startswith("--"))
 
 
-def test_hadolint_finds_nothing_in_the_dockerfile() -> None:
+def test_dockerfile_passes_hadolint() -> None:
     hadolint = Path(sys.executable).with_name("hadolint")
     if not hadolint.exists():
         pytest.skip("no hadolint: pip install '.[test]'")
-    done = subprocess.run([hadolint, "--no-color", HERE / "Dockerfile"], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run([hadolint, "--no-color", FOLDER / "Dockerfile"], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout
 
 
-def test_the_image_gets_all_that_the_package_is_built_from() -> None:
+def test_build_context_contains_exactly_the_build_inputs() -> None:
     ignored = (ROOT / ".dockerignore").read_text().splitlines()
     copied = {line[1:] for line in ignored if line.startswith("!")}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -44,48 +44,48 @@ def test_the_image_gets_all_that_the_package_is_built_from() -> None:
     assert all((ROOT / name).exists() for name in copied)
 
 
-@pytest.mark.parametrize("part", PARTS)
-def test_psctl_takes_the_command(part: str) -> None:
-    words = PARTS[part]["command"]
-    mounts = dict(volume.split(":")[1::-1] for volume in PARTS[part]["volumes"])
-    script = next((word for word in words if word.endswith(".py")), None)
+@pytest.mark.parametrize("service", SERVICES)
+def test_service_command_is_valid(service: str) -> None:
+    args = SERVICES[service]["command"]
+    mounts = dict(volume.split(":")[1::-1] for volume in SERVICES[service]["volumes"])
+    script = next((arg for arg in args if arg.endswith(".py")), None)
     if script is not None:
         folder, name = script.rsplit("/", 1)
-        inside = (HERE / mounts[folder] / name).resolve().relative_to(ROOT)
-        assert (ROOT / inside).is_file()
-        words = [str(inside) if word == script else word for word in words]
-    check_psctl(words)
+        repo_path = (FOLDER / mounts[folder] / name).resolve().relative_to(ROOT)
+        assert (ROOT / repo_path).is_file()
+        args = [str(repo_path) if arg == script else arg for arg in args]
+    check_psctl(args)
 
 
-def test_the_parts_find_each_other() -> None:
-    servers = [part for part in PARTS if PARTS[part]["command"][0] == "server"]
+def test_service_counts_and_addresses_are_consistent() -> None:
+    servers = [service for service in SERVICES if SERVICES[service]["command"][0] == "server"]
     assert int(flags("controller")["servers"]) == len(servers)
-    assert int(flags("controller")["workers"]) == PARTS["worker"]["deploy"]["replicas"]
-    for part in PARTS.values():
-        assert part["environment"]["PS_CONTROLLER"] == "controller:7070"
-    for server in servers:  # the others dial it by the name of its service
+    assert int(flags("controller")["workers"]) == SERVICES["worker"]["deploy"]["replicas"]
+    for service in SERVICES.values():
+        assert service["environment"]["PS_CONTROLLER"] == "controller:7070"
+    for server in servers:  # peers reach a server by its service name
         assert flags(server)["advertise"] == server
 
 
-def test_everything_that_a_part_names_is_there() -> None:
+def test_referenced_files_secrets_and_volumes_exist() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    for part in PARTS.values():
-        build = part["build"]
-        assert (HERE / build["context"]).resolve() == ROOT
+    for service in SERVICES.values():
+        build = service["build"]
+        assert (FOLDER / build["context"]).resolve() == ROOT
         assert (ROOT / build["dockerfile"]).is_file()
         assert build["args"]["EXTRAS"] in extras
-        assert set(part["secrets"]) == COMPOSE["secrets"].keys()
-        assert part["environment"]["PS_KEY"] == f"/run/secrets/{part['secrets'][0]}"
-        for volume in part["volumes"]:
+        assert set(service["secrets"]) == COMPOSE["secrets"].keys()
+        assert service["environment"]["PS_KEY"] == f"/run/secrets/{service['secrets'][0]}"
+        for volume in service["volumes"]:
             source = volume.split(":")[0]
-            assert (HERE / source).is_dir() if source.startswith(".") else source in COMPOSE["volumes"]
+            assert (FOLDER / source).is_dir() if source.startswith(".") else source in COMPOSE["volumes"]
 
 
-def test_it_ends_with_the_job_and_is_reached_from_this_machine_only() -> None:
-    for part in PARTS.values():
-        assert "restart" not in part  # `up` returns when all have ended
-        assert all(port.startswith("127.0.0.1:") for port in part.get("ports", []))
+def test_services_do_not_restart_and_publish_only_on_loopback() -> None:
+    for service in SERVICES.values():
+        assert "restart" not in service  # so that `docker compose up` returns when the job ends
+        assert all(port.startswith("127.0.0.1:") for port in service.get("ports", []))
 
 
-def test_the_controller_is_stopped_before_those_that_write_the_last_checkpoint() -> None:
-    assert set(PARTS["controller"]["depends_on"]) == PARTS.keys() - {"controller"}
+def test_controller_stops_before_servers_and_workers() -> None:
+    assert set(SERVICES["controller"]["depends_on"]) == SERVICES.keys() - {"controller"}

@@ -1,4 +1,4 @@
-"""deploy/prometheus and deploy/grafana: alerts come and go as they should, and ask for what a run tells."""
+"""Tests that the Prometheus alerts and the Grafana dashboard are valid and use only exported metrics."""
 
 from __future__ import annotations
 
@@ -22,74 +22,74 @@ from ps.web.exposition import text
 from tests.docs.pages import PAGES, ROOT
 from tests.unit.web.test_exposition import every_measure
 
-HERE = ROOT / "deploy" / "prometheus"
-RULES = [rule for group in yaml.safe_load((HERE / "ps.rules.yml").read_text())["groups"] for rule in group["rules"]]
+FOLDER = ROOT / "deploy" / "prometheus"
+RULES = [rule for group in yaml.safe_load((FOLDER / "ps.rules.yml").read_text())["groups"] for rule in group["rules"]]
 DASHBOARD = json.loads((ROOT / "deploy" / "grafana" / "ps.json").read_text())
-ENDINGS = {
+SUFFIXES = {
     "counter": ("_total",),
     "histogram": ("_bucket", "_sum", "_count"),
     "summary": ("_sum", "_count"),
-}  # of samples, by the kind of their metric
+}  # sample name suffixes by metric type
 
 
-def promtool(folder: Path, *words: str, given: str = "") -> None:
-    """In a copy of the files, beside which there is a token."""
+def promtool(folder: Path, *args: str, stdin: str = "") -> None:
+    """Run promtool in a copy of deploy/prometheus that includes a dummy token."""
     if shutil.which("promtool") is None:
         pytest.skip("no promtool: apt-get install prometheus")
-    shutil.copytree(HERE, folder, dirs_exist_ok=True)
+    shutil.copytree(FOLDER, folder, dirs_exist_ok=True)
     (folder / "ps.token").write_text("0" * 32)
-    done = subprocess.run(["promtool", *words], cwd=folder, input=given, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(["promtool", *args], cwd=folder, input=stdin, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 def panels() -> Iterator[str]:
-    """All queries of the dashboard, as Grafana sends them."""
+    """Yield every dashboard query with its Grafana variables substituted."""
     panels = [target["expr"] for panel in DASHBOARD["panels"] for target in panel["targets"]]
-    notes = [note["target"]["expr"] for note in DASHBOARD["annotations"]["list"]]
-    listed = [one["query"]["query"] for one in DASHBOARD["templating"]["list"] if one["type"] == "query"]
+    annotation_queries = [annotation["target"]["expr"] for annotation in DASHBOARD["annotations"]["list"]]
+    listed = [item["query"]["query"] for item in DASHBOARD["templating"]["list"] if item["type"] == "query"]
     lists = [re.fullmatch(r"label_values\((.+), \w+\)", query) for query in listed]
-    for query in [*panels, *notes, *(found[1] for found in lists if found)]:
+    for query in [*panels, *annotation_queries, *(match[1] for match in lists if match)]:
         yield re.sub(r"\$\w+", "x", query.replace("$__rate_interval", "1m"))
 
 
 @pytest.fixture(scope="module")
 def board(tmp_path_factory: pytest.TempPathFactory) -> Board:
-    """Of a run that has everything that there is to tell."""
+    """Return dashboard state that exports every possible metric."""
     folder = str(tmp_path_factory.mktemp("checkpoints"))
     with closing(ControlServer(RunConfig(workers=2, replicas=2, checkpoint_dir=folder))) as control:
         control.start()
         status = control.status()
-        control.stop("all is seen")
-    board, measures = Board(), {"worker:0": every_measure().snapshot().to_dict()}
-    made = {"number": 1, "clock": 1, "bytes": 1, "seconds": 1.0}
-    board.look(status | {"metrics": measures, "checkpoint": made}, 1.0, None)
+        control.stop("status captured")
+    board, metrics = Board(), {"worker:0": every_measure().snapshot().to_dict()}
+    checkpoint = {"number": 1, "clock": 1, "bytes": 1, "seconds": 1.0}
+    board.look(status | {"metrics": metrics, "checkpoint": checkpoint}, 1.0, None)
     return board
 
 
 @pytest.fixture(scope="module")
-def told(board: Board) -> set[str]:
-    """Every name that Prometheus hears."""
-    return {one.name + ending for one in families(board) for ending in ENDINGS.get(one.type, ("",))}
+def exported(board: Board) -> set[str]:
+    """Return the names of all exported Prometheus samples."""
+    return {item.name + suffix for item in families(board) for suffix in SUFFIXES.get(item.type, ("",))}
 
 
-def unknown(words: str, told: set[str]) -> set[str]:
-    return set(re.findall(r"\bps_[a-z_]+\b", words)) - told
+def unknown_metrics(source: str, exported: set[str]) -> set[str]:
+    return set(re.findall(r"\bps_[a-z_]+\b", source)) - exported
 
 
-def test_prometheus_takes_the_configuration(tmp_path: Path) -> None:
+def test_prometheus_config_is_valid(tmp_path: Path) -> None:
     promtool(tmp_path, "check", "config", "prometheus.yml")
 
 
-def test_names_and_units_are_as_prometheus_wants_them(board: Board, tmp_path: Path) -> None:
-    promtool(tmp_path, "check", "metrics", given=text(families(board)).decode())
+def test_metrics_follow_prometheus_conventions(board: Board, tmp_path: Path) -> None:
+    promtool(tmp_path, "check", "metrics", stdin=text(families(board)).decode())
 
 
-def test_alerts_come_and_go_as_they_should(tmp_path: Path) -> None:
+def test_alert_rule_tests_pass(tmp_path: Path) -> None:
     promtool(tmp_path, "test", "rules", "ps.rules.test.yml")
 
 
-def test_each_alert_is_tested_and_leads_to_what_can_be_done() -> None:
-    tested = (HERE / "ps.rules.test.yml").read_text()
+def test_every_alert_has_a_test_and_a_runbook_entry() -> None:
+    tested = (FOLDER / "ps.rules.test.yml").read_text()
     for rule in RULES:
         assert re.search(rf"alertname: {rule['alert']}\b", tested), rule["alert"]
         page, _, heading = rule["annotations"]["todo"].partition(", ")
@@ -97,33 +97,33 @@ def test_each_alert_is_tested_and_leads_to_what_can_be_done() -> None:
         assert f"\n| `{rule['alert']}` | " in PAGES[page].text, rule["alert"]
 
 
-def test_each_query_of_the_dashboard_is_one(tmp_path: Path) -> None:
+def test_dashboard_queries_are_valid_promql(tmp_path: Path) -> None:
     rules = [{"record": f"panel:{number}", "expr": query} for number, query in enumerate(panels())]
     (tmp_path / "panels.yml").write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     promtool(tmp_path, "check", "rules", "panels.yml")
 
 
-def test_rules_dashboard_and_pages_name_what_a_controller_tells(told: set[str]) -> None:
-    assert not unknown(" ".join(rule["expr"] for rule in RULES), told)
-    assert not unknown((HERE / "ps.rules.test.yml").read_text(), told)
-    assert not unknown(" ".join(panels()), told)
+def test_rules_dashboard_and_docs_use_only_exported_metrics(exported: set[str]) -> None:
+    assert not unknown_metrics(" ".join(rule["expr"] for rule in RULES), exported)
+    assert not unknown_metrics((FOLDER / "ps.rules.test.yml").read_text(), exported)
+    assert not unknown_metrics(" ".join(panels()), exported)
     for page in ("docs/watching.md", "docs/operations.md"):
-        assert not unknown(" ".join(PAGES[page].code_spans), told), page
+        assert not unknown_metrics(" ".join(PAGES[page].code_spans), exported), page
 
 
 def test_panels_do_not_overlap() -> None:
-    places: list[dict[str, Any]] = [panel["gridPos"] for panel in DASHBOARD["panels"]]
+    positions: list[dict[str, Any]] = [panel["gridPos"] for panel in DASHBOARD["panels"]]
     cells = [
         (x, y)
-        for at in places
-        for x in range(at["x"], at["x"] + at["w"])
-        for y in range(at["y"], at["y"] + at["h"])
+        for position in positions
+        for x in range(position["x"], position["x"] + position["w"])
+        for y in range(position["y"], position["y"] + position["h"])
     ]  # fmt: skip
     assert len(cells) == len(set(cells)) and max(x for x, _ in cells) < 24
 
 
-def test_the_operator_finds_the_controllers_of_kubernetes() -> None:
-    monitor = yaml.safe_load((HERE / "podmonitor.yaml").read_text())["spec"]
+def test_pod_monitor_matches_controller_manifest() -> None:
+    monitor = yaml.safe_load((FOLDER / "podmonitor.yaml").read_text())["spec"]
     base = "".join(path.read_text() for path in (ROOT / "deploy" / "kubernetes" / "base").glob("*.yaml"))
     for label, value in monitor["selector"]["matchLabels"].items():
         assert f"{label}: {value}" in base

@@ -1,4 +1,4 @@
-"""deploy/slurm: the batch script is sound, and starts what psctl has."""
+"""Tests for the Slurm batch script in deploy/slurm."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from tests.docs.pages import ROOT
 SCRIPT = ROOT / "deploy" / "slurm" / "two-kinds.sbatch"
 
 
-def test_shellcheck_finds_nothing() -> None:
+def test_script_passes_shellcheck() -> None:
     shellcheck = Path(sys.executable).with_name("shellcheck")
     if not shellcheck.exists():
         pytest.skip("no shellcheck: pip install '.[test]'")
-    done = subprocess.run([shellcheck, SCRIPT], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run([shellcheck, SCRIPT], capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stdout
 
 
-def test_a_forgotten_script_holds_no_nodes(tmp_path: Path) -> None:
-    words = [shutil.which("bash") or "bash", str(SCRIPT)]
-    done = subprocess.run(words, cwd=tmp_path, env={"PATH": ""}, capture_output=True, text=True, timeout=60)
-    assert done.returncode and "expected a script" in done.stderr and done.stderr.count("\n") == 1
+def test_missing_training_script_fails_immediately(tmp_path: Path) -> None:
+    argv = [shutil.which("bash") or "bash", str(SCRIPT)]
+    result = subprocess.run(argv, cwd=tmp_path, env={"PATH": ""}, capture_output=True, text=True, timeout=60)
+    assert result.returncode and "Missing training script" in result.stderr and result.stderr.count("\n") == 1
 
 
-def test_psctl_takes_the_commands() -> None:
+def test_psctl_commands_are_valid() -> None:
     text = SCRIPT.read_text().replace("\\\n", " ").replace('"$@"', "train.py")
-    text = re.sub(r"\$(\w+|\{[^}]*\}|\([^)]*\))", "1", text)  # any number or name
+    text = re.sub(r"\$(\w+|\{[^}]*\}|\([^)]*\))", "1", text)  # "1" is valid as both a number and a name
     commands = re.findall(r"(?m)^[^#\n]*\bpsctl ([^&'\n]+)", text)
     assert [command.split()[0] for command in commands] == ["key", "controller", "server", "worker"]
     for command in commands:

@@ -1,4 +1,4 @@
-"""deploy/wheels: what cibuildwheel is told fits the package."""
+"""Tests that the cibuildwheel configuration matches the package."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import tomllib
 from tests.docs.commands import check_psctl
 from tests.docs.pages import ROOT
 
-TOLD = tomllib.loads((ROOT / "deploy/wheels/cibuildwheel.toml").read_text())["tool"]["cibuildwheel"]
+CONFIG = tomllib.loads((ROOT / "deploy/wheels/cibuildwheel.toml").read_text())["tool"]["cibuildwheel"]
 
 
-def test_each_wheel_is_tried_by_a_run_of_this_repository() -> None:
-    program, *words = shlex.split(TOLD["test-command"].replace("{project}/", ""))
+def test_wheel_test_command_is_valid() -> None:
+    program, *args = shlex.split(CONFIG["test-command"].replace("{project}/", ""))
     assert program == "psctl"
-    check_psctl(words)
+    check_psctl(args)
 
 
-def test_the_extras_of_the_trial_are_some() -> None:
+def test_wheel_test_extra_exists() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert TOLD["test-extras"] in extras
+    assert CONFIG["test-extras"] in extras

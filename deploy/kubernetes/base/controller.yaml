@@ -4,7 +4,7 @@ metadata:
   name: ps-controller
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # it is ready only when the others have found it
+  publishNotReadyAddresses: true # the controller becomes ready only after its peers have connected
   selector:
     app.kubernetes.io/name: ps
     app.kubernetes.io/component: controller
@@ -32,7 +32,7 @@ spec:
             - --config=/ps/run.toml
             - --servers=$(SERVERS)
             - --workers=$(WORKERS)
-            - --state=/data/controller-$(JOB) # another pod of this Job goes on where this one was
+            - --state=/data/controller-$(JOB) # a replacement pod recovers from this file
             - --log-dir=/data/logs
           env:
             - name: JOB

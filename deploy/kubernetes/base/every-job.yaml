@@ -1,4 +1,4 @@
-# What controller, servers and workers have in common.
+# Settings shared by the controller, server and worker Jobs.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -9,8 +9,8 @@ spec:
   ttlSecondsAfterFinished: 86400
   podFailurePolicy:
     rules:
-      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]} # an eviction does not count
-      - {action: FailJob, onExitCodes: {containerName: ps, operator: In, values: [2]}} # a wrong option stays wrong
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]} # evictions are not failures
+      - {action: FailJob, onExitCodes: {containerName: ps, operator: In, values: [2]}} # configuration error
   template:
     spec:
       restartPolicy: Never # the Job starts another pod instead
@@ -20,7 +20,7 @@ spec:
         runAsNonRoot: true
         runAsUser: 1000
         runAsGroup: 1000
-        fsGroup: 1000 # reads the key, writes to the volume
+        fsGroup: 1000 # grants read access to the key and write access to the volume
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       containers:

@@ -1,4 +1,4 @@
-# What every run has. ../run gives it an image, a script, options and numbers.
+# Base resources for a run. The ../run overlay supplies the image, script, options and pod counts.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [controller.yaml, servers.yaml, workers.yaml, network.yaml]

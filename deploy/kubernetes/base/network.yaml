@@ -1,4 +1,4 @@
-# Who may dial the pods of a run: each other, and whoever reads pages and metrics.
+# Only the run's pods may reach the control and data ports. The dashboard and metrics port is open to all.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

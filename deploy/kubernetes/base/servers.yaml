@@ -3,14 +3,14 @@ kind: Job
 metadata:
   name: ps-servers
 spec:
-  completions: 2 # server-pods of ../run
+  completions: 2 # overridden by server-pods in ../run
   parallelism: 2
   template:
     metadata:
       labels:
         app.kubernetes.io/component: server
     spec:
-      # A server and its follower should not die together.
+      # Prefer different nodes for a primary and its follower, so that one node failure cannot kill both.
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -39,12 +39,12 @@ spec:
             requests: {cpu: "1", memory: 2Gi}
             limits: {memory: 2Gi}
 ---
-# A server is ready while its follower is: so a node is drained only when nothing is lost by it.
+# A server is ready only while its follower is, so a node is drained only when no parameters would be lost.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: ps-servers
 spec:
-  minAvailable: 1 # server-pods-kept of ../run
+  minAvailable: 1 # overridden by server-pods-kept in ../run
   selector:
     matchLabels: {app.kubernetes.io/name: ps, app.kubernetes.io/component: server}

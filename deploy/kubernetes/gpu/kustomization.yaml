@@ -1,4 +1,4 @@
-# A GPU for each worker, and room for the DataLoader of PyTorch.
+# Give each worker a GPU and enough shared memory for PyTorch's DataLoader.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -21,4 +21,4 @@ patches:
                 volumeMounts:
                   - {name: shared-memory, mountPath: /dev/shm}
             volumes:
-              - {name: shared-memory, emptyDir: {medium: Memory, sizeLimit: 8Gi}} # counts as memory of the container
+              - {name: shared-memory, emptyDir: {medium: Memory, sizeLimit: 8Gi}} # counts toward the memory limit

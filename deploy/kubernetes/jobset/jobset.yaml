@@ -6,9 +6,9 @@ metadata:
     app.kubernetes.io/name: ps
 spec:
   network:
-    enableDNSHostnames: false # they find each other by the Service
+    enableDNSHostnames: false # pods find the controller through its Service
   failurePolicy:
-    maxRestarts: 3 # of all together, when one of the Jobs has failed
+    maxRestarts: 3 # all Jobs restart together when one fails
   replicatedJobs:
     - {name: controller, template: {spec: {}}}
     - {name: servers, template: {spec: {}}}

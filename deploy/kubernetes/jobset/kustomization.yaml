@@ -1,9 +1,9 @@
-# The same run as one JobSet, for clusters that have its controller (jobset.sigs.k8s.io).
+# The ../run overlay as a single JobSet. Requires the JobSet controller (jobset.sigs.k8s.io).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../run, jobset.yaml]
-components: [copied] # the Jobs into the JobSet
-patches: # then they go
+components: [copied] # copy the Job specs into the JobSet
+patches: # then delete the standalone Jobs
   - target: {kind: Job}
     patch: |
       $patch: delete

@@ -1,4 +1,4 @@
-# Where the numbers of kustomization.yaml go.
+# Copy the pod counts from kustomization.yaml into the Jobs and the PodDisruptionBudget.
 - source: {kind: ConfigMap, name: ps-run, fieldPath: data.workers}
   targets:
     - select: {kind: Job, name: ps-workers}

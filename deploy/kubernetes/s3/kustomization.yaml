@@ -1,6 +1,6 @@
-# Checkpoints in a bucket: checkpoint_dir = "s3://BUCKET/PATH" in run.toml. The volume is the controller's alone.
+# Store checkpoints in S3: set checkpoint_dir = "s3://BUCKET/PATH" in run.toml. Only the controller mounts the volume.
 #   kubectl create secret generic ps-s3 --from-literal AWS_ACCESS_KEY_ID=... --from-literal AWS_SECRET_ACCESS_KEY=... \
-#     --from-literal AWS_REGION=...              # and AWS_ENDPOINT_URL for a service of your own
+#     --from-literal AWS_REGION=...              # add AWS_ENDPOINT_URL for an S3-compatible service
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
