@@ -85,9 +85,7 @@ class LocalCluster:
         self._kept, self._looks = Kept(), Lock()  # of `snapshot`, for all readers one after the other
         self._cut_off: list[int] = []  # ranks that ran when the cluster was closed
         self._backend: Backend
-        self.config, said = goes_on(self.config, records=record is not None)
-        for line in said:
-            print(f"ps: {line}", file=sys.stderr)
+        self.config = _resolve_resume(self.config, recording=record is not None)
         folder = None if record is None else new_folder("record", Path(record))
         if seed is None:
             replicas = None if self.config.replicas == 1 else self.config.replicas
@@ -313,7 +311,7 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
         )
     from ps.cluster.threads import embedded
 
-    return embedded(RunConfig.check(counted(options_from_environment())))
+    return embedded(_resolve_resume(RunConfig.check(counted(options_from_environment())), recording=False))
 
 
 def options_from_environment() -> dict[str, Any]:
@@ -336,6 +334,14 @@ def options_from_environment() -> dict[str, Any]:
             f"{options['workers']}; use ps.LocalCluster(workers={options['workers']})"
         )
     return options
+
+
+def _resolve_resume(config: RunConfig, recording: bool) -> RunConfig:
+    """Select the checkpoint to resume from, if any, and report the choice on stderr."""
+    config, messages = goes_on(config, records=recording)
+    for message in messages:
+        print(f"ps: {message}", file=sys.stderr)
+    return config
 
 
 def _validation_error(options: Mapping[str, Any]) -> str:

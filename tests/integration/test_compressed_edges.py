@@ -99,3 +99,18 @@ def test_the_state_of_another_codec_starts_afresh_where_it_does_not_fit(before: 
         with ps.LocalCluster(workers=1, push_compression=codec, seed=1) as cluster:
             (state,) = cluster.run(train)
             assert np.isfinite(cluster.pull()["w"]).all()
+
+
+def test_diloco_converges_with_ten_percent_topk() -> None:
+    """With sparse pulls as well, the loss would grow instead."""
+    target = np.random.default_rng(0).standard_normal(4096).astype(np.float32)
+
+    def train(client: ps.Client) -> None:
+        values = client.register({"w": np.zeros_like(target)})
+        for _ in range(400):
+            values = client.push_pull({"w": values["w"] - target})
+
+    diloco: dict[str, Any] = {"consistency": "local:every=1,local_lr=0.049", "optimizer": "nesterov:lr=0.7,decay=0.9"}
+    with ps.LocalCluster(workers=2, seed=1, compression="topk:ratio=0.1", **diloco) as cluster:
+        cluster.run(train)
+        assert np.mean((cluster.pull()["w"] - target) ** 2) < 0.01

@@ -154,3 +154,17 @@ def test_script_that_forgets_to_close_ends_all_the_same() -> None:
     environment = {**os.environ, "PYTHONPATH": str(CHECKOUT)}
     done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout) == (0, "[0. 0. 0.]\n"), done.stderr
+
+
+def test_embedded_cluster_resumes_from_checkpoint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PS_CHECKPOINT_DIR", str(tmp_path))
+    monkeypatch.setenv("PS_CHECKPOINT_EVERY", "5clocks")
+    monkeypatch.setenv("PS_OPTIMIZER", "add")
+    with ps.connect() as client:
+        client.register({"w": np.zeros(1)})
+        while client.clock < 6000 and not any(tmp_path.rglob("manifest*")):
+            client.push_pull({"w": np.ones(1)})
+            client.spend(0.01)
+    monkeypatch.setenv("PS_RESUME", "must")
+    with ps.connect() as client:
+        assert client.register({"w": np.zeros(1)})["w"][0] == client.clock > 0

@@ -129,7 +129,7 @@ def test_a_push_that_waits_for_its_tick_is_not_mixed_with_the_minimum() -> None:
         client.push(by_name(np.ones(SIZE)))
         client.minimize(gradient, ROWS)
 
-    with pytest.raises(ps.ConfigError, match=r"expected a clock without a push, got one; call client.tick\(\) first"):
+    with pytest.raises(ps.ConfigError, match=r"already pushed in the current clock. Call client.tick\(\) first"):
         run(1, wrong)
 
 
