@@ -82,7 +82,7 @@ def test_full_disk_warns_once_and_training_continues(harness: Stage, recording: 
     command = [*limited, "--timeout-s", 20, "--optimizer", "add", "--record", recording, script]
     code, out, err = harness.start("run", command, environment()).wait()
     assert code == 0 and f"sum {8.0 * (1 << 16)}" in out, err
-    assert out.count("File too large; training goes on") == 1 and out.count("the recording") == 1, out
+    assert out.count("File too large. Training continues") == 1 and out.count(".record stopped after") == 1, out
     code, out, err = replay(harness, recording)
     assert code == 0 and "2 commits in" in out and "recording truncated" in out, out + err
 
