@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ps.cluster.colocated import counted, is_colocated
-from ps.config import SPELLED, RunConfig
+from ps.config import ALIASES, SPELLED, RunConfig
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import FIGURES_S
@@ -253,7 +253,7 @@ def look_beside(script: str) -> None:
 
 def ignored_variables(environ: Mapping[str, str]) -> list[str]:
     """Return the PS_* run options set in `environ`. They are ignored, because the controller supplies the config."""
-    return sorted(name for name in (f"PS_{field.upper()}" for field in SPELLED) if name in environ)
+    return sorted(name for name in (f"PS_{field.upper()}" for field in (*SPELLED, *ALIASES)) if name in environ)
 
 
 def threads_of(workers: int) -> str:

@@ -67,7 +67,7 @@ class Changes:
         if self.lr is not None and not 0 < self.lr < float("inf"):
             raise ConfigError(f"--lr: expected a number > 0, got {self.lr}")
         try:
-            return RunConfig.check(options)
+            return RunConfig.check(options, allow_divergent=True)
         except ConfigError as error:  # the recorded config was valid, so a changed flag is at fault
             raise ConfigError(f"--{error}") from None
 

@@ -11,7 +11,9 @@ from ps.buffers import Empty, own_memory
 from ps.checkpoint.writer import Writer
 from ps.compression.codecs import RAW, Codecs, Frame
 from ps.compression.overrides import clash
-from ps.errors import ConfigError, Error, FrameError, PeerError
+from ps.config.conflicts import check_conflicts
+from ps.config.features import RECORDING, TABLES
+from ps.errors import Error, FrameError, PeerError
 from ps.messages import Copied, Follow, Followed, Had, Init, Probe, Pull, Push, Read, RecordedSpec, Rejected
 from ps.messages.codec_ids import NOTES, WRITTEN
 from ps.metrics import Metrics
@@ -491,7 +493,7 @@ class Server:
             new = self.shard.keyspace.parameters[self._registered :]
             self._registered += len(new)
             if table := next((parameter.name for parameter in new if parameter.buckets), ""):
-                raise ConfigError(f"--record: expected arrays alone, got the table {table!r}; leave one of the two out")
+                check_conflicts({RECORDING: True, TABLES: repr(table)})
             recorder.add(Registered(tuple(RecordedSpec.of(parameter) for parameter in new)), self._now)
         elif isinstance(record, Commit):
             entries = self._frames_to_record.pop((record.slice, record.version))
