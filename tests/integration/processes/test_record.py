@@ -92,7 +92,5 @@ def test_existing_directory_is_rejected_before_launch(harness: Stage, recording:
     (recording / "server-0.record").write_text("existing")
     code, out, err = harness.psctl("sums.py", 1, record=recording).wait()
     assert (code, out) == (2, "")
-    assert err == (
-        f"psctl run: --record: expected a folder that does not exist yet, got '{recording}'; nothing is overwritten\n"
-    )
+    assert err == (f"psctl run: --record: '{recording}' already exists. Choose a new directory.\n")
     assert (recording / "server-0.record").read_text() == "existing"

@@ -57,7 +57,7 @@ BUGS: dict[str, tuple[type[Any], str, Any, str, int, str]] = {
     "a departed worker's pushes are lost": (Membership, "_replicate_pending", do_nothing, "bsp", 40, "exactly once"),
     "an open clock counts as closed": (Membership, "stays", report_open_clock, "quorum:n=2", 67, "reads"),
     "a leave is not acknowledged again": (Shard, "_repeat_leave_ack", do_nothing, "ssp:staleness=2", 12, "liveness"),
-    "replies precede replication": (Outbox, "_hand_over", Outbox._leave, "bsp", 0, "verdicts"),
+    "replies precede replication": (Outbox, "_submit", Outbox._send_or_queue, "bsp", 0, "verdicts"),
 }
 
 
