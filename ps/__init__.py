@@ -1,6 +1,6 @@
-"""ps: a parameter server for training on machines that are not alike and not close together.
+"""A fault-tolerant parameter server for training on heterogeneous, preemptible or low-bandwidth clusters.
 
-Everything public is one attribute away and loaded when first used, so that `import ps` stays light.
+Public names are attributes of this package. They are loaded on first use to keep `import ps` fast.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 sys.meta_path.insert(0, Finder())
 
-_HOME = {
+_DEFINING_MODULE = {
     **dict.fromkeys(
         ("Error", "ConfigError", "PeerError", "FrameError", "OutboxFull", "DeadlineError", "StoppedError"), "ps.errors"
     ),
@@ -62,14 +62,14 @@ _HOME = {
     "AsyncClient": "ps.client.aio",
 }
 _MODULES = ("data", "files", "testing")
-_FRAMEWORKS = ("huggingface", "jax", "torch")  # each needs its extra: not part of `from ps import *`
+_FRAMEWORKS = ("huggingface", "jax", "torch")  # optional dependencies, so excluded from `from ps import *`
 
-__all__ = ["__version__", *sorted(_HOME), *_MODULES]
+__all__ = ["__version__", *sorted(_DEFINING_MODULE), *_MODULES]
 
 
 def __getattr__(name: str) -> Any:
-    if name in _HOME:
-        return getattr(importlib.import_module(_HOME[name]), name)
+    if name in _DEFINING_MODULE:
+        return getattr(importlib.import_module(_DEFINING_MODULE[name]), name)
     if name in _MODULES or name in _FRAMEWORKS:
         return importlib.import_module(f"ps.{name}")
     raise AttributeError(f"module 'ps' has no attribute {name!r}")

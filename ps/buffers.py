@@ -1,4 +1,4 @@
-"""Arrays that several hold and nobody writes meanwhile, from pools that stay mapped: fresh pages cost ten copies."""
+"""Pools of reference-counted arrays. Reuse avoids page faults, which cost about ten times as much as a copy."""
 
 from __future__ import annotations
 
@@ -11,83 +11,83 @@ import numpy as np
 
 from ps.types import Array
 
-Empty: TypeAlias = Callable[[int, np.dtype[Any] | str], Array]  # as `own_memory`
+Empty: TypeAlias = Callable[[int, np.dtype[Any] | str], Array]  # (size, dtype) -> uninitialized array
 
 
 def own_memory(size: int, dtype: np.dtype[Any] | str) -> Array:
-    """An array of any content, for this process alone."""
+    """Allocate an uninitialized array in this process's private memory."""
     return np.empty(size, dtype)
 
 
 def aligned(nbytes: int) -> int:
-    """So many bytes, and what is missing to a line of the cache."""
+    """Round a byte count up to a multiple of the cache line size."""
     return nbytes + -nbytes % 64
 
 
 class UnderWay:
-    """Counts the parts of something that a transport still holds. Safe to use from any thread."""
+    """A thread-safe count, per key, of the message chunks that a transport has not yet released."""
 
     def __init__(self) -> None:
-        self._parts: dict[Hashable, int] = {}
-        self._lock = threading.RLock()  # as that of `Pool`
+        self._counts: dict[Hashable, int] = {}
+        self._lock = threading.RLock()  # reentrant for the same reason as `Pool.lock`
 
     def begin(self, key: Hashable) -> None:
-        """One more part of it is handed over."""
+        """Record that a chunk was handed to the transport."""
         with self._lock:
-            self._parts[key] = self._parts.get(key, 0) + 1
+            self._counts[key] = self._counts.get(key, 0) + 1
 
     def end(self, key: Hashable) -> None:
-        """The transport has let one go."""
+        """Record that the transport released a chunk."""
         with self._lock:
-            self._parts[key] -= 1
-            if not self._parts[key]:
-                del self._parts[key]
+            self._counts[key] -= 1
+            if not self._counts[key]:
+                del self._counts[key]
 
     def __contains__(self, key: object) -> bool:
-        return key in self._parts
+        return key in self._counts
 
 
 @cache
-def _char(dtype: np.dtype[Any] | str) -> str:
-    """What stands for a dtype: its name takes microseconds."""
+def _dtype_code(dtype: np.dtype[Any] | str) -> str:
+    """Return the dtype's one-character code, which is much cheaper to get than its name."""
     return np.dtype(dtype).char
 
 
 class Pool:
-    """Free buffers by dtype and size. Safe to use from any thread."""
+    """A thread-safe pool of free buffers, keyed by dtype and size."""
 
     def __init__(self, empty: Empty = own_memory) -> None:
-        """empty: makes the arrays, once each."""
+        """Create a pool that calls `empty` whenever it needs a new array."""
         self._empty = empty
         self._free: dict[tuple[str, int], list[Array]] = {}
-        self.lock = threading.RLock()  # the garbage collector may let go of a buffer amid any of this
+        self.lock = threading.RLock()  # reentrant: garbage collection may release a buffer while the lock is held
 
     def take(self, dtype: np.dtype[Any] | str, size: int) -> Buffer:
-        """A buffer of `size` elements with one holder, its content arbitrary."""
-        key = (_char(dtype), size)
+        """Return an uninitialized buffer of `size` elements with a reference count of 1."""
+        key = (_dtype_code(dtype), size)
         with self.lock:
             free = self._free.get(key)
             array = free.pop() if free else None
         return Buffer(self, self._empty(size, dtype) if array is None else array)
 
     def take_least(self, dtype: np.dtype[Any] | str, size: int) -> Buffer:
-        """As `take`, up to twice as long: what comes in all lengths finds few sizes. The rest is never touched."""
+        """Return a buffer of at least `size` elements, rounded up to a power of two so that it is easier to reuse."""
         return self.take(dtype, 1 << max((size - 1).bit_length(), 10))
 
     def copy(self, array: Array) -> Buffer:
-        """A buffer with this content, and one holder."""
+        """Return a buffer that holds a copy of `array`, with a reference count of 1."""
         copied = self.take(array.dtype, array.size)
         np.copyto(copied.array, array)
         return copied
 
     def hold(self, buffers: Iterable[Buffer]) -> None:
-        """`Buffer.hold` for all of a message."""
+        """Add a reference to each buffer."""
         with self.lock:
             for buffer in buffers:
                 buffer.holders += 1
 
     def release(self, buffers: Iterable[Buffer]) -> None:
-        """`Buffer.release` for all of a message."""
+        """Drop a reference to each buffer, and return unreferenced buffers to the pool."""
         with self.lock:
             for buffer in buffers:
                 buffer.holders -= 1
@@ -97,13 +97,13 @@ class Pool:
 
 
 class Buffer:
-    """An array and the count of those who hold it. Writing is allowed to a sole holder only."""
+    """A reference-counted array. It may be written only while it has a single holder."""
 
     __slots__ = ("array", "holders", "lent", "pool")
 
     def __init__(self, pool: Pool, array: Array, lent: bool = False) -> None:
         self.pool, self.array, self.holders = pool, array, 1
-        self.lent = lent  # the array is somebody else's: it never enters the pool
+        self.lent = lent  # the caller owns the array, so it never enters the pool
 
     def hold(self) -> Buffer:
         with self.pool.lock:

@@ -1,40 +1,40 @@
-"""Every exception of `ps`, split by who must act: you, the other side, or later you again.
+"""The exceptions of `ps`, grouped by remedy: fix the input, fix the peer, or retry.
 
-The impossible is an `assert`, never one of these.
+Violated internal invariants use `assert` instead.
 """
 
 from __future__ import annotations
 
 
 class Error(Exception):
-    """Root of everything that `ps` raises on purpose."""
+    """The base class of all `ps` exceptions."""
 
 
 class ConfigError(Error, ValueError):
-    """You must act: an argument, an option, a file or a script is wrong.
+    """An argument, option or file is invalid, or the script uses the API incorrectly.
 
-    The text names the field, what was expected, what came, and what to do.
+    The message names the problem and how to fix it.
     """
 
 
 class PeerError(Error):
-    """The other side must act: a message, a claim or an epoch of a peer is wrong.
+    """A peer violated the protocol, for example with an invalid message or an outdated epoch.
 
-    The text names the peer, what was expected, what came, and what to do.
+    The message names the peer and the violation.
     """
 
 
 class FrameError(PeerError):
-    """Bytes from a peer do not form a message or a frame."""
+    """Bytes received from a peer are not a valid message or frame."""
 
 
 class OutboxFull(Error):
-    """Retry later: the peer has not yet drained what was sent before."""
+    """The send queue to a peer is full, so the send must be retried later."""
 
 
 class DeadlineError(Error, TimeoutError):
-    """A wait ended by its deadline. The text names who is missing and its last sign of life."""
+    """A wait timed out. The message names the missing peer and the time since its last message."""
 
 
 class StoppedError(Error):
-    """The job was stopped, by `stop(reason)`, a failed peer or the cluster's end; carries the reason."""
+    """The job was ended by `stop(reason)`, a failed peer or cluster shutdown. The message includes the reason."""

@@ -1,4 +1,4 @@
-"""Sets of whole numbers as spans [start, stop): in order, none empty, none touching the next."""
+"""Integer sets represented as sorted, nonempty, non-adjacent intervals [start, stop)."""
 
 from __future__ import annotations
 
@@ -10,31 +10,31 @@ Spans: TypeAlias = list[Span]
 
 
 def united(spans: Iterable[Span]) -> Spans:
-    """All numbers of these spans, which may overlap, be empty and stand in any order."""
-    made: Spans = []
+    """Return the normalized union of intervals, which may overlap, be empty or be unsorted."""
+    merged: Spans = []
     for start, stop in sorted(spans):
         if start >= stop:
             continue
-        if made and start <= made[-1][1]:
-            made[-1] = made[-1][0], max(made[-1][1], stop)
+        if merged and start <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], stop)
         else:
-            made.append((start, stop))
-    return made
+            merged.append((start, stop))
+    return merged
 
 
-def without(spans: Spans, taken: Spans) -> Spans:
-    """The numbers of `spans` that are not in `taken`; both are as `united` makes them."""
-    left: Spans = []
-    place = 0
+def without(spans: Spans, removed: Spans) -> Spans:
+    """Return the set difference `spans - removed`. Both inputs must be normalized."""
+    remaining: Spans = []
+    first = 0
     for start, stop in spans:
-        while place < len(taken) and taken[place][1] <= start:
-            place += 1
-        look = place
-        while look < len(taken) and taken[look][0] < stop:
-            if start < taken[look][0]:
-                left.append((start, taken[look][0]))
-            start = taken[look][1]
-            look += 1
+        while first < len(removed) and removed[first][1] <= start:
+            first += 1
+        index = first
+        while index < len(removed) and removed[index][0] < stop:
+            if start < removed[index][0]:
+                remaining.append((start, removed[index][0]))
+            start = removed[index][1]
+            index += 1
         if start < stop:
-            left.append((start, stop))
-    return left
+            remaining.append((start, stop))
+    return remaining

@@ -1,8 +1,8 @@
-"""Parameters, slices and where they live: the one list that every process derives from the registered shapes.
+"""Parameters, their division into slices, and the placement of slices on shards.
 
-A *slice* is the unit of placement, transfer, versioning, scheduling, checkpoint and migration: a run of keys of one
-parameter, or a bundle of whole small parameters with equal dtype and options. Slicing depends only on the registered
-shapes, never on the number of shards, so every process that registers the same parameters has the same slices.
+A *slice* is the unit of placement, transfer, versioning, scheduling, checkpointing and migration. It is either a
+contiguous range of one parameter or a bundle of small parameters with the same dtype and options. Slicing depends only
+on the registered shapes, never on the number of shards, so every process derives the same slices.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from ps.errors import ConfigError
 from ps.types import Array, Int64
 
 SLICE_ELEMENTS_MIN, SLICE_ELEMENTS_MAX = 1 << 10, 1 << 20
-BUNDLE_MEMBER_BYTES_MAX = 4 * 1024  # a parameter under this joins a bundle: those that codecs leave raw anyway
+BUNDLE_MEMBER_BYTES_MAX = 4 * 1024  # smaller parameters are bundled; codecs skip them by default
 PARAMETER_ELEMENTS_MAX = 1 << 40
 NAME_BYTES_MAX = 512
-BUCKETS_MAX, COLUMNS_MAX = 4096, 1 << 16  # of a table
-ASKED_MAX = 16  # sets of names whose slices are remembered: a training loop has few, and asks for them in every step
+BUCKETS_MAX, COLUMNS_MAX = 4096, 1 << 16  # limits per embedding table
+ASKED_MAX = 16  # cached name lists; a training loop looks up the same few at every step
 
-MASTER: dict[str, str] = {  # registered dtype -> dtype of the server's master copy and of what travels
+MASTER: dict[str, str] = {  # registered dtype -> dtype of the server's master copy and of transfers
     "float16": "float32",
     "bfloat16": "float32",
     "float32": "float32",
@@ -37,12 +37,16 @@ MASTER: dict[str, str] = {  # registered dtype -> dtype of the server's master c
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What may differ from parameter to parameter; slices bundle only what is equal here.
+    """Per-parameter options. Only parameters with equal options can share a slice.
 
-    `lr_scale` multiplies the learning rate; `weight_decay` replaces the optimizer's own (None keeps it); so do
-    `push_compression` and `pull_compression` with the run's codecs; `frozen` parameters are stored and pulled, never
-    pushed. A parameter is cut on row boundaries into slices of at most `slice_elements` (wider rows inside): smaller
-    ones spread over more servers, larger ones cost less. Above SLICE_ELEMENTS_MAX it is that.
+    Attributes:
+        lr_scale: Multiplier for the learning rate.
+        weight_decay: Overrides the optimizer's weight decay, unless None.
+        push_compression: Overrides the run's push codec, unless None.
+        pull_compression: Overrides the run's pull codec, unless None.
+        frozen: The parameter can be pulled but not pushed.
+        slice_elements: Maximum slice size, capped at `SLICE_ELEMENTS_MAX`. Slices end on row boundaries unless a single
+            row is larger. Smaller slices spread over more servers; larger ones have less overhead.
     """
 
     lr_scale: float = 1.0
@@ -63,23 +67,24 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """A named tensor. `dtype` is the registered one, by name: pulls come back in it.
+    """The description of a named tensor. `dtype` names the registered dtype, which pulls return.
 
-    A table, see `ps.tables`, has the shape (0, columns); the fields from `buckets` on are its own.
+    An embedding table (see `ps.tables`) has shape (0, columns). The fields from `buckets` to `rowwise` apply only to
+    tables.
     """
 
     name: str
     shape: tuple[int, ...]
     dtype: str
     options: Options = Options()
-    buckets: int = 0  # of a table, else 0
-    first: str = ""  # what its rows are at first
-    admit: int = 1  # the step that makes a row
-    ttl: int = 0  # clocks without a push after which a row goes; 0: never
-    rows_max: int = 0  # 0: as many as come
+    buckets: int = 0  # 0 for a dense array
+    first: str = ""  # initializer spec for new rows
+    admit: int = 1  # a row is created at this update of its id
+    ttl: int = 0  # evict a row after this many clocks without a push; 0: never
+    rows_max: int = 0  # 0: unlimited
     rowwise: bool = False  # Adagrad keeps one sum for each row
     master: str = field(init=False, repr=False, compare=False)  # dtype of the server's copy: float32, float64, integer
-    trainable: bool = field(init=False, repr=False, compare=False)  # else it is stored and pulled, never pushed
+    trainable: bool = field(init=False, repr=False, compare=False)  # false: can be pulled but not pushed
 
     def __post_init__(self) -> None:
         if not self.name or len(self.name.encode()) > NAME_BYTES_MAX:
@@ -106,21 +111,21 @@ class Parameter:
             raise ConfigError(f"table {self.name!r}: expected (0, columns) float32, got {self.shape} {self.dtype}")
         if not 1 <= self.shape[1] <= COLUMNS_MAX:
             raise ConfigError(f"columns: expected 1 to {COLUMNS_MAX}, got {self.shape[1]}")
-        limits = (("admit", 1), ("ttl", 1), ("rows_max", self.buckets))  # a row for each bucket
-        for name, least in limits:
-            got, most = getattr(self, name), least * (2**31 - 1)
-            if not least <= got <= most and (got or name == "admit"):
-                raise ConfigError(f"{name}: expected {least} to {most}, got {got}")
+        limits = (("admit", 1), ("ttl", 1), ("rows_max", self.buckets))  # at least one row per bucket
+        for name, minimum in limits:
+            value, maximum = getattr(self, name), minimum * (2**31 - 1)
+            if not minimum <= value <= maximum and (value or name == "admit"):
+                raise ConfigError(f"{name}: expected {minimum} to {maximum}, got {value}")
 
     @property
     def size(self) -> int:
-        """Elements."""
+        """The number of elements."""
         return math.prod(self.shape)
 
     @classmethod
     def of(cls, name: str, values: Array, options: Options = Options()) -> Parameter:
-        """The parameter that an initial array describes."""
-        return cls(name, tuple(values.shape), _name_of(values.dtype), options)
+        """Describe a parameter by the shape and dtype of its initial array."""
+        return cls(name, tuple(values.shape), _dtype_name(values.dtype), options)
 
 
 class Piece(NamedTuple):
@@ -134,18 +139,18 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Slice:
-    """The unit of everything. `size` in elements of `dtype` (the master dtype)."""
+    """The unit of placement, transfer and versioning. `size` counts elements of `dtype`, the master dtype."""
 
     pieces: tuple[Piece, ...]
     size: int
     dtype: str
     options: Options
     trainable: bool
-    columns: int  # the slice as a matrix: a run of whole rows of its parameter where it is one, else a single row
-    smallest: int  # elements of its smallest parameter
-    table: Parameter | None = None  # of which it is a bucket: it has no elements, and as many rows as are touched
-    bucket: int = -1  # which of its buckets
-    nbytes: int = field(init=False, compare=False)  # asked for with every frame, as the next
+    columns: int  # width as a matrix: the parameter's row length if the slice holds whole rows, else `size`
+    smallest: int  # size of the smallest parameter in the slice
+    table: Parameter | None = None  # set if the slice is a table bucket, which has size 0 and grows on demand
+    bucket: int = -1  # bucket index within the table
+    nbytes: int = field(init=False, compare=False)  # precomputed, like `is_float`, because every frame needs it
     is_float: bool = field(init=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -157,91 +162,94 @@ class Slice:
         return self.size // self.columns if self.columns else 1
 
 
-Kind: TypeAlias = tuple[str, Options, bool]  # dtype, options, trainable: what the parameters of one bundle share
+Kind: TypeAlias = tuple[str, Options, bool]  # (dtype, options, trainable), shared by all members of a bundle
 
 
 @dataclass
 class Keyspace:
-    """The append-only list of parameters and of the slices that their shapes give."""
+    """The append-only list of registered parameters and their slices."""
 
     parameters: list[Parameter] = field(default_factory=list)
     slices: list[Slice] = field(default_factory=list)
     slices_of: dict[str, range] = field(default_factory=dict)  # parameter name -> ids of its slices
     index_of: dict[str, int] = field(default_factory=dict)  # parameter name -> index in parameters
     tables: dict[str, Parameter] = field(default_factory=dict)  # by name
-    elsewhere: set[str] = field(default_factory=set)  # names that another part of a worker's replica trains
-    _ids_of: dict[tuple[str, ...], list[int]] = field(default_factory=dict, repr=False, compare=False)  # asked before
+    elsewhere: set[str] = field(default_factory=set)  # parameters owned by other stages of this worker's pipeline
+    _slice_id_cache: dict[tuple[str, ...], list[int]] = field(default_factory=dict, repr=False, compare=False)
 
     def extend(self, batch: Sequence[Parameter]) -> range:
-        """Appends one registered batch; returns the ids of its slices. All or nothing.
+        """Append the parameters of one registration and return the ids of their slices.
 
-        Raises: ConfigError when a name is registered already or stands twice.
+        Raises:
+            ConfigError: A name is repeated or already registered. Nothing is added in that case.
         """
         names = {parameter.name for parameter in batch}
         if len(names) < len(batch) or not self.index_of.keys().isdisjoint(names):
-            twice = Counter(parameter.name for parameter in batch)
-            name = next(p.name for p in batch if p.name in self.index_of or twice[p.name] > 1)
+            counts = Counter(parameter.name for parameter in batch)
+            name = next(p.name for p in batch if p.name in self.index_of or counts[p.name] > 1)
             raise ConfigError(f"parameter {name!r}: expected a new name, got one that is registered")
         first_slice, first_parameter = len(self.slices), len(self.parameters)
         self.parameters.extend(batch)
         self.index_of.update((parameter.name, index) for index, parameter in enumerate(batch, first_parameter))
         self.tables.update((parameter.name, parameter) for parameter in batch if parameter.buckets)
-        for made in _cut(batch, first_parameter):
+        for new_slice in _make_slices(batch, first_parameter):
             ids = range(len(self.slices), len(self.slices) + 1)
-            for piece in made.pieces:
+            for piece in new_slice.pieces:
                 name = self.parameters[piece.parameter].name
                 before = self.slices_of.get(name)
                 self.slices_of[name] = ids if before is None else range(before.start, ids.stop)
-            self.slices.append(made)
+            self.slices.append(new_slice)
         return range(first_slice, len(self.slices))
 
-    def names(self, wanted: Iterable[str] | None) -> list[str]:
-        """The wanted names as a list; all that are registered, but for tables and those of other parts, for None.
+    def names(self, requested: Iterable[str] | None) -> list[str]:
+        """Validate parameter names and return them as a list. None selects all dense parameters of this stage.
 
-        Raises: ConfigError for a bare string, or naming a parameter that is not registered.
+        Raises:
+            ConfigError: The argument is a single string, or a name is not registered.
         """
-        if wanted is None:
+        if requested is None:
             if not (self.tables or self.elsewhere):
                 return list(self.index_of)
             return [name for name in self.index_of if name not in self.tables and name not in self.elsewhere]
-        if isinstance(wanted, str):
-            raise ConfigError(f"names: expected a list of names, got the string {wanted!r}; write [{wanted!r}]")
-        names = list(wanted)
+        if isinstance(requested, str):
+            raise ConfigError(f"names: expected a list of names, got the string {requested!r}; write [{requested!r}]")
+        names = list(requested)
         for name in names:
             if name not in self.slices_of:
-                raise self._unknown(name)
+                raise self._unknown_name_error(name)
         return names
 
     def parameter(self, name: str) -> Parameter:
-        """Raises: ConfigError when it is not registered."""
+        """Look up a parameter by name. Raises ConfigError if it is not registered."""
         index = self.index_of.get(name)
         if index is None:
-            raise self._unknown(name)
+            raise self._unknown_name_error(name)
         return self.parameters[index]
 
     def slice_ids(self, names: Iterable[str]) -> list[int]:
-        """Ids of the slices that hold these parameters, ascending, each once. Nobody changes the list.
+        """Return the sorted, unique ids of the slices that hold these parameters. The list is cached; do not modify it.
 
-        Raises: ConfigError naming a parameter that is not registered.
+        Raises:
+            ConfigError: A name is not registered.
         """
-        asked = tuple(names)
-        ids = self._ids_of.get(asked)
+        key = tuple(names)
+        ids = self._slice_id_cache.get(key)
         if ids is None:
             try:
-                found = {self.slices_of[name] for name in asked}  # members of a bundle have one and the same
+                ranges = {self.slices_of[name] for name in key}  # members of a bundle share one range
             except KeyError as error:
-                raise self._unknown(error.args[0]) from None
-            if len(self._ids_of) >= ASKED_MAX:
-                self._ids_of.clear()
-            ids = self._ids_of[asked] = sorted({slice_id for ids in found for slice_id in ids})
+                raise self._unknown_name_error(error.args[0]) from None
+            if len(self._slice_id_cache) >= ASKED_MAX:
+                self._slice_id_cache.clear()
+            ids = self._slice_id_cache[key] = sorted({slice_id for ids in ranges for slice_id in ids})
         return ids
 
-    def _unknown(self, name: str) -> ConfigError:
+    def _unknown_name_error(self, name: str) -> ConfigError:
         known = ", ".join(sorted(self.index_of)[:8]) or "none yet: call register first"
         return ConfigError(f"parameter {name!r}: expected a registered name ({known}), got an unknown one")
 
     def describe(self, slice_id: int) -> str:
-        """How messages name a slice: `'w1'[0:512]`, or `bundle of 3 ('b1' ...)`."""
+        """Return a slice's name for messages, such as `'w1'[0:512]` or `bundle of 3 ('b1' ...)`."""
         pieces = self.slices[slice_id].pieces
         first = self.parameters[pieces[0].parameter]
         if first.buckets:
@@ -253,70 +261,79 @@ class Keyspace:
         return f"{first.name!r}[{pieces[0].start}:{pieces[0].stop}]"
 
 
-def _cut(batch: Sequence[Parameter], first: int) -> Iterator[Slice]:
-    """The slices of one batch: large parameters cut, small ones bundled; order of first appearance."""
+def _make_slices(batch: Sequence[Parameter], first: int) -> Iterator[Slice]:
+    """Split the large parameters of a registration and bundle the small ones, in order of first appearance."""
     bundles: dict[Kind, list[Piece]] = {}
-    made: list[tuple[int, Slice]] = []  # (index of first parameter, slice)
-    alike: dict[tuple[tuple[int, ...], str, Options], tuple[Kind, int, bool]] = {}  # few stand for very many names
+    slices: list[tuple[int, Slice]] = []  # (index of first parameter, slice)
+    layout_cache: dict[
+        tuple[tuple[int, ...], str, Options], tuple[Kind, int, bool]
+    ] = {}  # many parameters share a shape
 
-    def close(kind: Kind) -> None:
-        pieces = tuple(bundles.pop(kind))
+    def finish_bundle(key: Kind) -> None:
+        pieces = tuple(bundles.pop(key))
         size = pieces[-1].offset + pieces[-1].stop
         columns = _columns(batch[pieces[0].parameter - first], size) if len(pieces) == 1 else size
-        made.append((pieces[0].parameter, Slice(pieces, size, *kind, columns, min(piece.stop for piece in pieces))))
+        slices.append((pieces[0].parameter, Slice(pieces, size, *key, columns, min(piece.stop for piece in pieces))))
 
     for index, parameter in enumerate(batch, first):
         if parameter.buckets:
-            about = ((Piece(index, 0, 0, 0),), 0, parameter.master, parameter.options, parameter.trainable)
+            common = ((Piece(index, 0, 0, 0),), 0, parameter.master, parameter.options, parameter.trainable)
             buckets = range(parameter.buckets)
-            made += [(index, Slice(*about, parameter.shape[1], 0, parameter, bucket)) for bucket in buckets]
+            slices += [(index, Slice(*common, parameter.shape[1], 0, parameter, bucket)) for bucket in buckets]
             continue
-        form = parameter.shape, parameter.dtype, parameter.options
-        if (known := alike.get(form)) is None:
+        signature = parameter.shape, parameter.dtype, parameter.options
+        if (layout := layout_cache.get(signature)) is None:
             size, dtype = parameter.size, parameter.master
             is_small = size * np.dtype(dtype).itemsize < BUNDLE_MEMBER_BYTES_MAX
-            known = alike[form] = (dtype, parameter.options, parameter.trainable), size, is_small
-        kind, size, is_small = known
+            layout = layout_cache[signature] = (dtype, parameter.options, parameter.trainable), size, is_small
+        key, size, is_small = layout
         if is_small:
-            members = bundles.get(kind)
+            members = bundles.get(key)
             if members is None:
-                members = bundles[kind] = []
+                members = bundles[key] = []
             offset = members[-1].offset + members[-1].stop if members else 0
             members.append(Piece(index, 0, size, offset))
             if offset + size > min(parameter.options.slice_elements, SLICE_ELEMENTS_MAX) // 4:
-                close(kind)
+                finish_bundle(key)
         else:
-            for start, stop in _runs(parameter):
+            for start, stop in _split_ranges(parameter):
                 columns = _columns(parameter, stop - start)
-                made.append((index, Slice((Piece(index, start, stop, 0),), stop - start, *kind, columns, size)))
-    for kind in list(bundles):
-        close(kind)
-    made.sort(key=lambda entry: entry[0])  # stable: the runs of one parameter stay in order
-    return iter([entry[1] for entry in made])
+                slices.append((index, Slice((Piece(index, start, stop, 0),), stop - start, *key, columns, size)))
+    for key in list(bundles):
+        finish_bundle(key)
+    slices.sort(key=lambda entry: entry[0])  # a stable sort keeps each parameter's slices in order
+    return iter([entry[1] for entry in slices])
 
 
 def _columns(parameter: Parameter, size: int) -> int:
-    """Elements in a row of the parameter as a matrix (first axis by all others); `size` where rows are cut inside."""
+    """Return the parameter's row length (all axes but the first), or `size` if the slice does not hold whole rows."""
     row = math.prod(parameter.shape[1:])
     return row if len(parameter.shape) > 1 and row and size % row == 0 else size
 
 
-def _runs(parameter: Parameter) -> Iterator[tuple[int, int]]:
-    """Cuts [0, size) on row boundaries into runs of at most `slice_elements`; wider rows are cut inside."""
+def _split_ranges(parameter: Parameter) -> Iterator[tuple[int, int]]:
+    """Split a parameter into ranges of at most `slice_elements`, on row boundaries unless a row is larger."""
     row = math.prod(parameter.shape[1:]) if parameter.shape else 1
-    most = min(parameter.options.slice_elements, SLICE_ELEMENTS_MAX)
-    step = most // row * row if row <= most else 0
+    limit = min(parameter.options.slice_elements, SLICE_ELEMENTS_MAX)
+    step = limit // row * row if row <= limit else 0
     if step:
         yield from ((s, min(s + step, parameter.size)) for s in range(0, parameter.size, step))
         return
     for row_start in range(0, parameter.size, row):
-        for start in range(row_start, row_start + row, most):
-            yield start, min(start + most, row_start + row)
+        for start in range(row_start, row_start + row, limit):
+            yield start, min(start + limit, row_start + row)
 
 
 @dataclass(frozen=True, slots=True)
 class PlacementMap:
-    """Slice -> shard. `epoch` grows with every change; `shard_S[slice id]` is the shard, `load_H` the bytes of each."""
+    """The assignment of slices to shards.
+
+    Attributes:
+        epoch: Increases with every change.
+        shards: The number of shards.
+        shard_S: The shard of each slice.
+        load_H: The bytes on each shard.
+    """
 
     epoch: int
     shards: int
@@ -324,45 +341,45 @@ class PlacementMap:
     load_H: Int64
 
     def of_shard(self, shard: int) -> Int64:
-        """Ids of the slices on one shard, ascending."""
+        """Return the sorted ids of the slices on a shard."""
         return np.flatnonzero(self.shard_S == shard)
 
 
 def place(slices: Sequence[Slice], before: PlacementMap) -> PlacementMap:
-    """Places the slices behind those of `before`, each on the shard that has the fewest bytes so far.
+    """Extend the placement `before`, assigning each new slice to the shard with the fewest bytes.
 
-    So neighbours, whose gradients leave at the same moment, go to different servers. Depends on nothing but its
-    arguments, so every process computes the same map. Of the first batch, max load <= mean load + the largest slice.
-    Buckets of a table, which will be equally long, are dealt out in turn; the next table begins one server further.
+    Adjacent slices, whose gradients are sent at the same time, thus go to different servers. The result is
+    deterministic, so every process computes the same map. For the first registration, max load <= mean load + the
+    largest slice. Table buckets grow equally and are assigned round-robin, with each table starting one shard later.
     """
     new, load_H = slices[len(before.shard_S) :], before.load_H.copy()
     shard_E = np.empty(len(new), np.int64)
-    for place, item in enumerate(new):
+    for index, item in enumerate(new):
         if item.table is None:
             target = int(np.argmin(load_H))
         else:
             target = (item.pieces[0].parameter + item.bucket) % before.shards
-        shard_E[place] = target
+        shard_E[index] = target
         load_H[target] += max(item.nbytes, 1)
     return PlacementMap(before.epoch + 1, before.shards, np.concatenate((before.shard_S, shard_E)), load_H)
 
 
 def empty_map(shards: int) -> PlacementMap:
-    """The map before anything is registered, epoch 0."""
+    """Return the placement at epoch 0, before any registration."""
     return PlacementMap(0, shards, np.empty(0, np.int64), np.zeros(shards, np.int64))
 
 
 @cache
-def _name_of(dtype: np.dtype[Any]) -> str:
-    """NumPy makes it anew each time, which for very many parameters takes longer than all else."""
+def _dtype_name(dtype: np.dtype[Any]) -> str:
+    """Return the dtype's name. NumPy recomputes it on every access, which would dominate large registrations."""
     return dtype.name
 
 
 @cache
 def numpy_dtype(name: str) -> np.dtype[Any]:
-    """The NumPy dtype of a registered dtype's name; bfloat16 comes from ml_dtypes."""
+    """Return the NumPy dtype with this name. bfloat16 comes from ml_dtypes."""
     if name == "bfloat16":
-        import ml_dtypes  # late: only who uses bfloat16 pays for it
+        import ml_dtypes  # imported lazily because only bfloat16 needs it
 
         bfloat16: np.dtype[Any] = np.dtype(ml_dtypes.bfloat16)
         return bfloat16

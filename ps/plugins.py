@@ -1,7 +1,7 @@
-"""One spelling of a plug-in with options, everywhere: `name:key=value,key=value`.
+"""Parsing of plug-in spec strings, `name:key=value,key=value`, and construction of plug-ins from them.
 
-Flags, keywords, TOML values and grid cells all come through `build`. A plug-in is a frozen dataclass; its annotations
-are its validation (pydantic checks types and ranges). Wrappers precede what they wrap, joined by `+`:
+Flags, keywords, TOML values and sweep grids all go through `build`. A plug-in is a frozen dataclass, and pydantic
+validates its options against the annotations. Wrappers come before the plug-in that they wrap, joined by `+`:
 `staleness:kind=sqrt+momentum:lr=0.1,decay=0.9`.
 """
 
@@ -20,18 +20,19 @@ from ps.errors import ConfigError
 
 P = TypeVar("P")
 
-_CHAIN = re.compile(r"\+(?=[A-Za-z])")  # "+3" inside a number is no joint
+_CHAIN = re.compile(r"\+(?=[A-Za-z])")  # does not match the plus sign in a number such as 1e+3
 
 
 def split_chain(spec: str) -> list[str]:
-    """`a:x=1+b:y=2` -> [`a:x=1`, `b:y=2`]."""
+    """Split a chained spec such as `a:x=1+b:y=2` into `a:x=1` and `b:y=2`."""
     return _CHAIN.split(spec)
 
 
 def parse_spec(spec: str) -> tuple[str, dict[str, str]]:
-    """`topk:ratio=0.01` -> (`topk`, {`ratio`: `0.01`}); `pkg.mod:Class:key=value` -> (`pkg.mod:Class`, {...}).
+    """Split a spec such as `topk:ratio=0.01` or `pkg.mod:Class:key=value` into its name and options.
 
-    Raises: ConfigError when an option has no `=` or stands twice.
+    Raises:
+        ConfigError: An option is malformed or repeated.
     """
     head, *rest = spec.strip().split(":")
     if rest and "=" not in rest[0]:
@@ -39,21 +40,23 @@ def parse_spec(spec: str) -> tuple[str, dict[str, str]]:
     if len(rest) > 1:
         raise ConfigError(f"{spec!r}: expected name:key=value,key=value, got a second ':' in the options")
     options: dict[str, str] = {}
-    for part in rest[0].split(",") if rest else ():
-        key, equals, value = (p.strip() for p in part.partition("="))
+    for option in rest[0].split(",") if rest else ():
+        key, equals, value = (p.strip() for p in option.partition("="))
         if not (key and equals and value):
-            raise ConfigError(f"{spec!r}: expected options as key=value, got {part!r}")
+            raise ConfigError(f"{spec!r}: expected options as key=value, got {option!r}")
         if key in options:
-            raise ConfigError(f"{spec!r}: option {key!r} stands twice; keep one")
+            raise ConfigError(f"{spec!r}: Option {key!r} is set twice. Remove one.")
         options[key] = value
     return head, options
 
 
 def own_class(name: str) -> type[Any] | None:
-    """The class that `package.module:Class` names, or None when `name` is not of that form.
+    """Import the class named by `package.module:Class`, or return None if `name` has another form.
 
-    It may be in the current folder, which all processes of a run share; what Python finds elsewhere goes first.
-    Raises: ConfigError when it is of that form and cannot be imported.
+    The current directory, which all processes of a run share, is searched last.
+
+    Raises:
+        ConfigError: The class cannot be imported or is not a dataclass.
     """
     module, colon, attribute = name.partition(":")
     if not colon:
@@ -61,19 +64,25 @@ def own_class(name: str) -> type[Any] | None:
     if "" not in sys.path:
         sys.path.append("")
     try:
-        found = getattr(importlib.import_module(module), attribute)
+        cls = getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError, ValueError, TypeError) as error:
         raise ConfigError(f"{name!r}: expected an importable package.module:Class, got {error}") from None
-    if not isinstance(found, type) or not dataclasses.is_dataclass(found):
-        raise ConfigError(f"{name!r}: expected a dataclass, got {found!r}; plug-ins are frozen dataclasses")
-    return found
+    if not isinstance(cls, type) or not dataclasses.is_dataclass(cls):
+        raise ConfigError(f"{name!r}: expected a dataclass, got {cls!r}; plug-ins are frozen dataclasses")
+    return cls
 
 
 def build(family: str, table: Mapping[str, type[P]], spec: str, extra: Mapping[str, Any] | None = None) -> P:
-    """The plug-in that `spec` spells, from `table` or from the user's own module.
+    """Construct the plug-in that a spec describes.
 
-    `family` is the knob's name in errors ("compression"). `extra` are options that are not spelled, such as an inner
-    plug-in. Raises: ConfigError for an unknown name (it lists the known ones), option, type or range.
+    Args:
+        family: The option name for error messages, such as "compression".
+        table: The built-in plug-ins by name. A spec may also name a user's class.
+        spec: The spec string.
+        extra: Additional constructor arguments, such as a wrapped plug-in.
+
+    Raises:
+        ConfigError: The name or an option is unknown, or a value has the wrong type or range.
     """
     name, options = parse_spec(spec)
     head, _, rest = name.partition(":")
@@ -87,14 +96,14 @@ def build(family: str, table: Mapping[str, type[P]], spec: str, extra: Mapping[s
 
 @cache
 def _adapter(plugin: type[P]) -> Any:
-    """Takes pydantic most of a millisecond, once per class."""
-    import pydantic  # late: `import ps` stays light
+    """Return the pydantic validator of a class. It is cached because building one takes almost a millisecond."""
+    import pydantic  # imported lazily to keep `import ps` fast
 
     return pydantic.TypeAdapter(plugin)
 
 
 def validated(family: str, name: str, plugin: type[P], options: Mapping[str, Any]) -> P:
-    """An instance of the dataclass `plugin`, its options checked against the annotations by pydantic."""
+    """Instantiate the dataclass `plugin`, validating the options against its annotations."""
     import pydantic
 
     assert dataclasses.is_dataclass(plugin)
@@ -104,31 +113,31 @@ def validated(family: str, name: str, plugin: type[P], options: Mapping[str, Any
     known = [f.name for f in dataclasses.fields(plugin) if f.init]
     for key in options:
         if key not in known:
-            has = f"one of {', '.join(known)}" if known else "no options"
-            raise ConfigError(f"{family}: {name} expected {has}, got {key!r}")
+            expected = f"one of {', '.join(known)}" if known else "no options"
+            raise ConfigError(f"{family}: {name} expected {expected}, got {key!r}")
     try:
-        made: P = _adapter(plugin).validate_python(dict(options))
+        instance: P = _adapter(plugin).validate_python(dict(options))
     except pydantic.ValidationError as error:
         raise ConfigError(f"{family}: {name}: {describe(error)}") from None
-    return made
+    return instance
 
 
 def describe(error: Any) -> str:
-    """A pydantic error in one line: `field: expected ..., got ...`."""
-    parts = []
+    """Format a pydantic error as one line: `field: expected ..., got ...`."""
+    messages = []
     for item in error.errors(include_url=False):
         field = ".".join(str(part) for part in item["loc"]) or "value"
         if item["type"] == "value_error" and not item["loc"]:
-            parts.append(str(item["ctx"]["error"]))  # a plug-in's own word
+            messages.append(str(item["ctx"]["error"]))  # raised by the plug-in itself
         elif item["type"] == "value_error":
-            parts.append(f"{field}: {item['ctx']['error']}")
+            messages.append(f"{field}: {item['ctx']['error']}")
         elif item["type"] == "missing":
-            parts.append(f"{field}: expected a value, got none")
+            messages.append(f"{field}: expected a value, got none")
         else:
-            parts.append(f"{field}: {_lower(item['msg'])}, got {item['input']!r}")
-    return "; ".join(parts)
+            messages.append(f"{field}: {_reword(item['msg'])}, got {item['input']!r}")
+    return "; ".join(messages)
 
 
-def _lower(text: str) -> str:
+def _reword(text: str) -> str:
     text = text.replace("Input should be ", "expected ")
     return text[:1].lower() + text[1:]

@@ -1,10 +1,11 @@
-"""Workers slower than they are: how many times as long a step takes, by worker and clock, repeatable from the seed.
+"""Simulated stragglers: reproducible slowdown factors for each worker and clock.
 
-Spelled `transient:chance=0.05,factor=8`, `persistent:workers=1,factor=4`, `speeds:of=1/1/2/4`, `exponential`,
-`pareto:alpha=3`, `none`, or `package.module:Class:key=value` for one's own; `a+b` multiplies both. A seed slows the
-same steps under every model and in every world, so that runs can be compared in pairs. A law that may make a step
-shorter (`exponential`, `pareto`, a factor below 1) needs `compute_s`: what a script computes cannot be made to take
-less.
+Specs are `transient:chance=0.05,factor=8`, `persistent:workers=1,factor=4`, `speeds:of=1/1/2/4`, `exponential`,
+`pareto:alpha=3`, `none`, or `package.module:Class:key=value` for a custom model. `a+b` multiplies two models.
+
+A seed slows the same steps under every consistency model and execution mode, which allows paired comparisons. Models
+that can shorten a step (`exponential`, `pareto`, a factor below 1) require `compute_s`, because real computation cannot
+be sped up.
 """
 
 from __future__ import annotations
@@ -22,24 +23,30 @@ from ps.plugins import build, split_chain
 
 
 class Stragglers(ABC):
-    """Who is slow, and when."""
+    """The base class of straggler models, which decide how much each step is slowed down."""
 
     @abstractmethod
     def slowdown(self, rank: int, size: int, random: Random) -> float:
-        """How many times as long a step of this worker takes, >= 0. random: of this seed, worker and clock alone."""
+        """Return the factor (>= 0) by which to multiply this step's duration.
+
+        Args:
+            rank: The worker's rank.
+            size: The number of workers.
+            random: A generator seeded by the run's seed, the rank and the clock.
+        """
 
     @property
     def hastens(self) -> bool:
-        """Whether that may be below 1, which only a step that is made to compute (`compute_s`) can be."""
+        """Whether the slowdown factor can be below 1, which requires simulated compute time (`compute_s`)."""
         return False
 
 
 @dataclass(frozen=True)
 class Transient(Stragglers):
-    """Each step of each worker is slow with this chance (Ho et al., SSP, NIPS 2013)."""
+    """Each step of each worker is slow with a fixed probability (Ho et al., SSP, NIPS 2013)."""
 
-    chance: Annotated[float, Field(ge=0, le=1)] = 0.05  # that a step is slow
-    factor: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 8.0  # how many times as long a slow step takes
+    chance: Annotated[float, Field(ge=0, le=1)] = 0.05  # probability that a step is slow
+    factor: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 8.0  # duration multiplier for slow steps
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
         return self.factor if random.random() < self.chance else 1.0
@@ -51,10 +58,10 @@ class Transient(Stragglers):
 
 @dataclass(frozen=True)
 class Persistent(Stragglers):
-    """The last `workers` workers are slow all the time."""
+    """The highest-ranked workers are slow in every step."""
 
-    workers: Annotated[int, Field(ge=0)] = 1  # that are slow: those of the highest ranks
-    factor: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 4.0  # how many times as long a slow step takes
+    workers: Annotated[int, Field(ge=0)] = 1  # number of slow workers, counted from the highest rank
+    factor: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 4.0  # duration multiplier for slow steps
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
         return self.factor if rank >= size - self.workers else 1.0
@@ -66,9 +73,9 @@ class Persistent(Stragglers):
 
 @dataclass(frozen=True, kw_only=True)
 class Speeds(Stragglers):
-    """Steps per time of each worker in turn; the fastest is as fast as it is. More workers begin at the first again."""
+    """Workers have fixed relative speeds. The fastest is not slowed, and the list repeats for additional workers."""
 
-    of: Annotated[str, Field(pattern=r"^\d*\.?\d+(/\d*\.?\d+)*$")]  # steps per time of each worker in turn: 1/1/2/4
+    of: Annotated[str, Field(pattern=r"^\d*\.?\d+(/\d*\.?\d+)*$")]  # relative speeds by rank, such as 1/1/2/4
 
     def __post_init__(self) -> None:
         if min(self._speeds) <= 0:
@@ -85,9 +92,9 @@ class Speeds(Stragglers):
 
 @dataclass(frozen=True)
 class Exponential(Stragglers):
-    """`floor` of the time is fixed, the rest exponential, with mean 1 in all (Chen et al., arXiv 1604.00981)."""
+    """Step times are a constant plus an exponential term, with a mean factor of 1 (Chen et al., arXiv 1604.00981)."""
 
-    floor: Annotated[float, Field(ge=0, le=1)] = 0.0  # share of the time that is fixed
+    floor: Annotated[float, Field(ge=0, le=1)] = 0.0  # constant fraction of the mean step time
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
         return self.floor + (1 - self.floor) * random.expovariate(1.0)
@@ -99,9 +106,12 @@ class Exponential(Stragglers):
 
 @dataclass(frozen=True)
 class Pareto(Stragglers):
-    """A heavy tail: P(time > x) = (least / x)^alpha, with mean 1; alpha <= 2 has no variance."""
+    """Step times are heavy-tailed, with a mean factor of 1.
 
-    alpha: Annotated[float, Field(gt=1, allow_inf_nan=False)] = 3.0  # the smaller, the heavier the tail
+    P(time > x) = (minimum / x)^alpha. The variance is infinite for alpha <= 2.
+    """
+
+    alpha: Annotated[float, Field(gt=1, allow_inf_nan=False)] = 3.0  # tail index; smaller values give a heavier tail
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
         return random.paretovariate(self.alpha) * (self.alpha - 1) / self.alpha
@@ -113,7 +123,7 @@ class Pareto(Stragglers):
 
 @dataclass(frozen=True)
 class Nobody(Stragglers):
-    """All are as fast as they are."""
+    """No worker is slowed down."""
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
         return 1.0
@@ -131,23 +141,23 @@ STRAGGLERS: dict[str, type[Stragglers]] = {
 
 @dataclass(frozen=True)
 class Slowdowns:
-    """All of a run's stragglers."""
+    """The product of a run's straggler models (`parts`)."""
 
     parts: tuple[Stragglers, ...] = ()
     seed: int = 0
 
     def of(self, rank: int, size: int, clock: int) -> float:
-        """How many times as long the step of this worker in this clock takes."""
+        """Return the duration multiplier for a worker's step at the given clock."""
         if not self.parts:
             return 1.0
         random = Random(f"{self.seed} {rank} {clock}")
-        return prod(part.slowdown(rank, size, random) for part in self.parts)
+        return prod(model.slowdown(rank, size, random) for model in self.parts)
 
 
 def slowdowns(spec: str | None, seed: int = 0) -> Slowdowns:
-    """What `spec` spells; None: nobody is slow. Raises: ConfigError naming what is wrong and what is known."""
-    parts = [build("stragglers", STRAGGLERS, part) for part in split_chain(spec or "") if part]
-    for part in parts:
-        if not isinstance(part, Stragglers):
+    """Build the straggler models of a spec. None means no slowdown; an invalid spec raises ConfigError."""
+    models = [build("stragglers", STRAGGLERS, model) for model in split_chain(spec or "") if model]
+    for model in models:
+        if not isinstance(model, Stragglers):
             raise ConfigError(f"stragglers: expected a subclass of ps.stragglers.Stragglers, got {spec!r}")
-    return Slowdowns(tuple(parts), seed)
+    return Slowdowns(tuple(models), seed)

@@ -1,4 +1,4 @@
-"""JSON as every parser reads it: the one place where what we write becomes text."""
+"""Standard-compliant JSON serialization for all output of `ps`."""
 
 from __future__ import annotations
 
@@ -9,19 +9,22 @@ from typing import Any
 
 
 def json_text(value: Any, indent: int | None = None) -> str:
-    """The JSON of builtin types. It has no word for what is not finite: "Infinity", "-Infinity" and "NaN" are strings
-    then, of which `float` makes the numbers again, as it does of the bare words that older files have."""
+    """Serialize built-in types to JSON, writing non-finite floats as "Infinity", "-Infinity" or "NaN" strings.
+
+    JSON has no literals for these values. Readers can restore them with `float`, which also works for files that
+    contain them unquoted.
+    """
     try:
         return json.dumps(value, indent=indent, allow_nan=False)
     except ValueError:
-        return json.dumps(_spelled(value), indent=indent, allow_nan=False)
+        return json.dumps(_quote_nonfinite(value), indent=indent, allow_nan=False)
 
 
-def _spelled(value: Any) -> Any:
+def _quote_nonfinite(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {key: _spelled(item) for key, item in value.items()}
+        return {key: _quote_nonfinite(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_spelled(item) for item in value]
+        return [_quote_nonfinite(item) for item in value]
     if isinstance(value, float) and not math.isfinite(value):
         return "NaN" if math.isnan(value) else f"{'-' * (value < 0)}Infinity"
     return value

@@ -1,7 +1,7 @@
-"""A type for every id and every kind of array.
+"""Type aliases for ids and arrays.
 
-Shape letters, used as suffixes of arrays and lists everywhere: `_N` elements of one slice or parameter, `_S` slices of
-one shard or session, `_E` slices of one event or message, `_W` workers.
+Arrays and lists throughout `ps` carry a shape suffix: `_N` for the elements of one slice or parameter, `_S` for the
+slices of one shard or session, `_E` for the slices of one event or message, and `_W` for workers.
 """
 
 from __future__ import annotations
@@ -29,28 +29,27 @@ Array = NDArray[Any]
 
 T = TypeVar("T")
 
-JOIN_AHEAD_MAX = 1024  # ranks that a joiner may be above all known ones: a claim must not cost memory
+JOIN_AHEAD_MAX = 1024  # how far a joining rank may exceed the known ranks; bounds the memory a peer can claim
 CONTROLLER = PeerId("controller")
 NOBODY = WorkerId(-1)
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def frozen(cls: type[T]) -> type[T]:
-    """A dataclass whose fields nobody sets, as the type checker sees to.
+    """Define a slotted, unhashable dataclass whose immutability is enforced only by the type checker.
 
-    For what is made for every message: if Python saw to it, each would take four times as long to make. It cannot be
-    hashed.
+    Use it for objects created per message: enforcing immutability at run time makes construction four times slower.
     """
     return dataclass(slots=True)(cls)
 
 
-@lru_cache(1 << 14)  # a name is asked for with every message; bounded, as ranks come from the wire
+@lru_cache(1 << 14)  # called for every message; bounded because ranks come from the network
 def worker_peer(rank: int) -> PeerId:
-    """Where the worker of this rank is reached."""
+    """Return the peer id of the worker with this rank."""
     return PeerId(f"worker:{rank}")
 
 
 @lru_cache(1 << 14)
 def server_peer(shard: int) -> PeerId:
-    """Where the server that holds this shard is reached."""
+    """Return the peer id of the server that holds this shard."""
     return PeerId(f"server:{shard}")

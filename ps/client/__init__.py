@@ -1,4 +1,4 @@
-"""What a training script holds: calls of one worker, plain and async, and readers."""
+"""The API that training scripts call: the worker client, its async wrapper and the read-only client."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    """`run_client`, which stood here before there was a folder."""
+    """Export `run_client` lazily, so that importing this package does not load the worker."""
     if name != "run_client":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from ps.client.run_worker import run_client

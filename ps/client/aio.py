@@ -1,4 +1,4 @@
-"""The client for `async def` training loops: the same calls, awaited; they run one after the other in one thread."""
+"""An asyncio wrapper around `Client`. Calls run one at a time on a background thread."""
 
 from __future__ import annotations
 
@@ -19,15 +19,18 @@ R = TypeVar("R")
 
 
 class AsyncClient:
-    """Wraps a Client; `client.sync` is it, for all that is not here (`ps.data.shard(arrays, client.sync, ...)`).
+    """A client for `async def` training loops, in which the calls that may block are coroutines.
 
-    Only calls that may wait are coroutines. Cancelling one stops waiting for it; the call itself goes on to its end or
-    deadline, and the next one starts after it.
+    Canceling a coroutine only stops waiting for it. The underlying call continues until it finishes or times out, and
+    the next call starts after that.
+
+    Attributes:
+        sync: The wrapped `Client`. Use it for everything else, as in `ps.data.shard(arrays, client.sync, ...)`.
     """
 
     def __init__(self, sync: Client) -> None:
         self.sync = sync
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix=f"ps client {sync.rank}")
+        self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"ps client {sync.rank}")
 
     @property
     def rank(self) -> int:
@@ -51,7 +54,7 @@ class AsyncClient:
 
     @property
     def should_stop(self) -> Awaitable[bool]:
-        """As Client.should_stop: `if await client.should_stop: ...`."""
+        """Whether the training loop should exit. Use it as `if await client.should_stop: ...`."""
         return self._call(lambda: self.sync.should_stop)
 
     async def register(
@@ -63,7 +66,7 @@ class AsyncClient:
         out: Mapping[str, Array] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """As Client.register."""
+        """Register parameters and return their current values. See `Client.register`."""
         return await self._call(self.sync.register, values, options, optimizer=optimizer, out=out, timeout=timeout)
 
     async def pull(
@@ -74,17 +77,17 @@ class AsyncClient:
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """As Client.pull."""
+        """Return the current parameter values. See `Client.pull`."""
         return await self._call(self.sync.pull, names, out=out, rows=rows, timeout=timeout)
 
     async def push(
         self, grads: Gradients, weight: float = 1.0, *, copy: bool = True, timeout: float | None = None
     ) -> PushFuture:
-        """As Client.push; await `verdict(future)` for what became of it."""
+        """Send gradients, as in `Client.push`. Await `verdict(future)` for the result."""
         return await self._call(self.sync.push, grads, weight, copy=copy, timeout=timeout)
 
     async def verdict(self, future: PushFuture, timeout: float | None = None) -> dict[str, Verdict]:
-        """As PushFuture.result."""
+        """Wait for a push to be committed or refused and return its results. See `PushFuture.result`."""
         return await self._call(future.result, timeout)
 
     async def push_pull(
@@ -96,39 +99,39 @@ class AsyncClient:
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """As Client.push_pull."""
+        """Push gradients, finish the clock and pull the new values. See `Client.push_pull`."""
         return await self._call(self.sync.push_pull, grads, weight, out=out, rows=rows, timeout=timeout)
 
     async def tick(self, *, timeout: float | None = None) -> None:
-        """As Client.tick."""
+        """Finish this worker's current clock. See `Client.tick`."""
         await self._call(self.sync.tick, timeout=timeout)
 
     async def barrier(self, *, timeout: float | None = None) -> None:
-        """As Client.barrier."""
+        """Wait for all live workers. See `Client.barrier`."""
         await self._call(self.sync.barrier, timeout=timeout)
 
     async def log(self, **values: SupportsFloat) -> None:
-        """As Client.log."""
+        """Report training metrics for the current clock. See `Client.log`."""
         await self._call(self.sync.log, **values)
 
     async def set_lr(self, lr: float, at_clock: int | None = None) -> None:
-        """As Client.set_lr."""
+        """Change the learning rate on all servers. See `Client.set_lr`."""
         await self._call(self.sync.set_lr, lr, at_clock)
 
     async def stop(self, reason: str) -> None:
-        """As Client.stop."""
+        """Ask all workers to stop. See `Client.stop`."""
         await self._call(self.sync.stop, reason)
 
     async def close(self, error: str = "", *, timeout: float | None = None) -> None:
-        """As Client.close; the thread of the calls ends with it."""
+        """Leave the job and shut down the background thread. See `Client.close`."""
         try:
             await self._call(self.sync.close, error, timeout=timeout)
         finally:
             self.end_thread()
 
     def end_thread(self) -> None:
-        """Ends the thread of the calls, and leaves the client open: whoever made it closes it."""
-        self._thread.shutdown(cancel_futures=True)
+        """Shut down the background thread. The wrapped client stays open, and its creator must close it."""
+        self._executor.shutdown(cancel_futures=True)
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -136,6 +139,6 @@ class AsyncClient:
     async def __aexit__(self, kind: Any, error: BaseException | None, trace: Any) -> None:
         await self.close("" if error is None else f"{type(error).__name__}: {error}")
 
-    async def _call(self, do: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    async def _call(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, lambda: do(*args, **kwargs))
+        return await loop.run_in_executor(self._executor, lambda: function(*args, **kwargs))

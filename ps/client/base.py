@@ -1,4 +1,4 @@
-"""What all calls of a client rest on: who and where this worker is, the checks before each call, the post."""
+"""The base class of the client: worker properties, precondition checks and locking."""
 
 from __future__ import annotations
 
@@ -21,69 +21,71 @@ C = TypeVar("C", bound=type[Any])
 
 
 class Calls:
-    """A worker as its script sees it."""
+    """State, properties and checks shared by all client mixins."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._closed = False
-        self.lock = RLock()  # of the calls: one runs at a time, whoever makes it
+        self.lock = RLock()  # serializes calls from different threads
 
-    # ---- who and where ----------------------------------------------------------------------------------------------
+    # ---- properties -------------------------------------------------------------------------------------------------
 
     @property
     def rank(self) -> int:
-        """This worker's rank, from 0; kept across restarts."""
+        """This worker's zero-based rank, which is preserved across restarts."""
         return self._worker.rank
 
     @property
     def size(self) -> int:
-        """Workers of the run."""
+        """The number of workers in the run."""
         return self._worker.size
 
     @property
     def part(self) -> int:
-        """Which part of the model this worker has, from 0; the run option `parts` says how many there are."""
+        """This worker's zero-based pipeline stage, or 0 without `--pipeline-stages`."""
         return self._worker.part
 
     @property
     def data_rank(self) -> int:
-        """Which share of the data is this worker's, from 0: its rank, or that of its copy of a split model."""
+        """The index of this worker's data shard: its rank, or its pipeline's index under pipeline parallelism."""
         return self.rank // self.config.parts
 
     @property
     def data_ranks(self) -> int:
-        """How many shares the data has: one for each worker, or for each copy of a split model."""
+        """The number of data shards: one per worker, or one per pipeline under pipeline parallelism."""
         return replicas(self.size, self.config.parts)
 
     @property
     def clock(self) -> int:
-        """Clocks that this worker has finished; a restarted worker goes on from here."""
+        """The number of clocks that this worker has finished. A restarted worker resumes from this count."""
         return self._worker.session.clock
 
     @property
     def has_ticked(self) -> bool:
-        """This process has finished a clock: it does not stand where it began."""
+        """Whether this process has finished at least one clock since it started."""
         return self._worker.has_ticked
 
     @property
     def config(self) -> RunConfig:
-        """The options of the run, with the optimizer that the script has asked for."""
+        """The run's options, including the optimizer that the script requested."""
         return self._worker.config
 
     @property
     def seed(self) -> int:
-        """The run's seed, 0 when none was given: for data order and initial values."""
+        """The run's random seed (0 if unset), for data order and initial values."""
         return self._worker.config.seed or 0
 
     @property
     def lr(self) -> float:
-        """The learning rate in force at the last pull."""
+        """The learning rate in effect at the last pull."""
         return self._worker.session.lr * self._worker.notes.share
 
     @property
     def bundles(self) -> list[tuple[str, ...]]:
-        """The trainable parameters, those together that share a slice, as small ones do: pushed together they travel
-        a little faster."""
+        """The names of the trainable parameters, grouped by shared slice.
+
+        Small parameters share a slice. Pushing such a group in one call is slightly faster.
+        """
         keyspace = self._worker.keyspace
         names = [
             tuple(keyspace.parameters[piece.parameter].name for piece in s.pieces)
@@ -93,27 +95,34 @@ class Calls:
         return list(dict.fromkeys(names))
 
     def push_bytes(self, names: Iterable[str]) -> int:
-        """Bytes of payload that a push of these parameters takes at most, encoded as the run says."""
+        """Return the maximum payload size in bytes of a push of these parameters, after compression."""
         keyspace, codecs = self._worker.keyspace, self._worker.arrays.codecs
         return sum(codecs.push_bytes(keyspace.slices[i]) for i in keyspace.slice_ids(names))
 
     def factors_pay(self, name: str, k: int) -> bool:
-        """Whether factors of k rows of this matrix would travel, were they pushed now: so they are worth keeping."""
+        """Return whether a push would send sufficient factors instead of the dense gradient.
+
+        Use it to decide whether to keep the factors during the backward pass.
+
+        Args:
+            name: A registered weight matrix.
+            k: Rows per factor, usually the batch size.
+        """
         return self._worker.schemes.pay(name, k)
 
     @property
     def fetches_next(self) -> bool:
-        """Whether the next pull fetches values, rather than giving the worker's own."""
+        """Whether the next pull fetches values from the servers instead of returning this worker's cache."""
         return self._worker.session.pull_travels
 
     @property
     def now(self) -> float:
-        """Seconds, monotonic: of this machine's clock, or virtual ones in a seeded cluster."""
+        """Monotonic time in seconds. In a seeded cluster this is virtual time."""
         return self._worker.port.now()
 
     @property
     def busy_s(self) -> float:
-        """Seconds that this worker has not waited for others; take the difference of two looks."""
+        """Seconds that this worker has spent not waiting. Only differences between readings are meaningful."""
         return self._worker.busy_s
 
     @property
@@ -123,8 +132,12 @@ class Calls:
 
     @property
     def should_stop(self) -> bool:
-        """True once the job was stopped in order, or this worker is to leave it: leave the loop. Raises: StoppedError
-        when it has failed elsewhere, so that nothing behind the loop takes half a training for a whole one."""
+        """Whether the training loop should exit because the job was stopped or this worker was asked to leave.
+
+        Raises:
+            StoppedError: The job failed elsewhere. Raising keeps the code after the loop from treating a partly trained
+                model as finished.
+        """
         if not self._closed:
             self._worker.check_process()
             with self.lock:
@@ -139,21 +152,24 @@ class Calls:
     def _timeout(self, timeout: float | None) -> float:
         seconds = math.inf if timeout is None else checked_number("timeout", timeout)
         if not seconds > 0:
-            raise ConfigError(f"timeout: expected seconds > 0, got {timeout!r}; None: while others are at work")
+            raise ConfigError(
+                f"timeout: expected seconds > 0, got {timeout!r}. Pass None to wait as long as other workers "
+                "make progress."
+            )
         return seconds
 
-    def _open(self, call: str) -> None:
+    def _check_open(self, call: str) -> None:
         if self._closed:
-            raise ConfigError(f"{call}: this client is closed; call it before close() or the end of its with block")
+            raise ConfigError(f"{call}: This client is closed. Make the call before close() or inside the with block.")
 
-    def _registered(self, call: str) -> None:
-        self._open(call)
+    def _check_registered(self, call: str) -> None:
+        self._check_open(call)
         if not self._worker.registration.batches:
-            raise ConfigError(f"{call}: no parameters yet; call client.register({{name: array}}) first")
+            raise ConfigError(f"{call}: No parameters are registered. Call client.register({{name: array}}) first.")
 
 
 def one_at_a_time(*names: str) -> Callable[[C], C]:
-    """Makes these methods of a class of calls hold its `lock`; within a call the same thread may make others."""
+    """Return a class decorator that makes the named methods hold the instance's reentrant `lock`."""
 
     def decorate(cls: C) -> C:
         for name in names:
@@ -166,7 +182,7 @@ def one_at_a_time(*names: str) -> Callable[[C], C]:
 def _locked(method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if self._worker.pid != os.getpid():  # after a fork nobody may be there to let go of it
+        if self._worker.pid != os.getpid():  # after a fork, the thread that holds the lock may not exist
             return method(self, *args, **kwargs)
         with self.lock:
             return method(self, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""Worker state that belongs to a checkpoint, by name: what the script registers, and the residuals of `ps` itself."""
+"""Worker state in checkpoints: state that the script registers, and compression residuals."""
 
 from __future__ import annotations
 
@@ -19,84 +19,94 @@ RESIDUALS = "ps.compression"
 
 @dataclass
 class DataPlace:
-    """What the clock does not say of where a worker is in its data epochs. workers: whose parts it has had; 0: none."""
+    """The information needed, in addition to the clock, to locate a worker within the data epochs."""
 
-    left_out: int = 0  # clocks of epochs that ended before it was through them
-    workers: int = 0
+    left_out: int = 0  # clocks skipped because an epoch ended early
+    workers: int = 0  # number of data shards that the position refers to; 0 until data is read
 
 
 class StateCalls(Calls):
-    """Registers state, gives it, takes it back."""
+    """Client methods that register, save and restore worker state."""
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
-        encoder = worker.arrays.encoder  # residuals belong to a checkpoint
+        encoder = worker.arrays.encoder
         self._states: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]
         self._states = {RESIDUALS: (encoder.state, encoder.load_state)}
-        self._behind: set[str] = set()  # states that are right only when the next step begins
-        self._kept: dict[str, Any] | None = None  # for a checkpoint, until the next step begins
-        self.is_resuming = False  # a state is taken back that belongs to the values of the servers
-        self._resumed = worker.keeping.resumed()  # of a checkpoint, by name; each is taken back once its owner is there
+        self._deferred: set[str] = set()  # states that are up to date only when the next step begins
+        self._captured: dict[str, Any] | None = None  # checkpoint state waiting for the deferred entries
+        self.is_resuming = False  # true while restoring state from the same checkpoint as the servers' values
+        self._resumed = worker.keeping.resumed()  # checkpoint entries, each restored when it is registered
         self.data_place = DataPlace(*self._resumed.pop(DATA_PLACE, ()))
 
     def register_state(
         self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, moves_behind: bool = False
     ) -> None:
-        """Names worker state (RNG, data position, inner moments) that belongs to a checkpoint of this worker.
+        """Include worker state, such as an RNG, a data position or local optimizer moments, in checkpoints.
 
-        get: gives it as None, numbers, text, bytes, arrays, lists, and dicts with text as keys, in memory of its own:
-        what MessagePack carries. set: takes that back; what it raises becomes a ConfigError. It is called at once where
-        the run goes on from a checkpoint (`--resume`) that has this state.
-        moves_behind: its owner goes on only behind `tick`, as schedules of learning rates do.
+        Args:
+            name: A unique name for the state.
+            get: Returns a copy of the state, built from None, numbers, strings, bytes, arrays, lists and dicts with
+                string keys.
+            set: Restores a value returned by `get`. It is called immediately if the run resumes from a checkpoint that
+                contains this state.
+            moves_behind: Capture the state at the start of the next step instead of during `tick`. Use it for objects
+                that advance after `tick`, such as learning-rate schedulers.
+
+        Raises:
+            ConfigError: The name is already registered, or `set` fails.
         """
         if name in self._states:
-            raise ConfigError(f"register_state: {name!r} is registered already; give each state its own name")
+            raise ConfigError(f"register_state: {name!r} is already registered. Give each state a unique name.")
         self._states[name] = (get, set)
         if moves_behind:
-            self._behind.add(name)
+            self._deferred.add(name)
         if name in self._resumed:
             self.is_resuming = True
             self.load_state({name: self._resumed.pop(name)})
             self.is_resuming = False
 
-    def _take_back_residuals(self) -> None:
-        """More slices are there: once all are that a checkpoint names, their residuals go on."""
+    def _restore_residuals(self) -> None:
+        """Restore the checkpoint's residuals once all of their slices are registered."""
         if self._worker.arrays.encoder.knows(self._resumed.get(RESIDUALS, {})):
             self.load_state({RESIDUALS: self._resumed.pop(RESIDUALS)})
 
-    def _keep_state(self) -> None:
-        """A clock has ended: a checkpoint gets this worker's state as it is now, if one is due."""
+    def _capture_state(self) -> None:
+        """Capture this worker's state at the end of a clock if a checkpoint is due."""
         if self._resumed:
             if names := sorted(name for name, state in self._resumed.items() if state or name != RESIDUALS):
                 log.warning(
-                    "worker %d: the checkpoint has state that this script registers too late or not at all, and begins "
-                    "without: %s",
+                    "worker %d: Ignoring checkpoint state that the script did not register before its first tick: %s",
                     self.rank, ", ".join(names),
                 )  # fmt: skip
             self._resumed = {}
-        keeping = self._worker.keeping
-        if keeping.is_due and keeping.begin():
-            self._kept = {name: get() for name, (get, _) in self._states.items() if name not in self._behind}
-            if not self._behind:
+        checkpoints = self._worker.keeping
+        if checkpoints.is_due and checkpoints.begin():
+            self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
+            if not self._deferred:
                 self._finish_state()
-        keeping.tell()
+        checkpoints.tell()
 
     def _finish_state(self) -> None:
-        """The next step begins, or there is none: what moves behind a clock is where it belongs now."""
-        if self._kept is not None:
-            kept, self._kept = self._kept, None
-            kept |= {name: self._states[name][0]() for name in self._behind}
-            self._worker.keeping.write(kept | {DATA_PLACE: list(astuple(self.data_place))})
+        """Add the deferred entries to the captured state and write it. Called at the next step or on close."""
+        if self._captured is not None:
+            state, self._captured = self._captured, None
+            state |= {name: self._states[name][0]() for name in self._deferred}
+            self._worker.keeping.write(state | {DATA_PLACE: list(astuple(self.data_place))})
 
     def state(self) -> dict[str, Any]:
-        """All registered worker state, as `get` gives it now."""
+        """Return the current value of all registered worker state, by name."""
         return {name: get() for name, (get, _) in self._states.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Hands each registered state its part; what is not named stays as it is. The state need not outlive the call.
+        """Restore registered worker state.
 
-        Raises: ConfigError when a name is not registered, before anything is loaded; ConfigError naming state and
-        field where one does not fit.
+        Args:
+            state: Values by name, as returned by `state()`. State that is not listed stays unchanged. The values need
+                not outlive the call.
+
+        Raises:
+            ConfigError: A name is not registered (nothing is loaded in that case), or a value cannot be restored.
         """
         for name in state:
             if name not in self._states:
@@ -107,9 +117,11 @@ class StateCalls(Calls):
             except ConfigError as error:
                 raise ConfigError(f"load_state: {name!r}: {error}") from error
             except KeyError as error:
-                raise ConfigError(f"load_state: {name!r}: expected {error}, as state() gives it, got none") from error
+                raise ConfigError(
+                    f"load_state: {name!r}: Missing key {error}. Pass a value returned by state()."
+                ) from error
             except (TypeError, ValueError, AttributeError, IndexError, RuntimeError) as error:
                 raise ConfigError(
-                    f"load_state: {name!r}: expected what state() gives, got a state that fails with "
-                    f"{type(error).__name__}: {error}"
+                    f"load_state: {name!r}: Restoring failed with {type(error).__name__}: {error}. Pass a value "
+                    "returned by state()."
                 ) from error

@@ -1,5 +1,4 @@
-"""What a training loop holds: register, pull, push, tick, log. One client per worker; calls of several threads, as of
-an evaluation beside the loop, wait for each other."""
+"""The `Client` class, which combines the client mixins with job control, data epochs and shutdown."""
 
 from __future__ import annotations
 
@@ -30,76 +29,98 @@ REASON_BYTES_MAX = 8000
     "close",
 )  # fmt: skip
 class Client(MinimisingCalls, MailCalls):
-    """A worker's face. Every call takes `timeout=` seconds and names who is missing when it runs out."""
+    """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
+
+    Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in
+    seconds and raise a `DeadlineError` that names the missing peer. By default they wait as long as the other workers
+    make progress.
+    """
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
-        self.idle_clock: Callable[[float], None] = self._idle_clock  # given seconds; a wrapper that pulls has its own
-        self._leases: dict[str, Leases] = {}  # by data set
+        self.idle_clock: Callable[[float], None] = self._idle_clock  # takes a timeout; framework wrappers override it
+        self._leases: dict[str, Leases] = {}  # by dataset name
         self._diverged: set[str] = set()  # metrics whose last value was not finite
-        self.on_close: Callable[[], None] = lambda: None  # ends an embedded cluster
+        self.on_close: Callable[[], None] = lambda: None  # shuts down an embedded cluster
 
-    # ---- the run ----------------------------------------------------------------------------------------------------
+    # ---- job control ------------------------------------------------------------------------------------------------
 
     def log(self, **values: SupportsFloat) -> None:
-        """Metrics of this clock, for the live view, stop rules, sweeps.
+        """Report training metrics for the current clock to the dashboard, stop rules and sweeps.
 
-        Non-finite values are left out; the measure `nonfinite_log` says of which metrics the last one was.
+        Args:
+            **values: Numbers by metric name. NaN and Inf are dropped; the `nonfinite_log` gauge shows the metrics whose
+                latest value was dropped.
         """
-        self._open("log")
+        self._check_open("log")
         try:
             "".join(values).encode()
-        except UnicodeEncodeError:  # as names of files may be
-            raise ConfigError(f"log: expected names that are text, got {list(values)!a}") from None
+        except UnicodeEncodeError:  # names derived from file paths may contain surrogates
+            raise ConfigError(f"log: expected metric names that are valid Unicode, got {list(values)!a}") from None
         numbers = {name: checked_number(f"log: {name}", value) for name, value in values.items()}
-        kept = {name: value for name, value in numbers.items() if math.isfinite(value)}
-        for name in numbers.keys() - kept.keys() - self._diverged:
+        finite = {name: value for name, value in numbers.items() if math.isfinite(value)}
+        for name in numbers.keys() - finite.keys() - self._diverged:
             self._worker.metrics.gauge("nonfinite_log", 1, metric=name)
-        for name in kept.keys() & self._diverged:
+        for name in finite.keys() & self._diverged:
             self._worker.metrics.gauge("nonfinite_log", 0, metric=name)
-        self._diverged = (self._diverged | numbers.keys()) - kept.keys()
-        self._worker.reports.log(tuple(kept), tuple(kept.values()))
+        self._diverged = (self._diverged | numbers.keys()) - finite.keys()
+        self._worker.reports.log(tuple(finite), tuple(finite.values()))
 
     def barrier(self, *, timeout: float | None = None) -> None:
-        """Waits until all live workers are here, and the servers have this worker's pushes.
+        """Block until every live worker has called `barrier` and the servers have this worker's pushes.
 
-        The next pull has what all of them have pushed before.
-        A worker that was asked to leave waits for nobody.
-        A restarted worker goes through those before its first clock, where its earlier incarnation has been. Raises:
-        DeadlineError naming the worker that is behind; called again, it goes on waiting at the same barrier.
+        The next pull includes everything that was pushed before the barrier. A worker that was asked to leave does not
+        wait. Until its first tick, a restarted worker skips the barriers that it had already passed.
+
+        Raises:
+            DeadlineError: A worker did not arrive in time. The message names it. Calling again resumes waiting at the
+                same barrier.
         """
-        self._open("barrier")
+        self._check_open("barrier")
         seconds = self._timeout(timeout)
         worker = self._worker
         worker.settle("barrier", seconds)
-        if worker.leaves:  # nobody waits for it any more
+        if worker.leaves:  # the other workers no longer wait for this one
             return
         if worker.passed and not worker.has_ticked:
             worker.passed -= 1
             return
         number, worker.behind = worker.barriers + 1, None
 
-        def ask() -> None:
+        def send_request() -> None:
             self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, worker.has_ticked))
 
-        ask()
-        worker.wait(lambda: worker.barrier_opened >= number, seconds, lambda: worker.missing.at_barrier(number), ask)
+        send_request()
+        worker.wait(
+            lambda: worker.barrier_opened >= number, seconds, lambda: worker.missing.at_barrier(number), send_request
+        )
         worker.barriers = number
         worker.session.met(worker.arrays.summed)
         worker.pace.begin(worker.port.now())
 
     def stop(self, reason: str) -> None:
-        """Ends the job for everybody; `should_stop` becomes true everywhere."""
-        self._open("stop")
+        """Stop the job gracefully: `should_stop` becomes true on every worker.
+
+        Args:
+            reason: Shown in the job's status and logs.
+        """
+        self._check_open("stop")
         text = f"worker {self.rank}: {reason}".encode(errors="replace")[:REASON_BYTES_MAX]
         self._post(Stop(text.decode(errors="ignore"), False))
 
     def set_lr(self, lr: float, at_clock: int | None = None, *, timeout: float | None = None) -> None:
-        """From `at_clock` (default: this worker's clock) on the learning rate is `lr`; returns when all servers know.
+        """Change the learning rate and wait until all servers have confirmed it.
 
-        Clocks that are committed already keep their rate. Raises: ConfigError; DeadlineError.
+        Args:
+            lr: The new learning rate. Clocks that are already committed are not affected.
+            at_clock: The first clock that uses it. Defaults to this worker's current clock.
+            timeout: Seconds to wait.
+
+        Raises:
+            ConfigError: An argument is negative or not finite.
+            DeadlineError: A server did not confirm in time.
         """
-        self._open("set_lr")
+        self._check_open("set_lr")
         seconds, worker = self._timeout(timeout), self._worker
         rate, clock = checked_number("set_lr: lr", lr), self.clock if at_clock is None else at_clock
         if not (math.isfinite(rate) and rate >= 0):
@@ -109,20 +130,28 @@ class Client(MinimisingCalls, MailCalls):
         worker.lr_asked += 1
         number = worker.lr_asked
         self._post(SetLr(WorkerId(self.rank), worker.incarnation, number, rate, Clock(clock)))
-        worker.wait(lambda: worker.lr_set >= number, seconds, lambda: "set_lr: some server has not confirmed it")
+        worker.wait(
+            lambda: worker.lr_set >= number, seconds, lambda: "set_lr: not all servers have confirmed the change"
+        )
 
     def take_steps(self, share: float) -> None:
-        """Lets a slow worker make only this share of the H steps of a round, at least one.
+        """Let a slow worker take only a fraction of the local steps in each round.
 
-        With fragments: of the H / F clocks between two exchanges.
+        This implements dynamic local updates (Liu et al., arXiv 2401.09135). A round has H steps, or H / F with F
+        fragments. The worker always takes at least one.
 
-        share: its speed over that of the fastest, so that a round takes all equally long: dynamic local updates (Liu
-        et al., arXiv 2401.09135). Raises: ConfigError unless workers step, or where it is not in (0, 1].
+        Args:
+            share: The fraction, in (0, 1]. Use this worker's speed divided by the fastest worker's speed, so that all
+                workers finish a round together.
+
+        Raises:
+            ConfigError: The consistency model has no local steps, or `share` is out of range.
         """
         cadence = self.config.model().cadence
         if cadence.carries != "delta":
             raise ConfigError(
-                f"take_steps: expected a model whose workers step, as local, got {self.config.consistency}"
+                f"take_steps: Consistency {self.config.consistency} has no local steps. Use local, async_local "
+                "or easgd."
             )
         check_conflicts({DYNAMIC_LOCAL_STEPS: True}, self.config.settings())
         if not 0 < share <= 1:
@@ -130,44 +159,54 @@ class Client(MinimisingCalls, MailCalls):
         self._worker.session.steps = max(int(share * cadence.stretch), 1)
 
     def spend(self, seconds: float) -> None:
-        """Lets compute time pass that is declared, not done: a real sleep, or virtual time in a seeded cluster."""
+        """Simulate compute time by sleeping, or by advancing virtual time in a seeded cluster."""
         self._worker.port.spend(seconds)
 
     # ---- data epochs ------------------------------------------------------------------------------------------------
 
     def epoch_done(self, epoch: int) -> None:
-        """This worker has been through its part of the data epoch."""
+        """Report that this worker has finished its data shard for the epoch."""
         self._post(EpochDone(WorkerId(self.rank), self._worker.incarnation, epoch))
 
     def epoch_ended(self, epoch: int) -> bool:
-        """Enough workers have finished this epoch (run option epoch_share): go on to the next.
+        """Return whether enough workers (`--epoch-share`) have finished the epoch to move on to the next.
 
-        Never where a model is split: a part that does clocks again takes the batches that the others had in them.
+        Always false under pipeline parallelism, because a restarted stage must repeat the batches that the other stages
+        processed.
         """
         self._worker.poll()
         return self._worker.epoch_ended >= epoch and self.config.parts == 1
 
     def epoch_skipped(self, epoch: int, examples: int, clocks: int = 0) -> None:
-        """Counts the examples, and the clocks for them, that were left out because the epoch had ended."""
+        """Record the examples and clocks that this worker skipped because the epoch ended early."""
         self.data_place.left_out += clocks
         self._post(Skipped(WorkerId(self.rank), self._worker.incarnation, epoch, examples))
 
     def data_clock(self, steps: Callable[[int], int]) -> int:
-        """Where this worker is in its data epochs, counted in clocks from the first on. steps: of one epoch, by the
-        number of workers. Where these were others before a checkpoint, it is as far through the epoch as then."""
-        place, size = self.data_place, self.data_ranks
-        if place.workers not in (0, size):
-            epoch, step = divmod(self.clock + place.left_out, steps(place.workers))
-            place.left_out = epoch * steps(size) + step * steps(size) // steps(place.workers) - self.clock
-        place.workers = size
-        return self.clock + place.left_out
+        """Return this worker's position in the data, in clocks since the start of the first epoch.
+
+        If the run resumed with a different number of workers, the position keeps the same fraction of the epoch.
+
+        Args:
+            steps: Maps a number of data shards to the number of steps per epoch.
+        """
+        position, size = self.data_place, self.data_ranks
+        if position.workers not in (0, size):
+            epoch, step = divmod(self.clock + position.left_out, steps(position.workers))
+            position.left_out = epoch * steps(size) + step * steps(size) // steps(position.workers) - self.clock
+        position.workers = size
+        return self.clock + position.left_out
 
     def leases(self, data: str, examples: int, epochs: int, size: int) -> Leases:
-        """What `ps.data.leased` is made of.
+        """Start leasing ranges of a dataset from the controller. Most scripts use `ps.data.leased` instead.
 
-        This worker's share in a data set of this name, lent by the controller `size` positions at a time.
+        Args:
+            data: The dataset's name.
+            examples: Examples per epoch.
+            epochs: Number of epochs.
+            size: Examples per lease.
         """
-        self._open("leases")
+        self._check_open("leases")
         leases = Leases(self._worker, lambda timeout_s: self.idle_clock(timeout_s), data, examples, epochs, size)
         self.register_state(
             f"ps.data.{data}",
@@ -181,26 +220,32 @@ class Client(MinimisingCalls, MailCalls):
         return leases
 
     def _idle_clock(self, timeout_s: float) -> None:
-        """Closes a clock without a push, at the pace of the others: a pull waits as the model says."""
-        self._registered("leases")
-        smallest = min(self._worker.keyspace.parameters, key=lambda p: (p.buckets, p.size))  # arrays have no buckets
+        """Finish a clock without pushing. A minimal pull keeps this worker in step with the others."""
+        self._check_registered("leases")
+        smallest = min(self._worker.keyspace.parameters, key=lambda p: (p.buckets, p.size))  # prefer an array
         names, rows = ([], {smallest.name: [0]}) if smallest.buckets else ([smallest.name], {})
         self.pull(names, rows=rows, timeout=timeout_s)
         self.tick(timeout=timeout_s)
 
-    # ---- the end ----------------------------------------------------------------------------------------------------
+    # ---- shutdown ---------------------------------------------------------------------------------------------------
 
     def close(self, error: str = "", *, timeout: float | None = None) -> None:
-        """Leaves the job, once the servers have this worker's pushes.
+        """Leave the job after the servers have received this worker's pushes.
 
-        error: why `train` failed; then nothing is waited for. Raises: StoppedError (the job has failed), DeadlineError.
+        Args:
+            error: If not empty, report that training failed for this reason and leave without waiting.
+            timeout: Seconds for each wait.
+
+        Raises:
+            StoppedError: The job has failed.
+            DeadlineError: A server did not respond in time.
         """
         if self._closed:
             return
         self._closed = True
         worker = self._worker
         if worker.pid != os.getpid():
-            return  # it is the parent's
+            return  # the client belongs to the parent process
         try:
             if not error:
                 seconds = self._timeout(timeout)
@@ -211,12 +256,16 @@ class Client(MinimisingCalls, MailCalls):
                 worker.stay(seconds)
                 for leases in self._leases.values():
                     leases.report()
-                if not worker.leaves:  # else the controller takes it out: its place may be another one's
+                if not worker.leaves:  # otherwise the controller removes it, and its rank may already be reused
                     worker.perform(worker.session.leave(worker.port.now()))
-                    worker.wait(lambda: worker.session.has_left, seconds, lambda: "close: a server has not let go")
+                    worker.wait(
+                        lambda: worker.session.has_left,
+                        seconds,
+                        lambda: "close: a server has not confirmed that this worker left",
+                    )
                 worker.keeping.end(seconds)
-        except BaseException as failure:  # an interrupt, too: it has not left
-            error = f"{type(failure).__name__}: {failure}"  # the others must not wait for it
+        except BaseException as failure:  # includes interrupts, which also leave the shutdown incomplete
+            error = f"{type(failure).__name__}: {failure}"  # reported so that the other workers stop waiting
             raise
         finally:
             if self._pending is not None:

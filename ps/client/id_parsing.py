@@ -1,4 +1,4 @@
-"""Ids as scripts have them, in lists, arrays and columns of tables: taken as integers, or refused in words."""
+"""Conversion of lists, arrays and dataframe columns to integer ids for embedding tables."""
 
 from __future__ import annotations
 
@@ -11,51 +11,58 @@ from ps.tables.keys import FLOATS, ids_in
 from ps.types import Array, Int64
 
 TEXT, INTEGERS = (str, bytes), (int, np.integer)
-FILL = "give what is missing a value of its own first, such as '' or -1"
-RAGGED = "expected an array of one shape, got lists of several lengths; pass one flat array of them all"
+FILL = "replace missing values with a placeholder such as '' or -1"
+RAGGED = "expected a rectangular array, got lists of several lengths; concatenate them into one flat array"
 
 
 def ids(column: Any, field: str = "") -> Int64:
-    """Ids for a column of integers or text, so that several fields can share one table.
+    """Convert a column of integers or strings to embedding table ids.
 
-    column: array-like of any shape. field: ids of two fields meet by chance alone: that any two of n do has chance
-    n^2 / 2^65. Without a field integers stay as they are. 7 and "7" are two ids. Raises: ConfigError, also for missing
-    values.
+    Args:
+        column: An array-like of any shape. 7 and "7" get different ids.
+        field: A namespace that is hashed into the ids, so that several fields can share one table. The probability of
+            any collision among n ids is n^2 / 2^65. Without a field, integers are returned unchanged.
+
+    Returns:
+        An int64 array with the shape of `column`.
+
+    Raises:
+        ConfigError: The column has missing values, mixed types or an unsupported type.
     """
     array = one_shape("ids", column)
     if array.dtype.kind not in "iu" and not hasattr(column, "dtype"):
-        array = np.asarray(column, object)  # NumPy would make text of all that stands beside text
+        array = np.asarray(column, object)  # NumPy would convert a mixed list to strings
     if array.dtype.kind in "OT":
-        array = _of_one_kind(array)
+        array = _to_uniform_type(array)
     if array.dtype.kind not in "iuUSOT" and array.size:
         remedy = f"; {FLOATS}" if array.dtype.kind == "f" else ""
         raise ConfigError(f"ids: expected a column of integers or text, got {array.dtype}{remedy}")
     return ids_in(array.reshape(-1), str(field)).reshape(array.shape)
 
 
-def one_shape(what: str, values: Any) -> Array:
-    """As an array. Raises: ConfigError for lists of several lengths, and where a mask hides some."""
+def one_shape(label: str, values: Any) -> Array:
+    """Convert `values` to an array. Ragged lists and masked values raise a ConfigError that starts with `label`."""
     if isinstance(values, np.ma.MaskedArray) and np.ma.is_masked(values):
-        raise ConfigError(f"{what}: expected an array without masked values, got some; {FILL}, by .filled(...)")
+        raise ConfigError(f"{label}: expected an array without masked values, got some; {FILL} using .filled(...)")
     try:
         return np.asarray(values)
     except ValueError:
-        raise ConfigError(f"{what}: {RAGGED}") from None
+        raise ConfigError(f"{label}: {RAGGED}") from None
 
 
-def _of_one_kind(array: Array) -> Array:
-    """Integers as such, whatever held them: they have the ids of any other column of integers. Raises: ConfigError."""
+def _to_uniform_type(array: Array) -> Array:
+    """Check that an object array holds only strings or only integers, and convert integers to an integer dtype."""
     values = array.ravel().tolist()
-    wanted = TEXT if values and isinstance(values[0], TEXT) else INTEGERS
-    for place, one in enumerate(values):
-        if isinstance(one, list | tuple | np.ndarray):
+    allowed_types = TEXT if values and isinstance(values[0], TEXT) else INTEGERS
+    for index, value in enumerate(values):
+        if isinstance(value, list | tuple | np.ndarray):
             raise ConfigError(f"ids: {RAGGED}")
-        if not isinstance(one, wanted) or isinstance(one, bool):
-            remedy = "make them all text" if isinstance(one, TEXT + INTEGERS) else FILL
-            raise ConfigError(f"ids: expected a column of integers or of text, got {one!r} at place {place}; {remedy}")
-    if wanted is TEXT or not values:
+        if not isinstance(value, allowed_types) or isinstance(value, bool):
+            remedy = "convert all values to strings" if isinstance(value, TEXT + INTEGERS) else FILL
+            raise ConfigError(f"ids: expected a column of integers or text, got {value!r} at index {index}; {remedy}")
+    if allowed_types is TEXT or not values:
         return array
-    numbers = [int(one) for one in values]
+    numbers = [int(value) for value in values]
     try:
         return np.array(numbers, np.int64 if min(numbers) < 0 else np.uint64).reshape(array.shape)
     except OverflowError:

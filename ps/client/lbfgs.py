@@ -1,4 +1,4 @@
-"""Batch training: all workers look for the minimum of one loss by L-BFGS."""
+"""Full-batch training with distributed L-BFGS: `Client.minimize`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,19 @@ from ps.wire_fields import COUNT_MAX
 from ps.worker.lbfgs.evaluate import Minimising, Plan
 
 Gradient: TypeAlias = Callable[[dict[str, Array], Int64], tuple[float, Mapping[str, Array]]]
-SAME = 1e-5  # two results of float32 that differ by less, relative to them
+SAME = 1e-5  # relative tolerance for comparing float32 results
 
 
 @dataclass(frozen=True, slots=True)
 class Minimum:
-    """What `minimize` has come to. loss: the mean over all examples. passes: over the data. why: what ended it."""
+    """The result of `Client.minimize`.
+
+    Attributes:
+        loss: The final mean loss over all examples.
+        steps: The number of L-BFGS steps taken.
+        passes: The number of passes over the data.
+        why: The reason the solver stopped.
+    """
 
     loss: float
     steps: int
@@ -36,9 +43,9 @@ class Minimum:
 
 
 class MinimisingCalls(TrainingCalls, TellingCalls):
-    """One call for scripts whose whole data counts in each step."""
+    """Client methods for full-batch L-BFGS."""
 
-    _logged = -1  # the last step whose loss was
+    _logged_step = -1  # last step whose loss was logged
 
     def minimize(
         self,
@@ -51,33 +58,47 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         portion: int | None = None,
         timeout: float | None = None,
     ) -> Minimum:
-        """Minimises a loss over all examples by L-BFGS; the next pull gives the minimum. All workers call it alike.
+        """Minimize a loss over all examples with L-BFGS.
 
-        gradient: given the values by name, for reading only, and an array of row numbers, returns the sum over these
-        rows of the loss, and of its gradients by name. steps: at most. memory: pairs of vectors that the servers keep.
-        tolerance: 2-norm of the mean gradient that ends it. portion: rows that are computed at a time; None: a 20th of
-        a worker's share. timeout: for each wait. It takes one clock, and needs `bsp`. Raises: ConfigError;
-        DeadlineError.
+        All workers must call it with the same arguments and data. It requires `bsp` and takes one clock. The next pull
+        returns the solution. `minimise` is an alias.
+
+        Args:
+            gradient: Takes read-only parameter values by name and an array of row indices. Returns the loss and the
+                gradients by name, both summed (not averaged) over those rows.
+            examples: The total number of rows.
+            steps: The maximum number of steps.
+            memory: The number of curvature pairs that the servers keep.
+            tolerance: Stop when the 2-norm of the mean gradient falls to this value.
+            portion: Rows per call of `gradient`. Defaults to 1/20 of a worker's share.
+            timeout: Seconds for each wait.
+
+        Returns:
+            The final loss, the step and pass counts, and the reason for stopping.
+
+        Raises:
+            ConfigError: An argument or a result of `gradient` is invalid, or the run uses a conflicting feature.
+            DeadlineError: A peer did not respond in time.
         """
-        self._registered("minimize")
+        self._check_registered("minimize")
         self._check_can_minimize()
         plan = _checked_plan(examples, portion, steps, memory, tolerance)
-        values = self.pull(timeout=timeout)  # once they are here, all servers have committed all clocks before
+        values = self.pull(timeout=timeout)  # also waits until all servers have committed the earlier clocks
         fixed = {name: value for name, value in values.items() if not self._worker.keyspace.parameter(name).trainable}
 
-        def compute(values: Mapping[str, Array], part: Portion) -> tuple[float | None, Mapping[str, Array]]:
-            return self._computed(gradient, {**fixed, **values}, part)
+        def compute(values: Mapping[str, Array], work_item: Portion) -> tuple[float | None, Mapping[str, Array]]:
+            return self._evaluate_work_item(gradient, {**fixed, **values}, work_item)
 
-        plan = plan._replace(shown=self._shown(gradient, values))
-        found = Minimising(self._worker, plan, compute, self._timeout(timeout)).run()
-        self._worker.pace.begin(self.now)  # the portions have taken their time
-        if found is None:
+        plan = plan._replace(shown=self._data_fingerprint(gradient, values))
+        result = Minimising(self._worker, plan, compute, self._timeout(timeout)).run()
+        self._worker.pace.begin(self.now)  # the work items have already been timed
+        if result is None:
             return Minimum(math.nan, 0, 0, "this worker was asked to leave")
-        end, minimum = found
+        summary, minimum = result
         self.write(minimum)
         self.tick(timeout=timeout)
-        self._log(end)
-        return Minimum(math.nan if end.loss is None else end.loss, end.steps, end.passes, end.why)
+        self._log_loss(summary)
+        return Minimum(math.nan if summary.loss is None else summary.loss, summary.steps, summary.passes, summary.why)
 
     minimise = minimize
 
@@ -100,87 +121,89 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         if not trainable:
             raise ConfigError("minimize: There are no trainable parameters. Register a float array that is not frozen.")
 
-    def _computed(
-        self, gradient: Gradient, values: dict[str, Array], part: Portion
+    def _evaluate_work_item(
+        self, gradient: Gradient, values: dict[str, Array], work_item: Portion
     ) -> tuple[float | None, Mapping[str, Array]]:
-        """What the script says of one portion; no loss where not all of it is finite. Each step is logged."""
-        if part.steps != self._logged:
-            self._log(part)
-        loss, sums = self._given(gradient, values, part.start, part.stop)
-        if math.isfinite(loss) and all(kernels.all_finite(one.reshape(-1)) for one in sums.values()):
-            if part.loss is None and part.start == 0 and part.stop > 1:  # one worker does it, once
+        """Evaluate one work item, logging the loss once per step. The returned loss is None on NaN or Inf."""
+        if work_item.steps != self._logged_step:
+            self._log_loss(work_item)
+        loss, sums = self._call_gradient(gradient, values, work_item.start, work_item.stop)
+        if math.isfinite(loss) and all(kernels.all_finite(grad.reshape(-1)) for grad in sums.values()):
+            if (
+                work_item.loss is None and work_item.start == 0 and work_item.stop > 1
+            ):  # only the first work item of the first pass
                 self._check_sum(gradient, values)
             return loss, sums
-        if part.loss is None:
+        if work_item.loss is None:
             raise ConfigError(
-                f"minimize: gradient: expected finite numbers at the values that it begins with, got a loss of {loss} "
-                f"for rows {part.start} to {part.stop - 1}, or a gradient with NaN or Inf"
+                f"minimize: gradient: The loss ({loss}) or its gradient is not finite at the initial values, for rows "
+                f"{work_item.start} to {work_item.stop - 1}. Check the data and the initialization."
             )
         return None, sums
 
-    def _shown(self, gradient: Gradient, values: dict[str, Array]) -> float:
-        """A number that all workers have if they have the same data: else the sum of their portions is no loss."""
-        loss, sums = self._given(gradient, values, 0, 1)
-        shown = loss + sum(float(np.abs(one).sum(dtype=np.float64)) for one in sums.values())
-        return shown if math.isfinite(shown) else 0.0  # the first portion says what is wrong
+    def _data_fingerprint(self, gradient: Gradient, values: dict[str, Array]) -> float:
+        """Compute a fingerprint from the first row, to detect workers that have different data."""
+        loss, sums = self._call_gradient(gradient, values, 0, 1)
+        fingerprint = loss + sum(float(np.abs(grad).sum(dtype=np.float64)) for grad in sums.values())
+        return fingerprint if math.isfinite(fingerprint) else 0.0  # the first work item reports the error
 
-    def _given(
+    def _call_gradient(
         self, gradient: Gradient, values: dict[str, Array], start: int, stop: int
     ) -> tuple[float, dict[str, Array]]:
-        """What the script says of these rows, in the form that it should have."""
-        given: Any = gradient(values, np.arange(start, stop))
-        if not isinstance(given, tuple) or len(given) != 2:
-            raise ConfigError(f"minimize: gradient: expected (loss, gradients by name), got {type(given).__name__}")
-        return checked_number("minimize: gradient: loss", given[0]), self._checked_sums(given[1])
+        """Call the script's gradient function on rows [start, stop) and validate its result."""
+        result: Any = gradient(values, np.arange(start, stop))
+        if not isinstance(result, tuple) or len(result) != 2:
+            raise ConfigError(f"minimize: gradient: expected (loss, gradients by name), got {type(result).__name__}")
+        return checked_number("minimize: gradient: loss", result[0]), self._checked_sums(result[1])
 
     def _check_sum(self, gradient: Gradient, values: dict[str, Array]) -> None:
-        """A mean would do its work with a wrong loss and end too early. The first two rows show it."""
-        both, *single = (self._given(gradient, values, *rows) for rows in ((0, 2), (0, 1), (1, 2)))
-        pairs = {"loss": tuple(np.array(one[0]) for one in (both, *single))}
-        pairs |= {f"gradient of {name!r}": tuple(one[1][name] for one in (both, *single)) for name in both[1]}
-        for what, (of_both, first, second) in pairs.items():
-            if _is_mean(of_both, first, second):
+        """Use the first two rows to reject a function that returns means, which would stop the solver too early."""
+        both, *single = (self._call_gradient(gradient, values, *rows) for rows in ((0, 2), (0, 1), (1, 2)))
+        pairs = {"loss": tuple(np.array(result[0]) for result in (both, *single))}
+        pairs |= {f"gradient of {name!r}": tuple(result[1][name] for result in (both, *single)) for name in both[1]}
+        for quantity, (combined, first, second) in pairs.items():
+            if _is_mean(combined, first, second):
                 raise ConfigError(
-                    f"minimize: gradient: {what}: expected the sum over the given rows, got their mean, or the same "
-                    "whatever the rows are; multiply a mean by len(rows)"
+                    f"minimize: gradient: {quantity}: expected the sum over the given rows, got their mean or a value "
+                    "that does not depend on them. Multiply a mean by len(rows)."
                 )
 
-    def _log(self, place: Portion | Found) -> None:
-        if place.loss is not None:
-            self._logged = place.steps
-            self._worker.reports.log(("loss",), (place.loss,))
+    def _log_loss(self, progress: Portion | Found) -> None:
+        if progress.loss is not None:
+            self._logged_step = progress.steps
+            self._worker.reports.log(("loss",), (progress.loss,))
 
     def _checked_sums(self, grads: Any) -> dict[str, Array]:
-        """Of every parameter that is trained, in its master dtype."""
-        given, sums = checked_mapping("minimize: gradient", grads), {}
-        wanted = {parameter.name: parameter for parameter in self._worker.keyspace.parameters if parameter.trainable}
-        if given.keys() != wanted.keys():
-            raise ConfigError(f"minimize: gradient: expected gradients of {sorted(wanted)}, got {sorted(given)}")
-        for name, parameter in wanted.items():
-            sums[name] = np.asarray(given[name], parameter.master)
+        """Check that there is one gradient per trainable parameter, and convert each to its master dtype."""
+        by_name, sums = checked_mapping("minimize: gradient", grads), {}
+        trainable = {parameter.name: parameter for parameter in self._worker.keyspace.parameters if parameter.trainable}
+        if by_name.keys() != trainable.keys():
+            raise ConfigError(f"minimize: gradient: expected gradients of {sorted(trainable)}, got {sorted(by_name)}")
+        for name, parameter in trainable.items():
+            sums[name] = np.asarray(by_name[name], parameter.master)
             if sums[name].shape != parameter.shape:
                 got = f"{parameter.shape}, got {sums[name].shape}"
                 raise ConfigError(f"minimize: gradient of {name!r}: expected shape {got}")
         return sums
 
 
-def _is_mean(of_both: Array, first: Array, second: Array) -> bool:
-    """Rather than the sum. What is zero, as at a minimum, shows nothing; nor does what is near it, but by chance."""
-    size = float(np.abs(of_both).sum())
-    return 0 < size < math.inf and float(np.abs(of_both - (first + second) / 2).sum()) <= SAME * size
+def _is_mean(combined: Array, first: Array, second: Array) -> bool:
+    """Return whether `combined` is the mean of the other two. Zero is inconclusive and returns False."""
+    size = float(np.abs(combined).sum())
+    return 0 < size < math.inf and float(np.abs(combined - (first + second) / 2).sum()) <= SAME * size
 
 
 def _checked_plan(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> Plan:
-    """Raises: ConfigError naming the argument."""
-    rows = 0 if portion is None else _count("portion", portion, COUNT_MAX)
-    small = checked_number("minimize: tolerance", tolerance)
-    if not 0 <= small < math.inf:
+    """Validate the arguments of `minimize` and build the solver plan."""
+    rows = 0 if portion is None else _checked_count("portion", portion, COUNT_MAX)
+    threshold = checked_number("minimize: tolerance", tolerance)
+    if not 0 <= threshold < math.inf:
         raise ConfigError(f"minimize: tolerance: expected a finite number >= 0, got {tolerance!r}")
-    counts = _count("steps", steps, COUNT_MAX), _count("memory", memory, MEMORY_MAX)
-    return Plan(_count("examples", examples, COUNT_MAX), rows, *counts, small)
+    counts = _checked_count("steps", steps, COUNT_MAX), _checked_count("memory", memory, MEMORY_MAX)
+    return Plan(_checked_count("examples", examples, COUNT_MAX), rows, *counts, threshold)
 
 
-def _count(name: str, value: Any, most: int) -> int:
-    if not isinstance(value, int | np.integer) or not 1 <= value <= most:
-        raise ConfigError(f"minimize: {name}: expected an integer from 1 to {most}, got {value!r}")
+def _checked_count(name: str, value: Any, maximum: int) -> int:
+    if not isinstance(value, int | np.integer) or not 1 <= value <= maximum:
+        raise ConfigError(f"minimize: {name}: expected an integer from 1 to {maximum}, got {value!r}")
     return int(value)

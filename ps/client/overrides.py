@@ -1,4 +1,4 @@
-"""Calls for scripts that schedule parameters by themselves, or write values of their own."""
+"""Parameter overrides: per-parameter optimizer settings and direct writes of values."""
 
 from __future__ import annotations
 
@@ -15,50 +15,64 @@ from ps.types import Array
 
 
 class TellingCalls(Calls):
-    """Calls for scripts that schedule, or write values themselves."""
+    """Client methods that override a parameter's optimizer or overwrite its values."""
 
     def step_by(self, names: Iterable[str], optimizer: str, lr: float, *, owner: int = 0) -> None:
-        """Servers step these parameters by another optimizer, or at another rate, from this worker's next push on.
+        """Set the server optimizer and learning rate of some parameters, starting with this worker's next push.
 
-        optimizer: spelled as for `--optimizer`; its own `lr` is only what `lr` is given for: 0 is a rate, too. Frozen
-        parameters begin to learn. owner: which optimizer of the script this is, from 0: the servers keep moments and a
-        count of steps for each, so several may take turns. Where workers say different things in one round, the lowest
-        rank's holds; without rounds what came last does. Raises: ConfigError.
+        If workers disagree within a synchronous round, the lowest rank wins. Under asynchronous consistency, the latest
+        setting wins.
+
+        Args:
+            names: The parameters. Frozen parameters become trainable.
+            optimizer: A spec as for `--optimizer`. The `lr` argument replaces the learning rate in the spec.
+            lr: The learning rate, which may be 0.
+            owner: Zero-based index of the script's optimizer. The servers keep separate moments and step counts per
+                owner, so several optimizers can alternate.
+
+        Raises:
+            ConfigError: An argument is invalid, or the consistency model uses local steps.
         """
-        self._registered("step_by")
+        self._check_registered("step_by")
         if self._worker.session.cadence.carries == "delta":
             raise ConfigError(
-                f"step_by: expected a model whose servers step, got {self.config.consistency}, under which workers do"
+                f"step_by: Workers take local steps under {self.config.consistency}, so the server optimizer cannot "
+                "be overridden. Change the script's local optimizer instead."
             )
         rate = checked_number("step_by: lr", lr)
         if not 0 <= rate < float("inf"):
             raise ConfigError(f"step_by: lr: expected a finite number >= 0, got {rate!r}")
         if not 0 <= owner < 2**63:
-            raise ConfigError(f"step_by: owner: expected a number from 0 on, got {owner!r}")
+            raise ConfigError(f"step_by: owner: expected an integer >= 0, got {owner!r}")
         rule = Rule(optimizer, rate, owner)
         self._worker.notes.follow(checked_arrays(self._worker.keyspace, "step_by", names), rule)
 
     @property
     def can_write(self) -> bool:
-        """Whether `write` takes values: nothing that others push meanwhile would be lost."""
+        """Whether `write` is allowed, which requires that it cannot overwrite concurrent updates."""
         model, size = self._worker.session.model, max(self.size, 1)
         decision = model.commit(size)
-        together = isinstance(decision, Gather) and decision.by == "clock" and decision.quorum == size
-        return model.cadence.carries != "delta" and (together or size == 1)
+        is_synchronous = isinstance(decision, Gather) and decision.by == "clock" and decision.quorum == size
+        return model.cadence.carries != "delta" and (is_synchronous or size == 1)
 
     def write(self, values: Mapping[str, Array]) -> None:
-        """Gives parameters other values, for all workers, from this worker's next push or tick on.
+        """Overwrite parameter values on the servers, effective with this worker's next push or tick.
 
-        values: name -> array of the registered shape; elements that are NaN stay as they are. Under `bsp` all workers
-        may write, but none another value into an element than the others; under models without rounds for all, only
-        the one worker of a run. Raises: ConfigError.
+        Under `bsp`, any worker may write, but workers that write the same element must write the same value. Other
+        consistency models allow writes only in a single-worker run, and never with local steps.
+
+        Args:
+            values: Arrays of the registered shapes, by name. NaN leaves an element unchanged.
+
+        Raises:
+            ConfigError: `can_write` is false, or an array is invalid.
         """
-        self._registered("write")
+        self._check_registered("write")
         worker = self._worker
         if not self.can_write:
             raise ConfigError(
-                f"write: expected consistency bsp, or one worker, got {self.config.consistency} with {self.size}: what "
-                f"the others push meanwhile would be lost"
+                f"write: Cannot overwrite values under {self.config.consistency} with {self.size} worker(s), because "
+                "concurrent updates would be lost. Use bsp, or a single worker without local steps."
             )
         arrays = {}
         for name in checked_arrays(worker.keyspace, "write", checked_mapping("write", values)):
@@ -68,6 +82,6 @@ class TellingCalls(Calls):
                 got = f"{array.shape} of {parameter.master}"
                 raise ConfigError(f"write: {name!r}: expected shape {parameter.shape} of real numbers, got {got}")
             if np.isinf(array).any():
-                raise ConfigError(f"write: {name!r}: expected finite numbers, or NaN for what stays, got Inf")
+                raise ConfigError(f"write: {name!r}: expected finite numbers, or NaN to keep an element, got Inf")
             arrays[name] = array
         self._worker.notes.write(arrays)

@@ -1,4 +1,4 @@
-"""Calls for models that are cut into parts: arrays between the workers of one replica."""
+"""Point-to-point messages between the stages of a pipeline."""
 
 from __future__ import annotations
 
@@ -14,27 +14,37 @@ from ps.worker.io.p2p import DTYPES, MAIL_BYTES_MAX, PROMPT_BYTES
 
 
 class MailCalls(Calls):
-    """Named mailboxes."""
+    """Client methods that exchange arrays between pipeline stages through named mailboxes."""
 
     def send(self, name: str, array: Array, to: int, *, timeout: float | None = None) -> None:
-        """Puts a copy of the array into this mailbox of another part of the replica, and returns.
+        """Send a copy of an array to another stage of this worker's pipeline.
 
-        to: the part, from 0. Arrays of a mailbox are received in the order in which they were sent, in the same clock.
-        Waits only where the other one has not received 1 GiB of earlier ones. Raises: ConfigError, DeadlineError.
+        The receiver gets a mailbox's arrays in order, during the same clock. The call blocks only if more than 1 GiB
+        would be waiting to be received.
+
+        Args:
+            name: The mailbox.
+            array: A numeric array.
+            to: The zero-based destination stage.
+            timeout: Seconds to wait.
+
+        Raises:
+            ConfigError: The run has only one stage, or an argument is invalid.
+            DeadlineError: The receiver did not catch up in time.
         """
-        self._open("send")
-        seconds, worker, parts = self._timeout(timeout), self._worker, self.config.parts
-        given: Any = to
-        if not isinstance(given, int | np.integer) or not 0 <= to < parts or to == self.part:
-            others = ", ".join(str(part) for part in range(parts) if part != self.part)
+        self._check_open("send")
+        seconds, worker, stages = self._timeout(timeout), self._worker, self.config.parts
+        destination: Any = to
+        if not isinstance(destination, int | np.integer) or not 0 <= to < stages or to == self.part:
+            others = ", ".join(str(stage) for stage in range(stages) if stage != self.part)
             if not others:
-                raise ConfigError("send: expected a run with several parts, got parts=1; start it with --parts N")
-            raise ConfigError(f"send: to: expected another part of the replica ({others}), got {to!r}")
+                raise ConfigError("send: This run has only one pipeline stage. Start it with --pipeline-stages N.")
+            raise ConfigError(f"send: to: expected another stage of the pipeline ({others}), got {to!r}")
         _check_name("send", name)
         array = np.asarray(array, order="C")
         if array.dtype.name not in DTYPES:
             raise ConfigError(f"send {name!r}: expected an array of numbers, got dtype {array.dtype}")
-        array, rank = array.astype(array.dtype.newbyteorder("="), copy=False), self.data_rank * parts + int(to)
+        array, rank = array.astype(array.dtype.newbyteorder("="), copy=False), self.data_rank * stages + int(to)
         mail = worker.mail
         assert mail is not None
 
@@ -47,15 +57,17 @@ class MailCalls(Calls):
         worker.outbox.flush()
 
     def receive(self, name: str, *, timeout: float | None = None) -> Array:
-        """The next array that another part has sent to this mailbox in this clock; waits for it.
+        """Wait for and return the next array that another stage sent to the mailbox `name` in this clock.
 
-        Raises: DeadlineError naming who is missing; StoppedError where that one has ended or was lost, so that nothing
-        comes any more: `should_stop` is true then, unless it has ended by itself.
+        Raises:
+            DeadlineError: Nothing arrived in time. The message names the missing worker.
+            StoppedError: The sender exited or was lost. `should_stop` is then true, unless the sender finished
+                normally.
         """
-        self._open("receive")
+        self._check_open("receive")
         seconds, worker = self._timeout(timeout), self._worker
         if worker.mail is None:
-            raise ConfigError("receive: expected a run with parts=2 or more, whose workers share a model, got parts=1")
+            raise ConfigError("receive: This run has only one pipeline stage. Start it with --pipeline-stages N.")
         _check_name("receive", name)
         worker.poll()
         mail, worker.behind = worker.mail, None
@@ -68,9 +80,9 @@ class MailCalls(Calls):
         )
         if not mail.is_here(name):
             ended = "; ".join(f"worker {rank}: {body.why}" for rank, body in sorted(mail.over.items()))
-            raise StoppedError(f"receive {name!r}: nothing comes any more at clock {self.clock}: {ended}")
+            raise StoppedError(f"receive {name!r}: No more messages can arrive at clock {self.clock}: {ended}")
         array = mail.take(name)
-        if array.nbytes >= PROMPT_BYTES:  # else it leaves with the next message
+        if array.nbytes >= PROMPT_BYTES:  # smaller arrays are acknowledged with the next outgoing message
             worker.outbox.flush()
         return array
 

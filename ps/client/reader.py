@@ -1,4 +1,4 @@
-"""A reader: pulls snapshots, counts in no clock, gate or quorum (evaluation, serving, hand-off)."""
+"""A read-only client for evaluation, serving and export. Readers never delay training or count toward a quorum."""
 
 from __future__ import annotations
 
@@ -26,71 +26,72 @@ from ps.worker.encoding.arrays import Arrays
 from ps.worker.encoding.table_rows import PulledRows
 from ps.worker.io.driver import Port
 
-LOOK_S = 1.0  # a wait looks up so often: somebody may have closed the reader, or the servers may have left
+LOOK_S = 1.0  # interval at which a wait checks whether the reader was closed or the servers exited
 
-Take: TypeAlias = Callable[[int, Array | None, int, int], None]  # slice, its values (None: as before), version, clock
+Take: TypeAlias = Callable[[int, Array | None, int, int], None]  # slice id, values (None if unchanged), version, clock
 
 
 class Wanted(NamedTuple):
-    """What one server has not answered yet of a read."""
+    """The outstanding slices of a read request to one server, and the callback that receives them."""
 
-    left: set[int]  # slices
+    left: set[int]  # slice ids
     take: Take
 
 
 class Reader:
-    """Pulls the current values; each slice is exactly one version, slices may differ in theirs.
+    """A read-only client for the current parameter values. Get one from `ps.connect("reader")`.
 
-    Several threads may use it; their calls wait for each other.
+    Each slice is read at a single version, but different slices may have different versions. Calls from several threads
+    run one at a time.
     """
 
     def __init__(
         self, port: Port, job: bytes, timeout_s: float = 60.0, is_dismissed: Callable[[], bool] = lambda: False
     ) -> None:
-        """is_dismissed: the controller has let everybody go, so that servers leave, too."""
+        """Join the job. `is_dismissed` returns true once the controller has told all processes to exit."""
         self._port, self._job = port, job
         self._keyspace = Keyspace()
         self._shard_S: list[int] = []
         self._config: RunConfig | None = None
         self._stopped: Stop | None = None
-        self._wanted: dict[int, Wanted] = {}  # by id of the read
+        self._pending_reads: dict[int, Wanted] = {}  # by read id
         self._next_id = 1
         self._is_dismissed = is_dismissed
         self._dismissed_at = float("inf")
-        self._moved = False  # a server is led by another one since the last question
+        self._primary_changed = False  # a shard's primary changed since the last request
         self._lock = RLock()
         self._closed = False
-        self.kept = Kept()  # for `snapshot`
+        self.kept = Kept()  # cache for `snapshot`
         self._arrays = Arrays(self._keyspace, Cadence(), keeps_replica=False)
-        self._begin(timeout_s)
+        self._set_deadline(timeout_s)
         self._post(CONTROLLER, Enroll(WorkerId(-1), True, 0))
-        self._wait(lambda: self._config is not None, "the controller has not answered Enroll")
+        self._wait(lambda: self._config is not None, "the controller has not answered the join request")
 
     @property
     def config(self) -> RunConfig:
-        """The run's, as the controller told it."""
+        """The run's options."""
         assert self._config is not None
         return self._config
 
     @property
     def should_stop(self) -> bool:
-        """True once the job has ended: a last look at the values, then leave."""
+        """Whether the job has ended. If so, read the final values and close the reader."""
         with self._lock:
-            self._take_in()
+            self._poll()
         return self._stopped is not None
 
     @property
     def names(self) -> list[str]:
         """Names of the parameters registered so far."""
         with self._lock:
-            self._take_in()
+            self._poll()
             return list(self._keyspace.index_of)
 
     @property
     def tables(self) -> list[str]:
-        """Those of the names that are tables."""
+        """Names of the embedding tables registered so far."""
         with self._lock:
-            self._take_in()
+            self._poll()
             return list(self._keyspace.tables)
 
     def pull(
@@ -100,52 +101,57 @@ class Reader:
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """The current values of these parameters (all but tables without names), in their registered dtype. rows: of
-        tables, as of `Client.pull`.
+        """Return the current parameter values in their registered dtypes, waiting until they are initialized.
 
-        Waits until workers have registered parameters and given them initial values. timeout: seconds, by default the
-        run's timeout_s. Raises: ConfigError for an unknown name; DeadlineError naming the server that does not answer;
-        StoppedError when the job ended before anything was registered, or when its failure took the values along.
+        Args:
+            names: The parameters to read. Defaults to all except tables.
+            rows: Ids to look up, by table name, as in `Client.pull`.
+            timeout: Seconds to wait. Defaults to the run's `timeout_s`.
+
+        Raises:
+            ConfigError: A name is not registered.
+            DeadlineError: A server did not respond in time.
+            StoppedError: The job ended before anything was registered, or its servers are gone.
         """
         with self._lock:
-            self._ready(timeout)
+            self._begin_read(timeout)
             lookups = checked_rows(self._keyspace, "pull", rows)
-            wanted = checked_names(self._keyspace, "pull", names, lookups)
-            outputs, of_tables = self._arrays.outputs(wanted, None), PulledRows(self._keyspace, lookups)
+            array_names = checked_names(self._keyspace, "pull", names, lookups)
+            outputs, table_rows = self._arrays.outputs(array_names, None), PulledRows(self._keyspace, lookups)
 
-            def take(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
+            def on_slice(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
                 self._arrays.deliver(slice_id, values_N, outputs)
 
-            def take_rows(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
+            def on_rows(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
-                of_tables.take(slice_id, values_N)
+                table_rows.take(slice_id, values_N)
 
-            self._read(self._keyspace.slice_ids(wanted), take)
+            self._read(self._keyspace.slice_ids(array_names), on_slice)
             if lookups:
-                self._read(of_tables.slices, take_rows, keys=of_tables.keys)
+                self._read(table_rows.slices, on_rows, keys=table_rows.keys)
         return outputs | {name: lookup.values() for name, lookup in lookups.items()}
 
     def table(self, name: str, *, timeout: float | None = None) -> tuple[Int64, Float32]:
-        """All rows of a table that somebody has pushed: their ids, ascending, and the rows. Raises: as `pull`."""
+        """Return `(ids, rows)` for all stored rows of a table, sorted by id. Raises the same errors as `pull`."""
         with self._lock:
-            self._ready(timeout)
+            self._begin_read(timeout)
             if not (table := self._keyspace.parameter(name)).buckets:
                 raise ConfigError(f"table: expected the name of a table, got the array {name!r}; use pull")
-            left, mark_S = list(self._keyspace.slices_of[name]), [0] * len(self._shard_S)
-            found: list[tuple[UInt64, Float32]] = []
+            remaining, cursor_S = list(self._keyspace.slices_of[name]), [0] * len(self._shard_S)
+            pages: list[tuple[UInt64, Float32]] = []
 
-            def take(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
+            def on_page(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
-                key_U, rows, mark_S[slice_id] = read_page(values_N.view(np.uint8).copy(), table.shape[1])
-                found.append((key_U, rows))
+                key_U, rows, cursor_S[slice_id] = read_page(values_N.view(np.uint8).copy(), table.shape[1])
+                pages.append((key_U, rows))
 
-            while left:
-                self._read(left, take, mark_S.copy())
-                left = [slice_id for slice_id in left if mark_S[slice_id]]
-        ids = ids_of(np.concatenate([key for key, _ in found]))
+            while remaining:
+                self._read(remaining, on_page, cursor_S.copy())
+                remaining = [slice_id for slice_id in remaining if cursor_S[slice_id]]
+        ids = ids_of(np.concatenate([key for key, _ in pages]))
         order = np.argsort(ids)
-        return ids[order], np.concatenate([rows for _, rows in found]).reshape(-1, table.shape[1])[order]
+        return ids[order], np.concatenate([rows for _, rows in pages]).reshape(-1, table.shape[1])[order]
 
     @overload
     def snapshot(
@@ -158,26 +164,33 @@ class Reader:
     def snapshot(
         self, *, max_age: float | None = None, have: int | None = None, timeout: float | None = None
     ) -> Snapshot | None:
-        """The newest values of all parameters but tables, their `version` and `clock`; None while still version `have`.
+        """Return a versioned, read-only snapshot of all parameters except tables.
 
-        Only slices that have changed since the last call travel. max_age: seconds; a snapshot that is not older is
-        given again, without a question to the servers. timeout and errors: as `pull`.
+        Only slices that changed since the last call are transferred. Raises the same errors as `pull`.
+
+        Args:
+            max_age: Reuse the previous snapshot without contacting the servers if it is at most this many seconds old.
+            have: The version that the caller already has.
+            timeout: Seconds to wait. Defaults to the run's `timeout_s`.
+
+        Returns:
+            The snapshot, or None if its version equals `have`.
         """
         age_s, version, seconds = checked_age(max_age), checked_version(have), checked_timeout(timeout)
         with self._lock:
             if not self.kept.last.version or self._port.now() - self.kept.asked_at > age_s:
-                self._ready(seconds)
-                renewal = Renewal(self.kept, self._keyspace, self._arrays, self._port.now())
-                arrays = [
-                    i for i, item in enumerate(self._keyspace.slices[: len(renewal.mark_S)]) if item.table is None
+                self._begin_read(seconds)
+                builder = Renewal(self.kept, self._keyspace, self._arrays, self._port.now())
+                slice_ids = [
+                    i for i, item in enumerate(self._keyspace.slices[: len(builder.mark_S)]) if item.table is None
                 ]
-                self._read(arrays, renewal.take, renewal.mark_S.copy())
-                renewal.end()
+                self._read(slice_ids, builder.take, builder.mark_S.copy())
+                builder.end()
             return None if self.kept.last.version == version else self.kept.given()
 
     def close(self) -> None:
-        """Ends the reader; nobody waits for it."""
-        self._closed = True  # a call of another thread ends by it
+        """Disconnect the reader. The job is not affected."""
+        self._closed = True  # set before locking, to interrupt a call that is waiting in another thread
         with self._lock:
             self._port.close()
 
@@ -187,76 +200,84 @@ class Reader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _ready(self, timeout: float | None) -> None:
-        """Begins a call: parameters are registered."""
+    def _begin_read(self, timeout: float | None) -> None:
+        """Start a call's deadline and wait until parameters are registered."""
         self._check_open()
-        self._begin(self.config.timeout_s if timeout is None else timeout)
-        self._take_in()
+        self._set_deadline(self.config.timeout_s if timeout is None else timeout)
+        self._poll()
         self._wait(lambda: bool(self._shard_S), "no worker has registered parameters", unless_stopped=True)
 
     def _read(
         self,
         slices: list[int],
-        take: Take,
+        on_slice: Take,
         mark_S: list[int] | None = None,
         keys: Callable[[int], UInt64] | None = None,
     ) -> None:
-        """Asks the servers for these slices until all have come. mark_S: what is here already, see `Read`. keys: of
-        each, where they are buckets of tables."""
-        here: dict[int, set[int]] = {}  # shard -> slices
+        """Request slices from the servers, retrying until all have arrived.
+
+        Args:
+            slices: Slice ids.
+            on_slice: Called once for each slice received.
+            mark_S: The cached version or table cursor of each slice; see `Read`.
+            keys: For table buckets, returns the keys to look up in a slice.
+        """
+        slices_by_shard: dict[int, set[int]] = {}
         for slice_id in slices:
-            here.setdefault(self._shard_S[slice_id], set()).add(slice_id)
-        mine: dict[int, int] = {}  # read id -> shard
-        for shard in sorted(here):
-            mine[self._next_id] = shard
-            self._wanted[self._next_id] = Wanted(here[shard], take)
+            slices_by_shard.setdefault(self._shard_S[slice_id], set()).add(slice_id)
+        shard_by_read: dict[int, int] = {}
+        for shard in sorted(slices_by_shard):
+            shard_by_read[self._next_id] = shard
+            self._pending_reads[self._next_id] = Wanted(slices_by_shard[shard], on_slice)
             self._next_id += 1
         try:
-            while waiting := [i for i in mine if i in self._wanted]:
-                self._moved = False
-                silent = ", ".join(f"server {mine[i]}" for i in waiting)
+            while waiting := [i for i in shard_by_read if i in self._pending_reads]:
+                self._primary_changed = False
+                silent = ", ".join(f"server {shard_by_read[i]}" for i in waiting)
                 for i in waiting:
-                    left = sorted(self._wanted[i].left)
-                    mark_K = [] if mark_S is None else [mark_S[slice_id] for slice_id in left]
-                    self._ask(
-                        mine[i],
-                        Read(i, left, mark_K),
-                        [] if keys is None else packed_keys([keys(one) for one in left]),
+                    remaining = sorted(self._pending_reads[i].left)
+                    mark_K = [] if mark_S is None else [mark_S[slice_id] for slice_id in remaining]
+                    self._request(
+                        shard_by_read[i],
+                        Read(i, remaining, mark_K),
+                        [] if keys is None else packed_keys([keys(bucket) for bucket in remaining]),
                     )
-                again = self._port.now() + self.config.resend_s
+                retry_at = self._port.now() + self.config.resend_s
                 self._wait(
-                    lambda: self._moved or not any(i in self._wanted for i in mine), f"no answer from {silent}", again
+                    lambda: self._primary_changed or not any(i in self._pending_reads for i in shard_by_read),
+                    f"no answer from {silent}",
+                    retry_at,
                 )
         finally:
-            for i in mine:
-                self._wanted.pop(i, None)
+            for i in shard_by_read:
+                self._pending_reads.pop(i, None)
 
     def _check_open(self) -> None:
         if self._closed:
-            raise ConfigError("read: this reader is closed; call it before close() or the end of its with block")
+            raise ConfigError("read: This reader is closed. Make the call before close() or inside the with block.")
 
-    def _begin(self, timeout_s: float) -> None:
+    def _set_deadline(self, timeout_s: float) -> None:
         self._timeout_s, self._deadline = timeout_s, self._port.now() + timeout_s
 
     def _wait(
-        self, done: Callable[[], bool], missing: str, again: float = float("inf"), unless_stopped: bool = False
+        self, done: Callable[[], bool], missing: str, retry_at: float = float("inf"), unless_stopped: bool = False
     ) -> None:
-        """Takes in messages until `done()`, or the time `again` has come."""
-        while not done() and (now := self._port.now()) < again:
+        """Process messages until `done()` is true or `retry_at` is reached. `missing` describes the wait in errors."""
+        while not done() and (now := self._port.now()) < retry_at:
             self._check_open()
             if self._is_dismissed():
                 self._dismissed_at = min(self._dismissed_at, now)
-                if now >= self._dismissed_at + LOOK_S:  # what they had still answered would be here
+                if now >= self._dismissed_at + LOOK_S:  # any reply that was in flight has arrived by now
                     reason = "" if self._stopped is None else f": {self._stopped.reason}"
-                    raise StoppedError(f"read: {missing}; the job has ended, and its servers with it{reason}")
+                    raise StoppedError(f"read: {missing}; the job has ended and its servers have exited{reason}")
             if unless_stopped and self._stopped is not None:
                 raise StoppedError(f"read: {missing}, and the job has stopped: {self._stopped.reason}")
             if now >= self._deadline:
-                why = "" if self._stopped is None else f"; the job has stopped: {self._stopped.reason}"
-                raise DeadlineError(f"read: after {self._timeout_s:g} s {missing}{why}")
-            self._receive(self._port.recv(min(self._deadline, again, now + LOOK_S)))
+                suffix = "" if self._stopped is None else f"; the job has stopped: {self._stopped.reason}"
+                raise DeadlineError(f"read: after {self._timeout_s:g} s {missing}{suffix}")
+            self._receive(self._port.recv(min(self._deadline, retry_at, now + LOOK_S)))
 
-    def _take_in(self) -> None:
+    def _poll(self) -> None:
         while (item := self._port.recv(0.0)) is not None:
             self._receive(item)
 
@@ -264,53 +285,53 @@ class Reader:
         if item is None:
             return
         try:
-            *small, last = wire.decode(item[1].header, self._job)
-            for body in small:
-                self._take(body, ())
-            self._take(last, item[1].buffers)
+            *leading, last = wire.decode(item[1].header, self._job)
+            for body in leading:
+                self._handle(body, ())
+            self._handle(last, item[1].buffers)
         finally:
             item[1].release()
 
-    def _take(self, body: Any, buffers: Sequence[Array]) -> None:
+    def _handle(self, body: Any, buffers: Sequence[Array]) -> None:
         match body:
             case Enrolled():
                 self._config = RunConfig.model_validate_json(body.config)
             case Led(shard, seat, place):
                 self._port.is_led(shard, seat, place)
-                self._moved = True
+                self._primary_changed = True
             case Stop():
                 self._stopped = body
             case Place():
                 self._keyspace.extend([spec.parameter() for spec in body.specs])
                 self._shard_S.extend(body.shard_E.tolist())
-            case Values() if body.id in self._wanted:
-                self._take_values(body, buffers)
+            case Values() if body.id in self._pending_reads:
+                self._handle_values(body, buffers)
             case _:
                 pass
 
-    def _take_values(self, body: Values, buffers: Sequence[Array]) -> None:
-        left, take = self._wanted[body.id]
+    def _handle_values(self, body: Values, buffers: Sequence[Array]) -> None:
+        remaining, on_slice = self._pending_reads[body.id]
         columns = (body.slice_E, body.codec_K or [RAW] * len(buffers), body.version_E, body.min_clock_E, buffers)
         for slice_id, codec, version, clock, buffer in zip(*columns, strict=True):
-            if slice_id in left:  # else an answer to the same question, asked twice
-                left.remove(slice_id)
+            if slice_id in remaining:  # otherwise a duplicate reply to a retried request
+                remaining.remove(slice_id)
                 values_N = None if codec == SAME else buffer.view(self._keyspace.slices[slice_id].dtype)
-                take(slice_id, values_N, version, clock)
-        if not left:
-            del self._wanted[body.id]
+                on_slice(slice_id, values_N, version, clock)
+        if not remaining:
+            del self._pending_reads[body.id]
 
-    def _ask(self, shard: int, read: Read, buffers: Sequence[Array]) -> None:
-        """Asks again later while it is silent; gives up when it is gone and the job with it."""
+    def _request(self, shard: int, read: Read, buffers: Sequence[Array]) -> None:
+        """Send a read request. Raises StoppedError if the server is gone and the job has failed."""
         if not self._post(server_peer(shard), read, buffers) and self._stopped is not None and self._stopped.failed:
             raise StoppedError(f"read: server {shard} is gone; the job has stopped: {self._stopped.reason}")
 
     def _post(self, to: PeerId, body: Any, buffers: Sequence[Array] = ()) -> bool:
-        """False when there is no such peer (any more)."""
+        """Send a message without blocking. Returns False if the peer is unreachable."""
         message = Message(wire.encode(self._job, body), buffers)
         try:
             self._port.send_nowait(to, message)
         except OutboxFull:
-            message.release()  # asked again; the deadline names the peer
+            message.release()  # the request is retried until the deadline
         except Unreachable:
             message.release()
             return False

@@ -1,4 +1,4 @@
-"""Runs one training function as a worker on a port."""
+"""Running a training function as a worker."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from ps.worker.runtime import Worker
 
 
 def run_client(port: Port, job: bytes, rank: int, train: Callable[[Client], Any]) -> Any:
-    """Joins as `rank`, runs `train(client)`, leaves. An exception of train ends the job and comes out here."""
+    """Join as `rank`, run `train(client)` and leave. An exception in `train` fails the job and is re-raised."""
     client = Client(Worker(port, job, rank))
     try:
         result = train(client)
-    except BaseException as error:  # SystemExit too: nobody may go on waiting for this worker
+    except BaseException as error:  # includes SystemExit, so that other workers never wait for this one
         client.close(traceback.format_exc())
         error.add_note(f"(raised in worker {rank} at clock {client.clock})")
         raise

@@ -1,4 +1,4 @@
-"""In which runs tables come out as dense parameters would: the others are refused by name, before anything starts."""
+"""Checks that run when embedding tables are registered."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ps.tables.keys import names_in_files
 
 
 def check_tables(config: RunConfig, options: Mapping[str, Options], tables: Iterable[str]) -> None:
-    """config: with the optimizer in force. Raises: ConfigError naming a table, what was expected, what came."""
+    """Raise ConfigError if a table conflicts with the run. `config` must include the effective optimizer."""
     settings = config.settings()
     for name in tables:
         decay = options[name].weight_decay or settings.optimizer.weight_decay
@@ -21,9 +21,11 @@ def check_tables(config: RunConfig, options: Mapping[str, Options], tables: Iter
 
 
 def check_names(names: Iterable[str], tables: Iterable[str]) -> None:
-    """names: of all parameters. Raises: ConfigError where one has the name that a part of a table has in files."""
+    """Raise ConfigError if a parameter name collides with a name under which a table is saved."""
     known = set(names)
     for table in tables:
-        for part in names_in_files(table):
-            if part in known:
-                raise ConfigError(f"parameter {part!r}: expected another name: --save writes the table {table!r} there")
+        for saved_name in names_in_files(table):
+            if saved_name in known:
+                raise ConfigError(
+                    f"parameter {saved_name!r}: --save uses this name for the table {table!r}. Rename the parameter."
+                )

@@ -1,4 +1,4 @@
-"""The calls of a training loop: register, pull, push, tick."""
+"""The core training API: register, pull, push and tick."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from ps.worker.runtime import Worker
 
 
 class TrainingCalls(StateCalls):
-    """Values and gradients, clock by clock."""
+    """Client methods that exchange parameter values and gradients with the servers."""
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
-        self._pending: PullFuture | None = None  # a pull that was begun
-        self._looked: dict[str, Lookup] = {}  # the last rows of each table
+        self._pending: PullFuture | None = None  # the pull in progress, if any
+        self._lookups: dict[str, Lookup] = {}  # recently pulled rows of each table
 
     def register(
         self,
@@ -48,16 +48,24 @@ class TrainingCalls(StateCalls):
         out: Mapping[str, Array] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """Registers a batch of parameters; returns what the servers hold of them, as a pull would.
+        """Register parameters and return their current values on the servers.
 
-        All workers register the same batches, one after the other; the names of a batch may come in any order.
-        values: name -> initial array (float16, bfloat16, float32, float64; integers are stored only), or `ps.Table`.
-        Those of the lowest live rank hold; a joiner gets the servers'. options: per name; what the run says of a name
-        (RunConfig.parameters) goes before them. optimizer: what the servers are to do with gradients, where the
-        run leaves that to its script; the same at every call. out: as of `pull`; they may be `values` themselves, which
-        stay as they are otherwise. Raises: ConfigError naming the parameter; DeadlineError.
+        All workers must make the same `register` calls in the same order. The order of names within a call does not
+        matter. The lowest live rank provides the initial values; a worker that joins later gets the current ones.
+
+        Args:
+            values: An initial array or a `ps.Table` for each name. Arrays may be float16, bfloat16, float32 or float64.
+                Integer arrays are stored but not trained.
+            options: Per-parameter options by name. The run's `parameters` rules take precedence.
+            optimizer: The server optimizer spec, if the run does not set one. It must be the same in every call.
+            out: Arrays to fill, as in `pull`. Pass `values` to update them in place; they are not modified otherwise.
+            timeout: Seconds to wait.
+
+        Raises:
+            ConfigError: A parameter is invalid or differs between workers.
+            DeadlineError: A peer did not respond in time.
         """
-        self._open("register")
+        self._check_open("register")
         arrays, tables = dict[str, Array](), dict[str, Table]()
         for name, array in checked_mapping("register", values).items():
             if not isinstance(name, str):
@@ -72,23 +80,23 @@ class TrainingCalls(StateCalls):
             if name not in values:
                 raise ConfigError(f"register: options: expected names among {', '.join(values)}, got {name!r}")
         seconds, worker = self._timeout(timeout), self._worker
-        given, plain = options or {}, Options()
-        chosen = {name: worker.config.options_of(name, given.get(name, plain)) for name in values}
+        requested, defaults = options or {}, Options()
+        resolved = {name: worker.config.options_of(name, requested.get(name, defaults)) for name in values}
         if tables:
-            check_tables(worker.config.with_optimizer(optimizer) if optimizer else worker.config, chosen, tables)
+            check_tables(worker.config.with_optimizer(optimizer) if optimizer else worker.config, resolved, tables)
         if all_tables := [*tables, *worker.keyspace.tables]:
             check_names([*values, *worker.keyspace.index_of], all_tables)
         worker.poll()
         worker.settle("register", seconds)
-        batch = {name: tables[name] if name in tables else arrays[name] for name in values}
-        worker.registration.register(batch, chosen, optimizer, seconds)
+        registration = {name: tables[name] if name in tables else arrays[name] for name in values}
+        worker.registration.register(registration, resolved, optimizer, seconds)
         outputs = worker.arrays.outputs(arrays, checked_out(worker.keyspace, out, list(arrays)))
-        if worker.registration.is_alone:  # what it has sent is what servers hold: no need to have it sent back
+        if worker.registration.is_alone:  # the servers hold exactly what this worker sent, so skip the pull
             for name, array in arrays.items():
                 np.copyto(outputs[name], array)
         else:
             worker.pull(list(arrays), outputs, seconds)
-        self._take_back_residuals()
+        self._restore_residuals()
         worker.pace.begin(worker.port.now())
         return outputs
 
@@ -100,15 +108,23 @@ class TrainingCalls(StateCalls):
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """Values of these parameters (all but tables without names); waits as the consistency model says.
+        """Return the current parameter values, waiting as long as the consistency model requires.
 
-        out: contiguous arrays of the registered shape and dtype to fill; else fresh ones. rows: name of a table -> ids
-        of any shape; its value has a row for each, so one axis more. Each slice is exactly one version. Raises:
-        ConfigError, DeadlineError naming worker, server, slice and clock.
+        Each slice is read at a single version.
+
+        Args:
+            names: The parameters to pull. Defaults to all except tables.
+            out: Contiguous arrays of the registered shape and dtype to fill. Other results are newly allocated.
+            rows: Ids of any shape, by table name. The result has one row per id, and thus one more axis.
+            timeout: Seconds to wait.
+
+        Raises:
+            ConfigError: A name is unknown, or an output array does not match.
+            DeadlineError: The wait timed out. The message names the worker, server, slice and clock.
         """
-        wanted, outputs, lookups = self._ready_to_pull("pull", names, out, rows)
+        array_names, outputs, lookups = self._prepare_pull("pull", names, out, rows)
         self._worker.unfinished.looked()
-        self._worker.pull(wanted, outputs, self._timeout(timeout), lookups)
+        self._worker.pull(array_names, outputs, self._timeout(timeout), lookups)
         return outputs
 
     def pull_later(
@@ -119,35 +135,37 @@ class TrainingCalls(StateCalls):
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> PullFuture:
-        """Begins a pull and returns at once: `wait` for the names that are needed first.
+        """Start a pull without blocking. Takes the same arguments as `pull`.
 
-        The arrays of `out` may be written until the future is done. The next push or pull waits for it.
-        Raises: ConfigError.
+        The arrays in `out` may change until the future is done. The next push or pull waits for it.
+
+        Returns:
+            A future. Call its `wait` method with the names that you need first.
         """
-        wanted, outputs, lookups = self._ready_to_pull("pull_later", names, out, rows)
+        array_names, outputs, lookups = self._prepare_pull("pull_later", names, out, rows)
         self._worker.unfinished.looked()
-        self._pending = self._worker.pull_later(wanted, outputs, self._timeout(timeout), lookups)
+        self._pending = self._worker.pull_later(array_names, outputs, self._timeout(timeout), lookups)
         return self._pending
 
-    def _ready_to_pull(
+    def _prepare_pull(
         self,
         call: str,
         names: list[str] | None,
         out: Mapping[str, Array] | None,
         rows: Mapping[str, Any] | None,
     ) -> tuple[list[str], dict[str, Array], dict[str, Lookup]]:
-        """The names that are wanted, the arrays for their values, and the rows of tables."""
-        self._registered(call)
+        """Validate the arguments of a pull and return the array names, output arrays and table lookups."""
+        self._check_registered(call)
         self._finish_pull()
         keyspace = self._worker.keyspace
         lookups = checked_rows(keyspace, call, rows)
-        wanted = checked_names(keyspace, call, names, lookups)
-        outputs = self._worker.arrays.outputs(wanted, checked_out(keyspace, out, wanted))
-        remember_lookups(self._looked, lookups)
-        return wanted, outputs, lookups
+        array_names = checked_names(keyspace, call, names, lookups)
+        outputs = self._worker.arrays.outputs(array_names, checked_out(keyspace, out, array_names))
+        remember_lookups(self._lookups, lookups)
+        return array_names, outputs, lookups
 
     def _finish_pull(self) -> None:
-        """A pull that was begun ends before anything else is asked for."""
+        """Wait for the pull in progress, if any."""
         if self._pending is not None:
             self._pending.result()
             self._pending = None
@@ -155,50 +173,75 @@ class TrainingCalls(StateCalls):
     def push(
         self, grads: Gradients, weight: float = 1.0, *, copy: bool = True, timeout: float | None = None
     ) -> PushFuture:
-        """Sends the gradients of this clock, or deltas under `add`, and returns at once.
+        """Send this clock's gradients (or deltas, with the `add` optimizer) without waiting for the commit.
 
-        grads: name -> array of the registered shape, or `ps.Factors(u, v)` for one that is a product: then what takes
-        less time travels; of a table `ps.Rows(ids, grads)`. Any of the parameters: the others stay as they are. weight:
-        examples behind them. copy=False: arrays are sent as they are, and must not be written before the future is
-        done. A push with NaN or Inf is dropped whole, warned about by name and counted; its future says Refused. Small
-        parameters that come one by one leave together, with the clock at the latest. Raises: ConfigError naming
-        parameter and shape.
+        A push that contains NaN or Inf is dropped entirely, logged and counted, and its result is `Refused`. Small
+        parameters that are pushed separately are sent together, at the latest by `tick`.
+
+        Args:
+            grads: Gradients by name, for any subset of the parameters. Each is an array of the registered shape,
+                `ps.Rows(ids, grads)` for a table, or `ps.Factors(u, v)` for a matrix product. Factors are multiplied
+                out first if the dense gradient is faster to send.
+            weight: The number of examples that the gradients were computed on.
+            copy: If False, send the arrays without copying. Do not modify them until the future is done.
+            timeout: Seconds to wait if too many earlier pushes are unacknowledged.
+
+        Returns:
+            A future for the result of the push.
+
+        Raises:
+            ConfigError: A gradient does not match its parameter.
         """
-        self._registered("push")
+        self._check_registered("push")
         self._finish_pull()
         self._finish_state()
         self._worker.pace.computed()
-        weight, arrays = checked_weight(weight), checked_grads(self._worker, grads, self._looked)
-        if bad := nonfinite(self._worker, arrays):
-            return PushFuture(self._worker, self._worker.pushing, self.clock, local=Refused(f"NaN or Inf in {bad}"))
+        weight, arrays = checked_weight(weight), checked_grads(self._worker, grads, self._lookups)
+        if nonfinite_names := nonfinite(self._worker, arrays):
+            return PushFuture(
+                self._worker, self._worker.pushing, self.clock, local=Refused(f"NaN or Inf in {nonfinite_names}")
+            )
         clock, accumulates = self.clock, self._worker.session.cadence.accumulates
-        left, held = self._worker.pushing.push(arrays, weight, copy, self._timeout(timeout))
-        return PushFuture(self._worker, self._worker.pushing, clock, left, held, Accumulated() if accumulates else None)
+        sent, buffered = self._worker.pushing.push(arrays, weight, copy, self._timeout(timeout))
+        return PushFuture(
+            self._worker, self._worker.pushing, clock, sent, buffered, Accumulated() if accumulates else None
+        )
 
     def step_to(self, values: Mapping[str, Array], weight: float = 1.0, *, timeout: float | None = None) -> None:
-        """Under `local`, `async_local`, `easgd`: an optimizer of the script's own has stepped to these values.
+        """Record the values after a step of the script's own optimizer, under `local`, `async_local` or `easgd`.
 
-        values: name -> array of the registered shape, all that a push would name. weight: examples behind the step.
-        What follows from it travels when the round ends. Raises: ConfigError under any other model.
+        The resulting pseudo-gradient is sent at the end of the round.
+
+        Args:
+            values: New arrays of the registered shapes, for all parameters that a push would include.
+            weight: The number of examples in the step.
+
+        Raises:
+            ConfigError: The consistency model has no local steps, or a value is not finite.
         """
-        self._registered("step_to")
+        self._check_registered("step_to")
         if self._worker.session.cadence.carries != "delta":
             raise ConfigError(
-                f"step_to: expected consistency local, async_local or easgd, where workers step, got "
-                f"{self.config.consistency}; use push"
+                f"step_to: Consistency {self.config.consistency} has no local steps. Call push instead, or use local, "
+                "async_local or easgd."
             )
         self._finish_pull()
         self._finish_state()
         self._worker.pace.computed()
         weight, arrays = checked_weight(weight), checked_grads(self._worker, values)
         if nonfinite(self._worker, arrays):
-            raise ConfigError("step_to: expected finite values, got NaN or Inf: training has diverged; lower its lr")
+            raise ConfigError(
+                "step_to: The values contain NaN or Inf, so training has diverged. Lower the learning rate."
+            )
         self._worker.pushing.step_to({n: a for n, a in arrays.items() if not isinstance(a, Factors | Merged)}, weight)
 
     def tick(self, *, timeout: float | None = None) -> None:
-        """Ends this worker's clock (Clock() in Petuum). Waits only while too many pushes are unsettled, where a
-        round of `easgd` ends for the servers' values, and under `local` with overlap for those that are due."""
-        self._registered("tick")
+        """Finish this worker's current clock (`Clock()` in Petuum).
+
+        It blocks only while too many pushes are unacknowledged, or when server values are due: at the end of an `easgd`
+        round, and under `local` with overlap.
+        """
+        self._check_registered("tick")
         self._finish_pull()
         self._finish_state()
         self._worker.pace.computed()
@@ -215,9 +258,9 @@ class TrainingCalls(StateCalls):
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """push, tick and pull in one call: one clock, one round trip, both directions at once.
+        """Push gradients, finish the clock and return the new values, all in one round trip.
 
-        names, out, rows: as for `pull`.
+        `grads` and `weight` are as in `push`. `names`, `out` and `rows` are as in `pull`.
         """
         return self._push_pull(grads, weight, names, out, rows, timeout).now()
 
@@ -231,7 +274,7 @@ class TrainingCalls(StateCalls):
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> PullFuture:
-        """As `push_pull`, but returns once all is sent: see `pull_later`."""
+        """Start a `push_pull` and return a future for the values once the gradients are sent. See `pull_later`."""
         self._pending = self._push_pull(grads, weight, names, out, rows, timeout)
         return self._pending
 
@@ -244,17 +287,17 @@ class TrainingCalls(StateCalls):
         rows: Mapping[str, Any] | None,
         timeout: float | None,
     ) -> PullFuture:
-        looked = self._looked.copy()  # of this clock, not of the next
-        wanted, outputs, lookups = self._ready_to_pull("push_pull", names, out, rows)
+        previous_lookups = self._lookups.copy()  # the gradients refer to this clock's rows, not the next pull's
+        array_names, outputs, lookups = self._prepare_pull("push_pull", names, out, rows)
         self._finish_state()
         worker, seconds, weight = self._worker, self._timeout(timeout), checked_weight(weight)
         worker.pace.computed()
-        arrays = checked_grads(worker, grads, looked)
+        arrays = checked_grads(worker, grads, previous_lookups)
         if nonfinite(worker, arrays):
             worker.tick(seconds)
-            pull = worker.pull_later(wanted, outputs, seconds, lookups)
+            pull = worker.pull_later(array_names, outputs, seconds, lookups)
         else:
-            pull = worker.push_pull_later(arrays, weight, wanted, outputs, seconds, lookups)
+            pull = worker.push_pull_later(arrays, weight, array_names, outputs, seconds, lookups)
         self._end_of_clock()
         return pull
 
@@ -262,13 +305,16 @@ class TrainingCalls(StateCalls):
         now = self._worker.port.now()
         self._worker.pace.begin(now)
         self._worker.reports.report(now)
-        self._keep_state()
+        self._capture_state()
 
     def measure_link(self, *, timeout: float | None = None) -> None:
-        """Measures the link to server 0: whether factors pay is judged by it, instead of by 1 Gbit/s.
+        """Measure the bandwidth to server 0, which decides between factored and dense gradients.
 
-        Raises: DeadlineError.
+        Without a measurement, 1 Gbit/s is assumed.
+
+        Raises:
+            DeadlineError: The server did not respond in time.
         """
-        self._registered("measure_link")
+        self._check_registered("measure_link")
         self._finish_pull()
         measure(self._worker, self._worker.schemes, self._timeout(timeout))

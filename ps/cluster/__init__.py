@@ -1,1 +1,1 @@
-"""A cluster in one process or over several: `LocalCluster`, `connect`, and the worlds under them."""
+"""Ways to start or join a cluster: `LocalCluster`, `connect`, and their thread and process backends."""

@@ -1,4 +1,4 @@
-"""A whole cluster in one process: real threads, or virtual time when a seed is given; and `connect` for one worker."""
+"""The entry points `LocalCluster`, which runs a whole cluster in one process, and `connect`, which joins one."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ if TYPE_CHECKING:
     from ps.sim.network import Network
 
 Plain = Callable[[Client], Any]
-HERE: ContextVar[Client | None] = ContextVar("client", default=None)  # what `connect` gives to a script run in here
+HERE: ContextVar[Client | None] = ContextVar("client", default=None)  # returned by `connect` in an in-process script
 Train = Plain | Callable[[AsyncClient], Awaitable[Any]]
 
 
 class Backend(Protocol):
-    """How a local cluster runs: `ps.cluster.threads` in real time, `ps.sim.cluster` in virtual time."""
+    """The execution mode of a local cluster: `ps.cluster.threads` in real time or `ps.sim.cluster` in virtual time."""
 
-    failures: list[BaseException]  # what ended workers, in the order of time
+    failures: list[BaseException]  # worker exceptions in chronological order
 
     def start(self, train: Plain) -> None: ...
     def join(self, timeout: float | None) -> bool: ...
     def running(self) -> dict[int, int]: ...  # rank -> clock of the workers that have not returned
-    def results(self) -> list[Any]: ...  # in rank order, None where there is none
+    def results(self) -> list[Any]: ...  # in rank order; None for a worker without a result
     def read(self, task: Callable[[Reader], Any]) -> Any: ...
     def kill(self, kind: str, number: int) -> None: ...
     def stop(self, reason: str) -> None: ...
@@ -56,14 +56,22 @@ class Backend(Protocol):
 
 
 class LocalCluster:
-    """Servers, controller and workers in this process.
+    """A cluster whose servers, controller and workers all run in this process.
 
-    Keywords are those of `ps.config.RunConfig`, which are also the flags of a cluster run. With `seed` it runs in
-    virtual time, one event after the other: repeatable to the bit. Without, every part has a thread of its own.
-    `record` names a new folder, where all servers write down what they apply, for `psctl replay`; complete at `close`.
-    network: what bytes and work cost in virtual time (`ps.sim.network.Network`); without it a message takes 1 to 2 ms.
-    staleness: of the pushes of a single asynchronous worker, exactly so many commits: see `ps.sim.staleness`.
+    Args:
+        servers: The number of servers, or "colocated" for one per worker.
+        workers: The number of workers.
+        seed: If set, run in a deterministic simulator with virtual time, with bitwise reproducible results. Otherwise
+            each component runs in its own thread.
+        record: A new directory in which the servers record all updates for `psctl replay`. The recording is complete
+            after `close`.
+        network: Simulated transfer and compute costs (`ps.sim.network.Network`). By default a message takes 1 to 2 ms.
+            Requires `seed`.
+        staleness: Exact staleness, in commits, to impose on the pushes of a single asynchronous worker; see
+            `ps.sim.staleness`. Requires `seed`.
+        **options: Other `ps.config.RunConfig` options, named like the flags of `psctl run`.
 
+    Example:
         with ps.LocalCluster(servers=2, workers=4, consistency="ssp:staleness=3", seed=1) as cluster:
             results = cluster.run(train)
     """
@@ -82,16 +90,18 @@ class LocalCluster:
         self.config = RunConfig.check(counted({"servers": servers, "workers": workers, "seed": seed, **options}))
         self._pid = os.getpid()
         self._started = self._closed = False
-        self._kept, self._looks = Kept(), Lock()  # of `snapshot`, for all readers one after the other
-        self._cut_off: list[int] = []  # ranks that ran when the cluster was closed
+        self._snapshot_cache, self._snapshot_lock = Kept(), Lock()  # shared by all readers
+        self._aborted_ranks: list[int] = []  # ranks that were still running when the cluster was closed
         self._backend: Backend
         self.config = _resolve_resume(self.config, recording=record is not None)
         folder = None if record is None else new_folder("record", Path(record))
         if seed is None:
             replicas = None if self.config.replicas == 1 else self.config.replicas
-            for name, given in (("network", network), ("staleness", staleness), ("replicas", replicas)):
-                if given is not None:
-                    raise ConfigError(f"{name}: expected it with a seed, as only virtual time has it; give seed=0, too")
+            for name, value in (("network", network), ("staleness", staleness), ("replicas", replicas)):
+                if value is not None:
+                    raise ConfigError(
+                        f"{name}: LocalCluster supports this option only in the simulator. Also pass seed=0."
+                    )
             from ps.cluster.threads import Threads
 
             self._backend = Threads(self.config, folder)
@@ -101,39 +111,51 @@ class LocalCluster:
             self._backend = Virtual(self.config, network, staleness, folder)
 
     def run(self, train: Train, *, timeout: float | None = None) -> list[Any]:
-        """Runs `train(client)` (plain or async) in every worker; the results in rank order, None of killed workers.
+        """Run `train(client)` on every worker and wait for all of them to finish.
 
-        Raises what the first failed worker raised; StoppedError when the job was ended otherwise; DeadlineError after
-        `timeout` seconds of this machine's clock.
+        If workers raise exceptions, the earliest one is re-raised.
+
+        Args:
+            train: A regular or async function that takes a client.
+            timeout: Wall-clock seconds to wait. By default there is no limit.
+
+        Returns:
+            The return values in rank order, with None for killed workers.
+
+        Raises:
+            StoppedError: The job ended for another reason, such as a lost server.
+            DeadlineError: The timeout expired.
         """
         _check_timeout("run", timeout)
         self.start(train)
         return self.results(timeout=timeout)
 
     def start(self, train: Train) -> None:
-        """As `run`, but returns at once; follow it by `status()`, end it by `results()` or `stop()`."""
-        self._check("start")
+        """Start `train(client)` on every worker without blocking. Follow up with `status`, `results` or `stop`."""
+        self._check_usable("start")
         if self._started:
-            raise ConfigError("LocalCluster: it has run its one job already; make a new cluster for the next")
+            raise ConfigError("LocalCluster: A cluster can run only one job. Create a new cluster.")
         if not callable(train):
             raise ConfigError(f"run: expected a function that takes a client, got {train!r}")
         self._started = True
-        self._backend.start(_plain(train))
+        self._backend.start(_as_sync(train))
 
     def results(self, *, timeout: float | None = None) -> list[Any]:
-        """Waits for the end of all workers and gives their results, as `run` does."""
+        """Wait for all workers to finish and return their results in rank order. See `run`."""
         self._check_started("results")
         _check_timeout("results", timeout)
         if not self._backend.join(timeout):
-            who = ", ".join(f"worker {rank} (at clock {clock})" for rank, clock in self._backend.running().items())
-            when = "nothing can happen any more, and" if timeout is None else f"after {timeout:g} s"
-            raise DeadlineError(f"results: {when} train has not returned in {who}; wait longer, or end it by close()")
+            running = ", ".join(f"worker {rank} (at clock {clock})" for rank, clock in self._backend.running().items())
+            when = "The simulation has no events left, but" if timeout is None else f"After {timeout:g} s,"
+            raise DeadlineError(f"results: {when} train has not returned in {running}. Wait longer, or call close().")
         failures = self._backend.failures
-        own = [error for error in failures if not isinstance(error, StoppedError)]  # the others follow from these
-        for error in own or failures:
+        root_causes = [error for error in failures if not isinstance(error, StoppedError)]
+        for error in root_causes or failures:
             raise error
-        if self._cut_off:
-            raise StoppedError(f"the cluster was closed while workers {self._cut_off} ran; they have no results")
+        if self._aborted_ranks:
+            raise StoppedError(
+                f"The cluster was closed while workers {self._aborted_ranks} were running, so they have no results."
+            )
         return self._backend.results()
 
     def pull(
@@ -143,24 +165,23 @@ class LocalCluster:
         rows: Mapping[str, Any] | None = None,
         timeout: float | None = None,
     ) -> dict[str, Array]:
-        """The servers' current values, during the run or after it; waits until parameters are registered.
+        """Return the servers' current values, during or after the run.
 
-        rows: of tables, as of `Client.pull`. Raises: ConfigError for an unknown name, DeadlineError naming the server,
-        StoppedError.
+        Waits until parameters are registered. See `Reader.pull` for the arguments and errors.
         """
-        self._check("pull")
+        self._check_usable("pull")
         self._check_started("pull")
         _check_timeout("pull", timeout)
         values: dict[str, Array] = self._backend.read(lambda reader: reader.pull(names, rows=rows, timeout=timeout))
         return values
 
     def table(self, name: str, *, timeout: float | None = None) -> tuple[Int64, Float32]:
-        """All rows of a table that somebody has pushed: their ids, ascending, and the rows. Raises: as `pull`."""
-        self._check("table")
+        """Return `(ids, rows)` for all stored rows of a table, sorted by id. Raises the same errors as `pull`."""
+        self._check_usable("table")
         self._check_started("table")
         _check_timeout("table", timeout)
-        found: tuple[Int64, Float32] = self._backend.read(lambda reader: reader.table(name, timeout=timeout))
-        return found
+        result: tuple[Int64, Float32] = self._backend.read(lambda reader: reader.table(name, timeout=timeout))
+        return result
 
     @overload
     def snapshot(
@@ -173,32 +194,32 @@ class LocalCluster:
     def snapshot(
         self, *, max_age: float | None = None, have: int | None = None, timeout: float | None = None
     ) -> Snapshot | None:
-        """The newest values with their version, for a program that looks again and again: see `ps.Reader.snapshot`.
+        """Return a versioned snapshot of the latest values, for programs that poll.
 
-        In virtual time `max_age` counts virtual seconds.
+        See `Reader.snapshot`. In a seeded cluster, `max_age` is in virtual seconds.
         """
-        self._check("snapshot")
+        self._check_usable("snapshot")
         self._check_started("snapshot")
 
-        def look(reader: Reader) -> Snapshot | None:
-            with self._looks:
-                reader.kept = self._kept
+        def read_snapshot(reader: Reader) -> Snapshot | None:
+            with self._snapshot_lock:
+                reader.kept = self._snapshot_cache
                 return reader.snapshot(max_age=max_age, have=have, timeout=timeout)
 
-        found: Snapshot | None = self._backend.read(look)
-        return found
+        result: Snapshot | None = self._backend.read(read_snapshot)
+        return result
 
     def status(self) -> dict[str, Any]:
-        """Where everybody is, in builtin types: see `ps.controller.status.status`."""
+        """Return the state and progress of all workers and servers as built-in types. See `ps.controller.status`."""
         return self._backend.status()
 
     def metrics(self) -> list[tuple[str, Measures]]:
-        """Counters and histograms by peer ("worker:0", "server:1")."""
+        """Return the metrics of each peer, paired with its name, such as "worker:0" or "server:1"."""
         return self._backend.metrics()
 
     def kill(self, peer: str) -> None:
-        """Ends a peer like a crash: "worker:1" or "server:0"."""
-        self._check("kill")
+        """Simulate a crash of a peer, such as "worker:1" or "server:0"."""
+        self._check_usable("kill")
         self._check_started("kill")
         kind, _, number = peer.partition(":")
         limit = {"worker": self.config.workers, "server": self.config.servers}.get(kind, 0)
@@ -208,21 +229,21 @@ class LocalCluster:
         self._backend.kill(kind, int(number))
 
     def stop(self, reason: str = "stopped by its owner") -> None:
-        """Ends the job: `client.should_stop` becomes true everywhere."""
-        self._check("stop")
+        """Stop the job gracefully: `client.should_stop` becomes true on every worker."""
+        self._check_usable("stop")
         self._backend.stop(reason)
 
     def checksum(self) -> str:
-        """One number for all values and optimizer state: equal runs have equal ones."""
+        """Return a checksum of all values and optimizer state, for comparing runs bitwise."""
         return f"{checksum(self._backend.contents()):08x}"
 
     def close(self) -> None:
-        """Ends everything; workers that still run end at their next client call."""
+        """Shut down the cluster. Workers that are still running exit at their next client call."""
         if self._pid == os.getpid():
             if not self._closed:
                 self._closed = True
-                self._cut_off = sorted(self._backend.running())
-            self._backend.close()  # again where train has closed its own cluster: now its threads are waited for
+                self._aborted_ranks = sorted(self._backend.running())
+            self._backend.close()  # runs on every call: a close from inside `train` cannot join the threads
 
     def __enter__(self) -> LocalCluster:
         return self
@@ -230,23 +251,24 @@ class LocalCluster:
     def __exit__(self, kind: Any, error: BaseException | None, trace: TracebackType | None) -> None:
         self.close()
 
-    def _check(self, call: str) -> None:
+    def _check_usable(self, call: str) -> None:
         if self._pid != os.getpid():
             raise ConfigError(
-                f"{call}: this cluster was made before a fork: its threads belong to the parent process; make a "
-                f"LocalCluster in the child, or start children with 'spawn'"
+                f"{call}: This cluster was created before a fork and belongs to the parent process. Create a "
+                "LocalCluster in the child, or start children with 'spawn'."
             )
         if self._closed:
-            raise ConfigError(f"{call}: this cluster is closed; call it inside the with block, or before close()")
+            raise ConfigError(f"{call}: This cluster is closed. Make the call before close() or inside the with block.")
 
     def _check_started(self, call: str) -> None:
         if not self._started:
-            raise ConfigError(f"{call}: nothing runs yet; call run(train) or start(train) first")
+            raise ConfigError(f"{call}: No job has started. Call run(train) or start(train) first.")
 
     def _repr_html_(self) -> str:
         status = self.status()
         rows = [
-            (f"worker {w['rank']}", w["state"], f"clock {w['clock']}", _short(w["logged"])) for w in status["workers"]
+            (f"worker {w['rank']}", w["state"], f"clock {w['clock']}", _format_metrics(w["logged"]))
+            for w in status["workers"]
         ] + [
             (f"server {s['shard']}", f"{s['slices']} slices", f"{s['bytes']:,} bytes", f"version {s['version']}")
             for s in status["servers"]
@@ -257,7 +279,7 @@ class LocalCluster:
         return f"<table><caption>{caption}</caption>{''.join(f'<tr>{row}</tr>' for row in cells)}</table>"
 
 
-def _short(logged: dict[str, float]) -> str:
+def _format_metrics(logged: dict[str, float]) -> str:
     return ", ".join(f"{name}={value:.4g}" for name, value in logged.items())
 
 
@@ -266,18 +288,18 @@ def _check_timeout(call: str, timeout: float | None) -> None:
         raise ConfigError(f"{call}: timeout: expected seconds > 0, or None for no limit, got {timeout!r}")
 
 
-def _plain(train: Any) -> Plain:
-    """An async `train` is run in an event loop of the worker's own."""
+def _as_sync(train: Any) -> Plain:
+    """Wrap an async training function so that it runs in its own event loop. Other functions are returned as is."""
     if not (inspect.iscoroutinefunction(train) or inspect.iscoroutinefunction(type(train).__call__)):
-        plain: Plain = train
-        return plain
+        sync_train: Plain = train
+        return sync_train
 
     def run(client: Client) -> Any:
-        awaited = AsyncClient(client)
+        async_client = AsyncClient(client)
         try:
-            return asyncio.run(train(awaited))
+            return asyncio.run(train(async_client))
         finally:
-            awaited.end_thread()
+            async_client.end_thread()
 
     return run
 
@@ -287,14 +309,18 @@ def connect(role: Literal["worker"] = "worker", *, key: str | None = None) -> Cl
 @overload
 def connect(role: Literal["reader"], *, key: str | None = None) -> Reader: ...
 def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
-    """This process's client in the cluster that PS_CONTROLLER names (`psctl run` does), or a reader of its values.
+    """Connect this process to the cluster at PS_CONTROLLER, which `psctl run` sets.
 
-    key: the cluster's key file, if it has one; else PS_KEY names it. An embedded cluster has no use for it.
+    Without PS_CONTROLLER, start an embedded single-worker cluster and print a notice to stderr. Its options come from
+    variables named after the `RunConfig` fields, such as PS_CONSISTENCY and PS_OPTIMIZER.
 
-    Without PS_CONTROLLER the process is the one worker of an embedded cluster, and says so on stderr; options of that
-    run come from PS_CONSISTENCY, PS_OPTIMIZER and the like, named as in ps.config.RunConfig.
+    Args:
+        role: "worker" returns a `Client`, and "reader" returns a read-only `Reader`.
+        key: Path of the cluster's key file. Defaults to PS_KEY. An embedded cluster ignores it.
 
-    Raises: ConfigError naming role or variable, or what the controller refused; DeadlineError naming who is missing.
+    Raises:
+        ConfigError: The role or a variable is invalid, or the controller rejected the connection.
+        DeadlineError: A peer did not respond in time.
     """
     if role not in ("worker", "reader"):
         raise ConfigError(f"connect: role: expected 'worker' or 'reader', got {role!r}")
@@ -306,8 +332,8 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
         return processes.join_worker(key) if role == "worker" else processes.join_reader(key)
     if role != "worker":
         raise ConfigError(
-            f"connect: role: expected 'worker', as no cluster is named by PS_* variables, got {role!r}; to read the "
-            f"values of a cluster in this process use LocalCluster.pull"
+            "connect: A reader needs a running cluster, but PS_CONTROLLER is not set. Set it, or use "
+            "LocalCluster.pull to read from a cluster in this process."
         )
     from ps.cluster.threads import embedded
 
@@ -315,22 +341,22 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
 
 
 def options_from_environment() -> dict[str, Any]:
-    """Run options given as PS_<NAME> variables, checked. Raises: ConfigError naming the variable."""
+    """Read and validate the run options in PS_<NAME> variables. A ConfigError names the responsible variables."""
     known = {f"PS_{name.upper()}": name for name in (*SPELLED, *ALIASES)}
     options: dict[str, Any] = {}
     for variable, value in sorted(os.environ.items()):
         if variable in known:
             options[known[variable]] = value
-        elif variable.startswith("PS_") and (meant := get_close_matches(variable, known, 1, cutoff=0.85)):
-            if not (meant[0].startswith(variable) or variable.startswith(meant[0])):
-                raise ConfigError(f"environment variable {variable}: expected a run option, did you mean {meant[0]}?")
-            # A word of its own, such as ps-lite's PS_RESEND.
-            print(f"ps: {variable} is not used; if you mean the run option, set {meant[0]}", file=sys.stderr)
+        elif variable.startswith("PS_") and (similar := get_close_matches(variable, known, 1, cutoff=0.85)):
+            if not (similar[0].startswith(variable) or variable.startswith(similar[0])):
+                raise ConfigError(f"environment variable {variable}: Unknown run option. Did you mean {similar[0]}?")
+            # Probably another system's variable, such as ps-lite's PS_RESEND, rather than a typo.
+            print(f"ps: Ignoring {variable}. If you meant the run option, set {similar[0]}.", file=sys.stderr)
     if message := _validation_error(options):
         raise ConfigError(f"environment variable {_responsible_variables(options, message)}: {message}")
     if options.get("workers", "1") != "1":
         raise ConfigError(
-            f"environment variable PS_WORKERS: expected 1, as this process is a cluster of its own, got "
+            f"environment variable PS_WORKERS: expected 1 for an embedded cluster, got "
             f"{options['workers']}; use ps.LocalCluster(workers={options['workers']})"
         )
     return options

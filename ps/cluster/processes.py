@@ -1,4 +1,4 @@
-"""A process's place in a cluster: its data plane over ZeroMQ and its line to the controller, as one port."""
+"""Connecting a process to a multi-process cluster: ZeroMQ for data and gRPC for control."""
 
 from __future__ import annotations
 
@@ -47,57 +47,65 @@ from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
 
-JOIN_S = HELLO_S + 15.0  # until the controller lets us in: longer than it waits itself, it knows who is missing
-LEAVES = "PS_LEAVES"  # set by `psctl worker`: its script is asked to leave by a signal; above 1: and ends with that
-LINKS = "PS_LINKS"  # set by an experiment
+JOIN_S = HELLO_S + 15.0  # exceeds the controller's timeout, whose error names the missing peer
+LEAVES = "PS_LEAVES"  # set by `psctl worker`: leave gracefully on SIGTERM; a value above 1 is the exit code
+LINKS = "PS_LINKS"  # set by experiments to emulate slow links
 TCP = "tcp://"
-DIALS = 8  # servers whose names are looked up at a time
-SWITCH_S = 0.0005  # a busy thread lets another one go on after this, not after Python's 5 ms
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # of malloc.h
+DIALS = 8  # concurrent server address lookups
+SWITCH_S = 0.0005  # GIL switch interval; Python's default is 5 ms
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 KEEP_BYTES = 1 << 30  # freed memory that stays mapped
-MAPPED_ALONE_BYTES = 32 << 20  # the most that glibc takes: smaller buffers come from memory that stays
+MAPPED_ALONE_BYTES = 32 << 20  # glibc's largest mmap threshold; smaller buffers reuse heap memory
 
 
 class ClusterPort(TransportPort):
-    """A peer of a cluster of processes. Messages for the controller go over gRPC, all others over ZeroMQ."""
+    """The network driver of a cluster process. Controller messages use gRPC, and all others use ZeroMQ."""
 
     def __init__(self, address: PeerId, key: Key | None = None) -> None:
-        self._places: dict[PeerId, str] = {}
-        self._key = key  # of the cluster, for both planes
-        self.transport = ZmqTransport(address, b"", self._places.get, key=key)
-        self.over = Event()  # the controller has said goodbye, or is gone
-        self.end: LinkEnd | None = None  # which of the two, once it is over
-        self.ended_at = 0.0  # by time.monotonic()
+        self._endpoints: dict[PeerId, str] = {}
+        self._key = key  # authenticates both data and control connections
+        self.transport = ZmqTransport(address, b"", self._endpoints.get, key=key)
+        self.over = Event()  # set when the control connection is closed or lost
+        self.end: LinkEnd | None = None  # how the control connection ended
+        self.ended_at = 0.0  # time.monotonic()
         super().__init__(over_links(self.transport))
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
         keep_freed_memory()
 
     def join(self, controller: str, hello: Hello, timeout_s: float) -> Welcome:
-        """Says Hello to the controller at "host:port"; returns once it lets this peer in. Raises: as ControlLink."""
+        """Connect to the controller at "host:port" and block until admitted. Raises the errors of `ControlLink`."""
         self._hello = hello
         try:
-            self.link = ControlLink(controller, hello, self._take, self._end, timeout_s, self._key, self._is_back)
+            self.link = ControlLink(
+                controller,
+                hello,
+                self._on_control_message,
+                self._on_disconnect,
+                timeout_s,
+                self._key,
+                self._on_reconnect,
+            )
         except BaseException:
             super().close()
             raise
         welcome = self.link.welcome
         self.transport.job = welcome.job
-        if welcome.config.transport != "zmq" and LINKS not in os.environ:  # which only slow down what they carry
+        if welcome.config.transport != "zmq" and LINKS not in os.environ:  # shared memory would bypass emulated links
             try:
                 self.transport.share(welcome.config.transport == "fabric")
             except ConfigError:
                 self.close()
                 raise
-        if hello.role != "server":  # which only answers
+        if hello.role != "server":  # servers only reply to incoming connections
             with ThreadPoolExecutor(DIALS) as pool:
-                places = pool.map(_reached, welcome.servers, welcome.servers.values())
-                self._places.update(zip(map(server_peer, welcome.servers), places, strict=True))
+                endpoints = pool.map(_resolve_endpoint, welcome.servers, welcome.servers.values())
+                self._endpoints.update(zip(map(server_peer, welcome.servers), endpoints, strict=True))
         if welcome.config.workers_meet and hello.role == "worker":
-            self._listen(_own_place(controller, welcome.job))
+            self._listen(_listen_endpoint(controller, welcome.job))
         return welcome
 
     def _listen(self, place: str) -> None:
-        """For other workers. Raises: ConfigError naming the variable."""
+        """Listen for connections from other workers."""
         try:
             self.place = self.transport.listen(place)
         except ConfigError as error:
@@ -111,20 +119,20 @@ class ClusterPort(TransportPort):
         return self.transport.is_read_by(peer)
 
     def is_led(self, shard: int, seat: int, place: str) -> None:
-        self._places[server_peer(shard)] = _reached(shard, place)
+        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, place)
         self.transport.leave(server_peer(shard))
 
     def is_reached(self, worker: int, place: str) -> None:
-        self._places[worker_peer(worker)] = place
+        self._endpoints[worker_peer(worker)] = place
 
     def follows(self, shard: int, place: str) -> None:
-        """This server dials another one: the one that leads the shard."""
-        self._places[server_peer(shard)] = _reached(shard, place)
+        """Make this server a follower that connects to the shard's primary."""
+        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, place)
 
     def leads(self, shard: int) -> None:
-        """This server is the one that leads the shard."""
+        """Make this server the shard's primary."""
         self.transport.leave(server_peer(shard))
-        del self._places[server_peer(shard)]
+        del self._endpoints[server_peer(shard)]
         self.is_known_as(server_peer(shard))
 
     def is_known_as(self, address: PeerId) -> None:
@@ -144,73 +152,81 @@ class ClusterPort(TransportPort):
             self.link.metrics(json.dumps(metrics.snapshot().to_dict()))
 
     def close(self) -> None:
-        """The last words are delivered first."""
+        """Deliver pending control messages, then close all connections."""
         self.link.close()
         super().close()
 
-    def _take(self, header: bytes) -> None:
+    def _on_control_message(self, header: bytes) -> None:
         self.transport.hand_in(CONTROLLER, Message(header))
 
-    def _end(self, end: LinkEnd) -> None:
+    def _on_disconnect(self, end: LinkEnd) -> None:
         self.end, self.ended_at = end, time.monotonic()
         self.over.set()
-        if not end.gone and self._hello.role != "server":  # who has not heard of the end otherwise
-            self._take(wire.encode(self.transport.job, Stop(end.reason[:1000], end.failed)))
+        if not end.gone and self._hello.role != "server":  # workers and readers may not have received a Stop yet
+            self._on_control_message(wire.encode(self.transport.job, Stop(end.reason[:1000], end.failed)))
         if end.gone:
             until = " until it is back" if end.stays else ""
-            what = "training goes on without it, but nobody can join, register or pass a barrier"
-            log.warning("%s; %s%s", end.reason, what, until)
+            effect = "Training continues, but workers cannot join, register or pass a barrier"
+            log.warning("%s. %s%s.", end.reason.rstrip("."), effect, until)
         self.transport.wake()
 
-    def _is_back(self) -> None:
+    def _on_reconnect(self) -> None:
         self.end = None
         self.over.clear()
-        log.warning("the controller at %s is back", self.link.address)
+        log.warning("The controller at %s is back.", self.link.address)
 
 
-def _own_place(controller: str, job: bytes) -> str:
-    """Where this process listens for other workers: at the address from which it reaches the controller,
-    and PS_PORT; on the controller's own machine at a name of the kernel's. Raises: ConfigError naming the variable."""
+def _listen_endpoint(controller: str, job: bytes) -> str:
+    """Return the endpoint on which this process listens for other workers.
+
+    This is PS_PORT on the interface that routes to the controller, or an abstract socket if the controller is on
+    loopback.
+    """
     host, port = split_address("controller", controller)
     if is_loopback(host):
-        return f"ipc://@ps-{job.hex()}-{secrets.token_hex(4)}"  # containers may share a network, and count from 1
-    family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as way:  # nothing is sent
-        way.connect(place)
-        return f"{TCP}{joined(way.getsockname()[0], number('PS_PORT', 0))}"
+        return f"ipc://@ps-{job.hex()}-{secrets.token_hex(4)}"  # not the PID, which may repeat across containers
+    family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, kind) as probe:  # connecting a UDP socket selects the route without sending
+        probe.connect(address)
+        return f"{TCP}{joined(probe.getsockname()[0], number('PS_PORT', 0))}"
 
 
-def _reached(shard: int, place: str) -> str:
-    """Where this server listens, by address: of a name libzmq tries one address only."""
-    if not place.startswith(TCP):
-        return place
-    host, port = split_address("data_address", place.removeprefix(TCP))
+def _resolve_endpoint(shard: int, endpoint: str) -> str:
+    """Resolve a server endpoint to an IP address that responds, because libzmq tries only one address per host name."""
+    if not endpoint.startswith(TCP):
+        return endpoint
+    host, port = split_address("data_address", endpoint.removeprefix(TCP))
     address = that_answers(host, port)
     if address is None:
-        remedy = "look whether it runs, and which host it tells others to dial (psctl server --advertise)"
-        log.warning("server %d: expected an answer at %s, got none; %s", shard, place, remedy)
-        return place
+        remedy = "Check that it is running and advertises a reachable host (psctl server --advertise)."
+        log.warning("Server %d does not respond at %s. %s", shard, endpoint, remedy)
+        return endpoint
     return f"{TCP}{joined(address, port)}"
 
 
 def keep_freed_memory() -> None:
-    """Tells glibc to keep freed buffers mapped: a message in fresh pages takes twice as long (measured with 4 MiB)."""
+    """Make glibc keep freed buffers mapped. A 4 MiB message takes twice as long in newly mapped pages."""
     libc = ctypes.CDLL(None)
     if hasattr(libc, "mallopt"):
-        libc.mallopt(M_ARENA_MAX, 1)  # libzmq's thread allocates what this one frees
+        libc.mallopt(M_ARENA_MAX, 1)  # libzmq's thread allocates buffers that this thread frees
         libc.mallopt(M_MMAP_THRESHOLD, MAPPED_ALONE_BYTES)
         libc.mallopt(M_TRIM_THRESHOLD, KEEP_BYTES)
 
 
 def join_worker(key: str | None = None) -> Client:
-    """The client of this process, as PS_CONTROLLER, PS_JOB and PS_RANK name its place. key: file, else that of PS_KEY.
+    """Join the cluster identified by PS_CONTROLLER and PS_JOB as worker PS_RANK.
 
-    Raises: ConfigError naming the variable, or what the controller refused; DeadlineError naming its address.
+    Args:
+        key: Path of the key file. Defaults to PS_KEY.
+
+    Raises:
+        ConfigError: A variable is invalid, or the controller rejected the connection.
+        DeadlineError: The controller did not respond in time.
     """
     rank = number("PS_RANK", -1)
-    found = key_of_environment(key)
-    own = own_of_process(found)
-    port = ClusterPort(worker_peer(rank), found)
+    cluster_key = key_of_environment(key)
+    probes = own_of_process(cluster_key)
+    port = ClusterPort(worker_peer(rank), cluster_key)
     welcome = port.join(*named(Hello("worker", rank=rank)))
     try:
         client = Client(Worker(port, welcome.job, rank, welcome.config.timeout_s))
@@ -218,31 +234,36 @@ def join_worker(key: str | None = None) -> Client:
     except BaseException:
         port.close()
         raise
-    own.joined(worker_peer(client.rank), client._worker.metrics)
+    probes.joined(worker_peer(client.rank), client._worker.metrics)
     if (code := number(LEAVES, 0)) > 1:
-        atexit.register(_end_with, code, client, os.getpid())
-    atexit.register(_leave, client, os.getpid())
+        atexit.register(_set_exit_code, code, client, os.getpid())
+    atexit.register(_close_at_exit, client, os.getpid())
     if os.environ.get(LEAVES) and threading.current_thread() is threading.main_thread():
-        _leave_at_signal(client)
+        _leave_on_sigterm(client)
     return client
 
 
-def _leave_at_signal(client: Client) -> None:
-    """Schedulers, and machines that are taken away, send SIGTERM some time before they kill. A script that has a
-    handler of its own knows better."""
+def _leave_on_sigterm(client: Client) -> None:
+    """Make SIGTERM request a graceful exit, unless the script has its own handler.
 
-    def handle(number: int, _: FrameType | None) -> None:
-        signal.signal(number, signal.SIG_DFL)
+    Schedulers and preemptible machines send SIGTERM shortly before they kill a process.
+    """
+
+    def handle(signum: int, _: FrameType | None) -> None:
+        signal.signal(signum, signal.SIG_DFL)
         client._worker.leaves = True
-        words = f"ps: worker {client.rank}: SIGTERM: client.should_stop is true, and the others go on (once more: ends)"
-        os.write(2, f"{words}\n".encode())  # `print` may be what was interrupted
+        message = (
+            f"ps: worker {client.rank}: SIGTERM: client.should_stop is true, and the other workers continue. "
+            "Send SIGTERM again to exit immediately."
+        )
+        os.write(2, f"{message}\n".encode())  # the signal may have interrupted `print`
 
     if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, handle)
 
 
 def join_reader(key: str | None = None) -> Reader:
-    """A reader of the cluster that PS_CONTROLLER names. Raises: as `join_worker`."""
+    """Join the cluster at PS_CONTROLLER as a reader. See `join_worker` for the argument and errors."""
     port = ClusterPort(PeerId(f"reader:{secrets.token_hex(8)}"), key_of_environment(key))
     welcome = port.join(*named(Hello("reader")))
     try:
@@ -252,16 +273,16 @@ def join_reader(key: str | None = None) -> Reader:
         raise
 
 
-def _leave(client: Client, pid: int) -> None:
-    """At the end of a script that has not closed its client: it leaves, or says what ended the script."""
-    if os.getpid() != pid:  # a forked child ends, and the client is its parent's
+def _close_at_exit(client: Client, pid: int) -> None:
+    """Close the client at interpreter exit, reporting any uncaught exception as the worker's failure."""
+    if os.getpid() != pid:  # a forked child must not close its parent's client
         return
     error = getattr(sys, "last_value", None)
     client.close("" if error is None else "".join(traceback.format_exception(error)))
 
 
-class _Ending:
-    """Ends the process with this code when the interpreter forgets it: after all that anybody has given to atexit."""
+class _ExitOnFinalize:
+    """An object that exits the process with a given code when it is finalized, after all atexit handlers."""
 
     def __init__(self, code: int) -> None:
         self._code = code
@@ -270,18 +291,18 @@ class _Ending:
         os._exit(self._code)
 
 
-_ending: _Ending | None = None
+_exit_on_finalize: _ExitOnFinalize | None = None
 
 
-def _end_with(code: int, client: Client, pid: int) -> None:
-    """At the end of a script that was asked to leave: for a scheduler, 0 would mean that its work is done."""
-    global _ending
+def _set_exit_code(code: int, client: Client, pid: int) -> None:
+    """Exit with `code` if the worker was asked to leave, because a scheduler would take 0 to mean finished."""
+    global _exit_on_finalize
     if client._worker.leaves and os.getpid() == pid and getattr(sys, "last_value", None) is None:
-        _ending = _Ending(code)
+        _exit_on_finalize = _ExitOnFinalize(code)
 
 
 def named(hello: Hello) -> tuple[str, Hello, float]:
-    """What `ClusterPort.join` takes, as the environment says it. Raises: ConfigError naming the variable."""
+    """Build the arguments of `ClusterPort.join` from PS_CONTROLLER and PS_JOB."""
     address = os.environ.get("PS_CONTROLLER", "")
     if not address:
         raise ConfigError("environment variable PS_CONTROLLER: expected host:port of the controller, got none")
@@ -289,7 +310,7 @@ def named(hello: Hello) -> tuple[str, Hello, float]:
 
 
 def job_id() -> bytes:
-    """The job of PS_JOB, empty without it. Raises: ConfigError naming it."""
+    """Parse the job id in PS_JOB. Returns empty bytes if the variable is not set."""
     text = os.environ.get("PS_JOB", "")
     try:
         job = bytes.fromhex(text)
@@ -301,42 +322,43 @@ def job_id() -> bytes:
 
 
 def over_links(transport: ZmqTransport) -> Transport:
-    """Over links of the speed that PS_LINKS names, "host:file" of a `Layout`, where an experiment has set it. Readers
-    are on no host. Raises: ConfigError naming it."""
+    """Wrap the transport in emulated links if PS_LINKS is set to "host:layout file". Readers are never throttled."""
     text = os.environ.get(LINKS)
     if text is None or transport.address.startswith("reader:"):
         return transport
     host, _, path = text.partition(":")
     try:
-        cards = Cards(Path(path))
-        if host not in cards.layout.hosts:
-            cards.close()
-            raise ValueError(f"no host {host!r} in it")
+        nics = Cards(Path(path))
+        if host not in nics.layout.hosts:
+            nics.close()
+            raise ValueError(f"the file has no host {host!r}")
     except (OSError, ValueError) as error:
         transport.close()
         raise ConfigError(
-            f"environment variable PS_LINKS: expected host:file, as an experiment sets it, got {text!r} "
+            f"environment variable PS_LINKS: expected host:file, as set by psctl sweep, got {text!r} "
             f"({str(error).splitlines()[0]})"
         ) from None
-    return ShapedTransport(transport, cards, host, transport.queued_bytes_max)
+    return ShapedTransport(transport, nics, host, transport.queued_bytes_max)
 
 
 def number(variable: str, default: int) -> int:
-    """An environment variable's integer. Raises: ConfigError naming it."""
+    """Read an integer from an environment variable. Raises ConfigError if it is malformed."""
     text = os.environ.get(variable, str(default))
     if not text.removeprefix("-").isdecimal():
         raise ConfigError(f"environment variable {variable}: expected an integer, got {text!r}")
     return int(text)
 
 
-def figures_s(most: float) -> float:
-    """Seconds between two tellings of what this process has measured: at most those between two reports of the run's
-    figures, PS_FIGURES_S, which are no newer than what they are made of. Raises: ConfigError naming it."""
-    text = os.environ.get("PS_FIGURES_S", str(most))
+def figures_s(maximum: float) -> float:
+    """Return the seconds between this process's metric reports: PS_FIGURES_S, capped at `maximum`.
+
+    PS_FIGURES_S is the launcher's reporting interval. Sending less often would make its reports stale.
+    """
+    text = os.environ.get("PS_FIGURES_S", str(maximum))
     try:
         seconds = float(text)
     except ValueError:
         seconds = 0.0
     if not 0 < seconds < float("inf"):
         raise ConfigError(f"environment variable PS_FIGURES_S: expected seconds > 0, got {text!r}")
-    return min(seconds, most)
+    return min(seconds, maximum)

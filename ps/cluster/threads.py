@@ -1,4 +1,4 @@
-"""A local cluster in real time: a thread for each server, the controller and each worker, on the memory transport."""
+"""The real-time backend of `LocalCluster`: one thread per server, worker and controller, connected in memory."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from ps.wire import JOB_BYTES
 from ps.worker.io.driver import TransportPort
 from ps.worker.runtime import Worker
 
-IDLE_S = 0.5  # servers look at their timers at least so often
-SWITCH_S = 0.0005  # a service beside a busy training loop waits so long for its turn, not Python's 5 ms; times this
-SWITCHED = 16  # for each so many workers, as every thread that waits for its turn wakes up after so long
-CLOSE_S = 5.0  # `close` waits so long for threads, then leaves them behind
+IDLE_S = 0.5  # maximum time between timer checks
+SWITCH_S = 0.0005  # GIL switch interval, so that a busy training loop does not delay servers by the default 5 ms
+SWITCHED = 16  # add one interval per this many workers, because every waiting thread wakes once per interval
+CLOSE_S = 5.0  # time that `close` waits for threads before abandoning them
 
 
 class Killed(BaseException):
@@ -40,7 +40,7 @@ class Killed(BaseException):
 
 
 class Gone:
-    """In the place of a killed worker's transport."""
+    """A stub that replaces the transport of a killed worker."""
 
     def __init__(self, address: PeerId) -> None:
         self.address = address
@@ -52,11 +52,11 @@ class Gone:
         raise Killed
 
     def close(self) -> None:
-        """It is closed already."""
+        """Do nothing; the real transport is already closed."""
 
 
 class WorkerPort(TransportPort):
-    """A port whose peer can be killed."""
+    """A worker driver that can simulate a crash."""
 
     def __init__(self, transport: MemoryTransport) -> None:
         super().__init__(transport)
@@ -67,7 +67,7 @@ class WorkerPort(TransportPort):
             raise Killed
 
     def kill(self) -> None:
-        """Closed first, so that a killed worker has no last words."""
+        """Kill the worker. The transport closes first, so that it cannot send a final message."""
         self.close()
         self._transport = Gone(self._transport.address)
         self._killed.set()
@@ -81,7 +81,7 @@ class Threads:
         self.config, self.job = config, secrets.token_bytes(JOB_BYTES)
         self.network = MemoryNetwork()
         self.failures: list[BaseException] = []
-        self._lock = threading.Lock()  # the controller is called by its thread and by the owner's
+        self._lock = threading.Lock()  # the controller is used by both its own thread and the caller's
         transport = self.network.open(CONTROLLER)
         self._finalizer = BackgroundFinalizer()
         self.controller = ControllerRuntime(build_controller(config, self._finalizer), self.job, transport.send_nowait)
@@ -92,22 +92,22 @@ class Threads:
         self._workers: list[threading.Thread] = []
         self._results: dict[int, Any] = {}
         self._ended: set[int] = set()
-        self._all_ended = threading.Event()  # and not Thread.join, which an interrupt by the user breaks (gh-90882)
+        self._all_ended = threading.Event()  # replaces Thread.join, which Ctrl-C breaks (CPython gh-90882)
         self._readers = 0
-        self._idle: list[Reader] = []
-        self._heard_all = threading.Event()  # the controller has heard the last words of every worker
-        self._services = [self._thread("controller", self._serve_controller, transport)]
+        self._idle_readers: list[Reader] = []
+        self._all_reported = threading.Event()  # the controller has received every worker's final message
+        self._services = [self._make_thread("controller", self._serve_controller, transport)]
         for shard in range(config.servers):
             self._add_server(shard, record)
         for service in self._services:
             service.start()
 
-    # ---- the backend's face -----------------------------------------------------------------------------------------
+    # ---- Backend interface ------------------------------------------------------------------------------------------
 
     def start(self, train: Callable[[Client], Any]) -> None:
         for rank in range(self.config.workers):
             self._ports[rank] = WorkerPort(self.network.open(worker_peer(rank)))
-            self._workers.append(self._thread(f"worker {rank}", self._work, rank, train))
+            self._workers.append(self._make_thread(f"worker {rank}", self._run_worker, rank, train))
         for thread in self._workers:
             thread.start()
 
@@ -115,21 +115,21 @@ class Threads:
         started = time.monotonic()
         if not self._all_ended.wait(timeout):
             return False
-        left = CLOSE_S if timeout is None else started + timeout - time.monotonic()
-        self._heard_all.wait(max(0.0, min(left, CLOSE_S)))
+        remaining_s = CLOSE_S if timeout is None else started + timeout - time.monotonic()
+        self._all_reported.wait(max(0.0, min(remaining_s, CLOSE_S)))
         return True
 
     def running(self) -> dict[int, int]:
-        left = sorted(set(self._ports) - self._ended)
-        return {rank: self._clients[rank].clock if rank in self._clients else 0 for rank in left}
+        ranks = sorted(set(self._ports) - self._ended)
+        return {rank: self._clients[rank].clock if rank in self._clients else 0 for rank in ranks}
 
     def results(self) -> list[Any]:
         return [self._results.get(rank) for rank in range(self.config.workers)]
 
     def read(self, task: Callable[[Reader], Any]) -> Any:
-        """A reader that has done its task is there for the next one: a program that serves looks very often."""
+        """Run a task with a pooled reader. Readers are reused because serving programs poll frequently."""
         with self._lock:
-            reader = self._idle.pop() if self._idle else None
+            reader = self._idle_readers.pop() if self._idle_readers else None
             if reader is None:
                 self._readers += 1
                 port = TransportPort(self.network.open(PeerId(f"reader:{self._readers}")))
@@ -139,7 +139,7 @@ class Threads:
             return task(reader)
         finally:
             with self._lock:
-                self._idle.append(reader)
+                self._idle_readers.append(reader)
 
     def kill(self, kind: str, number: int) -> None:
         if kind == "worker":
@@ -151,7 +151,7 @@ class Threads:
             server = self._servers.pop(number, None)
         if server is not None:
             self._transports[number + 1].close()
-            self._lost(number, "it was killed")
+            self._report_server_lost(number, "it was killed")
 
     def stop(self, reason: str) -> None:
         self._stop(reason, failed=False)
@@ -161,17 +161,17 @@ class Threads:
             return status(self.controller.core, self._servers)
 
     def metrics(self) -> list[tuple[str, Snapshot]]:
-        servers = [(server_peer(shard), server.metrics.snapshot()) for shard, server in self._living()]
+        servers = [(server_peer(shard), server.metrics.snapshot()) for shard, server in self._live_servers()]
         clients = sorted(dict(self._clients).items())
         return [*servers, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]
 
     def contents(self) -> list[bytes]:
-        return [part for _, server in self._living() for part in server.values.contents()]
+        return [data for _, server in self._live_servers() for data in server.values.contents()]
 
     def close(self) -> None:
         for port in self._ports.values():
             port.kill()
-        for reader in self._idle:
+        for reader in self._idle_readers:
             reader.close()
         for transport in self._transports:
             transport.close()
@@ -183,10 +183,10 @@ class Threads:
 
     # ---- threads ----------------------------------------------------------------------------------------------------
 
-    def _thread(self, name: str, body: Callable[..., None], *args: Any) -> threading.Thread:
+    def _make_thread(self, name: str, body: Callable[..., None], *args: Any) -> threading.Thread:
         return threading.Thread(target=body, args=args, name=f"ps {name}", daemon=True)
 
-    def _living(self) -> list[tuple[int, Server]]:
+    def _live_servers(self) -> list[tuple[int, Server]]:
         with self._lock:
             return sorted(self._servers.items())
 
@@ -195,7 +195,7 @@ class Threads:
         server = build_server(self.config, shard, self.job, transport.send_nowait, record=record)
         self._transports.append(transport)
         self._servers[shard] = server
-        self._services.append(self._thread(f"server {shard}", self._serve, shard, server, transport))
+        self._services.append(self._make_thread(f"server {shard}", self._serve, shard, server, transport))
 
     def _serve(self, shard: int, server: Server, transport: MemoryTransport) -> None:
         try:
@@ -206,8 +206,8 @@ class Threads:
                 else:
                     server.retry_unsent()
             server.close(killed=shard not in self._servers)
-        except Exception as error:  # a bug of ours must not become a hang of the user's
-            self._lost(shard, f"{type(error).__name__}: {error}")
+        except Exception as error:  # an internal error must fail the job instead of hanging it
+            self._report_server_lost(shard, f"{type(error).__name__}: {error}")
             raise
 
     def _serve_controller(self, transport: MemoryTransport) -> None:
@@ -222,28 +222,28 @@ class Threads:
                         self.controller.on_timer(time.monotonic())
                     states = core.members.states
                     if not states["running"] and (core.stopped is not None or not states["expected"]):
-                        self._heard_all.set()
+                        self._all_reported.set()
         except Exception as error:
             self._stop(f"the controller failed: {type(error).__name__}: {error}", failed=True)
             raise
         finally:
-            self._heard_all.set()
+            self._all_reported.set()
 
     def _stop(self, reason: str, failed: bool) -> None:
         with self._lock:
             self.controller.perform(self.controller.core.handle(CONTROLLER, Stop(reason, failed), time.monotonic()))
 
-    def _lost(self, shard: int, why: str) -> None:
+    def _report_server_lost(self, shard: int, reason: str) -> None:
         with self._lock:
-            self.controller.perform(self.controller.core.server_lost(shard, why, time.monotonic()))
+            self.controller.perform(self.controller.core.server_lost(shard, reason, time.monotonic()))
 
-    def _work(self, rank: int, train: Callable[[Client], Any]) -> None:
-        def known(client: Client) -> Any:
+    def _run_worker(self, rank: int, train: Callable[[Client], Any]) -> None:
+        def track_and_train(client: Client) -> Any:
             self._clients[rank] = client
             return train(client)
 
         try:
-            self._results[rank] = run_client(self._ports[rank], self.job, rank, known)
+            self._results[rank] = run_client(self._ports[rank], self.job, rank, track_and_train)
         except Killed:
             pass
         except BaseException as error:
@@ -256,9 +256,9 @@ class Threads:
 
 
 def embedded(config: RunConfig) -> Client:
-    """The one worker of a cluster in this process, which ends with the client."""
+    """Start an in-process cluster and return its only worker's client. Closing the client shuts the cluster down."""
     print(
-        f"ps: no cluster named by PS_* variables: this process is a one-worker cluster of its own "
+        f"ps: PS_CONTROLLER is not set. Starting an embedded one-worker cluster "
         f"({config.consistency}, {config.optimizer_in_words})",
         file=sys.stderr,
     )

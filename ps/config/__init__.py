@@ -1,4 +1,4 @@
-"""Every knob of a run, checked once, told by the controller to everybody: workers are never configured apart."""
+"""Run configuration. The controller validates it once and sends it to every worker and server."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from ps.stragglers import slowdowns
 
 SliceElements = Annotated[int, Field(ge=SLICE_ELEMENTS_MIN, le=SLICE_ELEMENTS_MAX)]
 ALIASES = {"pipeline_stages": "parts"}  # user-facing option name -> field that stores it
-NEAR = 3  # names that a pattern without effect is told
+NEAR = 3  # number of similar names suggested for a pattern that matches nothing
 
 
 class ParameterRule(BaseModel, frozen=True, extra="forbid"):
-    """What holds for the parameters whose names match a pattern, `*.bias`; a field that is None changes nothing."""
+    """Options for all parameters whose names match a pattern such as `*.bias`. Fields left as None change nothing."""
 
-    match: str  # of shells: * ? [a-z]; upper and lower case differ
+    match: str  # case-sensitive shell pattern: * ? [a-z]
     push_compression: str | None = None
     pull_compression: str | None = None
     lr_scale: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None
@@ -45,46 +45,47 @@ class ParameterRule(BaseModel, frozen=True, extra="forbid"):
     slice_elements: SliceElements | None = None
 
     def changes(self) -> dict[str, Any]:
-        """The fields of Options that it sets."""
+        """Return the `Options` fields that this rule sets."""
         return self.model_dump(exclude={"match"}, exclude_none=True)
 
 
 class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="strings"):
-    """One run. The same names are keywords of LocalCluster, flags and TOML keys."""
+    """All options of a training run. The field names are also `LocalCluster` keywords, flags and TOML keys."""
 
-    servers: Annotated[int, Field(ge=1, le=4096)] = 1  # shards
+    servers: Annotated[int, Field(ge=1, le=4096)] = 1  # number of shards
     workers: Annotated[int, Field(ge=1, le=1 << 20)] = 1
-    parts: Annotated[int, Field(ge=1, le=1 << 10)] = 1  # of the model, each on a worker of its own
+    parts: Annotated[int, Field(ge=1, le=1 << 10)] = 1  # pipeline stages, each on its own worker
     consistency: str = "bsp"
-    optimizer: str | None = None  # None: what the script asks for at its first `register`, else what suits the model
+    optimizer: str | None = None  # None: set by the script's first `register`, or the consistency model's default
     schedule: str = "constant"
-    parameters: tuple[ParameterRule, ...] = ()  # where several match, the last one that sets a field
-    slice_elements: SliceElements = SLICE_ELEMENTS_MAX  # what a parameter is cut into; see ps.keyspace.Options
-    clip_norm: Annotated[float, Field(gt=0)] | None = None  # of a worker's whole gradient, before error feedback
-    clip_value: Annotated[float, Field(gt=0)] | None = None  # of each element, on the server at commit
-    compression: str | None = None  # codec of both directions, as far as each is safe; None: as the optimizer implies
-    push_compression: str | None = None  # of gradients; None: as `compression`
-    pull_compression: str | None = None  # of values; None: as `compression`, where safe
-    factors: Literal["server", "workers"] = "server"  # who gets those of a linear layer's gradient
+    parameters: tuple[ParameterRule, ...] = ()  # if several rules set a field, the last matching rule wins
+    slice_elements: SliceElements = SLICE_ELEMENTS_MAX  # maximum slice size; see ps.keyspace.Options
+    clip_norm: Annotated[float, Field(gt=0)] | None = None  # max norm of a worker's gradient, before error feedback
+    clip_value: Annotated[float, Field(gt=0)] | None = None  # element-wise limit, applied by the server at commit
+    compression: str | None = None  # codec for pushes and, where safe, pulls; None: the optimizer's default
+    push_compression: str | None = None  # codec for gradients; None: use `compression`
+    pull_compression: str | None = None  # codec for values; None: use `compression` where safe
+    factors: Literal["server", "workers"] = "server"  # recipient of the factored gradients of linear layers
     on_worker_loss: Literal["wait", "drop"] = "drop"
-    epoch_share: Annotated[float, Field(gt=0, le=1)] = 1.0  # a data epoch ends when this share of workers is through
+    epoch_share: Annotated[float, Field(gt=0, le=1)] = 1.0  # fraction of workers that must finish an epoch to end it
     seed: Annotated[int, Field(ge=0)] | None = None
-    compute_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None  # a step is made to compute so long
-    stragglers: str | None = None  # who is slowed, and when; of `compute_s`, or of what a step takes
-    timeout_s: Annotated[float, Field(gt=0)] = 60.0  # until a wait is named, or ends where nobody answers
-    resend_s: Annotated[float, Field(gt=0)] = 1.0  # unanswered messages are sent again after this, then ever later
-    lease_s: Annotated[float, Field(gt=0)] = float("inf")  # a worker without progress for so long is lost
-    restart_s: Annotated[float, Field(gt=0)] = 60.0  # on_worker_loss=wait: a lost worker must be back after this
-    inflight_clocks: Annotated[int, Field(ge=1)] = 2  # clocks whose frames a worker keeps until their verdict
-    workers_max: Annotated[int, Field(ge=0)] = 0  # with fewer than `workers` lost ones are waited for; 0: any number
-    server_machines: Annotated[int, Field(ge=0)] = 0  # that hold the shards at first; 0: shards stay where they are
-    transport: Literal["auto", "zmq", "fabric"] = "auto"  # processes read each other's memory; fabric: by RDMA, too
-    trace: bool = False  # workers and servers keep their last spans, for `psctl trace`
-    replicas: Annotated[int, Field(ge=1, le=2)] = 1  # copies of each shard: with 2 a server may die
-    server_lease_s: Annotated[float, Field(gt=0)] = 1.5  # replicas=2: a server that is silent for so long is replaced
-    checkpoint_dir: str | None = None  # a folder that all hosts see, or a URL
-    checkpoint_every: str | None = None  # 10min, where there is a folder
-    resume: str = "auto"  # from the newest checkpoint: auto, never, must; or the number of one
+    compute_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] | None = None  # simulated compute time per step
+    stragglers: str | None = None  # simulated slowdown of `compute_s`, or of the measured step time
+    timeout_s: Annotated[float, Field(gt=0)] = 60.0  # fail if a peer is unresponsive; log a wait for a live worker
+    resend_s: Annotated[float, Field(gt=0)] = 1.0  # initial retransmission delay, followed by backoff
+    lease_s: Annotated[float, Field(gt=0)] = float("inf")  # a worker is lost after this long without progress
+    restart_s: Annotated[float, Field(gt=0)] = 60.0  # time a lost worker has to return under on_worker_loss=wait
+    inflight_clocks: Annotated[int, Field(ge=1)] = 2  # clocks whose pushes may be unacknowledged at a time
+    # Upper end of an elastic worker range, or 0 without one. Below `workers`, the run waits for lost workers.
+    workers_max: Annotated[int, Field(ge=0)] = 0
+    server_machines: Annotated[int, Field(ge=0)] = 0  # initial size of an elastic server pool; 0: no migration
+    transport: Literal["auto", "zmq", "fabric"] = "auto"  # auto adds shared memory to ZeroMQ; fabric also adds RDMA
+    trace: bool = False  # keep recent spans on workers and servers for `psctl trace`
+    replicas: Annotated[int, Field(ge=1, le=2)] = 1  # replicas per shard; 2 survives the loss of a server
+    server_lease_s: Annotated[float, Field(gt=0)] = 1.5  # with replicas=2, silence that triggers failover
+    checkpoint_dir: str | None = None  # directory shared by all hosts, or a URL
+    checkpoint_every: str | None = None  # defaults to 10min if `checkpoint_dir` is set
+    resume: str = "auto"  # auto (latest checkpoint, if any), never, must, or a checkpoint number
 
     @classmethod
     def check(cls, options: dict[str, Any], *, allow_divergent: bool = False) -> RunConfig:
@@ -114,9 +115,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         slowdowns(config.stragglers)
         every(config.checkpoint_every)
         if config.resume not in ("auto", "never", "must") and not config.resume.isdecimal():
-            raise ConfigError(
-                f"resume: expected auto, never, must or the number of a checkpoint, got {config.resume!r}"
-            )
+            raise ConfigError(f"resume: expected auto, never, must or a checkpoint number, got {config.resume!r}")
         run_features = {row.first: True for row in CONFLICTS if row.first.detect is not None}
         check_conflicts(run_features, config.settings(), allow_divergent=allow_divergent)
         return config._with_checked_rules(allow_divergent)
@@ -127,11 +126,15 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         return Settings(vars(self), self.model(), self.rule(), codecs.push, codecs.pull)
 
     def model(self) -> Consistency:
-        """The consistency model."""
+        """Build the consistency model."""
         return consistency(self.consistency)
 
     def rule(self) -> Optimizer:
-        """The server optimizer. Raises: ConfigError for one that would change the moves of an elastic model."""
+        """Build the server optimizer.
+
+        Raises:
+            ConfigError: The spec is invalid, or the optimizer conflicts with the consistency model.
+        """
         model = self.model()
         rule = optimizer(self.optimizer or model.OPTIMIZER)
         check_conflicts({GRADIENT_OPTIMIZER: True}, Settings(vars(self), model, rule))
@@ -139,36 +142,40 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
 
     @property
     def optimizer_in_words(self) -> str:
-        """For a person, before a script has asked for anything."""
+        """A description of the optimizer for display, usable before the script has selected one."""
         return self.optimizer or f"{self.model().OPTIMIZER} or the script's own optimizer"
 
     def with_optimizer(self, spec: str) -> RunConfig:
-        """This run with the server optimizer that its script asks for.
+        """Return a copy of this configuration with the server optimizer that the script requests.
 
-        Raises: ConfigError when the run has named another one itself, or `spec` does not go with the rest of it.
+        Raises:
+            ConfigError: The run already sets a different optimizer, or `spec` conflicts with another option.
         """
         if self.optimizer is not None and self.rule() != optimizer(spec):
             raise ConfigError(
-                f"optimizer: expected {spec} as the script brings it, or none named by the run, got "
-                f"{self.optimizer}; leave it out"
+                f"optimizer: The script uses {spec}, but the run sets {self.optimizer}. Remove the run's optimizer "
+                "option, or make the two match."
             )
         config = self.model_copy(update={"optimizer": spec})
         if config._select_codecs(allow_divergent=False) != self.codecs():
-            raise ConfigError(f"optimizer: {spec} implies a compression: expected it named by the run, got it later")
+            raise ConfigError(
+                f"optimizer: {spec} changes the run's codecs, so the script cannot select it after the run has "
+                "started. Pass it with --optimizer."
+            )
         return config._with_checked_rules()
 
     def _with_checked_rules(self, allow_divergent: bool = False) -> RunConfig:
-        """Itself. Raises: ConfigError for a rule of `parameters` that does not go with the rest."""
+        """Validate the codecs of all per-parameter rules and return `self`."""
         for rule in self.parameters:
             self._check_codecs("", self._apply_rules("", Options(**rule.changes())), allow_divergent)
         return self
 
     def rates(self) -> Schedule:
-        """The learning-rate schedule."""
+        """Build the learning-rate schedule."""
         return schedule(self.schedule)
 
     def codecs(self) -> Codecs:
-        """The codecs of both directions. Raises: ConfigError for a combination that is known to be wrong."""
+        """Return the run's push and pull codecs. Raises ConfigError if a codec cannot work with the other options."""
         return self._select_codecs(allow_divergent=True)  # `check` decides whether divergence is an error
 
     def _select_codecs(self, allow_divergent: bool) -> Codecs:
@@ -183,21 +190,22 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         )
 
     def options_of(self, name: str, given: Options) -> Options:
-        """The options of one parameter: what the script gives, and over it what the run says of its name.
+        """Return a parameter's effective options: the script's (`given`), overridden by the run's matching rules.
 
-        Raises: ConfigError for a codec that does not exist, or is wrong in this run.
+        Raises:
+            ConfigError: A codec is unknown or conflicts with another option.
         """
         options = self._apply_rules(name, given)
         self._check_codecs(name, options, allow_divergent=False)
         return options
 
-    def _apply_rules(self, name: str, given: Options) -> Options:
-        if given.slice_elements > self.slice_elements:
-            given = replace(given, slice_elements=self.slice_elements)
+    def _apply_rules(self, name: str, options: Options) -> Options:
+        if options.slice_elements > self.slice_elements:
+            options = replace(options, slice_elements=self.slice_elements)
         for rule in self.parameters:
             if fnmatchcase(name, rule.match):
-                given = replace(given, **rule.changes())
-        return given
+                options = replace(options, **rule.changes())
+        return options
 
     def _check_codecs(self, name: str, options: Options, allow_divergent: bool) -> None:
         specs = options.push_compression, options.pull_compression
@@ -209,27 +217,27 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
             raise ConfigError(f"parameter {name!r}: {message}" if name else f"parameters: {message}")
 
     def without_effect(self, names: Sequence[str]) -> str:
-        """The patterns of `parameters` that match none of these names, in words; empty where each matches some."""
-        idle = [rule.match for rule in self.parameters if not any(fnmatchcase(name, rule.match) for name in names)]
-        if not idle:
+        """Return a warning about per-parameter patterns that match none of `names`, or an empty string."""
+        unmatched = [rule.match for rule in self.parameters if not any(fnmatchcase(name, rule.match) for name in names)]
+        if not unmatched:
             return ""
-        near = get_close_matches(idle[0], names, NEAR, cutoff=0)
-        more = f", ... ({len(names)} in all)" if len(names) > len(near) else ""
+        similar = get_close_matches(unmatched[0], names, NEAR, cutoff=0)
+        more = f", ... ({len(names)} in total)" if len(names) > len(similar) else ""
         return (
-            f"parameters: match: expected patterns of registered names, such as {', '.join(near)}{more}, got "
-            f"{', '.join(map(repr, idle))}: without effect so far"
+            f"parameters: No parameter registered so far matches {', '.join(map(repr, unmatched))}. "
+            f"Registered names include {', '.join(similar)}{more}."
         )
 
     @property
     def workers_meet(self) -> bool:
-        """Workers dial each other."""
+        """Whether workers connect directly to each other."""
         return self.parts > 1 or self.factors == "workers"
 
     @property
     def keep_versions(self) -> bool:
-        """Shards keep the version that a worker coming back may have to read again."""
+        """Whether shards keep the older version that a restarted worker may need to pull again."""
         return self.on_worker_loss == "wait"
 
 
-UNSPELLED = ("parameters", "workers_max", "server_machines")  # a table, and what a range of `workers` or `servers` says
-SPELLED = tuple(name for name in RunConfig.model_fields if name not in UNSPELLED)  # flags and variables
+UNSPELLED = ("parameters", "workers_max", "server_machines")  # set by a TOML table or by a range such as 2:4
+SPELLED = tuple(name for name in RunConfig.model_fields if name not in UNSPELLED)  # options with a flag and a variable

@@ -1,4 +1,4 @@
-"""`--compression auto`: one bit both ways where the measured link makes it pay, nothing where it does not."""
+"""`--compression auto`: use 1-bit compression in both directions if it saves time on the measured link."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from ps.units import format_bytes
 __all__ = ["AUTO", "Decision", "decide", "decided"]
 
 CANDIDATE = "onebit"
-GAIN_MIN = 1.25  # it must make a clock's traffic so many times shorter, and by so many seconds: less is not worth it
+GAIN_MIN = 1.25  # compression must reach both this speedup and the saving per clock below
 SAVED_MIN_S = 0.5e-3
 
 
 class Decision(NamedTuple):
-    """A codec, or `none`; and why, for a person."""
+    """The selected codec (`spec`, possibly `none`) and a human-readable explanation (`why`)."""
 
     spec: str
     why: str
 
 
 def decide(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision:
-    """What this batch of parameters travels with over such a link, each way."""
+    """Select the codec for one registration, given the link bandwidth in each direction."""
     keyspace, codecs = Keyspace(), Codecs(CANDIDATE, CANDIDATE)
     keyspace.extend(list(parameters))
     dense = encoded = 0
@@ -40,19 +40,21 @@ def decide(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision
             dense += item.nbytes
             encoded += codec.bytes_max(item.rows, item.columns)
     native = IN_USE != TWIN
-    plain_s, coded_s = 2 * link_s(dense, link_bytes_per_s), encoded_s(dense, encoded, link_bytes_per_s, native)
-    pays = plain_s > GAIN_MIN * coded_s and plain_s - coded_s > SAVED_MIN_S
-    link = f"at the {link_bytes_per_s / 1e6:,.0f} MB/s of this link"
-    times = f"{1e3 * plain_s:.1f} ms per clock raw, {1e3 * coded_s:.1f} ms with {CANDIDATE}"
-    kind = "native kernels" if native else "NumPy: without native kernels codecs are slow"
+    raw_s, compressed_s = 2 * link_s(dense, link_bytes_per_s), encoded_s(dense, encoded, link_bytes_per_s, native)
+    is_faster = raw_s > GAIN_MIN * compressed_s and raw_s - compressed_s > SAVED_MIN_S
+    link = f"at {link_bytes_per_s / 1e6:,.0f} MB/s"
+    times = f"{1e3 * raw_s:.1f} ms per clock uncompressed, {1e3 * compressed_s:.1f} ms with {CANDIDATE}"
+    kernels = "native kernels" if native else "slow NumPy codecs, because the native kernels are not in use"
     if not dense:
-        return Decision("none", f"no parameter has {Codec.min_elements} elements")
-    return Decision(CANDIDATE if pays else "none", f"{format_bytes(dense)} each way {link} take {times} ({kind})")
+        return Decision("none", f"all parameters have fewer than {Codec.min_elements} elements")
+    return Decision(
+        CANDIDATE if is_faster else "none", f"{format_bytes(dense)} each way {link} take {times} ({kernels})"
+    )
 
 
-def decided(config: RunConfig, given: Options, spec: str) -> Options:
-    """The options of a parameter of a batch for which `spec` was chosen, in the directions that nobody has named."""
+def decided(config: RunConfig, options: Options, spec: str) -> Options:
+    """Apply the selected codec to a parameter's options, in each direction that has no explicit codec."""
     codecs = config.model_copy(update={"compression": spec}).codecs()
-    push = codecs.push if given.push_compression is None else given.push_compression
-    pull = codecs.pull if given.pull_compression is None else given.pull_compression
-    return replace(given, push_compression=push, pull_compression=pull)
+    push = codecs.push if options.push_compression is None else options.push_compression
+    pull = codecs.pull if options.pull_compression is None else options.pull_compression
+    return replace(options, push_compression=push, pull_compression=pull)

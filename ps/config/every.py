@@ -1,4 +1,4 @@
-"""How often a checkpoint is written: `10min`, `500clocks`."""
+"""Parsing of checkpoint intervals such as `10min` and `500clocks`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SECONDS = {"s": 1.0, "min": 60.0, "h": 3600.0}
 
 
 class Every(NamedTuple):
-    """One of the two is not 0."""
+    """A checkpoint interval in seconds or in clocks. Exactly one field is nonzero."""
 
     seconds: float = 0.0
     clocks: int = 0
@@ -21,14 +21,14 @@ DEFAULT = Every(seconds=600.0)
 
 
 def every(text: str | None) -> Every:
-    """None: `DEFAULT`. Raises: ConfigError naming what was expected."""
+    """Parse a checkpoint interval. None selects 10 minutes; invalid text raises ConfigError."""
     if text is None:
         return DEFAULT
-    if found := re.fullmatch(r"([1-9]\d*)clocks?", text):
-        return Every(clocks=int(found[1]))
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)(s|min|h)", text)
-    if found is None or not float(found[1]):
+    if match := re.fullmatch(r"([1-9]\d*)clocks?", text):
+        return Every(clocks=int(match[1]))
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)(s|min|h)", text)
+    if match is None or not float(match[1]):
         raise ConfigError(
-            f"checkpoint_every: expected a time or a number of clocks, as 10min or 500clocks, got {text!r}"
+            f"checkpoint_every: expected a time or a number of clocks, such as 10min or 500clocks, got {text!r}"
         )
-    return Every(seconds=float(found[1]) * SECONDS[found[2]])
+    return Every(seconds=float(match[1]) * SECONDS[match[2]])
