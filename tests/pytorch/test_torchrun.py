@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.integration.launch.test_standalone import DEADLINE_S, Place, end, words
 from tests.integration.processes.helpers import descendants, wait_ended
 from tests.pytorch.models import distance
 from tests.pytorch.test_groups import TORCHRUN, reference
-from tests.unit.launch.test_daemons import DEADLINE_S, Place, end, words
 
 SCRIPT = Path(__file__).with_name("group_script.py")
 WAITS = """

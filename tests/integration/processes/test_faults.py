@@ -162,7 +162,7 @@ def test_training_finishes_after_controller_is_killed(harness: Stage) -> None:
     address, job = harness.sign("controller", controller)
     cluster_env = environment(PS_CONTROLLER=address, PS_JOB=job)
     servers = [harness.start(f"server-{n}", [sys.executable, "-m", "ps.launch.server"], cluster_env) for n in range(2)]
-    script = [sys.executable, SCRIPTS / "unattended.py", harness.folder, CLOCKS, 1]
+    script = [sys.executable, SCRIPTS / "no_barrier.py", harness.folder, CLOCKS, 1]
     workers = [harness.start(f"worker-{n}", script, {**cluster_env, "PS_RANK": str(n)}) for n in range(2)]
     for rank, worker in enumerate(workers):
         harness.sign(f"held {rank}", worker)

@@ -140,7 +140,7 @@ def until_closed(peer: socket.socket) -> None:
 
 
 def send_random_bytes(stack: ExitStack, target: Target, *greetings: bytes) -> None:
-    """Open 102 lasting connections and send random bytes after various first bytes and greetings."""
+    """Open 102 persistent connections and send random bytes after various first bytes and greetings."""
     rng = np.random.default_rng(0)
     for first in [*(bytes([byte]) for byte in range(0, 256, 5)), *greetings * (50 // len(greetings))]:
         stack.enter_context(target.open_connection()).sendall(first + rng.bytes(5000))

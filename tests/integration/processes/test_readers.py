@@ -12,7 +12,7 @@ from tests.integration.processes.helpers import SCRIPTS, Stage, status, wait_unt
 def test_evaluator_reads_final_parameters_despite_failover(harness: Stage) -> None:
     harness.gate("half")
     flags = {"workers": 2, "servers": 2, "replicas": 2, "consistency": "async", "optimizer": "add"}
-    run = harness.psctl("halves.py", evaluator=SCRIPTS / "looks.py", **flags)
+    run = harness.psctl("two_phases.py", evaluator=SCRIPTS / "evaluator.py", **flags)
     for rank in range(2):
         (controller,) = harness.sign(f"half {rank}", run)
     wait_until("the evaluator has seen the first half", lambda: "[evaluator] sees 40.0\n" in run.said())

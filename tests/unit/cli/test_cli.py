@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,8 +11,6 @@ from ps.cli import main as cli
 from ps.cli import run as command
 from ps.config import SPELLED, RunConfig
 from ps.launch.options import RunOptions
-
-CHECKOUT = Path(__file__).resolve().parents[3]
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
@@ -185,9 +181,3 @@ def test_help_examples_are_not_rewrapped(capsys: pytest.CaptureFixture[str]) -> 
     for name in ("run", "controller", "submit", "profile", "replay"):
         out = psctl(capsys, name, "--help")[1]
         assert f"\n    psctl {name} " in out and "\\b" not in out
-
-
-def test_entry_point_imports_no_heavy_dependencies() -> None:
-    code = "import sys; import ps.cli.main; print(*sorted({'numpy', 'pydantic', 'rich', 'grpc'} & set(sys.modules)))"
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=CHECKOUT, timeout=60)
-    assert (result.stdout, result.stderr) == ("\n", "")

@@ -11,7 +11,7 @@ import numpy as np
 
 import ps
 from tests.integration.processes.problems import bsp_problem
-from tests.integration.processes.stage import leave, say, wait_at
+from tests.integration.processes.script_helpers import leave, say, wait_at
 
 problem = bsp_problem(int(sys.argv[2]))
 victim = tuple(map(int, sys.argv[3:5])) or (-1, -1)

@@ -3,7 +3,7 @@
 import numpy as np
 
 import ps
-from tests.integration.processes.stage import FOLDER, leave, say
+from tests.integration.processes.script_helpers import FOLDER, leave, say
 
 IDS = np.arange(-500, 500) * 10**15
 until = int((FOLDER / "until").read_text())

@@ -2,7 +2,7 @@
 
 import ps
 from tests.integration.processes.factor_problem import train
-from tests.integration.processes.stage import leave
+from tests.integration.processes.script_helpers import leave
 
 with ps.connect() as client:
     leave(f"worker-{client.rank}", **train(client))

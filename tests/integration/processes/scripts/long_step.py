@@ -7,7 +7,7 @@ import time
 import numpy as np
 
 import ps
-from tests.integration.processes.stage import leave, say
+from tests.integration.processes.script_helpers import leave, say
 
 SIZE = 25_000_000  # 100 MB: more than the socket and libzmq buffers hold
 

@@ -5,7 +5,7 @@ import sys
 import numpy as np
 
 import ps
-from tests.integration.processes.stage import leave
+from tests.integration.processes.script_helpers import leave
 from tests.integration.test_mnist import SOFTMAX, gradients, initial_values
 
 images, labels = np.load(f"{sys.argv[2]}/images.npy", mmap_mode="r"), np.load(f"{sys.argv[2]}/labels.npy")

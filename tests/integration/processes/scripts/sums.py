@@ -11,7 +11,7 @@ import numpy as np
 
 import ps
 from tests.integration.processes.problems import integers, start_values
-from tests.integration.processes.stage import leave, say, wait_at
+from tests.integration.processes.script_helpers import leave, say, wait_at
 
 clocks = int(sys.argv[2])
 holds = {tuple(hold.split(":")[:3]): hold.endswith(":alive") for hold in sys.argv[3:]}

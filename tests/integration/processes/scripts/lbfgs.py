@@ -9,7 +9,7 @@ import sys
 import numpy as np
 
 import ps
-from tests.integration.processes.stage import leave, say, wait_at
+from tests.integration.processes.script_helpers import leave, say, wait_at
 from tests.minimising import ROWS, SIZE, by_name, flat, logistic
 
 loss = logistic(int(sys.argv[2]))

@@ -5,7 +5,7 @@ import os
 import numpy as np
 
 import ps
-from tests.integration.processes.stage import say, wait_at
+from tests.integration.processes.script_helpers import say, wait_at
 
 with ps.connect() as client:
     client.register({"w": np.zeros(5000), "b": np.zeros(3)})

@@ -21,7 +21,7 @@ def sums(clocks: dict[int, int]) -> np.ndarray:
 @pytest.mark.parametrize("rank", [0, 1])
 def test_restarted_stage_does_not_change_result(harness: Stage, rank: int) -> None:
     harness.gate(str(rank))
-    run = harness.psctl("split.py", CLOCKS, f"{rank}:3", workers=4, parts=2, optimizer="add", max_restarts=1)
+    run = harness.psctl("pipeline.py", CLOCKS, f"{rank}:3", workers=4, parts=2, optimizer="add", max_restarts=1)
     os.kill(int(harness.sign("held", run)[0]), signal.SIGKILL)
     code, _, err = run.wait()
     assert code == 0 and f"worker {rank}: killed by SIGKILL without leaving the cluster; restart 1 of 1" in err, err
@@ -32,7 +32,7 @@ def test_restarted_stage_does_not_change_result(harness: Stage, rank: int) -> No
 
 def test_killed_stage_drops_its_pipeline_and_others_finish(harness: Stage) -> None:
     harness.gate("3")
-    run = harness.psctl("split.py", CLOCKS, "3:2", workers=4, parts=2, optimizer="add")
+    run = harness.psctl("pipeline.py", CLOCKS, "3:2", workers=4, parts=2, optimizer="add")
     os.kill(int(harness.sign("held", run)[0]), signal.SIGKILL)
     assert int(harness.sign("2 finished", run)[0]) < CLOCKS
     code, _, err = run.wait()

@@ -21,7 +21,7 @@ from ps.launch.sinks import SINKS, Sink, Started, sinks_of
 from ps.launch.sinks.mlflow import METRICS_MAX
 from ps.launch.sinks.queued import Call, Queued
 from ps.launch.stop_rules import RUN, Report
-from tests.unit.launch.fake import CHECKOUT
+from tests.integration.launch.fake_controller import CHECKOUT
 
 START_TIME = 1_700_000_000.0
 REPORTS = [

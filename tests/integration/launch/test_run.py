@@ -22,8 +22,8 @@ from ps.errors import ConfigError
 from ps.launch.dashboard.state import Board
 from ps.launch.options import Deed, Place, RunOptions
 from ps.launch.run import run_cluster
+from tests.integration.launch.fake_controller import CHECKOUT, SAY, SERVER, FakeControl
 from tests.unit.checkpoint.helpers import checkpoint
-from tests.unit.launch.fake import CHECKOUT, SAY, SERVER, FakeControl
 
 DEADLINE_S = 60.0
 
@@ -421,7 +421,7 @@ LAUNCHER_SCRIPT = """
 import sys
 from ps.launch.options import RunOptions
 from ps.launch.run import run_cluster
-from tests.unit.launch.fake import FakeControl, SERVER
+from tests.integration.launch.fake_controller import FakeControl, SERVER
 options = RunOptions(script=sys.argv[1], config={"workers": 2}, log_dir=sys.argv[2], grace_s=float(sys.argv[3]))
 sys.exit(run_cluster(options, make_control=FakeControl, server=SERVER))
 """

@@ -7,7 +7,7 @@ import sys
 
 import ps
 from tests.integration.processes.problems import integers, start_values
-from tests.integration.processes.stage import leave, say, wait_at
+from tests.integration.processes.script_helpers import leave, say, wait_at
 
 clocks, middle = map(int, sys.argv[2:4])
 

@@ -27,7 +27,7 @@ def test_lbfgs_survives_worker_and_controller_crash(harness: Stage) -> None:
     [address] = re.findall(r"PS_CONTROLLER=(\S+)", first.said())
     controller_flags = ["--controller", address]
     others = [harness.start(f"server {shard}", [*psctl, "server", *controller_flags]) for shard in range(2)]
-    script = [SCRIPTS / "minimise.py", harness.folder, SEED, STEPS]
+    script = [SCRIPTS / "lbfgs.py", harness.folder, SEED, STEPS]
     others += [harness.start(f"worker {rank}", [*psctl, "worker", *controller_flags, *script]) for rank in range(2)]
     os.kill(int(harness.sign("held 1", first)[0]), signal.SIGKILL)
     wait_until("worker 1 is lost", lambda: status(address)["workers"][1]["state"] == "lost")
@@ -48,7 +48,7 @@ def test_final_checkpoint_contains_best_point_so_far(harness: Stage) -> None:
     """The whole call is one clock, so a checkpoint that waited for the next clock would lose all its steps."""
     harness.gate("0")
     folder = harness.folder / "checkpoints"
-    run = harness.psctl("minimise.py", SEED, 100, workers=1, checkpoint_dir=folder)
+    run = harness.psctl("lbfgs.py", SEED, 100, workers=1, checkpoint_dir=folder)
     harness.sign("held 0", run)  # in its fourth pass
     os.kill(run.pid, signal.SIGINT)
     wait_until("the checkpoint is requested", lambda: "Writing a final checkpoint" in run.said())

@@ -10,7 +10,7 @@ import numpy as np
 
 import ps
 from ps.errors import StoppedError
-from tests.integration.processes.stage import leave, say, wait_at
+from tests.integration.processes.script_helpers import leave, say, wait_at
 
 clocks = int(sys.argv[2])
 hold = sys.argv[3] if len(sys.argv) > 3 else ""

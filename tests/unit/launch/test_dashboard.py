@@ -1,0 +1,237 @@
+"""Tests for the dashboard's state, routes and Prometheus metrics."""
+
+from __future__ import annotations
+
+import json
+import random
+import sys
+import threading
+from collections.abc import Mapping
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from ps.launch.dashboard.final_scrape import EVERY_S, GRACE_S, HEADER, Scrapes
+from ps.launch.dashboard.prometheus import families
+from ps.launch.dashboard.routes import answer
+from ps.launch.dashboard.series import POINTS_MAX, Course
+from ps.launch.dashboard.state import NAMES_MAX, Board, Shown
+from ps.launch.job.terminal import Plain
+from ps.launch.sinks import Started
+from ps.launch.stop_rules import RUN, Report
+from ps.metrics import Metrics, Snapshot
+from ps.web.auth import Guard
+from ps.web.exposition import text
+from ps.web.http import Request
+
+STARTED = Started("name", None, "train.py", ("--x",), {"consistency": "bsp"}, 0.0)
+
+
+def status(metrics: Mapping[str, Metrics] = {}, **overrides: Any) -> dict[str, Any]:
+    """Build a controller status with one running and one lost worker."""
+    workers = [
+        {
+            "rank": rank,
+            "state": state,
+            "clock": 3,
+            "logged": {"loss": 0.5},
+            "silent_s": 1.0,
+            "waits_for": -1,
+            "host": "h",
+        }
+        for rank, state in enumerate(("running", "lost"))
+    ]
+    servers = [{"shard": 0, "state": "running", "host": "h", "pid": 1, "address": "", "follower": "ready"}]
+    raw = {peer: json.loads(json.dumps(peer_metrics.snapshot().to_dict())) for peer, peer_metrics in metrics.items()}
+    return {
+        "workers": workers, "servers": servers, "metrics": raw, "stopped": None, "failed": False, "checkpoint": None,
+        "checkpoint_error": "", "checkpoint_every_s": 600.0, "refused": 2, "rejected": 0, "dropped_logs": 0,
+        "failovers": 1, "events": ["server 0 was lost", "no room for the state"], "release": "1",
+    } | overrides  # fmt: skip
+
+
+def sample(dashboard: Board, name: str, /, **labels: str) -> float:
+    """Return one sample's value, parsed from the Prometheus exposition text."""
+    parsed = text_string_to_metric_families(text(families(dashboard)).decode())
+    (value,) = [row.value for family in parsed for row in family.samples if row.name == name and row.labels == labels]
+    return value
+
+
+@pytest.mark.parametrize("count", [10, POINTS_MAX, 5 * POINTS_MAX, 50 * POINTS_MAX])
+def test_series_aggregates_all_values_in_bounded_buckets(count: int) -> None:
+    rng, series = random.Random(count), Course()
+    rows = sorted((rng.uniform(0, count), rng.uniform(-1, 1)) for _ in range(count))
+    for clock, (seconds, value) in enumerate(rows):
+        series.add(seconds, clock, value)
+    assert len(series.points) <= POINTS_MAX
+    assert count <= POINTS_MAX or len(series.points) > POINTS_MAX / 4
+    starts = [point.start for point in series.points] + [float("inf")]
+    assert starts == sorted(set(starts))
+    for point, until in zip(series.points, starts[1:], strict=True):
+        in_bucket = [value for seconds, value in rows if point.start <= seconds < until]
+        assert (point.n, point.min, point.max) == (len(in_bucket), min(in_bucket), max(in_bucket))
+        assert point.sum == pytest.approx(sum(in_bucket))
+    assert series.points[-1].clock == count - 1
+
+
+def test_cumulative_metrics_are_charted_as_total_rates() -> None:
+    dashboard = Board()
+    for seconds in (0.0, 5.0, 10.0):
+        dashboard.logged([Report(seconds, rank, 1, "ps/pushed_mb", seconds * (rank + 1)) for rank in range(3)])
+    dashboard.logged([Report(15.0, 0, 1, "ps/pushed_mb", 1.0)])  # a restart resets the counter
+    assert [row[2] for row in dashboard.courses()["MB/s pushed"]] == [0.0, 6.0, 6.0, 0.0]
+
+
+def test_script_metrics_come_first_and_chart_count_is_bounded() -> None:
+    dashboard = Board()
+    dashboard.logged([Report(1.0, RUN, 1, "ps/staleness_p95", 4.0), Report(1.0, 0, 1, "loss", 2.0)])
+    assert list(dashboard.courses()) == ["loss", "staleness p95"]
+    dashboard.logged([Report(1.0, 0, 1, f"name {number}", 2.0) for number in range(2 * NAMES_MAX)])
+    assert len(dashboard.courses()) == NAMES_MAX
+
+
+def test_wait_time_is_maximum_over_servers() -> None:
+    metrics = {f"server:{shard}": Metrics() for shard in range(2)}
+    for shard, server_metrics in enumerate(metrics.values()):
+        server_metrics.observe("gate_wait", 2.0 + shard, worker=0, waited_for=1)
+        server_metrics.observe("gate_wait", 1.0, worker=0, waited_for="other")
+    dashboard = Board()
+    dashboard.look(status(metrics), 9.0, None)
+    assert dashboard.now()["waits"] == [[0, 1, 3.0]]
+
+
+def test_peer_metrics_are_parsed_once_for_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise ten viewers of a 1,000-worker run would starve the launcher."""
+    dashboard, read = Board(), Mock(wraps=Snapshot.from_dict)
+    monkeypatch.setattr(Snapshot, "from_dict", read)
+    dashboard.look(status({"worker:0": Metrics()}), 9.0, None)
+    assert dashboard.now()["workers"] == dashboard.now()["workers"]
+    assert list(families(dashboard)) and read.call_count == 1
+
+
+def test_malformed_peer_metrics_are_skipped() -> None:
+    dashboard = Board()
+    dashboard.look(status() | {"metrics": {"worker:0": {"counters": 3}}}, 9.0, None)
+    assert dashboard.now()["workers"][0]["pushed"] == 0
+    assert sample(dashboard, "ps_workers", state="lost") == 1
+
+
+def test_prometheus_exposes_run_and_process_metrics() -> None:
+    dashboard, worker = Board(), Metrics()
+    assert not list(families(dashboard)), "no metrics before the first status"
+    worker.count("push_bytes", 5, direction="sent")
+    latest = {"number": 1, "clock": 7, "bytes": 10, "seconds": 0.1}
+    dashboard.look(status({"worker:0": worker}, checkpoint=latest), 9.0, 0.5)
+    assert sample(dashboard, "ps_workers", state="expected") == 0
+    assert sample(dashboard, "ps_followers", state="ready") == sample(dashboard, "ps_server_copied", server="0") == 1
+    assert [sample(dashboard, "ps_worker_lost", worker=worker) for worker in "01"] == [0, 1]
+    assert sample(dashboard, "ps_ended") == 0
+    assert sample(dashboard, "ps_logged", worker="0", name="loss") == 0.5
+    assert sample(dashboard, "ps_checkpoint_clock") == 7
+    assert sample(dashboard, "ps_refused_peers_total") == 2
+    assert sample(dashboard, "ps_servers_replaced_total") == 1
+    assert sample(dashboard, "ps_push_bytes_total", process="worker:0", direction="sent") == 5
+
+
+def test_checkpoint_age_is_run_time_before_first_checkpoint() -> None:
+    dashboard = Board()
+    dashboard.look(status(), 9.0, None)
+    assert sample(dashboard, "ps_checkpoint_age_seconds") == 9
+    assert sample(dashboard, "ps_checkpoint_every_seconds") == 600
+    dashboard.look(status(checkpoint_every_s=0.0), 9.0, None)
+    assert "ps_checkpoint_every_seconds" not in {family.name for family in families(dashboard)}, (
+        "the interval is in clocks"
+    )
+    dashboard.look(status(checkpoint_every_s=None), 9.0, None)
+    assert not [family.name for family in families(dashboard) if "checkpoint" in family.name]
+
+
+@pytest.mark.parametrize(
+    ("reason", "code", "interrupted", "has_failed"),
+    [
+        ("all workers are done", 0, False, 0),
+        ("Could not save the parameters", 1, False, 1),
+        ("worker 0: killed by SIGTERM", 143, False, 1),
+        ("interrupted system call", 2, False, 1),
+        ("Ctrl-C", 130, True, 0),
+        ("interrupted; parameters saved to w", 143, True, 0),
+    ],
+)
+def test_save_error_counts_as_failure_but_interruption_does_not(
+    reason: str, code: int, interrupted: bool, has_failed: int
+) -> None:
+    dashboard = Board()
+    dashboard.look(status(stopped="all workers are done"), 9.0, None)
+    assert sample(dashboard, "ps_failed") == 0
+    if code > 1:  # the launcher stops the job as failed shortly before it exits
+        dashboard.look(status(stopped=reason, failed=True, interrupted=interrupted), 9.0, None)
+        assert sample(dashboard, "ps_failed") == has_failed
+    dashboard.end({"reason": reason, "exit_code": code, "interrupted": interrupted})
+    assert sample(dashboard, "ps_failed") == has_failed
+    assert dashboard.now()["failed"] == bool(has_failed)
+
+
+def test_dashboard_view_writes_to_terminal_and_dashboard(capsys: pytest.CaptureFixture[str]) -> None:
+    dashboard = Board()
+    view = Shown(Plain(), dashboard)
+    view.note("<b>lost</b>")
+    view.update(status(), 3.0, 0.25)
+    assert [message for _, message in dashboard.now()["events"]] == ["<b>lost</b>"]
+    assert (dashboard.now()["seconds"], dashboard.now()["share"]) == (3.0, 0.25)
+    assert "ps: <b>lost</b>" in capsys.readouterr().err
+
+
+def test_only_dashboard_assets_are_served() -> None:
+    dashboard = Board()
+    dashboard.start(STARTED)
+
+    def fetch(path: str) -> tuple[int, str]:
+        reply = answer(dashboard, Guard(None), Request(path, {}, {}))
+        return reply.status, reply.body.decode()
+
+    code, page = fetch("/")
+    assert code == 200
+    for name in ("page.css", "page.js", "icon.svg"):
+        assert name in page and fetch(f"/{name}")[0] == 200
+    for path in ("/now", "/courses"):
+        assert fetch(path)[0] == 200 and json.loads(fetch(path)[1]) is not None
+    assert fetch("/state.py")[0] == 404 and fetch("/../state.py")[0] == 404
+
+
+def test_restart_resets_wait_for_browser() -> None:
+    dashboard = Board()
+    for _ in range(2):
+        dashboard.start(STARTED)
+        dashboard.end({"reason": "done", "exit_code": 0})
+        assert not dashboard._outcome_fetched.is_set()
+        assert dashboard.now()["outcome"] == "done"
+        dashboard.let_end_be_seen()
+
+
+def test_exit_waits_for_final_prometheus_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[float | None] = []
+
+    def wait(event: threading.Event, timeout: float | None = None) -> bool:
+        waits.append(timeout)
+        return event.is_set()
+
+    monkeypatch.setattr(threading.Event, "wait", wait)
+    unscraped, scraped, interrupted = Scrapes(), Scrapes(), Scrapes()
+    unscraped.take(Request("/metrics", {}, {}))  # a manual request without the scrape header
+    unscraped.let_end_be_seen(False)
+    assert not waits
+    scraped.take(Request("/metrics", {}, {HEADER: "10"}))
+    with open("/dev/full", "w") as full:  # an unwritable stderr must not matter
+        monkeypatch.setattr(sys, "stderr", full)
+        scraped.let_end_be_seen(False)
+        assert sum(filter(None, waits)) == pytest.approx(EVERY_S, abs=5)
+        waits.clear()
+        interrupted.take(Request("/metrics", {}, {HEADER: "10"}))
+        interrupted.let_end_be_seen(True)
+        assert sum(filter(None, waits)) == pytest.approx(GRACE_S), "the wait must end before SIGKILL"
+    waits.clear()
+    scraped.take(Request("/metrics", {}, {HEADER: "10"}))
+    scraped.let_end_be_seen(False)
+    assert len(waits) == 1
