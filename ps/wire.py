@@ -74,7 +74,9 @@ def decode(header: bytes, job: bytes) -> list[Any]:
     if len(header) > HEADER_BYTES_MAX:
         raise FrameError(f"header: expected at most {HEADER_BYTES_MAX} bytes, got {len(header)}")
     if len(header) > STRANGER_BYTES_MAX and claimed_job(header) != job:
-        raise FrameError(f"job id: expected this job's first of all, got {len(header)} bytes without it")
+        raise FrameError(
+            f"job id: expected this job's id at the start of the header, got {len(header)} bytes without it"
+        )
     try:
         values = unpacked(header)
     except ValueError as error:
@@ -83,10 +85,12 @@ def decode(header: bytes, job: bytes) -> list[Any]:
         raise FrameError(f"header: expected a tuple (version, job, message, ...), got {short(values)}")
     version, header_job = values[:2]
     if version != WIRE_VERSION:
-        raise FrameError(f"wire version: expected {WIRE_VERSION}, got {short(version)}; run one release everywhere")
+        raise FrameError(
+            f"wire version: expected {WIRE_VERSION}, got {short(version)}; install the same ps release on every host"
+        )
     if header_job != job:
         got = header_job.hex()[:8] if type(header_job) is bytes else short(header_job)
-        raise FrameError(f"job id: expected this job's, got {got}...; the peer belongs to another job")
+        raise FrameError(f"job id: expected this job's id, got {got}...; the peer belongs to another job")
     return [_decode_message(message) for message in values[2:]]
 
 

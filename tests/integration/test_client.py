@@ -176,7 +176,9 @@ def test_applied_names_the_version(seed: int | None) -> None:
         for version in (1, 2):
             future = client.push(vector(1.0))
             if client.rank == 0:
-                with pytest.raises(ps.ConfigError, match=r"the push of clock \d is committed .* call tick\(\) first"):
+                with pytest.raises(
+                    ps.ConfigError, match=r"commits the push of clock \d only when .* Call tick\(\) first"
+                ):
                     future.result()
             client.tick()
             assert future.result(timeout=10.0) == {"'w'": ps.Applied(version)}
@@ -324,7 +326,7 @@ def test_a_push_that_is_interrupted_half_way_ends_this_client_with_words() -> No
 
     with (
         ps.LocalCluster(workers=1, consistency=BSP) as local,
-        pytest.raises(ps.PeerError, match="got an interruption; close this client and start the worker again"),
+        pytest.raises(ps.PeerError, match=r"interrupted .* Close this client and restart the worker"),
     ):
         local.run(train, timeout=DEADLINE_S)
 
@@ -345,7 +347,7 @@ def test_a_pull_under_way_ends_with_its_client(seed: int | None) -> None:
         return float(pending.result()["w"][0]), str(caught.value)
 
     for value, said in run(seed, train, optimizer="sgd:lr=0.5", consistency=BSP):
-        assert value == -0.5 and "got one that was given up" in said
+        assert value == -0.5 and "This pull was canceled" in said
 
 
 def test_values_that_cannot_be_read_are_asked_for_again(seed: int | None) -> None:

@@ -78,7 +78,9 @@ def test_barrier_that_nobody_joins_ends_with_its_deadline(seed: int | None) -> N
         return str(raised.value)
 
     text, _ = run(seed, train, resend_s=0.1)
-    assert re.fullmatch(r"after 1 s: barrier 1: waits for worker 1, at clock 0, last heard \d\.\d s ago", text), text
+    assert re.fullmatch(
+        r"Timed out after 1 s: barrier 1: waiting for worker 1 \(clock 0, last seen \d\.\d s ago\)", text
+    ), text
 
 
 def test_stop_by_a_worker_reaches_all(seed: int | None) -> None:
@@ -152,7 +154,7 @@ def test_any_number_of_metrics_is_logged_but_a_name_that_is_too_long(
         one.run(train, timeout=DEADLINE_S)
         assert one.status()["workers"][0]["logged"] == {"loss": 0.5, **many}
     (said,) = (record.message for record in caplog.records if record.message.startswith("log: "))
-    assert said.endswith("of 10000; its values are left out")
+    assert said.endswith("has 10000. This metric is not logged.")
 
 
 def test_it_is_measured_which_metrics_end_in_values_that_are_left_out(seed: int | None) -> None:

@@ -142,7 +142,7 @@ def test_client_after_a_fork_raises_with_the_remedy_and_the_parent_goes_on() -> 
     *calls, own, parent = done.stdout.splitlines()
     assert len(calls) == 15
     for line in calls:
-        assert "was made before a fork" in line and "in the child, or start children with 'spawn'" in line, line
+        assert "before a fork" in line and "in the child, or start children with 'spawn'" in line, line
     assert own == "own client pulls [0.0, 0.0, 0.0]"
     assert parent == "parent pulls [-1.0, -1.0, -1.0] [0]"
 

@@ -154,7 +154,7 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
     "barrier with timeout 0": (lambda c: c.barrier(timeout=0), "timeout: expected seconds > 0, got 0"),
     "result with timeout 0": (
         lambda c: c.push({}).result(timeout=0),
-        r"timeout: expected seconds > 0, got 0; `verdicts\(\)` looks without waiting",
+        r"timeout: expected seconds > 0, got 0; use `verdicts\(\)` to check without waiting",
     ),
     "log text": (lambda c: c.log(loss="low"), "log: loss: expected a number, got 'low'"),
     "log a name that is no text": (
@@ -333,7 +333,7 @@ def test_initial_values_that_never_come_are_missed_by_name(seed: int | None) -> 
         return str(raised.value)
 
     _, text = run(seed, train, resend_s=0.1)
-    start = "after 1.5 s: register: batch 0 waits for worker 0, at clock 0, last heard "
+    start = "Timed out after 1.5 s: register: registration 0 is waiting for worker 0 (clock 0, last seen "
     assert text.startswith(start), text
 
 
@@ -355,7 +355,10 @@ def test_pull_that_runs_out_of_time_names_whom_it_waits_for(seed: int | None) ->
         return text
 
     text, _ = run(seed, train, resend_s=0.1)
-    expected = r"after 1 s: pull of 'w' at clock 1: server 0 waits for worker 1, at clock 0, last heard \d+\.\d s ago"
+    expected = (
+        r"Timed out after 1 s: pull of 'w' at clock 1: server 0 is waiting for worker 1 "
+        r"\(clock 0, last seen \d+\.\d s ago\)"
+    )
     assert re.fullmatch(expected, text), text
 
 
@@ -377,7 +380,7 @@ def test_verdict_that_runs_out_of_time_names_server_and_push(seed: int | None) -
         return text
 
     text, _ = run(seed, train)
-    expected = r"after 1 s: push: push 1 of 'w' at clock 0: gathered, its commit waits .*, server 0 \(last heard .*"
+    expected = r"Timed out after 1 s: push: push 1 of 'w' at clock 0: waiting for other .* on server 0 \(last seen .*"
     assert re.fullmatch(expected, text), text
 
 
@@ -403,7 +406,7 @@ def test_push_that_would_run_too_far_ahead_waits_and_names_the_push(seed: int | 
         return text
 
     text, _ = run(seed, train, inflight_clocks=2, optimizer="sgd:lr=1")
-    assert "push 1 of 'w' at clock 0: gathered, its commit waits for other workers" in text
+    assert "push 1 of 'w' at clock 0: waiting for other workers to finish the round" in text
 
 
 def test_deadline_without_servers_names_them(seed: int | None) -> None:

@@ -245,13 +245,17 @@ ONE = {"w": np.zeros((M, N), np.float32)}
     ("initial", "options", "why"),
     [
         (ONE, {"consistency": "downpour:push_every=2,pull_every=2,local_lr=0.1"}, "what this consistency model pushes"),
-        (ONE, {"consistency": "local:every=2,local_lr=0.1"}, "what this consistency model pushes is accumulated"),
-        (ONE, {"consistency": "ssp:staleness=1"}, "this worker steps a replica of its own"),
-        (ONE, {"clip_norm": 1.0}, "clip_norm scales the whole gradient"),
-        (ONE, {"push_compression": "dgc:min_elements=0"}, "dgc gives every gradient a momentum"),
-        ({"w": np.zeros((M, N))}, {}, "float64 keeps its precision"),
-        (SMALL, {}, "it is small and travels in a bundle"),
-        (WIDE, {}, "its rows are cut over several slices"),
+        (
+            ONE,
+            {"consistency": "local:every=2,local_lr=0.1"},
+            "the consistency model accumulates gradients on the worker",
+        ),
+        (ONE, {"consistency": "ssp:staleness=1"}, "the worker applies gradients to its local cache"),
+        (ONE, {"clip_norm": 1.0}, "clip_norm needs the dense gradient"),
+        (ONE, {"push_compression": "dgc:min_elements=0"}, "dgc applies momentum to the dense gradient"),
+        ({"w": np.zeros((M, N))}, {}, "float64 would lose precision as float32 factors"),
+        (SMALL, {}, "the parameter is small and is bundled with others"),
+        (WIDE, {}, "each row is split across several slices"),
     ],
 )
 def test_where_factors_cannot_travel_the_product_does(

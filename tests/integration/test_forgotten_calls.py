@@ -22,7 +22,7 @@ def test_a_loop_that_never_ticks_ends_with_an_error_that_names_it(consistency: s
         for _ in range(pushes):
             client.push(vector(1.0))
 
-    with pytest.raises(ps.ConfigError, match=rf"client.tick\(\) after each step, got {pushes} pushes and no tick"):
+    with pytest.raises(ps.ConfigError, match=rf"pushed {pushes} times but never called client.tick\(\)"):
         run(7, train, workers=1, consistency=consistency)
 
 
@@ -34,7 +34,7 @@ def test_a_push_that_only_a_tick_could_make_room_for_names_it_instead_of_waiting
         began = client.now
         for _ in range(32):
             client.push(vector(1.0))
-        with pytest.raises(ps.ConfigError, match=r"push: expected client.tick\(\)"):
+        with pytest.raises(ps.ConfigError, match=r"push: Too many pushes without client.tick\(\)"):
             client.push(vector(1.0))
         assert client.now - began < 1.0  # virtual seconds: no deadline has run out
         client.tick()  # and the worker goes on

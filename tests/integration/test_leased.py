@@ -76,8 +76,8 @@ def test_who_waits_for_ever_is_told_for_whom() -> None:
 
     with cluster(None, workers=2, consistency="async") as one:
         words, _ = one.run(holds, timeout=DEADLINE_S)
-    assert words.startswith("after 0.3 s: data set 'data': waits for worker 1, at clock 0, last heard ")
-    assert words.endswith(" s ago, which holds what is left")
+    assert words.startswith("Timed out after 0.3 s: dataset 'data': waiting for worker 1 (clock 0, last seen ")
+    assert words.endswith(" s ago), which holds the remaining examples")
 
 
 def test_workers_that_disagree_on_the_data_are_told(seed: int | None) -> None:

@@ -55,7 +55,7 @@ def test_a_run_in_two_parts_is_the_run_in_one_part() -> None:
             r"'w'\.residual: expected shape \(64,\), got \(3,\)",
         ),
         ({"'w'": {"arrays": {}, "owed": False, "encoded": 3}}, "expected 'seed', as state"),
-        ({"'v'": {}}, r"'v': expected a slice of this model \('w'\), got another"),
+        ({"'v'": {}}, r"unknown slice 'v'\. Registered slices: 'w'\."),
         ([], "expected what state\\(\\) gives, got a state that fails with AttributeError"),
     ],
 )

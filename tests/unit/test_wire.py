@@ -137,12 +137,12 @@ def test_empty_and_largest_values_travel() -> None:
         ),
         pytest.param(
             msgpack.packb([1, JOB, [1, 3, 7]]),
-            f"wire version: expected {wire.WIRE_VERSION}, got 1; run one release everywhere",
+            f"wire version: expected {wire.WIRE_VERSION}, got 1; install the same ps release on every host",
             id="version",
         ),
         pytest.param(
             wire.encode(OTHER_JOB, JOIN),
-            "job id: expected this job's, got",
+            "job id: expected this job's id, got",
             id="job",
         ),
         pytest.param(packed(), "message: expected a tuple (code, field, ...), got list of length 0", id="no code"),
@@ -350,8 +350,10 @@ def test_a_long_header_of_a_stranger_takes_no_memory() -> None:
     many = b"\xdd" + (1 << 20).to_bytes(4, "big") + bytes([0x90]) * (1 << 20)
     nested = b"\x92" + many
     with bytes_at_most(64 << 10):
-        assert refusal(many) == "job id: expected this job's first of all, got 1048581 bytes without it"
-        assert refusal(nested).startswith("job id: expected this job's first of all")
+        assert (
+            refusal(many) == "job id: expected this job's id at the start of the header, got 1048581 bytes without it"
+        )
+        assert refusal(nested).startswith("job id: expected this job's id at the start of the header")
         assert wire.claimed_job(many) == bytes(16)
 
 

@@ -189,7 +189,9 @@ class Arrays:
             if state:
                 self.own_state[slice_id] = [np.array(state_N) for state_N in state]
         elif view_N is None:
-            raise FrameError(f"{self.keyspace.describe(slice_id)}: expected values, got a frame; nothing is here yet")
+            raise FrameError(
+                f"{self.keyspace.describe(slice_id)}: Received a compressed delta before the slice's full values."
+            )
         elif codec != SAME:
             checked(self.codecs.of_pull(item), Frame(codec, data), item).decode_add(data, view_N, 1.0)
         return view_N

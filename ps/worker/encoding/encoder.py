@@ -92,7 +92,11 @@ class Encoder:
         try:
             codec.check(frame.array[:length], rows, columns)
         except FrameError as error:  # gradient plus residual overflowed, although each was finite
-            log.warning("residual of %s dropped: %s", self.keyspace.describe(slice_id), error)
+            log.warning(
+                "Reset the error-feedback residual of %s because it overflowed: %s",
+                self.keyspace.describe(slice_id),
+                error,
+            )
             self.memory[slice_id] = codec.memory(rows, columns, self._seed(slice_id))
             frame.release()
             return Packed(RAW, self.pool.copy(grad.array) if grad.lent else grad)
@@ -180,7 +184,9 @@ class Encoder:
         ids = {self.keyspace.describe(slice_id): slice_id for slice_id in range(len(self.keyspace.slices))}
         if unknown := sorted(state.keys() - ids.keys()):
             known = ", ".join(ids) or "none yet"
-            raise ConfigError(f"{unknown[0]}: expected a slice of this model ({known}), got another")
+            raise ConfigError(
+                f"The saved codec state refers to unknown slice {unknown[0]}. Registered slices: {known}."
+            )
         self.memory.clear()
         self._needs_dense.clear()
         for name, saved in state.items():

@@ -103,21 +103,21 @@ class DenseOrFactors:
         cadence = self.session.cadence
         slices = [self.keyspace.slices[i] for i in self.keyspace.slices_of[parameter.name]]
         if cadence.accumulates:
-            return "what this consistency model pushes is accumulated"
+            return "the consistency model accumulates gradients on the worker"
         if self.config.clip_norm is not None:
-            return "clip_norm scales the whole gradient"
+            return "clip_norm needs the dense gradient"
         if self.session.overlays or cadence.steps_locally:
-            return "this worker steps a replica of its own"
+            return "the worker applies gradients to its local cache"
         if parameter.master != "float32":
-            return f"{parameter.master} keeps its precision"
+            return f"{parameter.master} would lose precision as float32 factors"
         if any(len(item.pieces) > 1 for item in slices):
-            return "it is small and travels in a bundle"
+            return "the parameter is small and is bundled with others"
         if any(item.columns != parameter.shape[1] for item in slices):
-            return "its rows are cut over several slices"
+            return "each row is split across several slices"
         if isinstance(self.encoder.codec(self.keyspace.slices_of[parameter.name].start), Dgc):
-            return "dgc gives every gradient a momentum"
+            return "dgc applies momentum to the dense gradient"
         if cost.FLOAT_BYTES * k * parameter.shape[1] > SHARED_BYTES_MAX:
-            return f"a factor has more than {format_bytes(SHARED_BYTES_MAX)}"
+            return f"a factor is larger than {format_bytes(SHARED_BYTES_MAX)}"
         return ""
 
     def _dense_bytes(self, slice_id: int) -> int:
@@ -149,4 +149,4 @@ def _format_step_costs(k: int, step: cost.Step) -> str:
     Absolute times would mislead, because workers that probe a link simultaneously underestimate its bandwidth.
     """
     ratios = [f"{WORDS[scheme]} {seconds / step.dense:.2g}" for scheme, seconds in zip(cost.SCHEMES, step, strict=True)]
-    return f"by the time of a step with K = {k}: {', '.join(ratios)}"
+    return f"estimated relative step time with K = {k}: {', '.join(ratios)}"

@@ -92,8 +92,8 @@ class Shared:
         """
         if self.pid != os.getpid():
             raise ConfigError(
-                "this client was made before a fork: its connections belong to the parent process; "
-                "call ps.connect() in the child, or start children with 'spawn'"
+                "This client was created before a fork, so its connections belong to the parent process. "
+                "Call ps.connect() in the child, or start children with 'spawn'."
             )
 
     def post(self, to: PeerId, body: Any) -> None:

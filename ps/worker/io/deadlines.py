@@ -70,9 +70,9 @@ class Patience:
         )
         is_answered = blocker == self._worker.rank or self._worker.answers > self._replies_at_warning
         if self._is_explicit or blocker == NOBODY or not is_answered or now >= self._hard_deadline:
-            hint = "" if self._is_explicit else "; the run's timeout_s (--timeout-s) gives it longer"
-            raise DeadlineError(f"after {waited_s:.4g} s: {description}{hint}")
-        log.warning("worker %d has waited for %.0f s, and goes on: %s", self._worker.rank, waited_s, description)
+            hint = "" if self._is_explicit else ". To wait longer, increase timeout_s (--timeout-s)."
+            raise DeadlineError(f"Timed out after {waited_s:.4g} s: {description}{hint}")
+        log.warning("Worker %d is still waiting after %.0f s: %s", self._worker.rank, waited_s, description)
         self._replies_at_warning = self._worker.answers
         self._deadline = min(now + waited_s, self._hard_deadline)  # warn with exponential backoff
 

@@ -145,7 +145,7 @@ class Engine(Shared):
             reason, self.rejected = self.rejected, None
             raise ConfigError(reason)
         if self.stopped is not None and self.stopped.failed:
-            raise StoppedError(f"the job has stopped: {self.stopped.reason}")
+            raise StoppedError(f"The job has stopped: {self.stopped.reason}")
 
     # ---- pulls ------------------------------------------------------------------------------------------------------
 

@@ -41,9 +41,12 @@ def enroll(driver: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float
         for body in bodies:
             match body:
                 case Stop():
-                    raise StoppedError(f"the job has stopped: {body.reason}")
+                    raise StoppedError(f"The job has stopped: {body.reason}")
                 case Rejected():
                     raise ConfigError(body.reason)
                 case Enrolled() if body.nonce == nonce:
                     return body
-    raise DeadlineError(f"after {timeout_s:.4g} s: the controller has not answered Enroll")
+    raise DeadlineError(
+        f"Timed out after {timeout_s:.4g} s: the controller has not replied to this worker's request to join. "
+        "Check that the controller is running and reachable."
+    )

@@ -169,8 +169,8 @@ class Mailboxes:
 
     def _warn_unconsumed(self, box: str, clock: int, index: int) -> None:
         log.warning(
-            "worker %d: mailbox %r: expected all arrays of clock %d to be received before its tick, got number %d "
-            "left; it is gone", self._worker.rank, box, clock, index,
+            "Worker %d discarded an unread array in mailbox %r (clock %d, index %d). Call receive() for every array "
+            "before tick().", self._worker.rank, box, clock, index,
         )  # fmt: skip
 
     # ---- the other workers ------------------------------------------------------------------------------------------

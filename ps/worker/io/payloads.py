@@ -71,8 +71,8 @@ class Sending:
                 callback(entry)
         except BaseException:
             self._session.fenced = (
-                f"push: expected to send all of it at clock {entry.clock}, got an interruption; close this client and "
-                f"start the worker again"
+                f"push: The push at clock {entry.clock} was interrupted before it was fully sent. "
+                "Close this client and restart the worker."
             )
             raise
         if self._worker.metrics.traces:

@@ -49,7 +49,7 @@ class Reports:
         if length > NAME_BYTES_MAX and name not in self._warned_names:
             self._warned_names.add(name)
             log.warning(
-                "log: expected names of at most %d bytes, got %r... of %d; its values are left out",
+                "log: Metric names are limited to %d bytes, but %r... has %d. This metric is not logged.",
                 NAME_BYTES_MAX, name[:40], length,
             )  # fmt: skip
         return length <= NAME_BYTES_MAX

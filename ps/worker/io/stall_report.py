@@ -26,9 +26,9 @@ class Missing:
     def described(self, status: Waiting | Withheld) -> str:
         """Describe the blocking worker in a status reply, and record its rank for `diagnose`."""
         if status.silent_s < 0:
-            return f"worker {status.worker}, at clock {status.clock}, which has never joined"
+            return f"worker {status.worker} (clock {status.clock}, never joined)"
         self._blocker = int(status.worker)
-        return f"worker {status.worker}, at clock {status.clock}, last heard {status.silent_s:.1f} s ago"
+        return f"worker {status.worker} (clock {status.clock}, last seen {status.silent_s:.1f} s ago)"
 
     def silent_shards(self) -> str:
         """Describe the servers that have not answered Join or Init."""
@@ -37,11 +37,11 @@ class Missing:
             for s in range(self.worker.config.servers)
             if s not in self.worker.session.welcomed or s in self.worker.session._inits
         ]
-        return f"no answer from {', '.join(f'server {s}{self._last_seen(s)}' for s in silent)}"
+        return f"no reply from {', '.join(f'server {s}{self._last_seen(s)}' for s in silent)}"
 
     def _last_seen(self, shard: int) -> str:
         seen_at = self.worker.session.heard.get(shard)
-        return " (never heard)" if seen_at is None else f" (last heard {self.worker.port.now() - seen_at:.1f} s ago)"
+        return " (never seen)" if seen_at is None else f" (last seen {self.worker.port.now() - seen_at:.1f} s ago)"
 
     def of_pull(self, entry: PullEntry) -> str:
         """Describe the servers that have not answered a pull, and what each is waiting for."""
@@ -50,12 +50,12 @@ class Missing:
             name = self.worker.keyspace.describe(ids[0])
             status = entry.note
             if status is None or status.slice not in ids:
-                state = f"has not answered{self._last_seen(shard)}"
+                state = f"has not replied{self._last_seen(shard)}"
             elif status.worker >= 0:
-                state = f"waits for {self.described(status)}"
+                state = f"is waiting for {self.described(status)}"
                 if status.worker == self.worker.rank:
                     model = self.worker.config.consistency
-                    state += f": this one; its push is not in yet, or the gate of {model} is closed for all"
+                    state += f", which is this worker: either its push has not arrived or {model} blocks all reads"
             else:
                 state = "has no initial values yet; the lowest live rank must call register"
             descriptions.append(f"pull of {name} at clock {entry.clock}: server {shard} {state}")
@@ -64,34 +64,34 @@ class Missing:
     def at_barrier(self, barrier: int) -> str:
         """Describe the worker that has not reached a barrier, according to the controller's latest reply."""
         if self.worker.behind is None or self.worker.behind.id != barrier:
-            return f"barrier {barrier}: the controller has not answered"
-        return f"barrier {barrier}: waits for {self.described(self.worker.behind)}"
+            return f"barrier {barrier}: the controller has not replied"
+        return f"barrier {barrier}: waiting for {self.described(self.worker.behind)}"
 
     def at_mail(self, box: str = "", unread: Sequence[str] = ()) -> str:
         """Describe a wait for an array in mailbox `box` or, without one, for a peer to accept sent arrays."""
         clock, status = self.worker.session.clock, self.worker.behind
         self.in_receive = bool(box)
-        state = f"mailbox {box!r}: nothing has come at clock {clock} from" if box else "mail has not been taken in by"
+        state = f"mailbox {box!r}: no array for clock {clock} from" if box else "send: waiting for delivery to"
         others = ", ".join(map(repr, unread))
-        peer = "another part of the model" if status is None else self.described(status)
-        return f"{state} {peer}{f' (but to {others})' if others else ''}"
+        peer = "another pipeline stage" if status is None else self.described(status)
+        return f"{state} {peer}{f', but there are unread arrays in {others}' if others else ''}"
 
     def at_close(self) -> str:
         """Describe the peer whose possible restart keeps this worker from closing."""
-        peer = "the others" if self.worker.behind is None else self.described(self.worker.behind)
-        return f"close: keeps its mail for {peer}"
+        peer = "the other pipeline stages" if self.worker.behind is None else self.described(self.worker.behind)
+        return f"close: waiting for {peer} to finish the clocks that use this worker's arrays"
 
     def at_portion(self, request_id: int) -> str:
         """Describe the worker whose L-BFGS work item is outstanding, according to the controller's latest reply."""
         if self.worker.behind is None or self.worker.behind.id != request_id:
-            return "minimise: the controller has not answered"
-        return f"minimise: waits for {self.described(self.worker.behind)}, which computes the last of the data"
+            return "minimize: the controller has not replied"
+        return f"minimize: waiting for {self.described(self.worker.behind)} to finish the remaining examples"
 
     def at_registration(self, number: int) -> str:
         """Describe a registration that is waiting for a server's acknowledgment or for another worker."""
         if self.worker.behind is None or self.worker.behind.id != number:
-            return f"register: batch {number} is not placed; some server has not confirmed it"
-        return f"register: batch {number} waits for {self.described(self.worker.behind)}"
+            return f"register: a server has not acknowledged registration {number}"
+        return f"register: registration {number} is waiting for {self.described(self.worker.behind)}"
 
     def verdicts(self) -> str:
         """Describe up to three pushes that lack a final result, or else the servers that have not acknowledged a
@@ -101,12 +101,12 @@ class Missing:
         for entry in list(self.worker.session.pushes.values())[:3]:
             slice_id, (seq, _) = next(iter(entry.open.items()))
             shard = self.worker.session.shard_S[slice_id]
-            state = "no verdict"
+            state = "not acknowledged"
             if slice_id in entry.gathered:
-                state, self._blocker = "gathered, its commit waits for other workers", self.worker.rank
+                state, self._blocker = "waiting for other workers to finish the round", self.worker.rank
             server = f"server {shard}{self._last_seen(shard)}"
             descriptions.append(
-                f"push {seq} of {self.worker.keyspace.describe(slice_id)} at clock {entry.clock}: {state}, {server}"
+                f"push {seq} of {self.worker.keyspace.describe(slice_id)} at clock {entry.clock}: {state} on {server}"
             )
         silent = ", ".join(f"server {shard}" for shard in sorted({shard for shard, _ in self.worker.session._ticks}))
-        return "; ".join(descriptions) or f"{silent} has not confirmed a tick"
+        return "; ".join(descriptions) or f"{silent} has not acknowledged a tick"

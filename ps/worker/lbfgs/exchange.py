@@ -58,7 +58,7 @@ class Points:
         self._worker.wait(lambda: not self._missing, self._timeout_s, self._describe_stall, lambda: self._transmit())
 
     def _describe_stall(self) -> str:
-        return f"minimise: no answer from {', '.join(sorted(self._missing))}"
+        return f"minimize: no reply from {', '.join(sorted(self._missing))}"
 
     def _request(self, body: Any, reply: Point | Counted, vectors: Mapping[PeerId, Array]) -> None:
         """Send a request to every shard, and set up retries that skip shards with a copy still in transit."""

@@ -72,7 +72,7 @@ def _round_trip_s(worker: Engine, size: int, timeout_s: float) -> float:
     worker.features.enable(feature)
     try:
         send_probe()
-        stall = "the link: server 0 has not answered a probe"
+        stall = "server 0 has not replied to a bandwidth probe"
         worker.wait(lambda: bool(round_trips_s), timeout_s, lambda: stall, send_probe)
     finally:
         worker.features.disable(feature)

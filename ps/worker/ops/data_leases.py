@@ -101,7 +101,7 @@ class Leases:
         worker.wait(
             lambda: not self._is_pending or self._deferral is not None or worker.stopped is not None,
             timeout_s,
-            lambda: f"data set {self.data!r}: the controller has not answered",
+            lambda: f"dataset {self.data!r}: the controller has not replied",
             lambda: self._post(self.size),
         )
         if self._grant is None or self.is_over:
@@ -217,9 +217,9 @@ class Leases:
 
     def _describe_stall(self) -> str:
         if self._deferral is None:
-            return f"data set {self.data!r}: the controller has not answered"
+            return f"dataset {self.data!r}: the controller has not replied"
         holder = self._worker.missing.described(self._deferral)
-        return f"data set {self.data!r}: waits for {holder}, which holds what is left"
+        return f"dataset {self.data!r}: waiting for {holder}, which holds the remaining examples"
 
     # ---- internals--------------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from ps.worker.io.context import Shared
 
 log = logging.getLogger("ps")
 
-REMEDY = "call client.tick() after each step, or client.push_pull(grads), which pushes, ticks and pulls"
+REMEDY = "Call client.tick() after each step, or use client.push_pull(grads), which pushes, ticks and pulls."
 
 
 class Unfinished:
@@ -38,12 +38,12 @@ class Unfinished:
         self._first_name = self._first_name or name
         if self._pulled_after_push and name == self._first_name and not self._worker.has_ticked:
             self._warn_once(
-                "client.tick() was never called: others, rates and rounds go by the clocks that it ends", REMEDY
+                "client.tick() was never called, so synchronization and learning-rate schedules cannot advance", REMEDY
             )
         if self._by_version and not self._has_pulled:
             self._warn_once(
-                "no values were pulled since the last clock, so its pushes are refused as late",
-                "call client.pull() before each gradient",
+                "No parameters were pulled since the last tick, so this clock's pushes will be rejected as stale",
+                "Call client.pull() before each gradient computation.",
             )
 
     def ticked(self) -> None:
@@ -59,7 +59,7 @@ class Unfinished:
         self._pulled_after_push = self._pushes > 0
         if self._pulled_after_push and self._needs_tick:
             self._warn_once(
-                "its pushes of this clock are not in the values yet, they count once it is finished", REMEDY
+                "The pulled values do not include this clock's pushes, which are applied only after a tick", REMEDY
             )
 
     def check_room(self, is_full: bool) -> None:
@@ -68,8 +68,8 @@ class Unfinished:
         """
         if is_full:
             raise ConfigError(
-                f"push: expected client.tick() after the pushes of clock {self._worker.session.clock}, got "
-                f"{self._pushes} without one, and no more can wait for it; {REMEDY}; add up what belongs to one step"
+                f"push: Too many pushes without client.tick() ({self._pushes} in clock {self._worker.session.clock}). "
+                f"{REMEDY} If the gradients belong to one step, sum them before pushing."
             )
 
     def counts(self) -> bool:
@@ -83,12 +83,12 @@ class Unfinished:
             return False
         if self._pushes > 1 and not worker.has_ticked and worker.stopped is None:
             raise ConfigError(
-                f"close: expected client.tick() after each step, got {self._pushes} pushes and no tick, so nothing was "
-                f"trained; {REMEDY}"
+                f"close: The script pushed {self._pushes} times but never called client.tick(), so nothing was "
+                f"trained. {REMEDY}"
             )
         return True
 
     def _warn_once(self, problem: str, remedy: str) -> None:
         if remedy not in self._warned:
             self._warned.add(remedy)
-            log.warning("worker %d, clock %d: %s; %s", self._worker.rank, self._worker.session.clock, problem, remedy)
+            log.warning("Worker %d, clock %d: %s. %s", self._worker.rank, self._worker.session.clock, problem, remedy)

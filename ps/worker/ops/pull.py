@@ -103,8 +103,8 @@ class PullFuture:
             return
         if (entry := self._entry) is None:
             raise ConfigError(
-                "pull: expected one that is under way, got one that was given up, as its client was closed or the call "
-                "that began it has failed; pull again"
+                "pull: This pull was canceled because its client was closed or the call "
+                "that started it failed. Start a new pull."
             )
         missing = entry.missing.values()
         self._worker.wait(

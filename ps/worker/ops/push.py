@@ -64,8 +64,8 @@ class Pushing:
         """
         if self._cadence.carries == "delta" and self._cadence.local_lr == 0:
             raise ConfigError(
-                "push: expected local_lr > 0 in the consistency model, at which a worker steps, got 0; or step in the "
-                "script: client.step_to(values)"
+                "push: Local steps on pushed gradients need local_lr > 0, but it is 0. Set local_lr in the consistency "
+                "model, or run your own optimizer and call client.step_to(values)."
             )
         prepared = self.ready(grads, weight, copy, timeout_s)
         if self._cadence.accumulates:
@@ -94,7 +94,7 @@ class Pushing:
         keyspace, arrays = self._worker.keyspace, self._arrays
         ids, partial = keyspace.slice_ids(values), bundles.incomplete(keyspace, values)
         if not self._session.has(ids):
-            raise ConfigError("step_to: expected values that were pulled before, got some that were not; pull() first")
+            raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
         self._worker.poll()
         for slice_id in ids:
             members = partial.get(slice_id)
@@ -236,7 +236,11 @@ class Pushing:
         updates = arrays.collect(ids)
         if not all(kernels.all_finite(update.frame.array) for update in updates.values()):
             worker.metrics.count("nonfinite_pushes")
-            log.warning("worker %d: accumulated push at clock %d dropped: overflow", worker.rank, session.clock)
+            log.warning(
+                "Worker %d dropped its accumulated update at clock %d because it overflowed.",
+                worker.rank,
+                session.clock,
+            )
             for slice_id, update in updates.items():
                 update.frame.release()
                 if self._cadence.carries == "delta":

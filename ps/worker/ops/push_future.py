@@ -115,11 +115,13 @@ class PushFuture:
         waits_for_tick = session.gathers and session.clock <= self._clock
         if not self.is_done and waits_for_tick:
             raise ConfigError(
-                f"result: under this consistency model the push of clock {self._clock} is committed when the clock is "
-                f"finished; call tick() first"
+                f"result: This consistency model commits the push of clock {self._clock} only when the clock is "
+                f"finished. Call tick() first."
             )
         if timeout is not None and not timeout > 0:
-            raise ConfigError(f"timeout: expected seconds > 0, got {timeout!r}; `verdicts()` looks without waiting")
+            raise ConfigError(
+                f"timeout: expected seconds > 0, got {timeout!r}; use `verdicts()` to check without waiting"
+            )
         seconds = math.inf if timeout is None else timeout
         if any(held.left is None for held in self._held.values()):
             self._pusher.let_go()

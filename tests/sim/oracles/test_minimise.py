@@ -218,7 +218,7 @@ def test_without_a_controller_the_call_ends_and_says_so(workers: int) -> None:
 
     done, _ = run(4, plan=hang, fails=True, workers=workers, options={"steps": 100})
     assert {type(script.error) for script in done.scripts.values()} == {ps.DeadlineError}
-    assert "minimise: " in str(done.scripts[0].error) and done.sim.now < 200
+    assert "minimize: " in str(done.scripts[0].error) and done.sim.now < 200
 
 
 def test_without_any_worker_the_run_ends_and_says_so() -> None:

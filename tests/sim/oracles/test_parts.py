@@ -147,7 +147,7 @@ def test_what_nobody_receives_takes_no_room(monkeypatch: pytest.MonkeyPatch, cap
         return client.clock
 
     assert simulate(careless, seed=1, workers=2, parts=2, faults=LinkFaults()).results == [8, 8]
-    assert "'never received': expected all arrays of clock 0 to be received before its tick" in caplog.text
+    assert "discarded an unread array in mailbox 'never received' (clock 0, index 0)" in caplog.text
 
 
 @pytest.mark.parametrize("loss", ["wait", "drop"])
@@ -286,7 +286,7 @@ def test_parts_that_register_in_unlike_numbers_of_calls_are_told_so() -> None:
         client.push_pull(own)
 
     run = simulate(uneven, seed=1, workers=2, parts=2, fails=True)
-    assert "worker 1: register: batch 2 waits for worker 0" in str(run.scripts[1].error)
+    assert "worker 1: register: registration 2 is waiting for worker 0" in str(run.scripts[1].error)
 
 
 @pytest.mark.parametrize("to", [0, 2, -1, 1.0, "1", None])
@@ -339,7 +339,7 @@ def sends_to_another_name(client: Client) -> None:
 def test_a_mailbox_with_a_wrong_name_is_named_and_no_batches_are_blamed() -> None:
     run = simulate(sends_to_another_name, seed=1, workers=2, parts=2, fails=True)
     text = str(run.scripts[1].error)
-    assert "mailbox 'hidden'" in text and "(but to 'hiden')" in text, text
+    assert "mailbox 'hidden'" in text and "unread arrays in 'hiden'" in text, text
     assert "a mailbox of the same name" in text and "batches" not in text, text
 
 

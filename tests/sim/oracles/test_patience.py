@@ -49,7 +49,7 @@ def test_a_worker_that_evaluates_for_long_is_waited_for_and_named(
         assert run(train, consistency=consistency).results == [8, 8, 8]
     said = [record.getMessage() for record in caplog.records]
     assert said, "nobody has said a word for 80 s"
-    assert all("goes on" in text and "waits for worker 0, at clock" in text for text in said), said
+    assert all("still waiting" in text and "waiting for worker 0 (clock" in text for text in said), said
 
 
 def test_a_short_timeout_names_whom_it_waits_for_as_a_long_one_does() -> None:
@@ -88,7 +88,7 @@ def test_unequal_batches_before_a_barrier_are_named_soon() -> None:
     assert len(ends) == 3 and max(at for at, _ in ends) < 20.0
     for _, text in ends:
         assert "all workers wait for each other" in text and "batches" in text, text
-        assert "worker 0: barrier 1: waits for worker" in text and "worker 1: pull of 'w' at clock" in text, text
+        assert "worker 0: barrier 1: waiting for worker" in text and "worker 1: pull of 'w' at clock" in text, text
 
 
 def test_a_warm_start_that_the_first_worker_cannot_end_is_named_soon() -> None:
@@ -99,7 +99,9 @@ def test_a_warm_start_that_the_first_worker_cannot_end_is_named_soon() -> None:
 
     ends = stuck(train, consistency="downpour:warm_start=100")
     assert len(ends) == 3 and max(at for at, _ in ends) < 20.0
-    assert all("worker 1: pull of 'w' at clock 0: server" in text and "waits for worker 0" in text for _, text in ends)
+    assert all(
+        "worker 1: pull of 'w' at clock 0: server" in text and "waiting for worker 0" in text for _, text in ends
+    )
 
 
 def test_a_timeout_that_is_given_stays_what_it_says() -> None:
@@ -107,7 +109,7 @@ def test_a_timeout_that_is_given_stays_what_it_says() -> None:
         client.register(ONE)
         began = client.now
         if client.rank:
-            with pytest.raises(ps.DeadlineError, match=r"after 7 s: barrier 1: waits for worker 0, at clock 0"):
+            with pytest.raises(ps.DeadlineError, match=r"after 7 s: barrier 1: waiting for worker 0 \(clock 0"):
                 client.barrier(timeout=7.0)
         else:
             client.spend(30.0)
@@ -128,4 +130,4 @@ def test_the_last_deadline_names_who_is_missing_and_the_option() -> None:
 
     ends = stuck(train, workers=2, timeout_s=5.0)
     assert [round(at) for at, _ in ends] == [300]
-    assert "after 300 s: barrier 1: waits for worker 0, at clock 0" in ends[0][1] and "--timeout-s" in ends[0][1]
+    assert "after 300 s: barrier 1: waiting for worker 0 (clock 0" in ends[0][1] and "--timeout-s" in ends[0][1]

@@ -28,14 +28,14 @@ def missing(rank: int) -> Missing:
 @pytest.mark.parametrize(
     ("waits_for", "whom", "words"),
     [
-        (1, 1, "server 0 waits for worker 1, at clock 4, last heard 0.5 s ago"),
+        (1, 1, "server 0 is waiting for worker 1 (clock 4, last seen 0.5 s ago)"),
         (
             2,
             2,
-            "this one; its push is not in yet, or the gate of ssp:staleness=1 is closed for all",
+            "this worker: either its push has not arrived or ssp:staleness=1 blocks all reads",
         ),
         (-1, NOBODY, "has no initial values yet"),
-        (None, NOBODY, "has not answered (last heard 1.0 s ago"),
+        (None, NOBODY, "has not replied (last seen 1.0 s ago"),
     ],
 )
 def test_a_pull_names_whom_its_server_waits_for(waits_for: int | None, whom: int, words: str) -> None:
