@@ -104,7 +104,7 @@ class Combine:
 
     Attributes:
         point: Number of the new point, or 0 if the point is unchanged.
-        portions: Number of work items that will send gradients for the new point.
+        item_count: Number of work items that will send gradients for the new point.
         terms: Terms of the linear combinations, grouped by destination vector.
         ends: Minimization is over, so every vector except the point can be freed.
     """

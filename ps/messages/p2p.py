@@ -16,7 +16,7 @@ from ps.wire_fields import COUNT, text, tuple_of
 class Mail:
     """An array sent to a named mailbox of another pipeline stage. The reply is `P2PAck`.
 
-    `place` is the array's index among those that the sender has put in this mailbox during this clock.
+    `index` is the array's position among those that the sender has put in this mailbox during this clock.
     """
 
     worker: Worker
@@ -50,7 +50,7 @@ class MailHad:
 @message(84)
 @frozen
 class Partner:
-    """Controller -> worker: a peer worker has started. In a multi-process run, `place` is its address."""
+    """Controller -> worker: a peer worker has started. In a multi-process run, it listens at `address`."""
 
     worker: Worker
     incarnation: Number

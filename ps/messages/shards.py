@@ -93,7 +93,7 @@ class Led:
     """Controller -> workers and readers: a shard has a new primary server."""
 
     shard: Number
-    seat: Number  # replica id; see `ps.controller.core.replica_roles`
+    seat: Number  # see `ps.controller.core.replica_roles`
     place: Text = ""  # the new primary's address in a multi-process run
 
 
@@ -108,7 +108,7 @@ class Lead:
 @message(77)
 @frozen
 class Copied:
-    """Primary -> controller: whether the follower with replica id `seat` is eligible for failover.
+    """Primary -> controller: whether the follower with this `replica_id` is eligible for failover.
 
     `in_sync` is false if the follower has missed data or has been unresponsive for too long.
     """
@@ -121,7 +121,7 @@ class Copied:
 @message(78)
 @frozen
 class Followed:
-    """Controller -> primary: accept only the follower with replica id `seat`, or none if `seat` is 0."""
+    """Controller -> primary: accept only the follower with this `replica_id`, or none if it is 0."""
 
     shard: Number
     seat: Number

@@ -22,7 +22,7 @@ class Enroll:
     Attributes:
         rank: Requested rank, or -1 for any free rank.
         nonce: Unique per process start, so that a reply to a dead process at the same address is ignored.
-        place: Address at which other workers connect to this one in a multi-process run.
+        address: Where other workers connect to this one in a multi-process run.
     """
 
     rank: Worker
@@ -181,7 +181,7 @@ class Blocked:
 
     Attributes:
         blocked_on: Rank of the other worker, or -1 if the wait has ended.
-        why: Human-readable description of the wait.
+        reason: Human-readable description of the wait.
     """
 
     worker: Worker
@@ -345,7 +345,7 @@ class StateKept:
 @message(72)
 @frozen
 class Written:
-    """Worker or shard -> controller: the result of writing a checkpoint file. `why` is the error, empty on success."""
+    """Worker or shard -> controller: the result of writing a checkpoint file. `error` is empty on success."""
 
     cut: Number
     name: Annotated[str, text(NAME_BYTES_MAX)]
