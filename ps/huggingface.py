@@ -1,4 +1,4 @@
-"""Hugging Face: `ps.huggingface.Trainer` is `transformers.Trainer` that trains with all workers of a run."""
+"""Hugging Face integration: a `transformers.Trainer` that trains through the parameter server."""
 
 from __future__ import annotations
 
@@ -16,43 +16,50 @@ from ps.torch import DistributedOptimizer
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
-    """`transformers.Trainer` with one more argument: client, that of `ps.connect()`.
+    """A `transformers.Trainer` that trains together with the other workers of a run.
 
-    Each worker trains on its own part of `train_dataset`, in an order fixed by data_seed (or seed) and epoch; an
-    iterable one is not split. `per_device_train_batch_size`, accumulation and `max_grad_norm` are those of a worker;
-    max_steps are clocks. The optimizer that the arguments name is wrapped in `ps.torch.DistributedOptimizer`: servers
-    step by it, under `local` this worker does. Gradients are weighted by what the loss is a mean of: tokens, where
-    the model counts them, else rows. Logged numbers go to `client.log`; a job that was stopped ends the training;
-    rank 0 alone saves checkpoints.
+    Each worker trains on its own data shard of `train_dataset`, shuffled by `data_seed` (or `seed`) and the epoch.
+    Iterable datasets are not sharded. `per_device_train_batch_size`, gradient accumulation and `max_grad_norm` apply
+    per worker, and `max_steps` counts clocks.
 
-    Raises: ConfigError for several devices or processes, and, when training begins, for an optimizer without a twin.
+    The configured optimizer is wrapped in `ps.torch.DistributedOptimizer`, so it runs on the servers, or on the worker
+    under `local`. Gradients are weighted by token count if the model reports one, otherwise by batch size. Logged
+    metrics go to `client.log`, stopping the job ends training, and only rank 0 saves Trainer checkpoints.
+
+    Args:
+        client: The client from `ps.connect()`. All other arguments go to `transformers.Trainer`.
+
+    Raises:
+        ConfigError: The Trainer uses several devices or processes, or (when training starts) the optimizer has no
+            server-side equivalent.
     """
 
     def __init__(self, *args: Any, client: Client, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if self.args.world_size > 1 or self.args.n_gpu > 1:
             raise ConfigError(
-                f"args: expected one process with at most one device, which is one worker, got {self.args.world_size} "
-                f"processes with {self.args.n_gpu} devices each; start as many workers, one CUDA_VISIBLE_DEVICES each"
+                f"args: A worker must be one process with at most one device, but the Trainer has "
+                f"{self.args.world_size} processes with {self.args.n_gpu} devices each. Start one worker per device, "
+                "each with its own CUDA_VISIBLE_DEVICES."
             )
         self.client = client
-        self.distributed: DistributedOptimizer | None = None  # once training has begun
+        self.distributed: DistributedOptimizer | None = None  # set when training starts
         self.add_callback(Follow(client))
 
     def create_optimizer(self, model: torch.nn.Module | None = None) -> torch.optim.Optimizer:
-        """As ever, and wrapped."""
-        own = super().create_optimizer(model)
+        """Create the Trainer's usual optimizer and wrap it in a `DistributedOptimizer`."""
+        inner = super().create_optimizer(model)
         if self.distributed is None:
-            self.optimizer = self.distributed = DistributedOptimizer(own, self.model, self.client)
+            self.optimizer = self.distributed = DistributedOptimizer(inner, self.model, self.client)
         optimizer: torch.optim.Optimizer = self.optimizer
         return optimizer
 
     def get_batch_samples(self, *args: Any, **kwargs: Any) -> tuple[list[Any], Any]:
-        """The batches of one step; what the loss is a mean of weighs its gradient."""
+        """Fetch one step's batches, and weight the step's gradient by their token or example count."""
         batches, items = super().get_batch_samples(*args, **kwargs)
         if self.distributed is not None:
-            counted = sum(find_batch_size(batch) or 1 for batch in batches) if items is None else int(items)
-            self.distributed.examples = max(counted, 1)
+            count = sum(find_batch_size(batch) or 1 for batch in batches) if items is None else int(items)
+            self.distributed.examples = max(count, 1)
         return batches, items
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
@@ -65,15 +72,15 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             return None
         if self.args.train_sampling_strategy != "random":
             raise ConfigError(
-                f"args: train_sampling_strategy: expected random, got {self.args.train_sampling_strategy}, which knows "
-                f"nothing of other workers"
+                f"args: train_sampling_strategy: expected random, got {self.args.train_sampling_strategy}. "
+                "Other strategies do not shard the data across workers."
             )
         seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
         return DistributedSampler(dataset, self.client.size, self.client.rank, seed=seed)
 
 
 class Follow(transformers.TrainerCallback):  # type: ignore[misc]
-    """What the run wants to know of the training, and the training of the run."""
+    """A Trainer callback that reports metrics and finished epochs to the run, and ends training when the job stops."""
 
     def __init__(self, client: Client) -> None:
         self.client = client

@@ -1,1 +1,4 @@
-"""Checkpoints in a folder or a bucket: files, their format, and the series of them. Knows no core and no network."""
+"""Checkpoint storage: file formats, directory and object store backends, retention and export.
+
+This package does not depend on the worker, server or controller cores, or on the cluster's transport.
+"""

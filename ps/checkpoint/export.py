@@ -1,4 +1,4 @@
-"""The parameters of a checkpoint as one safetensors file, for programs that know nothing of slices."""
+"""Export a checkpoint's parameters as a single safetensors file that other programs can load."""
 
 from __future__ import annotations
 
@@ -22,124 +22,137 @@ from ps.types import Array, Int64
 
 
 def export(store: Store, manifest: Manifest, path: Path, since: Manifest | None = None) -> None:
-    """Writes them in their registered dtypes, a table NAME as NAME.ids and NAME.rows; all or nothing. Holds one
-    parameter and one slice at a time, and the ids of all tables.
+    """Atomically write a checkpoint's parameters to `path` in their registered dtypes.
 
-    since: an older checkpoint of the run. Then of tables only rows that are new or others than in there, and in
-    NAME.gone the ids whose rows are no more.
+    A table NAME becomes the tensors NAME.ids and NAME.rows. Only one parameter and one slice are in memory at a time,
+    plus the ids of all tables.
 
-    Raises: OSError; ConfigError when values are missing.
+    Args:
+        store: The checkpoint location.
+        manifest: The checkpoint to export.
+        path: The output file.
+        since: An older checkpoint of the same run. If given, tables contain only new and changed rows, and NAME.gone
+            lists the ids evicted since then.
+
+    Raises:
+        ConfigError: The checkpoint is incomplete, or a table is missing from `since`.
+        OSError: A file could not be read or written.
     """
-    slices, found = _Slices(store, manifest), dict[str, Content]()
-    before = None if since is None else _Slices(store, since)
+    slices, tensors = _ParameterReader(store, manifest), dict[str, Content]()
+    before = None if since is None else _ParameterReader(store, since)
     for index, parameter in enumerate(chain.from_iterable(manifest.parameters)):
         if parameter.buckets:
-            of_table = slices.table(index, parameter, before)
-            if taken := found.keys() & of_table.keys():
-                raise ConfigError(f"--since: expected no parameter {min(taken)!r}: the table's change has that name")
-            found |= of_table
+            table_tensors = slices.table(index, parameter, before)
+            if clashes := tensors.keys() & table_tensors.keys():
+                raise ConfigError(
+                    f"--since: The parameter {min(clashes)!r} has a name that the delta export needs for a table. "
+                    "Export without --since."
+                )
+            tensors |= table_tensors
         else:
-            found[parameter.name] = Content(
+            tensors[parameter.name] = Content(
                 Form(parameter.dtype, parameter.shape), partial(slices.array, index, parameter)
             )
-    text = {"format": "pt", "writer": manifest.writer}
-    Folder(path.parent, make=False).put(path.name, packed(found, text))
+    metadata = {"format": "pt", "writer": manifest.writer}
+    Folder(path.parent, make=False).put(path.name, packed(tensors, metadata))
 
 
 class Change(NamedTuple):
-    """Of one bucket. gone: keys."""
+    """The difference between two versions of a bucket: a mask of new or changed rows, and the evicted keys."""
 
     is_new_R: Array
     gone: Array
 
 
-def _change(now: tuple[Array, Array], before: tuple[Array, Array]) -> Change:
-    """From older to newer keys and rows."""
+def _diff_bucket(now: tuple[Array, Array], before: tuple[Array, Array]) -> Change:
+    """Compare two versions of a bucket bitwise. Each is given as (keys, rows)."""
     (key_R, row_RD), (old_key_R, old_RD) = now, before
     if not len(old_key_R):
         return Change(np.ones(len(key_R), bool), old_key_R)
     order = np.argsort(old_key_R)
-    place_R = order[np.searchsorted(old_key_R, key_R, sorter=order).clip(max=len(order) - 1)]
-    is_new_R = (old_key_R[place_R] != key_R) | (old_RD[place_R].view(np.uint32) != row_RD.view(np.uint32)).any(axis=1)
+    index_R = order[np.searchsorted(old_key_R, key_R, sorter=order).clip(max=len(order) - 1)]
+    is_new_R = (old_key_R[index_R] != key_R) | (old_RD[index_R].view(np.uint32) != row_RD.view(np.uint32)).any(axis=1)
     return Change(is_new_R, np.setdiff1d(old_key_R, key_R, assume_unique=True))
 
 
-class _Slices:
-    """Of one checkpoint. index: of a parameter, over all batches."""
+class _ParameterReader:
+    """A reader that reassembles parameters from a checkpoint's slices. Parameter indices span all registrations."""
 
     def __init__(self, store: Store, manifest: Manifest) -> None:
         self._manifest, self._url = manifest, store.url
-        self._places: dict[int, list[tuple[int, Piece]]] = {}
-        for slice_id, place in enumerate(manifest.slices):
-            for piece in place.pieces:
-                self._places.setdefault(piece.parameter, []).append((slice_id, piece))
-        self._reader = lru_cache(None)(lambda part: PartReader(store, part))
-        self._shared = lru_cache(4)(self._read)  # of small parameters, large ones between them; one for each kind
+        self._pieces: dict[int, list[tuple[int, Piece]]] = {}
+        for slice_id, location in enumerate(manifest.slices):
+            for piece in location.pieces:
+                self._pieces.setdefault(piece.parameter, []).append((slice_id, piece))
+        self._reader = lru_cache(None)(lambda file_name: PartReader(store, file_name))
+        self._read_cached = lru_cache(4)(self._read)  # small parameters share slices, so avoid rereading those
 
     def array(self, index: int, parameter: Parameter) -> Array:
-        """Raises: ConfigError when values are missing."""
-        places = self._places.get(index, [])
-        self._check(parameter, sum(piece.stop - piece.start for _, piece in places), parameter.size)
+        """Reassemble a dense parameter. Raise ConfigError if some of its elements are missing."""
+        pieces = self._pieces.get(index, [])
+        self._check_complete(parameter, sum(piece.stop - piece.start for _, piece in pieces), parameter.size)
         flat = np.empty(parameter.size, numpy_dtype(parameter.dtype))
-        for slice_id, (_, start, stop, offset) in places:
-            is_alone = len(self._manifest.slices[slice_id].pieces) == 1
-            whole = (self._read if is_alone else self._shared)(slice_id, values_name)
-            flat[start:stop] = whole[offset : offset + stop - start]
+        for slice_id, (_, start, stop, offset) in pieces:
+            is_unshared = len(self._manifest.slices[slice_id].pieces) == 1
+            slice_values = (self._read if is_unshared else self._read_cached)(slice_id, values_name)
+            flat[start:stop] = slice_values[offset : offset + stop - start]
         return flat.reshape(parameter.shape)
 
-    def table(self, index: int, parameter: Parameter, before: _Slices | None) -> dict[str, Content]:
-        """Its ids, ascending, and the rows beside them. Raises: ConfigError when buckets are missing."""
+    def table(self, index: int, parameter: Parameter, before: _ParameterReader | None) -> dict[str, Content]:
+        """Return the export tensors of a table, sorted by id. Raise ConfigError if buckets are missing."""
         buckets = self._buckets(index, parameter)
         keys = [self._read(slice_id, keys_name) for slice_id in buckets]
-        as_ids, as_rows = names_in_files(parameter.name)
+        ids_name, rows_name = names_in_files(parameter.name)
         is_new = [np.ones(len(key_R), bool) for key_R in keys]
-        more = {}
+        evictions = {}
         if before is not None:
-            pairs = zip(buckets, before._buckets_of(parameter), strict=True)
-            changes = [_change(self._rows(new), before._rows(old)) for new, old in pairs]
+            pairs = zip(buckets, before._find_buckets(parameter), strict=True)
+            changes = [_diff_bucket(self._rows(new), before._rows(old)) for new, old in pairs]
             is_new = [change.is_new_R for change in changes]
             gone = np.sort(ids_of(np.concatenate([change.gone for change in changes])))
-            more = {f"{parameter.name}.gone": Content(Form("int64", gone.shape), lambda: gone)}
-        ids: Int64 = ids_of(np.concatenate([key_R[some] for key_R, some in zip(keys, is_new, strict=True)]))
+            evictions = {f"{parameter.name}.gone": Content(Form("int64", gone.shape), lambda: gone)}
+        ids: Int64 = ids_of(np.concatenate([key_R[mask] for key_R, mask in zip(keys, is_new, strict=True)]))
         order = np.argsort(ids)
 
         def rows() -> Array:
             pairs = zip(buckets, is_new, strict=True)
-            return np.concatenate([self._read(slice_id, values_name)[some] for slice_id, some in pairs])[order]
+            return np.concatenate([self._read(slice_id, values_name)[mask] for slice_id, mask in pairs])[order]
 
         return {
-            as_ids: Content(Form("int64", ids.shape), lambda: ids[order]),
-            as_rows: Content(Form("float32", (len(ids), parameter.shape[1])), rows),
-            **more,
+            ids_name: Content(Form("int64", ids.shape), lambda: ids[order]),
+            rows_name: Content(Form("float32", (len(ids), parameter.shape[1])), rows),
+            **evictions,
         }
 
     def _buckets(self, index: int, parameter: Parameter) -> list[int]:
-        """Their slices."""
-        buckets = [slice_id for slice_id, _ in self._places.get(index, [])]
-        self._check(parameter, len(buckets), parameter.buckets)
+        """Return the slice ids of a table's buckets."""
+        buckets = [slice_id for slice_id, _ in self._pieces.get(index, [])]
+        self._check_complete(parameter, len(buckets), parameter.buckets)
         return buckets
 
-    def _buckets_of(self, parameter: Parameter) -> list[int]:
-        """The same of a table of another checkpoint. Raises: ConfigError when there is no such one here."""
-        here = enumerate(chain.from_iterable(self._manifest.parameters))
-        index = next((i for i, one in here if (one.name, one.buckets) == (parameter.name, parameter.buckets)), None)
+    def _find_buckets(self, parameter: Parameter) -> list[int]:
+        """Find the buckets of a table that another checkpoint describes. Raise ConfigError if it is absent here."""
+        parameters = enumerate(chain.from_iterable(self._manifest.parameters))
+        index = next(
+            (i for i, other in parameters if (other.name, other.buckets) == (parameter.name, parameter.buckets)), None
+        )
         if index is None:
             raise ConfigError(
-                f"{self._url}: expected the table {parameter.name!r} in checkpoint {self._manifest.number}, too, got "
-                f"none; export without --since"
+                f"{self._url}: Checkpoint {self._manifest.number} does not contain the table {parameter.name!r}. "
+                "Export without --since."
             )
         return self._buckets(index, parameter)
 
     def _rows(self, slice_id: int) -> tuple[Array, Array]:
-        """Keys and rows of a bucket."""
+        """Read a bucket's keys and rows."""
         return self._read(slice_id, keys_name), self._read(slice_id, values_name)
 
     def _read(self, slice_id: int, name: Callable[[int], str]) -> Array:
         return self._reader(self._manifest.slices[slice_id].part).array(name(slice_id))
 
-    def _check(self, parameter: Parameter, got: int, expected: int) -> None:
+    def _check_complete(self, parameter: Parameter, got: int, expected: int) -> None:
         if got != expected:
             raise ConfigError(
-                f"{self._url}: expected all values of {parameter.name!r} in checkpoint {self._manifest.number}, got a "
-                f"part"
+                f"{self._url}: The parameter {parameter.name!r} is incomplete in checkpoint {self._manifest.number}. "
+                "Use another checkpoint."
             )

@@ -1,6 +1,6 @@
-"""A folder as the place of checkpoints: what is there under its name is whole, even after a power failure.
+"""The file system backend for checkpoints. A visible file is always complete, even after a power failure.
 
-Not through `obstore`, which shows a file under its name before the disk has it.
+It does not use `obstore`, which makes a local file visible before syncing it to disk.
 """
 
 from __future__ import annotations
@@ -18,23 +18,22 @@ from ps.errors import ConfigError
 
 
 class Folder:
-    """Does for a folder what `Store` says."""
+    """A checkpoint storage backend for a directory. `CheckpointStore` documents the methods."""
 
     def __init__(self, root: Path, make: bool) -> None:
         self._root = root
         if not make:
             if not root.is_dir():
-                raise ConfigError(
-                    f"{root}: expected a folder with checkpoints, got {'a file' if root.exists() else 'none'}"
-                )
+                problem = "is a file" if root.exists() else "does not exist"
+                raise ConfigError(f"{root}: The checkpoint directory {problem}. Check the path.")
             return
         try:
-            _make(root)
+            _make_directories(root)
             with TemporaryFile(dir=root):
                 pass
         except OSError as error:
             raise ConfigError(
-                f"{root}: expected a folder that can be made and written, got {error.strerror!r} at {error.filename}"
+                f"{root}: Cannot create or write to the checkpoint directory ({error.strerror}: {error.filename})."
             ) from None
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
@@ -45,7 +44,7 @@ class Folder:
 
     def _write(self, name: str, chunks: Iterable[bytes | memoryview], overwrite: bool) -> None:
         path = self._root / name
-        _make(path.parent)
+        _make_directories(path.parent)
         with atomic_write(path, overwrite=overwrite) as file:
             file.writelines(chunks)
 
@@ -54,43 +53,43 @@ class Folder:
             size = os.fstat(file.fileno()).st_size
             data = np.empty(max(min(size, size if stop is None else stop) - start, 0), np.uint8).data
             file.seek(start)
-            done = 0
-            while done < len(data) and (count := file.readinto(data[done:])):
-                done += count
-        return data[:done]
+            bytes_read = 0
+            while bytes_read < len(data) and (count := file.readinto(data[bytes_read:])):
+                bytes_read += count
+        return data[:bytes_read]
 
     def sizes(self) -> Iterator[tuple[str, int]]:
-        """Not deeper than names go: there may be data sets beside the checkpoints."""
+        """Yield each file's name and size. Scan only two levels, because the directory may also hold large datasets."""
         for entry in list(os.scandir(self._root)):
-            for one in _inside(entry) if entry.is_dir() else [entry]:
-                with suppress(FileNotFoundError):  # deleted meanwhile
-                    if one.is_file():
-                        yield Path(one.path).relative_to(self._root).as_posix(), one.stat().st_size
+            for child in _list_directory(entry) if entry.is_dir() else [entry]:
+                with suppress(FileNotFoundError):  # deleted concurrently
+                    if child.is_file():
+                        yield Path(child.path).relative_to(self._root).as_posix(), child.stat().st_size
 
     def delete(self, names: Iterable[str]) -> None:
-        """Folders that are empty then go with them."""
+        """Delete files, and any subdirectories that become empty."""
         paths = [self._root / name for name in names]
         for path in paths:
             path.unlink(missing_ok=True)
         for folder in {path.parent for path in paths} - {self._root}:
-            with suppress(OSError):  # holds other files, or another process was faster
+            with suppress(OSError):  # not empty, or already removed by another process
                 folder.rmdir()
 
 
-def _inside(folder: os.DirEntry[str]) -> list[os.DirEntry[str]]:
+def _list_directory(folder: os.DirEntry[str]) -> list[os.DirEntry[str]]:
     try:
         return list(os.scandir(folder))
-    except FileNotFoundError:  # deleted meanwhile
+    except FileNotFoundError:  # deleted concurrently
         return []
     except PermissionError:
         if folder.name.isdecimal():
             raise
-        return []  # lost+found, or somebody's own
+        return []  # not a checkpoint: lost+found, or another user's directory
 
 
-def _make(folder: Path) -> None:
-    """With its parents, each durable."""
+def _make_directories(folder: Path) -> None:
+    """Create a directory and its parents, syncing each to disk."""
     if not folder.is_dir():
-        _make(folder.parent)
+        _make_directories(folder.parent)
         folder.mkdir(exist_ok=True)
         sync_directory(folder.parent)

@@ -1,4 +1,4 @@
-"""What a checkpoint is: the file that says so, written last. Without it the others beside it are none."""
+"""The checkpoint manifest. It is written last, so a checkpoint is complete only if its manifest exists."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ps.keyspace import Parameter, Piece
 from ps.plugins import describe
 from ps.version import __version__
 
-VERSION = 2  # of the format, since there are tables; what older releases may pass over is added without a new one
-SUM = b',"crc32":'  # of all that stands before it, so that a wrong byte in a number is found, too
+VERSION = 2  # format 2 has tables; fields that older releases can ignore need no new version
+SUM = b',"crc32":'  # precedes the checksum of all earlier bytes, which catches corruption that is still valid JSON
 
 
 def _now() -> str:
@@ -24,69 +24,71 @@ def _now() -> str:
 
 
 def values_name(slice_id: int) -> str:
-    """The tensor with the values of a slice, in its master dtype."""
+    """Return the name of the checkpoint tensor that holds a slice's weights in their master dtype."""
     return f"{slice_id}/values"
 
 
 def keys_name(slice_id: int) -> str:
-    """The tensor with the keys of a bucket of a table, see `ps.tables.keys`; its values are a row for each."""
+    """Return the name of the checkpoint tensor that holds a table bucket's keys, one per stored row."""
     return f"{slice_id}/keys"
 
 
 class SlicePlace(BaseModel, frozen=True):
-    """A slice: in which file its arrays are, and of which elements of which parameters it is made."""
+    """The location of a saved slice: its checkpoint file (`part`) and the parameter ranges it holds (`pieces`)."""
 
     part: str
     pieces: tuple[Piece, ...]
 
 
 class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
-    """One checkpoint, in full."""
+    """The description of a complete checkpoint. The field names are the keys of `manifest.json`."""
 
-    version: int = 1  # the first that knows all that is in it
-    number: int  # from 1
+    version: int = 1  # the oldest format that can represent this checkpoint
+    number: int  # starts at 1
     written: str = Field(default_factory=_now)  # UTC, ISO 8601
     writer: str = f"ps {__version__}"
-    clock: int  # of the cut
+    clock: int  # the clock at which the checkpoint was taken
     clocks: dict[int, int]  # rank -> finished clocks
     config: dict[str, Any]  # the RunConfig
-    optimizer: str = ""  # what the script asked for; empty: nothing
-    parameters: tuple[tuple[Parameter, ...], ...]  # batch by batch, as registered
-    slices: tuple[SlicePlace, ...]  # by slice id; piece.parameter counts over all batches
-    parts: tuple[Part, ...]  # all files but this one
-    workers: dict[int, str] = {}  # rank -> the part with its state
-    job: dict[str, Any] = {}  # what the controller wants to find again
+    optimizer: str = ""  # the spec string requested by the script, if any
+    parameters: tuple[tuple[Parameter, ...], ...]  # one tuple per registration
+    slices: tuple[SlicePlace, ...]  # by slice id; piece.parameter is an index across all registrations
+    parts: tuple[Part, ...]  # all checkpoint files except the manifest
+    workers: dict[int, str] = {}  # rank -> name of the worker's state file
+    job: dict[str, Any] = {}  # controller state to restore on resume
 
     @property
     def nbytes(self) -> int:
-        """Of all parts."""
-        return sum(part.nbytes for part in self.parts)
+        """The total size of the checkpoint's files, excluding the manifest."""
+        return sum(file.nbytes for file in self.parts)
 
     def text(self) -> bytes:
-        """The file: JSON on one line, ended by its checksum."""
+        """Serialize the manifest as one line of JSON that ends with its own checksum."""
         body = self.model_dump_json().encode()[:-1]
         return body + SUM + b"%d}\n" % zlib.crc32(body)
 
 
-def parsed(raw: bytes, where: str) -> Manifest:
-    """The manifest of this text. where: how errors call the file. Raises: ConfigError."""
-    expected = f"{where}: expected the manifest of a checkpoint"
+def parsed(raw: bytes, path: str) -> Manifest:
+    """Parse and verify a manifest. Raise ConfigError naming `path` if it is corrupt, unrelated or too new."""
     try:
-        found = json.loads(raw)
+        fields = json.loads(raw)
     except ValueError:
-        raise ConfigError(f"{expected}, got {len(raw)} bytes that are no whole JSON; take another checkpoint") from None
-    writer = found.get("writer") if isinstance(found, dict) else None
+        raise ConfigError(
+            f"{path}: The manifest is not valid JSON ({len(raw)} bytes). Use another checkpoint."
+        ) from None
+    writer = fields.get("writer") if isinstance(fields, dict) else None
     if not str(writer).startswith("ps "):
-        raise ConfigError(f"{expected} of ps, got another program's file; name the folder that --checkpoint-dir had")
-    version = found.get("version")
+        raise ConfigError(f"{path}: The manifest was not written by ps. Use the run's --checkpoint-dir.")
+    version = fields.get("version")
     if isinstance(version, int) and version > VERSION:
         raise ConfigError(
-            f"{expected} in format {VERSION}, got format {version} of {writer}; use that release or a newer"
+            f"{path}: The manifest has format {version}, but this release reads formats up to {VERSION}. "
+            f"Upgrade to {writer} or newer."
         )
     body, _, checksum = raw.rpartition(SUM)
     if checksum.rstrip(b"}\n") != b"%d" % zlib.crc32(body):
-        raise ConfigError(f"{expected} as it was written, got a wrong checksum; take another checkpoint")
+        raise ConfigError(f"{path}: The manifest has a wrong checksum. Use another checkpoint.")
     try:
-        return Manifest.model_validate(found)
+        return Manifest.model_validate(fields)
     except ValidationError as error:
-        raise ConfigError(f"{expected}, got one that is not valid: {describe(error)}") from None
+        raise ConfigError(f"{path}: The manifest is not valid: {describe(error)}") from None

@@ -1,4 +1,4 @@
-"""A bucket as the place of checkpoints: S3 and what speaks like it, Google Cloud Storage, Azure."""
+"""The object store backend for checkpoints: S3 and compatible services, Google Cloud Storage and Azure."""
 
 from __future__ import annotations
 
@@ -12,20 +12,23 @@ from obstore.store import from_url
 from ps.errors import ConfigError
 
 KINDS = ("s3", "gcs", "azure")
-PART_BYTES = 32 << 20  # of an upload, which has 10,000 parts at most: files up to 320 GB
-UPLOADS = 4  # parts under way at once
-REQUEST_S = 600  # for one part, over slow links too
+PART_BYTES = 32 << 20  # a multipart upload has at most 10,000 chunks, so files can reach 320 GB
+UPLOADS = 4  # chunks uploaded concurrently
+REQUEST_S = 600  # timeout per chunk, generous enough for slow links
 
 
 class Bucket:
-    """Does for a bucket what `Store` says. Credentials, region and endpoint: as the environment names them."""
+    """A checkpoint storage backend for a cloud bucket. `CheckpointStore` documents the methods.
+
+    The credentials, region and endpoint come from environment variables.
+    """
 
     def __init__(self, url: str) -> None:
         self._url = url.rstrip("/")
         try:
             kind = obstore.parse_scheme(url)
             got = "" if kind in KINDS else f"a {kind} URL"
-            # http only where AWS_ENDPOINT_URL says so: a service in one's own network.
+            # Plain HTTP is used only if AWS_ENDPOINT_URL requests it, for a service on a private network.
             self._store = from_url(url, client_options={"timeout": f"{REQUEST_S}s", "allow_http": True})
         except (BaseError, ValueError) as error:
             got = _first_line(error)
@@ -36,51 +39,51 @@ class Bucket:
             )
 
     def put(self, name: str, chunks: Iterable[memoryview]) -> None:
-        with self._errors(name):
+        with self._translate_errors(name):
             obstore.put(self._store, name, chunks, chunk_size=PART_BYTES, max_concurrency=UPLOADS)
 
     def create(self, name: str, data: bytes) -> None:
-        with self._errors(name):
+        with self._translate_errors(name):
             obstore.put(self._store, name, data, mode="create")
 
     def get(self, name: str, start: int, stop: int | None) -> memoryview:
-        with self._errors(name):
+        with self._translate_errors(name):
             if stop is None:
                 return memoryview(obstore.get(self._store, name).bytes())[start:]
             if start >= stop:
                 return memoryview(b"")
             try:
                 return memoryview(obstore.get_range(self._store, name, start=start, end=stop))
-            except BaseError:  # among others, where the file ends before `start`
+            except BaseError:  # also raised if the file ends before `start`
                 if start < obstore.head(self._store, name)["size"]:
                     raise
                 return memoryview(b"")
 
     def sizes(self) -> Iterator[tuple[str, int]]:
-        with self._errors(""):
-            for found in obstore.list(self._store):
-                yield from ((one["path"], one["size"]) for one in found)
+        with self._translate_errors(""):
+            for page in obstore.list(self._store):
+                yield from ((entry["path"], entry["size"]) for entry in page)
 
     def delete(self, names: Iterable[str]) -> None:
-        with self._errors(""):
+        with self._translate_errors(""):
             for name in names:
                 with suppress(FileNotFoundError):
                     obstore.delete(self._store, name)
 
     @contextmanager
-    def _errors(self, name: str) -> Iterator[None]:
-        """The library's own become those of Python."""
-        where = f"{self._url}/{name}"
+    def _translate_errors(self, name: str) -> Iterator[None]:
+        """Translate `obstore` exceptions into built-in OSError types that name the file."""
+        url = f"{self._url}/{name}"
         try:
             yield
         except FileNotFoundError:
-            raise FileNotFoundError(f"{where}: no such file") from None
+            raise FileNotFoundError(f"{url}: no such file") from None
         except AlreadyExistsError:
-            raise FileExistsError(f"{where} already exists.") from None
+            raise FileExistsError(f"{url} already exists.") from None
         except BaseError as error:
-            raise OSError(f"{where}: {_first_line(error)}") from None
+            raise OSError(f"{url}: {_first_line(error)}") from None
 
 
 def _first_line(error: Exception) -> str:
-    """What a person can read of it; the structures of the library come below."""
+    """Return the readable first line of an `obstore` error, without the debug dump that follows it."""
     return str(error).partition("\n")[0]

@@ -1,4 +1,4 @@
-"""One file of a checkpoint: arrays by name and some text, in safetensors format, with its size and checksum."""
+"""Read and write the safetensors file that each server or worker contributes to a checkpoint."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ps.types import Array
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A file as it was written. `name`: in its store."""
+    """The manifest entry for one checkpoint file: its name within the store, its size and its checksum."""
 
     name: str
     nbytes: int
@@ -31,9 +31,18 @@ def write_part(
     text: Mapping[str, str] = {},
     last: Mapping[str, Content] = {},
 ) -> Part:
-    """Streams the arrays into a file: none is copied unless it is not contiguous. They must not change meanwhile.
+    """Stream arrays into a checkpoint file, copying only those that are not contiguous.
 
-    last: come behind the others, in this order. Raises: OSError; ConfigError for a dtype that the format does not know.
+    Args:
+        store: The checkpoint location.
+        name: The file name within the store.
+        arrays: The tensors to write. They must not change during the call.
+        text: String metadata for the safetensors header.
+        last: Lazily loaded tensors, written after `arrays` in the order given.
+
+    Raises:
+        ConfigError: An array has a dtype that safetensors does not support.
+        OSError: The write failed.
     """
     try:
         return Part(name, *store.put(name, packed(contents_of(arrays), text, last)))
@@ -42,36 +51,36 @@ def write_part(
 
 
 class PartReader:
-    """Reads single arrays of a file."""
+    """A reader that fetches individual arrays from a checkpoint file."""
 
     def __init__(self, store: Store, name: str) -> None:
-        """Reads the header. Raises: OSError; ConfigError when it is no such file."""
+        """Read the header. Raise OSError if that fails, or ConfigError if the file is not in safetensors format."""
         self._store, self._name = store, name
         try:
             self._tensors, self.text = unpacked(lambda start, stop: store.get(name, start, stop))
         except ValueError as error:
-            raise self._wrong("a safetensors file", str(error)) from None
+            raise self._corruption_error("a safetensors file", str(error)) from None
         self.names = list(self._tensors)
 
     def array(self, name: str) -> Array:
-        """One array, in memory of its own; nothing else is read. Raises: OSError, ConfigError."""
+        """Read one array into new, writable memory. Raise ConfigError if it is missing or truncated."""
         if name not in self._tensors:
-            raise self._wrong(f"an array {name!r}", "none")
+            raise self._corruption_error(f"an array {name!r}", "none")
         dtype, shape, start, stop = self._tensors[name]
         data = self._store.get(self._name, start, stop)
         if len(data) < stop - start:
-            raise self._wrong(f"{stop} bytes", f"{start + len(data)}")
+            raise self._corruption_error(f"{stop} bytes", f"{start + len(data)}")
         flat = np.frombuffer(data, np.uint8) if data else np.empty(0, np.uint8)
         array = flat.view(numpy_dtype(dtype)).reshape(shape)
         return array if array.flags.writeable else array.copy()
 
-    def _wrong(self, expected: str, got: str) -> ConfigError:
-        return ConfigError(f"{self._store.url}/{self._name}: expected {expected}, got {got}; take another checkpoint")
+    def _corruption_error(self, expected: str, got: str) -> ConfigError:
+        return ConfigError(f"{self._store.url}/{self._name}: expected {expected}, got {got}. Use another checkpoint.")
 
 
 def checksum(store: Store, name: str) -> int:
-    """The crc32 of all bytes of a file. Raises: OSError."""
-    at = crc32 = 0
-    while block := store.get(name, at, at + BLOCK_BYTES):
-        at, crc32 = at + len(block), zlib.crc32(block, crc32)
+    """Read a stored file in blocks and return its CRC-32."""
+    offset = crc32 = 0
+    while block := store.get(name, offset, offset + BLOCK_BYTES):
+        offset, crc32 = offset + len(block), zlib.crc32(block, crc32)
     return crc32

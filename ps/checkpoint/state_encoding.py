@@ -1,4 +1,4 @@
-"""A worker's state as a file: what `client.state()` gives, its arrays as tensors, the tree around them beside them."""
+"""Serialize `client.state()` to a checkpoint file: arrays as tensors, and the structure around them as MessagePack."""
 
 from __future__ import annotations
 
@@ -14,36 +14,40 @@ from ps.checkpoint.tensors import NAMES
 from ps.errors import ConfigError
 from ps.types import Array
 
-TREE = "tree"  # the tensor that holds it, in MessagePack
-ARRAY, TUPLE, INTEGER = range(3)  # what MessagePack has no word for
+TREE = "tree"  # name of the tensor that holds the MessagePack data
+ARRAY, TUPLE, INTEGER = range(3)  # MessagePack extension type codes
 
 
 def write_state(store: Store, name: str, state: Mapping[str, Any]) -> Part:
-    """Writes nested dicts, lists, tuples, None, numbers, text, bytes, and NumPy's arrays and scalars.
+    """Write a worker's state: nested dicts, lists, tuples, None, numbers, strings, bytes and NumPy values.
 
-    Raises: OSError; ConfigError naming the part of the state that holds anything else.
+    Raises:
+        ConfigError: The state contains another type. The message names the entry.
+        OSError: The write failed.
     """
-    tree = _Tree()
+    encoder = _StateEncoder()
     roots = {}
     for key, value in state.items():
         try:
-            roots[key] = tree.pack(value)
+            roots[key] = encoder.pack(value)
         except (TypeError, ValueError) as error:
             raise ConfigError(f"state {key!r}: {error}") from None
-    return write_part(store, name, {TREE: np.frombuffer(tree.pack(roots), np.uint8), **tree.arrays})
+    return write_part(store, name, {TREE: np.frombuffer(encoder.pack(roots), np.uint8), **encoder.arrays})
 
 
 def read_state(store: Store, name: str, begin: str = "") -> dict[str, Any]:
-    """What `write_state` was given, of the states whose names begin so; nothing else is read.
+    """Read the entries of a worker's saved state whose names start with `prefix`, without loading other arrays.
 
-    Raises: OSError; ConfigError for another file.
+    Raises:
+        ConfigError: The file is not a worker state file.
+        OSError: The read failed.
     """
     reader = PartReader(store, name)
 
     def unpack(data: bytes) -> Any:
-        return msgpack.unpackb(data, ext_hook=restored, strict_map_key=False)
+        return msgpack.unpackb(data, ext_hook=decode_extension, strict_map_key=False)
 
-    def restored(code: int, data: bytes) -> Any:
+    def decode_extension(code: int, data: bytes) -> Any:
         value = unpack(data)
         if code == TUPLE:
             return tuple(value)
@@ -58,24 +62,24 @@ def read_state(store: Store, name: str, begin: str = "") -> dict[str, Any]:
     return {key: unpack(root) for key, root in roots.items() if key.startswith(begin)}
 
 
-class _Tree:
-    """Packs values, and puts their arrays aside."""
+class _StateEncoder:
+    """A MessagePack encoder that replaces arrays with references and collects them in `arrays`."""
 
     def __init__(self) -> None:
         self.arrays: dict[str, Array] = {}
-        self._packer = dict(default=self._other, strict_types=True)
+        self._pack_options = dict(default=self._encode_extension, strict_types=True)
 
     def pack(self, value: Any) -> bytes:
-        data: bytes = msgpack.packb(value, **self._packer)
+        data: bytes = msgpack.packb(value, **self._pack_options)
         return data
 
-    def _other(self, value: Any) -> Any:
-        """What MessagePack itself does not take, in its terms. Raises: TypeError."""
+    def _encode_extension(self, value: Any) -> Any:
+        """Convert a value that MessagePack does not support natively, or raise TypeError."""
         if isinstance(value, np.ndarray | np.generic):
-            return self._ext(ARRAY, self._aside(np.asarray(value), isinstance(value, np.generic)))
+            return self._ext(ARRAY, self._add_array(np.asarray(value), isinstance(value, np.generic)))
         if isinstance(value, tuple):
             return self._ext(TUPLE, list(value))
-        if type(value) is int:  # more than 64 bits, as generators of random numbers have them
+        if type(value) is int:  # wider than 64 bits, as in random generator states
             return self._ext(INTEGER, hex(value))
         kinds: tuple[Any, ...] = (dict, list, str, int, float, bytes)
         for kind in kinds:
@@ -89,8 +93,11 @@ class _Tree:
     def _ext(self, code: int, value: list[Any] | str) -> msgpack.ExtType:
         return msgpack.ExtType(code, self.pack(value))
 
-    def _aside(self, array: Array, is_scalar: bool) -> list[Any]:
-        """Key, and dtype and shape of an array whose dtype the file's format does not know: its bytes are kept."""
+    def _add_array(self, array: Array, is_scalar: bool) -> list[Any]:
+        """Collect an array and return its reference.
+
+        If safetensors lacks the dtype, the raw bytes are stored and the reference carries the dtype and shape.
+        """
         key, dtype = str(len(self.arrays)), array.dtype
         if dtype.name in NAMES:
             self.arrays[key] = array

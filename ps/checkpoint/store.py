@@ -1,4 +1,4 @@
-"""Files by name under a folder or a URL: all that a checkpoint needs of the place where it lies."""
+"""A common interface to checkpoint files in a local directory or an object store."""
 
 from __future__ import annotations
 
@@ -15,32 +15,37 @@ from ps.errors import ConfigError
 if TYPE_CHECKING:
     from ps.checkpoint.object_store import Bucket
 
-BLOCK_BYTES = 8 << 20  # summed, then written while the processor still has it in its cache
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")  # one slash: `s3:/bucket` is a slip, never a folder
+BLOCK_BYTES = 8 << 20  # small enough to stay in the CPU cache between checksumming and writing
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")  # one slash suffices: `s3:/bucket` is a typo, not a directory
 
 
 class Store:
-    """The files of one place, by names like FILE or FOLDER/FILE. Safe to use from any thread.
+    """Thread-safe access to the files at one checkpoint location, named FILE or FOLDER/FILE.
 
-    Methods raise OSError, naming the file, where the place does not do as told.
+    On storage failures, methods raise an OSError that names the file.
     """
 
     def __init__(self, url: str, *, make: bool = True) -> None:
-        """url: a path, file:///PATH, or that of a bucket: s3://, gs://, az:// and their like, which is not asked yet.
+        """Open a checkpoint location. An object store is not contacted until first use.
 
-        make: a folder is made where there is none, and must be writable; else it must be there. Raises: ConfigError.
+        Args:
+            url: A path, file:///PATH, or an object store URL such as s3://, gs:// or az://.
+            create: Create a local directory if needed and check that it is writable. If false, it must already exist.
+
+        Raises:
+            ConfigError: The URL is invalid or the directory is unusable.
         """
         self.url = url.rstrip("/") or url
-        self._place = _place(url, make)
+        self._backend = _open_backend(url, make)
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, int]:
-        """Writes a file, or replaces it: all or nothing, and durable on return. Gives its bytes and their crc32.
+        """Write or replace a file atomically and durably, and return its size and CRC-32.
 
-        chunks: contiguous; must not change until this returns.
+        The chunks must be contiguous and must not change during the call.
         """
         nbytes = crc32 = 0
 
-        def summed() -> Iterator[memoryview]:
+        def checksummed_blocks() -> Iterator[memoryview]:
             nonlocal nbytes, crc32
             for chunk in chunks:
                 for start in range(0, len(chunk), BLOCK_BYTES):
@@ -48,36 +53,36 @@ class Store:
                     nbytes, crc32 = nbytes + len(block), zlib.crc32(block, crc32)
                     yield block
 
-        self._place.put(name, summed())
+        self._backend.put(name, checksummed_blocks())
         return nbytes, crc32
 
     def create(self, name: str, data: bytes) -> None:
-        """Writes a small file as `put` does, but never over another one. Raises: FileExistsError."""
-        self._place.create(name, data)
+        """Write a small new file atomically and durably. Raise FileExistsError if the name is taken."""
+        self._backend.create(name, data)
 
     def get(self, name: str, start: int = 0, stop: int | None = None) -> memoryview:
-        """Bytes [start, stop) of a file, fewer where it ends before. Raises: FileNotFoundError."""
-        return self._place.get(name, start, stop)
+        """Read bytes [start, stop) of a file, or fewer if it ends earlier. Raise FileNotFoundError if it is missing."""
+        return self._backend.get(name, start, stop)
 
     def names(self, prefix: str = "") -> dict[str, int]:
-        """Size in bytes of each file whose name begins so, by name, ascending."""
-        return {name: nbytes for name, nbytes in sorted(self._place.sizes()) if name.startswith(prefix)}
+        """Return the size in bytes of each file whose name starts with `prefix`, sorted by name."""
+        return {name: nbytes for name, nbytes in sorted(self._backend.sizes()) if name.startswith(prefix)}
 
     def delete(self, names: Iterable[str]) -> None:
-        """Files that are gone already are none the less."""
-        self._place.delete(list(names))
+        """Delete files, ignoring those that do not exist."""
+        self._backend.delete(list(names))
 
 
-def _place(url: str, make: bool) -> Folder | Bucket:
-    if not url:  # a variable of the shell that is not set
-        raise ConfigError("expected a path or a URL for checkpoints, got an empty one")
+def _open_backend(url: str, make: bool) -> Folder | Bucket:
+    if not url:  # usually an unset shell variable
+        raise ConfigError("The checkpoint location is empty. Pass a path or a URL.")
     if not _URL.match(url):
         return Folder(Path(url), make)
-    parts = urlsplit(url)
-    if parts.scheme.lower() != "file":
-        from ps.checkpoint.object_store import Bucket  # late: few need it
+    components = urlsplit(url)
+    if components.scheme.lower() != "file":
+        from ps.checkpoint.object_store import Bucket  # imported lazily because most runs do not need it
 
         return Bucket(url)
-    if parts.netloc not in ("", "localhost"):
-        raise ConfigError(f"{url}: expected file:///PATH with three slashes, got the host {parts.netloc!r}")
-    return Folder(Path(unquote(parts.path)), make)
+    if components.netloc not in ("", "localhost"):
+        raise ConfigError(f"{url}: expected file:///PATH with three slashes, got the host {components.netloc!r}")
+    return Folder(Path(unquote(components.path)), make)

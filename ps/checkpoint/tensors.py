@@ -1,6 +1,6 @@
-"""The safetensors format, streamed: eight bytes with the length of the header, the header in JSON, the arrays.
+"""Streaming support for the safetensors format: an 8-byte header length, a JSON header, then the array data.
 
-Not through the `safetensors` package, which writes to paths only, from a second copy of all arrays.
+The `safetensors` package is not used because it writes only to local paths and first copies all arrays.
 """
 
 from __future__ import annotations
@@ -17,34 +17,34 @@ from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
 from ps.types import Array
 
-NAMES = {  # of dtypes: NumPy's, and those of the format
+NAMES = {  # NumPy dtype name -> safetensors dtype name
     "bool": "BOOL",
     **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
     **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
     **{f"float{bits}": f"F{bits}" for bits in (16, 32, 64)},
     "bfloat16": "BF16",
 }
-DTYPES = {theirs: ours for ours, theirs in NAMES.items()}
-HEADER_BYTES_MAX = 100_000_000  # more is refused by all readers
+DTYPES = {stored_name: numpy_name for numpy_name, stored_name in NAMES.items()}
+HEADER_BYTES_MAX = 100_000_000  # safetensors readers reject larger headers
 TEXT = "__metadata__"
 
 
 class Form(NamedTuple):
-    """dtype by NumPy's name, and shape."""
+    """A tensor's NumPy dtype name and shape."""
 
     dtype: str
     shape: tuple[int, ...]
 
 
 class Content(NamedTuple):
-    """An array that is made when its turn comes."""
+    """A tensor whose data is loaded only when the writer reaches it."""
 
     form: Form
     load: Callable[[], Array]
 
 
 class Tensor(NamedTuple):
-    """An array of a file, at its bytes [start, stop)."""
+    """A header entry for a tensor stored at bytes [start, stop) of a file."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -53,24 +53,25 @@ class Tensor(NamedTuple):
 
 
 def form_of(array: Array) -> Form:
-    """Raises: ConfigError for a dtype that the format does not know."""
+    """Return an array's dtype name and shape. Raise ConfigError if safetensors does not support the dtype."""
     if array.dtype.name not in NAMES:
         raise ConfigError(f"expected an array of {', '.join(NAMES)}, got {array.dtype}")
     return Form(array.dtype.name, array.shape)
 
 
 def contents_of(arrays: Mapping[str, Array]) -> dict[str, Content]:
-    """Arrays that are there. Raises: ConfigError for a dtype that the format does not know."""
+    """Wrap in-memory arrays as lazy tensors. Raise ConfigError if safetensors does not support a dtype."""
     return {name: Content(form_of(array), partial(arrays.__getitem__, name)) for name, array in arrays.items()}
 
 
 def packed(
-    contents: Mapping[str, Content], text: Mapping[str, str], last: Mapping[str, Content] = {}
+    contents: Mapping[str, Content], metadata: Mapping[str, str], last: Mapping[str, Content] = {}
 ) -> Iterator[bytes | memoryview]:
-    """The bytes of a file, array after array. last: come behind the others, in this order."""
-    names = sorted(contents, key=lambda name: -numpy_dtype(contents[name].form.dtype).itemsize)  # so each is aligned
+    """Yield a safetensors file: the header, then one array at a time. Tensors in `last` go at the end, in order."""
+    # widest first, for alignment
+    names = sorted(contents, key=lambda name: -numpy_dtype(contents[name].form.dtype).itemsize)
     contents, names = {**contents, **last}, [*names, *last]
-    entries: dict[str, Any] = {TEXT: dict(text)}
+    entries: dict[str, Any] = {TEXT: dict(metadata)}
     end = 0
     for name in names:
         dtype, shape = contents[name].form
@@ -80,7 +81,8 @@ def packed(
     header += b" " * (-len(header) % 8)
     if len(header) > HEADER_BYTES_MAX or TEXT in contents:
         raise ConfigError(
-            f"expected names and text of at most {HEADER_BYTES_MAX} bytes, none {TEXT}, got {len(header)}"
+            f"Cannot write a safetensors header of {len(header)} bytes: it must be at most {HEADER_BYTES_MAX} bytes, "
+            f"and no tensor may be named {TEXT}."
         )
     yield len(header).to_bytes(8, "little") + header
     for name in names:
@@ -91,21 +93,28 @@ def packed(
             yield array.reshape(-1).view(np.uint8).data
 
 
-def unpacked(get: Callable[[int, int], memoryview]) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """What a file holds, and its text. get: gives its bytes [start, stop). Raises: ValueError for another file."""
-    length = int.from_bytes(get(0, 8), "little")
+def unpacked(read_range: Callable[[int, int], memoryview]) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Parse a safetensors header into tensor entries and metadata. Raise ValueError if it is malformed.
+
+    `read_range(start, stop)` must return that byte range of the file.
+    """
+    length = int.from_bytes(read_range(0, 8), "little")
     if not 2 <= length <= HEADER_BYTES_MAX:
-        raise ValueError("no header of one")
-    raw = get(8, 8 + length)
+        raise ValueError("an invalid header length")
+    raw = read_range(8, 8 + length)
     if len(raw) < length:
         raise ValueError(f"{len(raw)} of the {length} bytes of its header")
     try:
         entries = json.loads(bytes(raw))
-        text = entries.pop(TEXT, {})
-        found = {
-            name: Tensor(DTYPES[one["dtype"]], tuple(one["shape"]), *(8 + length + at for at in one["data_offsets"]))
-            for name, one in entries.items()
+        metadata = entries.pop(TEXT, {})
+        tensors = {
+            name: Tensor(
+                DTYPES[entry["dtype"]],
+                tuple(entry["shape"]),
+                *(8 + length + offset for offset in entry["data_offsets"]),
+            )
+            for name, entry in entries.items()
         }
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise ValueError(f"a header that cannot be read: {error!r}") from None
-    return found, text
+    return tensors, metadata

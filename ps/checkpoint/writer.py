@@ -1,4 +1,4 @@
-"""Writes the parts of one process to checkpoints, beside its work."""
+"""Write a process's checkpoint files in the background while training continues."""
 
 from __future__ import annotations
 
@@ -9,54 +9,57 @@ from ps.checkpoint.process_files import Part
 from ps.checkpoint.store import Store
 from ps.messages import TEXT_MAX, Written
 
-Write = Callable[[Store, str], Part]  # to a store, under a name
+Write = Callable[[Store, str], Part]  # writes one file, given the store and the file name
 
 
 class Writer:
-    """One part after the other. at_once: each before `write` returns, as virtual time has it."""
+    """A queue that writes checkpoint files one at a time on a background thread.
+
+    In synchronous mode, which the simulator uses, `write` finishes the file before it returns.
+    """
 
     def __init__(self, url: str, at_once: bool = False) -> None:
         self._url = url
         self._store: Store | None = None
         self._executor = None if at_once else ThreadPoolExecutor(1, "ps checkpoint")
-        self._begun: list[Future[Written]] = []
+        self._pending: list[Future[Written]] = []
 
     @property
     def is_at_once(self) -> bool:
-        """See the class."""
+        """Whether files are written on the calling thread instead of in the background."""
         return self._executor is None
 
-    def write(self, cut: int, name: str, do: Write) -> None:
-        """Lets `do` write this part, for one try of the controller's."""
+    def write(self, cut: int, name: str, write_file: Write) -> None:
+        """Schedule `write_file` to write the file `name` for the controller's checkpoint attempt `cut`."""
         if self._executor is not None:
-            self._begun.append(self._executor.submit(self._written, cut, name, do))
+            self._pending.append(self._executor.submit(self._run_write, cut, name, write_file))
             return
         done: Future[Written] = Future()
-        done.set_result(self._written(cut, name, do))
-        self._begun.append(done)
+        done.set_result(self._run_write(cut, name, write_file))
+        self._pending.append(done)
 
     def take_done(self) -> list[Written]:
-        """What the controller is to hear of since the last call."""
-        done = [one for one in self._begun if one.done()]
+        """Return the results of the writes that finished since the last call, for reporting to the controller."""
+        done = [future for future in self._pending if future.done()]
         if done:
-            self._begun = [one for one in self._begun if one not in done]
-        return [one.result() for one in done]
+            self._pending = [future for future in self._pending if future not in done]
+        return [future.result() for future in done]
 
     @property
     def is_idle(self) -> bool:
-        """Nothing is being written, and all that was is told."""
-        return not self._begun
+        """Whether all writes have finished and their results have been collected."""
+        return not self._pending
 
     def close(self) -> None:
-        """Ends its thread, with the part that it is at; others are not begun."""
+        """Finish the current file, cancel the queued ones and stop the thread."""
         if self._executor is not None:
             self._executor.shutdown(cancel_futures=True)
 
-    def _written(self, cut: int, name: str, do: Write) -> Written:
+    def _run_write(self, cut: int, name: str, write_file: Write) -> Written:
         try:
             if self._store is None:
                 self._store = Store(self._url)
-            part = do(self._store, name)
-        except Exception as error:  # a full disk, a store that refuses: training goes on, the controller says it
+            file = write_file(self._store, name)
+        except Exception as error:  # a storage failure must not stop training; the controller reports it
             return Written(cut, name, 0, 0, f"{type(error).__name__}: {error}"[: TEXT_MAX // 4])
-        return Written(cut, name, part.nbytes, part.crc32)
+        return Written(cut, name, file.nbytes, file.crc32)

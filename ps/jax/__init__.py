@@ -1,4 +1,4 @@
-"""JAX: `ps.jax.DistributedOptimizer` keeps a pytree of parameters in step with all workers."""
+"""JAX integration: `ps.jax.DistributedOptimizer` synchronizes a pytree of parameters across workers."""
 
 from ps.jax.optimizer import DistributedOptimizer
 

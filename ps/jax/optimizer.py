@@ -1,4 +1,4 @@
-"""Parameters of a JAX loop: gradients go in by `step`, the values that hold come out by `params`."""
+"""The distributed optimizer for JAX: pass gradients to `step`, and read the updated parameters from `params`."""
 
 from __future__ import annotations
 
@@ -24,128 +24,157 @@ log = logging.getLogger("ps")
 
 
 class DistributedOptimizer:
-    """Trains a pytree of parameters with all workers of the run.
+    """An optimizer that trains a pytree of parameters together with the other workers of a run.
 
+    Under `bsp`, `ssp`, `quorum` and `async`, the servers run the optimizer. Under `local` (local SGD, DiLoCo), each
+    worker runs the equivalent optax optimizer, and the servers combine the pseudo-gradients every H steps.
+
+    Example:
         optimizer = ps.jax.DistributedOptimizer("adamw:lr=3e-4", params, client)
         for x, y in ps.data.shard((X, Y), client, batch=64, epochs=5):
             loss, grads = value_and_grad(optimizer.params, x, y)
             optimizer.step(grads, weight=len(x))
 
-    optimizer: spelled as for `--optimizer`. Under bsp, ssp, quorum and async the servers step by it; under `local`
-    (local SGD, DiLoCo) this worker does, by optax's twin of it, and every H steps the servers combine what all have
-    moved. Or an optax transformation, for `local` only: nothing tells servers what is inside. Or None: the run says.
+    Args:
+        optimizer: A spec string as for `--optimizer`, or None to use the run's optimizer. An optax transformation works
+            only under `local`, because the servers cannot inspect it.
+        params: A pytree of float16, bfloat16, float32 or float64 arrays and `ps.Table`s (see `params_with`). Each leaf
+            is registered under its path, such as `dense/w`. All workers start from the lowest rank's values.
+        client: The client from `ps.connect()`.
 
-    params: dicts, lists, tuples, dataclasses, None, with float16, bfloat16, float32 or float64 arrays as leaves. The
-    values of the lowest rank hold. A leaf is registered by its path, `dense/w`. Some may be `ps.Table`s:
-    see `params_with`. Raises: ConfigError naming the leaf.
+    Raises:
+        ConfigError: A leaf is not trainable, or the optimizer does not suit the consistency model.
     """
 
     def __init__(self, optimizer: str | optax.GradientTransformation | None, params: Any, client: Client) -> None:
         cadence = client.config.model().cadence
         initial: dict[str, Any] = trainable(params)
         self.client, self._tree = client, Tree(initial, jax.tree_util.tree_structure(params))
-        self._steps_here = cadence.carries == "delta" and not (optimizer is None and cadence.local_lr)
-        inner = _transformation(optimizer) if self._steps_here else None
-        spec = "" if self._steps_here else _spelling(optimizer, client)
+        self._steps_locally = cadence.carries == "delta" and not (optimizer is None and cadence.local_lr)
+        inner = _local_transformation(optimizer) if self._steps_locally else None
+        spec = "" if self._steps_locally else _server_spec(optimizer, client)
         self._params = self._tree.of(client.register(initial, optimizer=spec))
-        self._learns = {name for bundle in client.bundles for name in bundle}  # a rule of the run may have frozen some
+        self._trainable = {
+            name for bundle in client.bundles for name in bundle
+        }  # excludes parameters frozen by the run
         self._pending: PullFuture | None = None
-        self._is_read, self._has_warned = True, False  # `params`, since the last step; that it was not
-        self.state: Any = None  # that of optax, under `local`
+        self._params_were_read, self._has_warned = True, False  # for the warning about a loop that never reads `params`
+        self.state: Any = None  # the optax state under `local`
         if inner is not None:
             self.state = inner.init(self._params)
-            self._update = _update(inner)
+            self._update = _compile_update(inner)
             client.register_state("ps.jax", lambda: arrays(named("state", self.state)), self._load_state)
-        if self._tree.shapes:  # else nothing follows the others
+        if self._tree.shapes:  # a model with only tables has no local copy to refresh
             client.idle_clock = self._idle_clock
 
     @property
     def params(self) -> Any:
-        """The values to compute with now, as a pytree of jax.Array, None for tables; waits while they are under way.
+        """The current parameters as a pytree of `jax.Array`, with None in place of tables.
 
-        They are yours: no later step changes them. Raises: DeadlineError, StoppedError.
+        Reading it waits for the last step's pull. Later steps never modify the returned arrays.
+
+        Raises:
+            DeadlineError: The pull timed out.
+            StoppedError: The job was stopped.
         """
-        self._is_read = True
-        return self._newest()
+        self._params_were_read = True
+        return self._await_params()
 
     def params_with(self, rows: Mapping[str, Any]) -> Any:
-        """`params`, and in the place of tables their rows of these ids.
+        """Return the current parameters with each requested table replaced by its rows for the given ids.
 
-        rows: name of a table, its path -> integers of any shape, outside of jit; one axis more has the row of each.
-        Looking trains nothing. Raises: ConfigError naming the table; DeadlineError, StoppedError.
+        Call this outside `jit`. A lookup does not create or train rows.
+
+        Args:
+            rows: Maps a table's path to integer ids of any shape. The leaf gets the shape `(*ids.shape, columns)`.
+
+        Raises:
+            ConfigError: A name is not a table, or its ids are invalid.
+            DeadlineError: The pull timed out.
+            StoppedError: The job was stopped.
         """
-        found = self.client.pull([], rows=self._tree.ids("params_with", rows))
-        return self._tree.of(named("params", self.params) | found)
+        table_rows = self.client.pull([], rows=self._tree.ids("params_with", rows))
+        return self._tree.of(named("params", self.params) | table_rows)
 
-    def _newest(self) -> Any:
+    def _await_params(self) -> Any:
         if self._pending is not None:
             self._params = self._tree.of(self._pending.result())
             self._pending = None
         return self._params
 
     def step(self, grads: Any, weight: float = 1.0, rows: Mapping[str, Any] | None = None) -> None:
-        """Ends this worker's clock with these gradients of `params`; returns while the new values are under way.
+        """Apply gradients and end this worker's clock, without waiting for the updated parameters.
 
-        grads: a pytree like params. weight: examples behind them. rows: what `params_with` was given, where they are
-        gradients of rows, too. A gradient with NaN or Inf is dropped, warned about by name and counted; under `local`
-        it is an error, and the step has not been made.
-        Raises: ConfigError naming the path at which the trees differ; DeadlineError, StoppedError.
+        A gradient with NaN or Inf is dropped, logged and counted. Under `local` it raises an error instead, and the
+        step is not applied.
+
+        Args:
+            grads: A pytree with the same structure as `params`.
+            weight: The number of examples in the batch.
+            rows: The ids passed to `params_with`, if `grads` includes table rows.
+
+        Raises:
+            ConfigError: `grads` does not match `params`. The message names the leaf.
+            DeadlineError: A server did not respond in time.
+            StoppedError: The job was stopped.
         """
         ids = self._tree.ids("step", {} if rows is None else rows)
-        given = self._tree.gradients(grads, ids)
-        if not (self._is_read or self._has_warned):
+        named_grads = self._tree.gradients(grads, ids)
+        if not (self._params_were_read or self._has_warned):
             self._has_warned = True
             log.warning(
-                "worker %d: step at clock %d: expected gradients at optimizer.params, which was not read since the "
-                "last step; read it in each step: no other variable follows the training",
+                "worker %d: step at clock %d: optimizer.params was not read since the last step, so the gradients "
+                "may be stale. Read it in every step; your own variables are not updated.",
                 self.client.rank, self.client.clock,
             )  # fmt: skip
-        self._is_read = False
-        if not self._steps_here:
-            pushed = {name: Rows(ids[name], grad) if name in ids else np.asarray(grad) for name, grad in given.items()}
-            learning = {name: grad for name, grad in pushed.items() if name in self._learns}
-            self._pending = self.client.push_pull_later(learning, weight)
+        self._params_were_read = False
+        if not self._steps_locally:
+            pushed = {
+                name: Rows(ids[name], grad) if name in ids else np.asarray(grad) for name, grad in named_grads.items()
+            }
+            trainable_grads = {name: grad for name, grad in pushed.items() if name in self._trainable}
+            self._pending = self.client.push_pull_later(trainable_grads, weight)
             return
-        before = self._newest()
-        params, state = self._update(self._tree.of(given), self.state, before)
-        stepped = {name: leaf for name, leaf in named("params", params).items() if name in self._learns}
+        before = self._await_params()
+        params, state = self._update(self._tree.of(named_grads), self.state, before)
+        stepped = {name: leaf for name, leaf in named("params", params).items() if name in self._trainable}
         self.client.step_to(arrays(stepped), weight)
         self._params, self.state = self._tree.of(named("params", before) | stepped), state
         self._tick()
 
     def pull(self) -> Any:
-        """`params` after a pull of their own: after a barrier, what all workers have made of them."""
-        self._params, self._pending, self._is_read = self._tree.of(self.client.pull()), None, True
+        """Fetch and return the latest parameters. After a barrier, they include every worker's updates."""
+        self._params, self._pending, self._params_were_read = self._tree.of(self.client.pull()), None, True
         return self._params
 
     def _tick(self) -> None:
-        fetches = not self._steps_here or self.client.fetches_next
+        fetches = not self._steps_locally or self.client.fetches_next
         self.client.tick()
         if fetches:
             self._pending = self.client.pull_later()
 
     def _idle_clock(self, _: float) -> None:
-        """Closes a clock without a gradient; the parameters follow what the others do meanwhile."""
+        """End a clock without a gradient, while still receiving the other workers' updates."""
         self._tick()
 
     def _load_state(self, state: Mapping[str, Any]) -> None:
-        own = arrays(named("state", self.state))
-        if sorted(own) != sorted(state):
-            raise ConfigError(f"expected {', '.join(own)}, got {', '.join(state)}")
-        given = arrays({name: state[name] for name in own})
-        for name, leaf in own.items():
-            if (given[name].shape, given[name].dtype) != (leaf.shape, leaf.dtype):
-                raise ConfigError(f"{name}: expected {_kind(leaf)}, got {_kind(given[name])}")
-        leaves = [jax.numpy.array(one) for one in given.values()]  # copies: JAX may go on using an array's memory
+        current = arrays(named("state", self.state))
+        if sorted(current) != sorted(state):
+            raise ConfigError(f"expected {', '.join(current)}, got {', '.join(state)}")
+        saved = arrays({name: state[name] for name in current})
+        for name, leaf in current.items():
+            if (saved[name].shape, saved[name].dtype) != (leaf.shape, leaf.dtype):
+                raise ConfigError(f"{name}: expected {_describe_array(leaf)}, got {_describe_array(saved[name])}")
+        leaves = [jax.numpy.array(array) for array in saved.values()]  # copy, because JAX may alias NumPy memory
         self.state = jax.tree_util.tree_unflatten(jax.tree_util.tree_structure(self.state), leaves)
 
 
-def _kind(array: Array) -> str:
+def _describe_array(array: Array) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 
-def _update(inner: optax.GradientTransformation) -> Any:
-    """One step of optax, compiled: (gradients, state, params) -> (params, state)."""
+def _compile_update(inner: optax.GradientTransformation) -> Any:
+    """Compile one optax step as a function (gradients, state, params) -> (params, state)."""
     import optax
 
     def update(grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
@@ -155,29 +184,29 @@ def _update(inner: optax.GradientTransformation) -> Any:
     return jax.jit(update)
 
 
-def _transformation(optimizer: Any) -> optax.GradientTransformation:
-    """What steps on this worker."""
+def _local_transformation(optimizer: Any) -> optax.GradientTransformation:
+    """Return the optax transformation that this worker runs for local steps."""
     if isinstance(optimizer, str):
         from ps.jax.optimizer_map import optax_of
 
         return optax_of(optimizer)
     if not _is_transformation(optimizer):
         raise ConfigError(
-            f"optimizer: expected a spelling such as 'adamw:lr=3e-4' or an optax transformation under --consistency "
-            f"local, where workers step, got {optimizer!r}"
+            f"optimizer: expected a spec string such as 'adamw:lr=3e-4' or an optax transformation under "
+            f"--consistency local, got {optimizer!r}"
         )
     transformation: optax.GradientTransformation = optimizer
     return transformation
 
 
-def _spelling(optimizer: Any, client: Client) -> str:
-    """What is asked of the servers; nothing where the run says it."""
+def _server_spec(optimizer: Any, client: Client) -> str:
+    """Return the optimizer spec string to request from the servers, or an empty string to use the run's."""
     if optimizer is None or isinstance(optimizer, str):
         return optimizer or ""
     got = "an optax transformation" if _is_transformation(optimizer) else repr(optimizer)
     raise ConfigError(
-        f"optimizer: expected a spelling such as 'adamw:lr=3e-4' under --consistency {client.config.consistency}, "
-        f"where servers step, got {got}; what optax has made cannot be read, and steps only under --consistency local"
+        f"optimizer: expected a spec string such as 'adamw:lr=3e-4' under --consistency {client.config.consistency}, "
+        f"got {got}. Servers cannot run optax transformations; those require --consistency local."
     )
 
 

@@ -1,4 +1,4 @@
-"""The optax transformation that does on a worker what a server optimizer does: for `local`, where workers step."""
+"""Map server optimizers to equivalent optax transformations, which workers run under `--consistency local`."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ TWINS: dict[type[Optimizer], Callable[[Any], optax.GradientTransformation]] = {
 
 
 def optax_of(spec: str) -> optax.GradientTransformation:
-    """Of a server optimizer as `--optimizer` spells it. Raises: ConfigError when optax has none that does the same."""
+    """Build the optax equivalent of an `--optimizer` spec string. Raise ConfigError if there is none."""
     rule = optimizer(spec)
     make = TWINS.get(type(rule))
     if make is None:
         names = ", ".join(kind.__name__.lower() for kind in TWINS)
         raise ConfigError(
-            f"optimizer: expected one of {names} under --consistency local, where workers step by optax, got {spec!r}; "
-            f"or an optax transformation"
+            f"optimizer: expected one of {names} under --consistency local, got {spec!r}. "
+            "To use another optimizer, pass an optax transformation."
         )
     if rule.weight_decay and not isinstance(rule, AdamW):
         return optax.chain(optax.add_decayed_weights(rule.weight_decay), make(rule))

@@ -1,4 +1,4 @@
-"""Apache Spark: `ps.spark.Estimator` trains on a DataFrame where its partitions are, as a stage of a Pipeline."""
+"""Apache Spark integration: `ps.spark.Estimator` is an ML Pipeline stage that trains on a DataFrame's executors."""
 
 from ps.spark.estimator import Estimator, Model
 

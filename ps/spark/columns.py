@@ -1,4 +1,4 @@
-"""Columns of a DataFrame as arrays, and functions by their names."""
+"""Helpers for Spark executors: convert DataFrame columns to NumPy arrays, and import user functions by name."""
 
 from __future__ import annotations
 
@@ -15,16 +15,20 @@ from ps.types import Array
 
 
 def arrays_of(table: pa.Table | pa.RecordBatch) -> dict[str, Array]:
-    """By column; lists of numbers, as of vectors, are the rows of a matrix. Raises: ConfigError naming the column."""
-    return {name: _array(name, table.column(name)) for name in table.schema.names}
+    """Convert each Arrow column to an array. A column of vectors becomes a matrix with one row per record.
+
+    Raises:
+        ConfigError: A column has nulls or vectors of different lengths.
+    """
+    return {name: _column_to_array(name, table.column(name)) for name in table.schema.names}
 
 
-def _array(name: str, column: Any) -> Array:
+def _column_to_array(name: str, column: Any) -> Array:
     column = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
     if isinstance(column, pa.ChunkedArray):
         column = pa.concat_arrays(column.chunks)
     if column.null_count:
-        raise ConfigError(f"column {name!r}: expected no nulls, got {column.null_count}; fill or drop them before")
+        raise ConfigError(f"Column {name!r} contains {column.null_count} nulls. Fill or drop them first.")
     if not pa.types.is_list(column.type):
         return np.asarray(column.to_numpy(zero_copy_only=False))
     lengths = np.unique(pc.list_value_length(column).to_numpy(zero_copy_only=False))
@@ -35,34 +39,32 @@ def _array(name: str, column: Any) -> Array:
     return np.asarray(column.flatten().to_numpy(zero_copy_only=False)).reshape(len(column), -1)
 
 
-def function_of(what: str, name: str) -> Callable[..., Any]:
-    """What `package.module:function` names. Raises: ConfigError."""
+def function_of(argument: str, name: str) -> Callable[..., Any]:
+    """Import the function named `package.module:function`, or raise a ConfigError that names `argument`."""
     module, _, attribute = name.partition(":")
     try:
-        found = getattr(importlib.import_module(module), attribute)
+        function: Callable[..., Any] = getattr(importlib.import_module(module), attribute)
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(
-            f"{what}: expected package.module:function that every executor can import, got {name!r} ({error}); send it "
-            f"with the job: spark-submit --py-files"
+            f"{argument}: Cannot import {name!r} ({error}). Use the form package.module:function, and ship it to "
+            "the executors with spark-submit --py-files."
         ) from None
-    made: Callable[..., Any] = found
-    return made
+    return function
 
 
-def name_of(what: str, function: str | Callable[..., Any]) -> str:
-    """As `function_of` takes it. Raises: ConfigError for one that has no name elsewhere."""
+def name_of(argument: str, function: str | Callable[..., Any]) -> str:
+    """Return a function's `package.module:function` name. Raise ConfigError if executors could not import it."""
     if isinstance(function, str):
         return function
     module, name = function.__module__, function.__qualname__
     if module == "__main__" or "<" in name:
         raise ConfigError(
-            f"{what}: expected a function of a module, got {name} of {module}, which executors cannot import; put it "
-            f"into a file of its own"
+            f"{argument}: Executors cannot import {name} from {module}. Define it at the top level of its own module."
         )
     return f"{module}:{name}"
 
 
 def known(names: Sequence[str], columns: Sequence[str]) -> None:
-    """Raises: ConfigError for a column that is not there."""
+    """Raise ConfigError if any of `columns` is not among the DataFrame's column `names`."""
     if missing := [name for name in columns if name not in names]:
         raise ConfigError(f"columns: expected some of {', '.join(names)}, got {missing[0]!r}")

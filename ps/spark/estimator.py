@@ -1,4 +1,4 @@
-"""A `pyspark.ml.Estimator` whose `fit` is a run of ps, and the Model that it gives."""
+"""A `pyspark.ml.Estimator` that trains through the parameter server, and the model that it produces."""
 
 from __future__ import annotations
 
@@ -45,28 +45,37 @@ NO_NUMBERS = frozenset({"string", "date", "timestamp", "timestamp_ntz", "struct"
 TEXT, TEXTS = TypeConverters.toString, TypeConverters.toListString
 
 
-class _Columns(Params):
-    """What estimator and model have alike."""
+class _SharedParams(Params):
+    """The Spark ML params shared by the estimator and the model."""
 
     predict = Param(Params._dummy(), "predict", "package.module:function(values, data) -> predictions", TEXT)
-    columns = Param(Params._dummy(), "columns", "columns that `predict` gets", TEXTS)
-    prediction = Param(Params._dummy(), "prediction", "name of the new column", TEXT)
+    columns = Param(Params._dummy(), "columns", "input columns passed to `predict`", TEXTS)
+    prediction = Param(Params._dummy(), "prediction", "name of the output column", TEXT)
 
 
-class Estimator(_Columns, BaseEstimator[Any], DefaultParamsReadable[Any], DefaultParamsWritable):
-    """Trains on a DataFrame: each worker gets a part of the rows, and the run is one barrier stage of this session.
+class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], DefaultParamsWritable):
+    """A Spark ML estimator that shards a DataFrame across workers and trains in one Spark barrier stage.
 
-    train: `function(client, data)` that every worker calls. data: its own rows, an array by column; vectors are the
-    rows of a matrix. predict: `function(values, data)` gives a prediction for each row from the trained values. Both
-    lie in modules that executors can import, and may be given by name, "package.module:function". columns: those that
-    `predict` gets; `train` gets all columns that have numbers. options: those of the run, as in a file for `psctl run`.
+    `train` and `predict` must be importable on the executors. Pass the functions themselves or their names, as
+    "package.module:function".
 
-    Raises, in fit: ConfigError; PeerError when the run has failed, whose words are on stderr.
+    Args:
+        train: `function(client, data)`, called on every worker. `data` maps each numeric column to an array with the
+            worker's rows. A vector column becomes a matrix.
+        predict: `function(values, data)`, which returns one prediction per row from the trained parameters.
+        columns: The columns passed to `predict`.
+        prediction: The name of the output column.
+        workers: The number of workers, each one Spark task.
+        options: Run options, with the same keys as a `psctl run` configuration file.
+
+    Raises:
+        ConfigError: A function, column or option is invalid.
+        PeerError: The run failed during `fit`. The details are on stderr.
     """
 
     train = Param(Params._dummy(), "train", "package.module:function(client, data)", TEXT)
-    workers = Param(Params._dummy(), "workers", "tasks of the barrier stage", TypeConverters.toInt)
-    options = Param(Params._dummy(), "options", "of the run, in JSON", TEXT)
+    workers = Param(Params._dummy(), "workers", "number of workers (barrier tasks)", TypeConverters.toInt)
+    options = Param(Params._dummy(), "options", "run options as JSON", TEXT)
 
     @keyword_only
     def __init__(
@@ -80,14 +89,16 @@ class Estimator(_Columns, BaseEstimator[Any], DefaultParamsReadable[Any], Defaul
         options: Mapping[str, Any] | None = None,
     ) -> None:
         super().__init__()
-        given = {"columns": list(columns), "prediction": prediction, "workers": workers}
+        settings = {"columns": list(columns), "prediction": prediction, "workers": workers}
         functions = {"train": name_of("train", train), "predict": name_of("predict", predict)}
-        self._set(**functions, **given, options=json.dumps(dict(options or {})))
+        self._set(**functions, **settings, options=json.dumps(dict(options or {})))
 
     def _fit(self, dataset: DataFrame) -> Model:
         known(dataset.columns, columns := self.getOrDefault(self.columns))
         fields = [field for field in dataset.schema.fields if field.dataType.typeName() not in NO_NUMBERS]
-        numbers = dataset.select(*(_plain(field, dataset[field.name]).alias(field.name) for field in fields))
+        numeric_frame = dataset.select(
+            *(_unwrap_vector(field, dataset[field.name]).alias(field.name) for field in fields)
+        )
         workers = self.getOrDefault(self.workers)
         with TemporaryDirectory(prefix="ps-") as folder:
             saved = Path(folder, "values")
@@ -99,10 +110,10 @@ class Estimator(_Columns, BaseEstimator[Any], DefaultParamsReadable[Any], Defaul
                 log_dir=str(Path(folder, "logs")),
                 module=True,
                 on="spark",
-                engine=partial(_engine, numbers),
+                engine=partial(_make_engine, numeric_frame),
             )
             if code := run_cluster(options):
-                raise PeerError(f"fit: expected the run to end in order, got exit code {code}; see above")
+                raise PeerError(f"fit: Training failed with exit code {code}. See stderr for details.")
             model = Model(load(saved.read_bytes()))
         model._set(predict=self.getOrDefault(self.predict), columns=columns)
         model._set(prediction=self.getOrDefault(self.prediction))
@@ -110,17 +121,20 @@ class Estimator(_Columns, BaseEstimator[Any], DefaultParamsReadable[Any], Defaul
         return model
 
 
-def _engine(frame: DataFrame, asked: Asked) -> Spark:
-    return Spark(asked, frame)
+def _make_engine(frame: DataFrame, request: Asked) -> Spark:
+    return Spark(request, frame)
 
 
-def _plain(field: StructField, column: Column) -> Column:
-    """A vector of pyspark.ml as an array; others as they are."""
+def _unwrap_vector(field: StructField, column: Column) -> Column:
+    """Convert a `pyspark.ml` vector column to an array column. Return other columns unchanged."""
     return vector_to_array(column) if isinstance(field.dataType, VectorUDT) else column
 
 
-class Model(_Columns, BaseModel, MLReadable[Any], MLWritable):
-    """The trained values, by parameter, and what predicts with them."""
+class Model(_SharedParams, BaseModel, MLReadable[Any], MLWritable):
+    """A trained Spark ML model that appends a prediction column. `values` holds the parameters by name.
+
+    Saved pipelines refer to this class by its import path, so it must not be moved or renamed.
+    """
 
     def __init__(self, values: Mapping[str, Array] | None = None) -> None:
         super().__init__()
@@ -131,18 +145,18 @@ class Model(_Columns, BaseModel, MLReadable[Any], MLWritable):
         name, predict = self.getOrDefault(self.prediction), self.getOrDefault(self.predict)
         values = dataset.sparkSession.sparkContext.broadcast(save(self.values))
 
-        def predicted(batches: Iterator[tuple[pd.Series, ...]]) -> Iterator[pd.Series]:
+        def predict_batches(batches: Iterator[tuple[pd.Series, ...]]) -> Iterator[pd.Series]:
             function, trained = function_of("predict", predict), load(values.value)
             for batch in batches:
-                given = (batch,) if isinstance(batch, pd.Series) else batch  # one column comes as it is
-                data = arrays_of(pa.table(dict(zip(columns, map(pa.array, given), strict=True))))
+                series = (batch,) if isinstance(batch, pd.Series) else batch  # a single column is not in a tuple
+                data = arrays_of(pa.table(dict(zip(columns, map(pa.array, series), strict=True))))
                 yield pd.Series(np.asarray(function(trained, data), np.float64))
 
-        plain = [_plain(dataset.schema[column], dataset[column]) for column in columns]
-        return dataset.withColumn(name, pandas_udf(predicted, DoubleType())(*plain))
+        inputs = [_unwrap_vector(dataset.schema[column], dataset[column]) for column in columns]
+        return dataset.withColumn(name, pandas_udf(predict_batches, DoubleType())(*inputs))
 
     def write(self) -> MLWriter:
-        """Into a folder of any file system that Spark has."""
+        """Return a writer that saves the model to a directory on any file system that Spark supports."""
         return _Writer(self)
 
     @classmethod

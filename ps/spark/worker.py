@@ -1,4 +1,4 @@
-"""One worker of `ps.spark.Estimator.fit`: `python -m ps.spark.worker package.module:function`."""
+"""The worker entry point for `ps.spark.Estimator.fit`: `python -m ps.spark.worker package.module:function`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ps.spark.columns import arrays_of, function_of
 
 
 def main() -> None:
-    """Trains on the rows that this task has."""
+    """Run the user's training function on this Spark task's partition."""
     train = function_of("train", sys.argv[1])
     with pa.memory_map(os.environ["PS_PARTITION"]) as file:
         data = arrays_of(pa.ipc.open_file(file).read_all())

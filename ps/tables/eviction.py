@@ -1,7 +1,7 @@
-"""When rows of a bucket go: after `ttl` clocks without a push, and above `rows_max` those that were pushed longest ago.
+"""Row eviction for embedding tables: by age (`ttl` clocks without a push) and by capacity (`rows_max`).
 
-All of it depends on the commits alone, so a follower drops the same rows. A bucket is looked through in ranges of keys,
-one after the other: no commit waits long.
+Eviction depends only on the sequence of commits, so a follower evicts the same rows as its primary. A bucket is scanned
+one key range at a time to keep commit latency low.
 """
 
 from __future__ import annotations
@@ -18,63 +18,76 @@ from ps.keyspace import Parameter
 
 Bools: TypeAlias = NDArray[np.bool_]
 RANGES = 64
-TOURS = 8  # through the whole bucket while a row's time runs: it goes at most an eighth too late
-SMALL = 1024  # rows; below it a range would not show which ones are old
-KEPT = 7 / 8  # of the limit, where it was passed: else each commit had to look for old rows
+TOURS = 8  # full scans per TTL period, so a row is evicted at most ttl / 8 late
+SMALL = 1024  # minimum rows per range; a smaller sample would not identify the oldest rows
+KEPT = 7 / 8  # evict down to this fraction of the limit, so that not every commit has to scan
 
 
 class Entries(NamedTuple):
-    """Keys in any order; number: of the row, or WAITING + how often the key has come; stamp: `Life.now` when it was
-    pushed last."""
+    """Entries of a bucket's hash index, in arbitrary order.
+
+    Attributes:
+        key_E: The keys.
+        number_E: The row index, or WAITING plus the push count for a key that awaits admission.
+        stamp_E: The bucket's commit count when the key was last pushed.
+    """
 
     key_E: UInt64
     number_E: UInt32
     stamp_E: UInt32
 
-    def where(self, some: slice | Bools) -> Entries:
-        """Some of them."""
-        return Entries(self.key_E[some], self.number_E[some], self.stamp_E[some])
+    def where(self, selection: slice | Bools) -> Entries:
+        """Return the entries selected by a slice or boolean mask."""
+        return Entries(self.key_E[selection], self.number_E[selection], self.stamp_E[selection])
 
 
 def entries(rows: Rows, first: int, last: int, room: int = 0) -> Entries:
-    """All from `first` to `last`. room: how many there are, if that is known."""
+    """Return the index entries with keys from `first` to `last`, inclusive. `capacity` is an optional size hint."""
     while True:
-        found = Entries(np.empty(room, np.uint64), np.empty(room, np.uint32), np.empty(room, np.uint32))
-        if (count := rows.entries(first, last, *found)) <= room:
-            return found.where(slice(count))
+        buffers = Entries(np.empty(room, np.uint64), np.empty(room, np.uint32), np.empty(room, np.uint32))
+        if (count := rows.entries(first, last, *buffers)) <= room:
+            return buffers.where(slice(count))
         room = count
 
 
-def part_of_keys(first: int, last: int, which: int, of: int) -> tuple[int, int]:
-    """First and last of one of so many equal ranges."""
-    begin, end = (first + (last - first + 1) * at // of for at in (which, which + 1))
+def part_of_keys(first: int, last: int, index: int, count: int) -> tuple[int, int]:
+    """Split an inclusive key range into `count` equal subranges, and return the bounds of subrange `index`."""
+    begin, end = (first + (last - first + 1) * edge // count for edge in (index, index + 1))
     return begin, end - 1
 
 
 def most_rows(table: Parameter) -> int:
-    """Of a bucket; 0: as many as come. Its share, and room for it to have more of them than others by chance."""
+    """Return the row limit of one bucket, or 0 if unlimited.
+
+    The limit is an equal share of `rows_max` plus four standard deviations, because hashing fills buckets unevenly.
+    """
     share = table.rows_max / table.buckets
     return math.ceil(share + 4 * math.sqrt(share) if table.buckets > 1 else share)
 
 
 class Life:
-    """Of the rows of one bucket.
+    """The eviction policy and its state for one bucket.
 
-    now: counts its commits, and stamps the rows that they push; clock: the latest that one had, of whichever worker;
-    hand: the range that is looked through next for too many rows; gone: rows.
+    Attributes:
+        commit_count: The number of commits so far, used to stamp pushed rows.
+        clock: The highest worker clock seen in a commit.
+        next_range: The key range that the next capacity scan starts at.
+        evicted: The number of rows evicted so far.
     """
 
-    def __init__(self, table: Parameter, first: int, last: int, rows: Rows, changes: Callable[[UInt64], None]) -> None:
-        """first, last: keys of the bucket. changes: told of ascending keys before they go."""
-        self._ttl, self._rows, self._changes = table.ttl, rows, changes
-        self._most = most_rows(table)
-        self._keys = first, last
+    def __init__(
+        self, table: Parameter, first: int, last: int, rows: Rows, before_evict: Callable[[UInt64], None]
+    ) -> None:
+        """Manage the keys from `first` to `last`. `before_evict` is called with the sorted keys about to be evicted."""
+        self._ttl, self._rows, self._before_evict = table.ttl, rows, before_evict
+        self._max_rows = most_rows(table)
+        self._key_range = first, last
         self.now = self.clock = self.hand = self.gone = 0
-        self.began: list[list[int]] = []  # clocks, and what `now` was with their first commit; the first has run out
+        self.began: list[list[int]] = []  # [clock, its first commit count]; the first pair is the TTL cutoff
 
     def reach(self, clock: int) -> None:
-        """A commit of this clock comes: those go whose time has run out."""
-        self.now += 1  # stamps are its last 32 bits
+        """Count a commit at `clock`, and evict expired rows from the key ranges that are due for a scan."""
+        self.now += 1  # stamps hold the low 32 bits
         before, self.clock = self.clock, max(self.clock, clock)
         if not self._ttl or self.clock == before:
             return
@@ -84,58 +97,66 @@ class Life:
             del self.began[0]
         if self.began[0][0] > self.clock - self._ttl:
             return
-        tour = max(self._ttl // TOURS, 1)  # clocks
-        begin, end = before * RANGES // tour, self.clock * RANGES // tour
+        scan_clocks = max(self._ttl // TOURS, 1)
+        begin, end = before * RANGES // scan_clocks, self.clock * RANGES // scan_clocks
         for turn in range(max(begin, end - RANGES) + 1, end + 1):
-            some = entries(self._rows, *part_of_keys(*self._keys, turn % RANGES, RANGES))
-            self._drop(some, self.age_E(some) > self.now - self.began[0][1])
+            scanned = entries(self._rows, *part_of_keys(*self._key_range, turn % RANGES, RANGES))
+            self._drop(scanned, self.age_E(scanned) > self.now - self.began[0][1])
 
-    def age_E(self, some: Entries) -> UInt32:
-        """Commits since each was pushed."""
-        age_E: UInt32 = np.uint32(self.now % 2**32) - some.stamp_E
+    def age_E(self, scanned: Entries) -> UInt32:
+        """Return the number of commits since each entry was last pushed."""
+        age_E: UInt32 = np.uint32(self.now % 2**32) - scanned.stamp_E
         return age_E
 
     def told(self) -> dict[str, Any]:
-        """For another server, or a checkpoint."""
+        """Return the eviction state as JSON data, for a follower or a checkpoint."""
         return {"now": self.now, "clock": self.clock, "hand": self.hand, "gone": self.gone, "began": self.began}
 
-    def put(self, told: Mapping[str, Any]) -> None:
-        """Goes on from what `told` gave; the first release with tables told nothing."""
-        if "now" in told:
-            self.now, self.clock, self.hand, self.gone, self.began = (told[name] for name in self.told())
+    def put(self, metadata: Mapping[str, Any]) -> None:
+        """Restore the eviction state from `metadata`. Older checkpoints contain none."""
+        if "now" in metadata:
+            self.now, self.clock, self.hand, self.gone, self.began = (metadata[name] for name in self.told())
 
     def limit(self) -> None:
-        """The oldest go where there are too many; keys that wait for a row are counted for themselves."""
-        most, rows = self._most, self._rows
-        if not most or (len(rows) <= most and rows.waiting <= most):
+        """Evict the least recently pushed rows if the bucket is over its limit.
+
+        Keys that await admission have a separate limit of the same size.
+        """
+        limit, rows = self._max_rows, self._rows
+        if not limit or (len(rows) <= limit and rows.waiting <= limit):
             return
-        ranges = min(max(most // SMALL, 1), RANGES)
-        kept = max(int(most * KEPT) // ranges, 1)
+        ranges = min(max(limit // SMALL, 1), RANGES)
+        keep_count = max(int(limit * KEPT) // ranges, 1)
         for _ in range(ranges):
-            some = entries(rows, *part_of_keys(*self._keys, self.hand % ranges, ranges))
-            waits = some.number_E >= WAITING
-            age_E = self.age_E(some)
-            old_E = _oldest(some.key_E, age_E, waits, kept) | _oldest(some.key_E, age_E, ~waits, kept)
-            self._drop(some, old_E)
+            scanned = entries(rows, *part_of_keys(*self._key_range, self.hand % ranges, ranges))
+            is_waiting_E = scanned.number_E >= WAITING
+            age_E = self.age_E(scanned)
+            old_E = _select_oldest(scanned.key_E, age_E, is_waiting_E, keep_count) | _select_oldest(
+                scanned.key_E, age_E, ~is_waiting_E, keep_count
+            )
+            self._drop(scanned, old_E)
             self.hand += 1
-            if len(rows) <= most and rows.waiting <= most:
+            if len(rows) <= limit and rows.waiting <= limit:
                 return
 
-    def _drop(self, some: Entries, old_E: Bools) -> None:
+    def _drop(self, scanned: Entries, old_E: Bools) -> None:
         if old_E.any():
-            before, key_U = len(self._rows), np.sort(some.key_E[old_E])
-            self._changes(key_U)
+            before, key_U = len(self._rows), np.sort(scanned.key_E[old_E])
+            self._before_evict(key_U)
             self._rows.drop(key_U)
             self.gone += before - len(self._rows)
 
 
-def _oldest(key_E: UInt64, age_E: UInt32, which_E: Bools, kept: int) -> Bools:
-    """Of these all but so many: by age, then by key, so that their order here changes nothing."""
-    old_E, places = np.zeros(len(which_E), bool), np.flatnonzero(which_E)
-    if (surplus := len(places) - kept) > 0:
-        age = age_E[places]
-        youngest = np.partition(age, kept)[kept]  # of those that go
-        old_E[places[age > youngest]] = True
-        ties = places[age == youngest]
+def _select_oldest(key_E: UInt64, age_E: UInt32, is_candidate_E: Bools, keep_count: int) -> Bools:
+    """Return a mask of the candidates to evict so that the newest `keep_count` remain.
+
+    Ties are broken by key, so the result does not depend on the order of the entries.
+    """
+    old_E, indices = np.zeros(len(is_candidate_E), bool), np.flatnonzero(is_candidate_E)
+    if (surplus := len(indices) - keep_count) > 0:
+        age = age_E[indices]
+        youngest = np.partition(age, keep_count)[keep_count]  # among the evicted
+        old_E[indices[age > youngest]] = True
+        ties = indices[age == youngest]
         old_E[ties[np.argsort(key_E[ties])[: surplus - int(old_E.sum())]]] = True
     return old_E

@@ -1,4 +1,7 @@
-"""What a row is before anybody has pushed it: computed from run's seed, table and id, so reading creates nothing."""
+"""Initializers for embedding rows.
+
+An initial value is computed from the run's seed, the table name and the id, so reading a row does not create it.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,20 @@ from ps.kernels.rows import UInt64
 from ps.plugins import build
 from ps.types import Float32
 
-Width = Annotated[float, Field(gt=0, le=1e6, allow_inf_nan=False)]  # far below what float32 holds
+Width = Annotated[float, Field(gt=0, le=1e6, allow_inf_nan=False)]  # far below float32 overflow
 
 
 class First(ABC):
-    """First values of rows."""
+    """Base class for embedding row initializers."""
 
     @abstractmethod
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
-        """out: (U x columns), flat."""
+        """Write the initial row for each key into `out`, a flattened (U, columns) array."""
 
 
 @dataclass(frozen=True)
 class Normal(First):
-    """Bell-shaped, the sum of four even ones: within 3.46 std."""
+    """An approximately normal initializer: the sum of four uniform variables, bounded by 3.46 std."""
 
     std: Width = 0.01  # standard deviation
 
@@ -37,9 +40,9 @@ class Normal(First):
 
 @dataclass(frozen=True)
 class Uniform(First):
-    """Even between -bound and bound."""
+    """A uniform initializer between -bound and bound."""
 
-    bound: Width = 0.01  # the largest
+    bound: Width = 0.01  # largest absolute value
 
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
         kernels.uniform_rows(key_U, salt, self.bound / 2**23, out)
@@ -47,7 +50,7 @@ class Uniform(First):
 
 @dataclass(frozen=True)
 class Zeros(First):
-    """All 0."""
+    """An initializer that fills rows with zeros."""
 
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
         out.fill(0)
@@ -58,5 +61,5 @@ FIRST: dict[str, type[First]] = {"normal": Normal, "uniform": Uniform, "zeros": 
 
 @cache
 def first(spec: str) -> First:
-    """What `spec` spells, as `normal:std=0.01`. Raises: ConfigError."""
+    """Build an initializer from a spec string such as `normal:std=0.01`, or raise ConfigError."""
     return build("init", FIRST, spec)

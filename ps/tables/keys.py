@@ -1,4 +1,4 @@
-"""Ids become keys: numbers of 64 bits without a pattern, of which all tables, buckets and indices take their bits."""
+"""Conversion between embedding ids and keys, the 64-bit hashes that determine a row's bucket and index slot."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ from ps.types import Array, Int64
 
 WORD = 8  # bytes
 FLOATS = (
-    "NumPy and pandas make floats of integers beside a missing value, or of those from 2^63 on beside others, and "
-    "floats lose digits above 2^53: read the column as integers (pandas: dtype='Int64'), and fill what is missing"
+    "NumPy and pandas convert integers to floats if values are missing or only some reach 2^63, and floats lose "
+    "digits above 2^53. Read the column as integers (pandas: dtype='Int64') and fill in missing values."
 )
-BACK = (np.uint64(0x319642B2D24D8EC3), np.uint64(0x96DE1B173F119089))  # inverse to the factors of `mix`
+BACK = (np.uint64(0x319642B2D24D8EC3), np.uint64(0x96DE1B173F119089))  # modular inverses of `mix`'s multipliers
 
 
-def words_of(what: str, ids: Any) -> UInt64:
-    """Each id as 64 bits, in the shape of `ids` and memory of its own. Raises: ConfigError unless they are integers."""
+def words_of(label: str, ids: Any) -> UInt64:
+    """Copy `ids` into a uint64 array of the same shape. Raise ConfigError, prefixed with `label`, for non-integers."""
     array = np.asarray(ids)
     if array.dtype.kind not in "iu" and array.size:
         remedies = {"f": f"; {FLOATS}"} | dict.fromkeys("USOT", "; hash text with ps.ids(column)")
-        raise ConfigError(f"{what}: expected integers as ids, got {array.dtype}{remedies.get(array.dtype.kind, '')}")
-    return _words(array)
+        raise ConfigError(f"{label}: expected integers as ids, got {array.dtype}{remedies.get(array.dtype.kind, '')}")
+    return _to_uint64(array)
 
 
 def ids_of(key_U: UInt64) -> Int64:
-    """The ids of these keys; what was 2^63 or more comes back below 0."""
+    """Recover ids from their hashed keys. Ids of 2^63 or more come back negative."""
     x = key_U ^ (key_U >> np.uint64(31)) ^ (key_U >> np.uint64(62))
     x = x * BACK[0]
     x = (x ^ (x >> np.uint64(27)) ^ (x >> np.uint64(54))) * BACK[1]
@@ -38,39 +38,39 @@ def ids_of(key_U: UInt64) -> Int64:
 
 
 def names_in_files(table: str) -> tuple[str, str]:
-    """Under which files of values have the ids of a table, ascending, and the rows beside them."""
+    """Return the tensor names under which exported files store a table's sorted ids and its rows."""
     return f"{table}.ids", f"{table}.rows"
 
 
 def salt_of(text: str, seed: int = 0) -> int:
-    """64 bits that belong to a name."""
+    """Derive a 64-bit salt from a name and a seed."""
     digest = hashlib.blake2b(text.encode(), digest_size=WORD).digest()
     return (int.from_bytes(digest, "little") + seed) % 2**64
 
 
 def ids_in(array: Array, field: str) -> Int64:
-    """As `ps.ids`, of one axis that has integers, or text."""
+    """Convert a one-dimensional array of integers or strings to embedding ids, salted by `field`. See `ps.ids`."""
     if array.dtype.kind not in "iu" and array.size:
-        return _hashed(array, np.uint64(salt_of(f"text {field}")))
-    word_N = _words(array)
+        return _hash_strings(array, np.uint64(salt_of(f"text {field}")))
+    word_N = _to_uint64(array)
     return (mix(word_N ^ np.uint64(salt_of(field))) if field else word_N).view(np.int64)
 
 
-def _words(array: Array) -> UInt64:
-    """Integers of any size as 64 bits each."""
+def _to_uint64(array: Array) -> UInt64:
+    """Copy integers of any width into a uint64 array."""
     return array.astype(np.int64 if array.dtype.kind == "i" else np.uint64).view(np.uint64)
 
 
-def _hashed(array: Array, salt: np.uint64) -> Int64:
-    """Word by word, as far as each text goes: how long the others are changes nothing."""
+def _hash_strings(array: Array, salt: np.uint64) -> Int64:
+    """Hash each string in 8-byte words. A string's hash does not depend on the other strings in the array."""
     encoded = [text if isinstance(text, bytes) else str(text).encode() for text in array.tolist()]
     length_N = np.array([len(text) for text in encoded], np.int64)
     words_N = -(-length_N // WORD)
-    word_K = np.frombuffer(b"".join([text + bytes(-len(text) % WORD) for text in encoded]), "<u8")  # text after text
+    word_K = np.frombuffer(b"".join([text + bytes(-len(text) % WORD) for text in encoded]), "<u8")
     first_N = np.cumsum(words_N) - words_N
-    x, left, place = np.full(len(encoded), salt, np.uint64), np.flatnonzero(words_N), 0
-    while len(left):
-        x[left] = mix(x[left] ^ word_K[first_N[left] + place])
-        place += 1
-        left = left[words_N[left] > place]
+    x, unfinished, position = np.full(len(encoded), salt, np.uint64), np.flatnonzero(words_N), 0
+    while len(unfinished):
+        x[unfinished] = mix(x[unfinished] ^ word_K[first_N[unfinished] + position])
+        position += 1
+        unfinished = unfinished[words_N[unfinished] > position]
     return mix(x ^ length_N.view(np.uint64)).view(np.int64)

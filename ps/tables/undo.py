@@ -1,4 +1,4 @@
-"""Rows as they were at earlier versions of a bucket: a worker that comes back reads what it had read before."""
+"""An undo log for table buckets, which lets a restarted worker read the same row versions as before its crash."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from ps.types import Array, Float32
 
 
 class Undo:
-    """What each commit has changed: ascending keys, and their rows before that. Nothing until the first `begin`."""
+    """The previous values of the rows that each commit changed. Logging starts with the first call to `begin`."""
 
     def __init__(self) -> None:
-        self._changes: dict[int, list[tuple[UInt64, Float32]]] = {}  # by version, ascending: what was changed next
-        self.open: list[tuple[UInt64, Float32]] | None = None  # of the last one
+        self._changes: dict[int, list[tuple[UInt64, Float32]]] = {}  # version -> (sorted keys, old rows)
+        self.open: list[tuple[UInt64, Float32]] | None = None  # the current commit's entries
 
     def begin(self, version: int) -> None:
-        """A commit is about to change this version."""
+        """Start logging the commit that replaces `version`."""
         self.open = self._changes[version] = []
 
     def forget(self, version: int) -> None:
-        """Versions below this are needed no longer."""
-        for old in [one for one in self._changes if one < version]:
+        """Discard the log entries for versions older than `version`."""
+        for old in [logged_version for logged_version in self._changes if logged_version < version]:
             del self._changes[old]
 
     def look_back(self, version: int, key_U: UInt64, row_UD: Float32) -> None:
-        """Takes the rows of these keys, (U x columns), from now to this version."""
-        for one in reversed(self._changes):
-            if one < version:
+        """Roll the current rows `row_UD` back to their values at `version`, in place."""
+        for logged_version in reversed(self._changes):
+            if logged_version < version:
                 return
-            for old_key, old_row in reversed(self._changes[one]):
+            for old_key, old_row in reversed(self._changes[logged_version]):
                 if len(old_key):
-                    place_U = np.searchsorted(old_key, key_U).clip(max=len(old_key) - 1)
-                    was_changed = old_key[place_U] == key_U
-                    row_UD[was_changed] = old_row[place_U[was_changed]]
+                    index_U = np.searchsorted(old_key, key_U).clip(max=len(old_key) - 1)
+                    was_changed = old_key[index_U] == key_U
+                    row_UD[was_changed] = old_row[index_U[was_changed]]
 
     def taken(self) -> dict[str, Array]:
-        """All of it, for another server."""
-        found: dict[str, Array] = {}
+        """Return the undo log as named arrays, for transfer to a follower."""
+        arrays: dict[str, Array] = {}
         for version, changes in self._changes.items():
-            found[f"kept/{version}"] = np.empty(0, np.uint8)  # it may have changed nothing
-            for place, (keys, rows) in enumerate(changes):
-                found |= {f"kept/{version}/{place}/keys": keys, f"kept/{version}/{place}/rows": rows}
-        return found
+            arrays[f"kept/{version}"] = np.empty(0, np.uint8)  # records the version even if no row changed
+            for index, (keys, rows) in enumerate(changes):
+                arrays |= {f"kept/{version}/{index}/keys": keys, f"kept/{version}/{index}/rows": rows}
+        return arrays
 
     def put(self, arrays: Mapping[str, Array]) -> None:
-        """Goes on from what `taken` gave."""
+        """Restore the undo log from the result of `to_arrays`."""
         for name, rows in arrays.items():
             kind, *number = name.split("/")
             if kind == "kept" and len(number) == 1:

@@ -1,4 +1,4 @@
-"""PyTorch: `ps.torch.DistributedOptimizer` around one's own optimizer; the rest of the loop stays as it is."""
+"""PyTorch integration: wrap an optimizer in `ps.torch.DistributedOptimizer` and keep the training loop unchanged."""
 
 from ps.torch.embedding import Embedding, EmbeddingBag
 from ps.torch.optimizer import DistributedOptimizer

@@ -1,4 +1,4 @@
-"""Embeddings of ids that nobody has counted: modules whose rows are those of a table on the servers."""
+"""PyTorch embedding modules backed by dynamic tables on the servers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,16 @@ from ps.torch.tensors import outside_graphs, plain_model, to_array
 
 
 class Embedding(torch.nn.Module):
-    """Stands where torch.nn.Embedding would, without a number of rows: any integer is an id, and a row begins to exist
-    when it is first trained.
+    """A replacement for `torch.nn.Embedding` that accepts any integer id and creates rows as they are trained.
 
-    Each call fetches the rows of its ids. `ps.torch.DistributedOptimizer` sends their gradients and gives the module
-    its table, whose name is its place in the model. All else is given as to `ps.Table`. Raises: ConfigError before
-    that.
+    Each forward pass fetches its rows from the servers. Wrap the model in `ps.torch.DistributedOptimizer` first: it
+    registers the table under the module's name in the model, and pushes the row gradients.
+
+    Args:
+        columns: The embedding dimension.
+        init: The row initializer, as for `ps.Table`.
+        buckets: The number of hash partitions, as for `ps.Table`.
+        **more: Other `ps.Table` options, such as `admit` or `ttl`.
     """
 
     def __init__(self, columns: int, init: str = "normal:std=0.01", buckets: int = 32, **more: Any) -> None:
@@ -28,48 +32,53 @@ class Embedding(torch.nn.Module):
         self.table = Table(columns, init, buckets, **more)
         self._client: Client | None = None
         self._name = ""
-        self._found: list[tuple[Any, torch.Tensor]] = []  # ids and their gradients, since the last step
+        # (ids, gradients) since the last step. Pickled models contain this attribute name.
+        self._found: list[tuple[Any, torch.Tensor]] = []
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
-        """A row for each id: one axis more than `ids`, on its device."""
-        return self._rows(ids)
+        """Return the rows for `ids`, with shape `(*ids.shape, columns)`, on the same device as `ids`.
+
+        Raises:
+            ConfigError: The model has not been wrapped in a `DistributedOptimizer`, or the ids are not integers.
+        """
+        return self._lookup(ids)
 
     def extra_repr(self) -> str:
         return f"{self.table.columns}, init={self.table.init!r}"
 
     @outside_graphs
-    def _rows(self, ids: torch.Tensor) -> torch.Tensor:
+    def _lookup(self, ids: torch.Tensor) -> torch.Tensor:
         if self._client is None:
             raise ConfigError(
-                f"{type(self).__name__}: expected its model in a ps.torch.DistributedOptimizer, which has the client, "
-                "got none yet; wrap it before the first batch"
+                f"{type(self).__name__} is not connected to the servers. Wrap the model in "
+                "ps.torch.DistributedOptimizer before the first forward pass."
             )
         if not isinstance(ids, torch.Tensor):
             raise ConfigError(f"{type(self).__name__}: expected a tensor of ids, got {type(ids).__name__}")
         keys = to_array(ids.detach().to("cpu", copy=True))  # the caller may refill `ids` before the step
         rows = torch.from_numpy(self._client.pull([], rows={self._name: keys})[self._name]).to(ids.device)
         if torch.is_grad_enabled():
-            found = self._found
+            pending = self._found
 
-            def arrived(rows: torch.Tensor) -> None:
+            def collect_gradient(rows: torch.Tensor) -> None:
                 assert rows.grad is not None
-                found.append((keys, rows.grad.to("cpu", copy=True)))  # may alias the tensor passed to `backward`
-                rows.grad = None  # else another `backward` would add to what was taken
+                pending.append((keys, rows.grad.to("cpu", copy=True)))  # may alias the tensor passed to `backward`
+                rows.grad = None  # otherwise a second `backward` would count this gradient again
 
-            rows.requires_grad_().register_post_accumulate_grad_hook(arrived)
+            rows.requires_grad_().register_post_accumulate_grad_hook(collect_gradient)
             return rows.clone()  # autograd forbids in-place operations on a leaf
         return rows
 
     def attach(self, client: Client, name: str) -> None:
-        """From now on its rows are those of this table."""
+        """Connect the module to the registered table `name`."""
         self._client, self._name = client, name
 
     def forget(self) -> None:
-        """Drops the gradients since the last step."""
+        """Discard the row gradients accumulated since the last step."""
         self._found.clear()
 
     def take(self) -> Rows | None:
-        """The gradient since the last step; None where no row had one."""
+        """Return and clear the row gradients accumulated since the last step, or None if there are none."""
         if not self._found:
             return None
         ids = np.concatenate([keys.reshape(-1) for keys, _ in self._found])
@@ -78,18 +87,22 @@ class Embedding(torch.nn.Module):
         return Rows(ids, np.concatenate(grads))
 
     def __getstate__(self) -> dict[str, Any]:
-        """For torch.save: without what belongs to this process."""
+        """Return the state for `torch.save`, without the client or pending gradients."""
         return self.__dict__ | {"_client": None, "_found": []}
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Embedding:
-        """Looks into the same table; only the module that was wrapped trains it."""
+        """Return a copy that reads from the same table. Only the wrapped original trains the table."""
         memo[id(self)] = copy = type(self).__new__(type(self))
         copy.__dict__.update(deepcopy(self.__getstate__(), memo), _client=self._client)
         return copy
 
 
 class EmbeddingBag(Embedding):
-    """Stands where torch.nn.EmbeddingBag would: see `Embedding`. mode: sum, mean or max of each bag."""
+    """A replacement for `torch.nn.EmbeddingBag` backed by a dynamic table on the servers.
+
+    Args:
+        mode: How to reduce each bag: `sum`, `mean` or `max`. The other arguments are those of `Embedding`.
+    """
 
     def __init__(
         self,
@@ -108,15 +121,21 @@ class EmbeddingBag(Embedding):
         offsets: torch.Tensor | None = None,
         per_sample_weights: torch.Tensor | None = None,
     ) -> torch.Tensor:
-        """As torch.nn.EmbeddingBag: ids (bags, ids of each), or flat with the offset of each bag."""
-        rows = self._rows(ids).reshape(-1, self.table.columns)
-        place = torch.arange(ids.numel(), device=ids.device).reshape(ids.shape)
+        """Look up and reduce bags of ids, like `torch.nn.EmbeddingBag`.
+
+        Args:
+            ids: A (bags, ids per bag) matrix, or a flat tensor if `offsets` is given.
+            offsets: The position in flat `ids` at which each bag starts.
+            per_sample_weights: A weight for each id, for mode `sum`.
+        """
+        rows = self._lookup(ids).reshape(-1, self.table.columns)
+        indices = torch.arange(ids.numel(), device=ids.device).reshape(ids.shape)
         pooled: torch.Tensor = torch.nn.functional.embedding_bag(
-            place, rows, offsets, mode=self.mode, per_sample_weights=per_sample_weights
+            indices, rows, offsets, mode=self.mode, per_sample_weights=per_sample_weights
         )
         return pooled
 
 
 def embeddings_of(model: torch.nn.Module) -> dict[str, Embedding]:
-    """By their place in the model."""
-    return {name: one for name, one in plain_model(model).named_modules() if isinstance(one, Embedding)}
+    """Return the model's `ps.torch.Embedding` modules by qualified name."""
+    return {name: module for name, module in plain_model(model).named_modules() if isinstance(module, Embedding)}

@@ -1,4 +1,4 @@
-"""What parameters are called in the run. A script may wrap several models, and one model several times."""
+"""Assign run-wide names to parameters. A script may wrap several models, or the same model more than once."""
 
 from __future__ import annotations
 
@@ -16,45 +16,55 @@ from ps.torch.param_groups import Told
 
 
 class Enrolled(NamedTuple):
-    """What a worker's first process says of a model that is wrapped, or has got new groups; as JSON has it."""
+    """The result of naming a model's parameters. It is JSON-compatible so that it can be sent to a process group."""
 
-    names: list[str]  # of all its parameters
-    new: list[str]  # those that the run does not know yet
-    groups: list[dict[str, int]]  # what is trained: how often an optimizer of the script has begun with it before
+    names: list[str]  # all parameters, in model order
+    new: list[str]  # the parameters that still need to be registered
+    groups: list[dict[str, int]]  # per group: trainable name -> number of earlier optimizers that held it
 
 
 class Names:
-    """Those of one worker: a tensor keeps the name that it was first wrapped under."""
+    """A worker's registry of parameter names. A tensor keeps the name that it got when it was first wrapped."""
 
     def __init__(self) -> None:
-        self._of: dict[int, str] = {}
-        self._parameters: dict[str, torch.nn.Parameter] = {}  # held, so that no other tensor gets the same id
-        self._begun: dict[str, int] = {}  # optimizers that have it in their groups
+        self._name_by_id: dict[int, str] = {}
+        self._parameters: dict[str, torch.nn.Parameter] = {}  # strong references prevent id() reuse
+        self._owner_counts: dict[str, int] = {}  # name -> number of optimizers that have held it
         self._tables: dict[str, Embedding] = {}
-        self.wrapped = 0  # optimizers
-        self.optimizers: WeakSet[Any] = WeakSet()  # those that are in use
-        self.optimizer = ""  # the first of them, as the run has it
-        self.has_warned = False  # that what the script writes into them holds here alone
-        self.told: dict[str, Told] = {}  # how servers step each parameter now
+        self.wrapped = 0  # number of optimizers wrapped so far
+        self.optimizers: WeakSet[Any] = WeakSet()  # live wrappers
+        self.optimizer = ""  # spec string of the first wrapped optimizer, which becomes the run's
+        self.has_warned = False  # about parameter writes that cannot reach the servers
+        self.told: dict[str, Told] = {}  # the optimizer settings last sent for each parameter
 
     def enrol(
         self, client: Client, parameters: Mapping[str, torch.nn.Parameter], groups: Sequence[Sequence[int]]
     ) -> Enrolled:
-        """parameters: of a model, by its own names. groups: of its optimizer, as places among them."""
-        new = self._named({name: one for name, one in parameters.items() if id(one) not in self._of})
-        names = [self._of[id(one)] for one in parameters.values()]
-        fixed = {name for name in names if client.config.options_of(name, Options()).frozen}  # by a rule of the run
-        trained = [{names[i]: self._begun.get(names[i], 0) for i in group if names[i] not in fixed} for group in groups]
+        """Name a model's new parameters, and record which ones an optimizer trains.
+
+        Args:
+            client: The worker's client.
+            parameters: The parameters by their names in the model.
+            groups: The optimizer's new parameter groups, as indices into `parameters`.
+        """
+        new = self._assign_names(
+            {name: parameter for name, parameter in parameters.items() if id(parameter) not in self._name_by_id}
+        )
+        names = [self._name_by_id[id(parameter)] for parameter in parameters.values()]
+        frozen = {name for name in names if client.config.options_of(name, Options()).frozen}  # by run options
+        trained = [
+            {names[i]: self._owner_counts.get(names[i], 0) for i in group if names[i] not in frozen} for group in groups
+        ]
         for group in trained:
-            self._begun |= {name: times + 1 for name, times in group.items()}
+            self._owner_counts |= {name: times + 1 for name, times in group.items()}
         return Enrolled(names, new, trained)
 
     def register_tables(self, client: Client, modules: Mapping[str, Embedding]) -> dict[str, Embedding]:
-        """modules: of a model, by their own names. Returns them by those that they have in the run."""
+        """Register a model's new embedding tables, and return all its embedding modules by run-wide name."""
         known = {id(module): name for name, module in self._tables.items()}
-        own = {name: module for name, module in modules.items() if id(module) not in known}
-        prefix = self._prefix(own)
-        new = {prefix + name: module for name, module in own.items()}
+        unregistered = {name: module for name, module in modules.items() if id(module) not in known}
+        prefix = self._unique_prefix(unregistered)
+        new = {prefix + name: module for name, module in unregistered.items()}
         if new:
             client.register({name: module.table for name, module in new.items()}, optimizer=self.optimizer)
             self._tables |= new
@@ -64,22 +74,22 @@ class Names:
 
     @property
     def table_rate(self) -> float:
-        """At which tables learn."""
+        """The learning rate of embedding tables, which is that of the first wrapped optimizer."""
         return optimizer(self.optimizer).lr
 
     def name(self, parameter: torch.nn.Parameter) -> str:
-        """Of one that was wrapped."""
-        return self._of[id(parameter)]
+        """Return the run-wide name of a wrapped parameter."""
+        return self._name_by_id[id(parameter)]
 
-    def _named(self, parameters: Mapping[str, torch.nn.Parameter]) -> list[str]:
-        """Their own names, behind `model2.` where another model has them."""
-        prefix = self._prefix(parameters)
-        self._of |= {id(one): prefix + name for name, one in parameters.items()}
-        self._parameters |= {prefix + name: one for name, one in parameters.items()}
+    def _assign_names(self, parameters: Mapping[str, torch.nn.Parameter]) -> list[str]:
+        """Assign run-wide names, adding a prefix such as `model2.` if another model already uses any of them."""
+        prefix = self._unique_prefix(parameters)
+        self._name_by_id |= {id(parameter): prefix + name for name, parameter in parameters.items()}
+        self._parameters |= {prefix + name: parameter for name, parameter in parameters.items()}
         return [prefix + name for name in parameters]
 
-    def _prefix(self, names: Iterable[str]) -> str:
-        """With which none of them is another one's."""
+    def _unique_prefix(self, names: Iterable[str]) -> str:
+        """Return the first prefix that makes all of `names` unique on this worker."""
         prefix, number = "", 1
         while any(prefix + name in known for name in names for known in (self._parameters, self._tables)):
             number += 1
@@ -87,9 +97,9 @@ class Names:
         return prefix
 
 
-_NAMES: WeakKeyDictionary[Client, Names] = WeakKeyDictionary()
+_REGISTRIES: WeakKeyDictionary[Client, Names] = WeakKeyDictionary()
 
 
 def names_of(client: Client) -> Names:
-    """Those of the worker whose client this is."""
-    return _NAMES.setdefault(client, Names())
+    """Return the parameter name registry of the worker that owns `client`."""
+    return _REGISTRIES.setdefault(client, Names())

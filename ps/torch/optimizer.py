@@ -1,4 +1,4 @@
-"""The wrapper around a torch optimizer: a step sends the gradients and returns with the new values in place."""
+"""The distributed optimizer for PyTorch: `step` pushes the gradients and pulls the updated parameters in place."""
 
 from __future__ import annotations
 
@@ -46,34 +46,42 @@ log = logging.getLogger("ps")
 
 
 class DistributedOptimizer(torch.optim.Optimizer):
-    """Trains `model` with all workers of the run; wrap one's own optimizer in it and change nothing else.
+    """A wrapper around a PyTorch optimizer that trains `model` together with the other workers of a run.
 
-    Under bsp, ssp, quorum and async the servers do what `optimizer` would (its class, betas, weight decay, its groups'
-    rates). Under `local` (local SGD, DiLoCo), `async_local` and `easgd` `optimizer` steps here, and every H steps the
-    servers hear of it. Either way `step` takes the gradients as the script has left them, ends the clock, and returns
-    with the new values in place: whoever looks at a parameter then sees what plain torch would show.
+    Under `bsp`, `ssp`, `quorum` and `async`, the servers run the equivalent of `optimizer`, with the same algorithm and
+    per-group options. Under `local` (local SGD, DiLoCo), `async_local` and `easgd`, `optimizer` runs on the worker,
+    which synchronizes every H steps. In both cases, `step` uses the gradients as the script left them, ends the clock
+    and updates the parameters in place.
 
-    All workers start from the values of the lowest rank. Set `examples` before `step` where workers take batches of
-    different sizes: gradients are weighted by it.
+    All workers start from the lowest rank's parameters. Group options such as learning rate, momentum and weight decay
+    may be scheduled; the lowest rank's values apply. Buffers, such as batch norm statistics, and parameters outside any
+    optimizer stay local to each worker. A parameter without a gradient contributes nothing to that step.
 
-    clip_norm: of the whole local gradient (Pascanu et al., ICML 2013), for scripts that do not clip themselves.
-    scaler: a torch.amp.GradScaler, for scripts that call `step` instead of scaler.step(optimizer); a step whose
-    gradients have overflowed contributes nothing; call scaler.update() as always.
+    Direct writes to parameters, such as weight clipping, reach the servers if there is a single worker, or under `bsp`
+    as long as workers do not write conflicting values. Otherwise the next step overwrites them.
 
-    overlap: gradients leave while `backward` still computes, and `step` returns before the new values are there: each
-    parameter waits for its own when somebody looks at it. So a slow link works while the script computes, and the
-    first layers come first. What changes a gradient between `backward` and `step` is refused then. accumulate: calls of
-    `backward` before each step, of which the last one sends; without overlap `step` takes what all have added up.
+    Args:
+        optimizer: The optimizer to wrap.
+        model: The module that contains all of the optimizer's parameters.
+        client: The client from `ps.connect()`, or None on the nonzero ranks of `process_group`.
+        process_group: A group whose ranks together act as one worker. Gradients are averaged over the ranks, weighted
+            by `examples`, before unscaling and clipping. Every rank must call `step` the same number of times.
+        clip_norm: The maximum norm of this worker's full gradient (Pascanu et al., ICML 2013), for scripts that do not
+            clip it themselves.
+        scaler: A `torch.amp.GradScaler`, for scripts that call `step` instead of `scaler.step(optimizer)`. A step whose
+            gradients overflowed contributes nothing. Call `scaler.update()` as usual.
+        accumulate: With `overlap`, the number of `backward` calls per step; the last one pushes. Without `overlap`,
+            `step` always uses whatever has accumulated.
+        overlap: Hide communication behind computation. Gradients are pushed during `backward`, and `step` returns
+            before the pull finishes. Early layers arrive first, and each parameter waits for its value on first use.
+            Modifying a gradient between `backward` and `step` raises an error.
 
-    process_group: all of its ranks are this one worker. Rank 0 has the client, for the others it is None. Gradients
-    are averaged over the ranks, weighted by `examples`, before they are unscaled and clipped; each rank calls `step`
-    equally often.
+    Attributes:
+        examples: The weight of this worker's gradients. If batch sizes differ between workers, set it to the batch size
+            before `step` (before `backward` with `overlap`).
 
-    Options of a group (rates, momentum, decay) may be scheduled; those of the lowest rank hold. Buffers (running means
-    of batch norm) and parameters that no optimizer has stay each worker's own. Parameters without a gradient in some
-    step contribute nothing to it. What a script writes into parameters holds for all workers: under `bsp`, where none
-    may write something else than the others, and where one worker trains; else it holds here until the next step.
-    Raises: ConfigError for what has no twin on the servers, or does not fit the model of another worker.
+    Raises:
+        ConfigError: The optimizer has no server-side equivalent, options conflict, or the workers' models differ.
     """
 
     def __init__(
@@ -89,16 +97,16 @@ class DistributedOptimizer(torch.optim.Optimizer):
         overlap: bool = False,
     ) -> None:
         super().__init__(optimizer.param_groups, optimizer.defaults)
-        self.param_groups, self.state = optimizer.param_groups, optimizer.state  # one and the same, for schedulers
+        self.param_groups, self.state = optimizer.param_groups, optimizer.state  # shared, so schedulers work on either
         self.inner, self.client, self.model = optimizer, client, model
-        self._groups: Any = None  # options as a state has them, once one was loaded
+        self._restored_groups: Any = None  # group options from a restored state, if any
         self._has_schedule = self._has_warned = False
-        self.examples = 1.0  # behind the gradients of this step, on this worker
+        self.examples = 1.0
         if accumulate < 1:
             raise ConfigError(f"accumulate: expected calls of backward per step >= 1, got {accumulate}")
         if clip_norm is not None and not clip_norm > 0:
             raise ConfigError(f"clip_norm: expected a norm > 0 or None, got {clip_norm}")
-        _check(plain_model(model))
+        _reject_parallel_wrappers(plain_model(model))
         features = {
             TORCH_OVERLAP: overlap,
             TORCH_CLIP_NORM: clip_norm is not None,
@@ -106,21 +114,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
             TORCH_PROCESS_GROUP: process_group is not None,
         }
         check_conflicts(features)
-        own = [Mirror(name, parameter) for name, parameter in _parameters(model).items()]
-        self._worker = member(client, process_group, own)
+        mirrors = [Mirror(name, parameter) for name, parameter in _parameters(model).items()]
+        self._worker = member(client, process_group, mirrors)
         if client is not None:
             check_conflicts(features, client.config.settings())
-        self._steps_here, self._can_write = self._worker.ask(
+        self._steps_locally, self._can_write = self._worker.ask(
             lambda client: [client.config.model().cadence.carries == "delta", client.can_write]
         )
-        if not self._steps_here:  # else the wrapped one calls them itself
+        if not self._steps_locally:  # otherwise the wrapped optimizer runs its hooks itself
             self._optimizer_step_pre_hooks = optimizer._optimizer_step_pre_hooks
             self._optimizer_step_post_hooks = optimizer._optimizer_step_post_hooks
-        self._rules = Rules(optimizer)
+        self._group_tracker = Rules(optimizer)
         self._trained: dict[str, Mirror] = {}
-        self._written = Written(self._trained)
+        self._write_detector = Written(self._trained)
         self._overlap: Overlap | None = None
-        self._join()
+        self._adopt_new_groups()
         self._tables = embeddings_of(model)
         if self._tables:
             features |= {TABLES: True, TORCH_SCALER: scaler is not None and scaler.is_enabled()}
@@ -129,39 +137,48 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._tables = names_of(client).register_tables(client, self._tables)
         self._gradients = Gradients(self._trained, clip_norm, scaler)
         self._factors: LinearFactors | None = None
-        # torch.compile would trace what keeps factors; a group's mean, and what is clipped, is no product of them
-        is_own = process_group is None and clip_norm is None and scaler is None and plain_model(model) is model
-        if client is not None and is_own and not self._steps_here:
+        # torch.compile would trace the factor hooks, and averaged or clipped gradients do not match their factors.
+        can_factorize = process_group is None and clip_norm is None and scaler is None and plain_model(model) is model
+        if client is not None and can_factorize and not self._steps_locally:
             self._factors = LinearFactors(model, self._trained, client)
             finalize(self, self._factors.end).atexit = False
         if client is not None and process_group is None:
             client.idle_clock = self._idle_clock
         if client is not None:
-            self._save(client, scaler)
+            self._register_checkpoint_state(client, scaler)
         if client is not None and overlap:
             self._overlap = Overlap(client, ref(self), self._trained, accumulate)
 
     @property
     def worker(self) -> About:
-        """This worker's rank, clock and should_stop, and the run's size, as the client says; on all ranks of a group.
+        """This worker's `rank`, `clock` and `should_stop`, and the run's `size`.
 
-        There, as of the last step: so all ranks leave their loops together.
+        In a process group, all ranks see the values as of the last step, so they leave the training loop together.
         """
         return self._worker.about
 
-    # ---- the loop ---------------------------------------------------------------------------------------------------
+    # ---- training ---------------------------------------------------------------------------------------------------
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Ends this worker's clock. Returns what `closure` gives: the loss, as torch's optimizers do.
+        """Apply the gradients, end this worker's clock and update the parameters in place.
 
-        Raises: DeadlineError, StoppedError; ConfigError for options without a twin, and for Inf that was written.
+        Args:
+            closure: A function that computes the gradients and returns the loss, as in `torch.optim`.
+
+        Returns:
+            The result of `closure`, or None without one.
+
+        Raises:
+            ConfigError: A group option has no server-side equivalent, or the script wrote Inf into a parameter.
+            DeadlineError: A server did not respond in time.
+            StoppedError: The job was stopped.
         """
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
         if self.client is not None:
-            self._check_others(self.client)
+            self._check_other_optimizers(self.client)
         if self._overlap is not None:
             self.inner._opt_called = True  # type: ignore[attr-defined]
             self._overlap.step(self)
@@ -169,48 +186,48 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._factors.clear()
             return loss
         parameters = [mirror.parameter for mirror in self._trained.values()]
-        written = self._written.look() if self._looks else 0
+        written = self._write_detector.look() if self._detects_writes else 0
         weight = self._worker.reduce(parameters, float(self.examples), written if self._can_write else 0)
-        self.inner._opt_called = True  # type: ignore[attr-defined]  # else its own scheduler warns of a missing step
-        is_fit = self._gradients.prepare(self)
-        if self._steps_here and is_fit:
+        self.inner._opt_called = True  # type: ignore[attr-defined]  # avoids the scheduler's missing-step warning
+        is_finite = self._gradients.prepare(self)
+        if self._steps_locally and is_finite:
             self.inner.step()
-        self._end_clock(lambda client: self._send(client, weight, is_fit))
+        self._end_clock(lambda client: self._send(client, weight, is_finite))
         return loss
 
-    def _check_others(self, client: Client) -> None:
+    def _check_other_optimizers(self, client: Client) -> None:
         for other in names_of(client).optimizers:
             if other is not self and other._overlap is not None and other._overlap.has_begun:
                 raise ConfigError(
-                    "step: expected gradients of this optimizer alone since the last step, got some that have left "
-                    "for another one, which has overlap=True; detach() what its model gives, or leave out overlap there"
+                    "step: backward() already pushed gradients for another optimizer that has overlap=True. "
+                    "Call detach() on that model's output, or remove overlap=True from its optimizer."
                 )
 
     def _end_clock(self, send: Callable[[Client], bool]) -> None:
-        """What `send` has pulled is in place afterwards."""
+        """End the clock by calling `send`, and load any values that it pulled into the parameters."""
         if self._worker.ask(send):
             self._worker.load(self._trained.values())
         self.came(self._trained.values())
 
     def came(self, mirrors: Iterable[Mirror]) -> None:
-        """These have the values of the servers."""
-        if self._looks:
+        """Record that these parameters hold freshly pulled values, as the baseline for write detection. Internal."""
+        if self._detects_writes:
             remember(mirrors)
 
     @property
-    def _looks(self) -> bool:
-        """Whether somebody has to hear of what the script writes into parameters."""
+    def _detects_writes(self) -> bool:
+        """Whether direct writes to parameters must be detected, either to send them or to warn about them."""
         can_warn = self.client is not None and not names_of(self.client).has_warned
-        return self._can_write or (can_warn and not self._steps_here)
+        return self._can_write or (can_warn and not self._steps_locally)
 
-    def _send(self, client: Client, weight: float, is_fit: bool) -> bool:
-        """Pushes the gradients of this clock, or what has moved, and ends it. True: new values have come."""
-        if self._steps_here:
+    def _send(self, client: Client, weight: float, is_finite: bool) -> bool:
+        """Push the gradients, or record a local step, and end the clock. Return whether new values were pulled."""
+        if self._steps_locally:
             client.step_to({name: mirror.read() for name, mirror in self._trained.items()}, weight)
             return self._tick(client)
-        self._tell(client)
-        grads = self._gradients.taken(self.thin) if is_fit else {}
-        rows = self._taken_rows()
+        self._send_changes(client)
+        grads = self._gradients.taken(self.thin) if is_finite else {}
+        rows = self._take_row_gradients()
         if self._factors is not None:
             self._factors.clear()
         if grads or rows:
@@ -219,41 +236,41 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._tick(client)
         return True
 
-    def _taken_rows(self) -> dict[str, Rows]:
-        """The gradients of tables. Raises: ConfigError for a rate that they would not follow."""
+    def _take_row_gradients(self) -> dict[str, Rows]:
+        """Collect the embedding tables' gradients. Raise ConfigError if the learning rate has changed."""
         if not self._tables:
             return {}
         assert self.client is not None
         rate = names_of(self.client).table_rate
-        if others := {rate_of(group) for group in self.param_groups} - {rate}:
+        if other_rates := {rate_of(group) for group in self.param_groups} - {rate}:
             raise ConfigError(
-                f"table {next(iter(self._tables))!r}: expected lr={rate:g} in all groups, as it began, got "
-                f"{min(others):g}; tables follow no schedule of torch; --schedule is for all"
+                f"table {next(iter(self._tables))!r}: expected lr={rate:g} in all groups, got {min(other_rates):g}. "
+                "Tables do not follow PyTorch schedulers or per-group learning rates. Use --schedule instead."
             )
-        found = {name: module.take() for name, module in self._tables.items()}
-        return {name: rows for name, rows in found.items() if rows is not None}
+        grads = {name: module.take() for name, module in self._tables.items()}
+        return {name: rows for name, rows in grads.items() if rows is not None}
 
-    def _tell(self, client: Client) -> None:
-        """What the script has changed since the last step, beside gradients."""
-        for (optimizer, lr, owner), names in self._rules.news(names_of(client).told):
+    def _send_changes(self, client: Client) -> None:
+        """Send the group options and parameter values that the script has changed since the last step."""
+        for (optimizer, lr, owner), names in self._group_tracker.news(names_of(client).told):
             client.step_by(names, optimizer, lr, owner=owner)
         if self._can_write:
-            if written := self._written.changes(client.pull):
+            if written := self._write_detector.changes(client.pull):
                 client.write(written)
-        elif self._written.found and not names_of(client).has_warned:
+        elif self._write_detector.found and not names_of(client).has_warned:
             names_of(client).has_warned = True
             log.warning(
-                "worker %d: parameter %r: expected the values of the last step, got others: under %s with %d workers "
-                "they hold here until this step alone, as what the others have pushed meanwhile would be lost",
-                client.rank, next(iter(self._written.found)), client.config.consistency, client.size,
+                "worker %d: The script modified parameter %r, but this step discards the change. Under %s with %d "
+                "workers, sending it would overwrite other workers' updates. Use bsp to keep such changes.",
+                client.rank, next(iter(self._write_detector.found)), client.config.consistency, client.size,
             )  # fmt: skip
 
     def thin(self, mirror: Mirror) -> Factors | None:
-        """What may travel in place of this gradient."""
+        """Return a parameter's gradient as sufficient factors, or None to send it dense. Internal."""
         return None if self._factors is None else self._factors.take(mirror)
 
     def _tick(self, client: Client) -> bool:
-        pulls = client.fetches_next or not self._steps_here
+        pulls = client.fetches_next or not self._steps_locally
         client.tick()
         return pulls and self._pull(client)
 
@@ -265,7 +282,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return {name: mirror.array for name, mirror in self._trained.items()}
 
     def _idle_clock(self, _: float) -> None:
-        """Closes a clock without a gradient; the models follow what the others do meanwhile."""
+        """End a clock without a gradient, and refresh all wrapped models with the other workers' updates."""
         assert self.client is not None
         self._end_clock(self._tick)
         for other in names_of(self.client).optimizers:
@@ -273,202 +290,220 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 other._end_clock(other._pull)
 
     def begin_clock(self, client: Client) -> None:
-        """See `Owner`."""
-        if self._looks:
-            self._written.look()
-        self._tell(client)
+        """Send changed options and parameter writes before the clock's first overlapped push. Internal."""
+        if self._detects_writes:
+            self._write_detector.look()
+        self._send_changes(client)
 
     def check_clock(self, client: Client) -> None:
-        """See `Owner`."""
-        before = self._written.found
-        if (self._looks and self._written.look() and self._written.found != before) or self._has_news(client):
+        """Raise ConfigError if options or parameters changed after the clock's first overlapped push. Internal."""
+        before = self._write_detector.found
+        if (
+            self._detects_writes and self._write_detector.look() and self._write_detector.found != before
+        ) or self._options_changed(client):
             raise ConfigError(
-                "step: expected parameters and options of groups as they were when the first gradients left, got "
-                "others; write them before backward(), or behind step()"
+                "step: Parameters or group options changed after the first gradients were pushed. With overlap=True, "
+                "change them before backward() or after step()."
             )
 
-    def _has_news(self, client: Client) -> bool:
-        return any(True for _ in self._rules.news(names_of(client).told))
+    def _options_changed(self, client: Client) -> bool:
+        return any(True for _ in self._group_tracker.news(names_of(client).told))
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """As in torch; the gradients of tables go, too."""
+        """Reset the gradients of all parameters and embedding tables."""
         super().zero_grad(set_to_none)
         for module in self._tables.values():
             module.forget()
 
     @property
     def _step_supports_amp_scaling(self) -> bool:
-        """What torch.amp.GradScaler asks before it steps. Raises: ConfigError where it would leave rows scaled."""
+        """Always False. `GradScaler.step` reads this, so it is the place to reject tables, which it cannot unscale."""
         if self._tables:
             check_conflicts({TABLES: True, TORCH_SCALER: True}, prefix=f"table {next(iter(self._tables))!r}")
         return False
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within it `backward` only accumulates, as in DDP. Without overlap it always does."""
+        """Accumulate gradients without pushing them, like DDP's `no_sync`. It has an effect only with `overlap`."""
         with nullcontext() if self._overlap is None else self._overlap.silent():
             yield
 
     def synchronize(self) -> None:
-        """Waits until all new values are in place. Only with overlap there is something to wait for, and only for what
-        reads parameters past torch's Python interface, such as TorchScript and torch.func."""
+        """Block until all parameters hold the values of the last step.
+
+        This is needed only with `overlap`, before code that bypasses PyTorch's Python dispatch reads the parameters,
+        such as TorchScript or `torch.func`.
+        """
         for mirror in self._trained.values():
             arrived(mirror.parameter)
 
     def follow_rate(self, client: Client) -> None:
-        """Does nothing: rates travel with each step. For scripts that told them themselves."""
+        """Do nothing. It exists for compatibility; `step` sends learning rate changes automatically."""
 
     def register_state(self, **owners: Stateful) -> None:
-        """Adds what has `state_dict` and `load_state_dict` to this worker's state, `client.state()`, by its name here.
+        """Include objects such as learning rate schedulers in this worker's checkpoints and in `client.state()`.
 
-        A method, as a scheduler is made of this optimizer. Nothing on ranks above 0 of a process_group.
-        Raises: ConfigError.
+        Nothing is saved on the nonzero ranks of a process group.
+
+        Args:
+            **owners: Objects with `state_dict` and `load_state_dict`, each saved under its keyword.
+
+        Raises:
+            ConfigError: An object lacks these methods.
         """
         for name, owner in owners.items():
             if not (hasattr(owner, "state_dict") and hasattr(owner, "load_state_dict")):
                 raise ConfigError(
-                    f"register_state: {name}: expected state_dict and load_state_dict, got a {type(owner).__name__} "
-                    f"without; client.register_state takes two functions"
+                    f"register_state: {name}: {type(owner).__name__} lacks state_dict or load_state_dict. "
+                    "Use client.register_state with a getter and a setter instead."
                 )
             if self.client is not None:
                 get, load = partial(object_state, owner, name), partial(load_object_state, owner)
                 self.client.register_state(name, get, load, moves_behind=True)
             self._has_schedule |= hasattr(owner, "last_epoch")
-        self._load_groups(self._groups)
+        self._load_groups(self._restored_groups)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Of parameters that were frozen until now, or that the model has got since. All workers do so at one clock."""
+        """Add a group of new or previously frozen parameters. All workers must do so at the same clock."""
         super().add_param_group(param_group)
-        if hasattr(self, "_worker"):  # else torch builds its part of this object
-            self._join()
+        if hasattr(self, "_worker"):  # false while the base class constructor adds the initial groups
+            self._adopt_new_groups()
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the wrapped optimizer: its groups; moments only under `local`, else the servers hold them."""
+        """Return the wrapped optimizer's state. It includes moments only if the optimizer runs on the worker."""
         return self.inner.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Into the wrapped optimizer. Moments that servers hold stay as they are: says so where there are some."""
-        exist = bool(state_dict["state"]) or self.worker.clock > 0  # accelerate loads what it has just been given
-        exist = exist and not (self.client is not None and self.client.is_resuming)  # then servers go on, too
-        if self.client is not None and exist and not self._steps_here and has_moments(self.inner):
+        """Load state into the wrapped optimizer. Moments held by the servers are unchanged, which logs a warning."""
+        warn = bool(state_dict["state"]) or self.worker.clock > 0  # Accelerate reloads a fresh state
+        warn = warn and not (self.client is not None and self.client.is_resuming)  # servers resume too
+        if self.client is not None and warn and not self._steps_locally and has_moments(self.inner):
             log.warning(
-                "worker %d: load_state_dict: the options of its groups were loaded, but no moments: those of the "
-                "servers stay as they are; a new optimizer begins without", self.client.rank
+                "worker %d: load_state_dict restored the group options but no moments, because the servers hold those. "
+                "Resume from a ps checkpoint to restore them, or create a new optimizer to reset them.",
+                self.client.rank,
             )  # fmt: skip
         self.inner.load_state_dict(state_dict)
         self.param_groups, self.state = self.inner.param_groups, self.inner.state
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------------------------
 
-    def _join(self) -> None:
-        """Registers what the run does not know yet; what the groups have that is new here is trained from now on."""
+    def _adopt_new_groups(self) -> None:
+        """Register the model's new parameters with the run, and start training those in new parameter groups."""
         parameters = _parameters(self.model)
-        places = {id(one): place for place, one in enumerate(parameters.values())}
+        indices = {id(parameter): index for index, parameter in enumerate(parameters.values())}
         groups = [
-            [places.get(id(one), -1) for one in group["params"]] for group in self.param_groups[len(self._rules) :]
+            [indices.get(id(parameter), -1) for parameter in group["params"]]
+            for group in self.param_groups[len(self._group_tracker) :]
         ]
         if any(-1 in group for group in groups):
-            raise ConfigError("optimizer: expected only parameters of the model, got others, too; wrap the whole model")
-        told = Enrolled(*self._worker.ask(lambda client: names_of(client).enrol(client, parameters, groups)))
-        mirrors = {name: Mirror(name, one) for name, one in zip(told.names, parameters.values(), strict=True)}
-        self._trained |= {name: mirrors[name] for group in told.groups for name in group}
+            raise ConfigError("optimizer: Some of its parameters are not in the model. Pass the whole model.")
+        assignment = Enrolled(*self._worker.ask(lambda client: names_of(client).enrol(client, parameters, groups)))
+        mirrors = {
+            name: Mirror(name, parameter) for name, parameter in zip(assignment.names, parameters.values(), strict=True)
+        }
+        self._trained |= {name: mirrors[name] for group in assignment.groups for name in group}
         if not self._trained:
-            raise ConfigError("optimizer: expected parameters of this model, got none that may learn")
-        if told.new:
-            new = {name: mirrors[name] for name in told.new}
+            raise ConfigError("optimizer: It has no trainable parameters. Check the run's `frozen` overrides.")
+        if assignment.new:
+            new = {name: mirrors[name] for name in assignment.new}
             self._worker.ask(lambda client: self._register(client, new))
             self._worker.load(new.values())
-            if self._looks:
+            if self._detects_writes:
                 remember(new.values())
-        self._rules.add(told.groups)
-        unhook(self._trained.values())  # of an optimizer that this one replaces
+        self._group_tracker.add(assignment.groups)
+        unhook(self._trained.values())  # a replaced optimizer may have left hooks
         if self._overlap is not None:
             self._overlap.hook()
 
     def _register(self, client: Client, new: dict[str, Mirror]) -> None:
-        """Registers these and takes over what holds. The servers' optimizer is that of the first wrapper."""
+        """Register parameters and load the servers' values. The first wrapper determines the run's optimizer."""
         names = names_of(client)
-        if not (names.optimizer or self._steps_here):
-            first = self._rules.first()
+        if not (names.optimizer or self._steps_locally):
+            first = self._group_tracker.first()
             names.optimizer = first.optimizer.removesuffix("lr=1") + f"lr={first.lr!r}"
-            if client.clock == 0:  # else others may have told something since
+            if client.clock == 0:  # later, other workers may already have changed the settings
                 names.told |= dict.fromkeys(self._trained, first)
-        arrays = {name: one.read() for name, one in new.items()}
+        arrays = {name: mirror.read() for name, mirror in new.items()}
         frozen = dict.fromkeys(new.keys() - self._trained.keys(), Options(frozen=True))
         client.register(arrays, frozen, optimizer=names.optimizer, out=arrays)
 
-    def _save(self, client: Client, scaler: torch.amp.GradScaler | None) -> None:
-        """Registers what a checkpoint of this worker needs."""
+    def _register_checkpoint_state(self, client: Client, scaler: torch.amp.GradScaler | None) -> None:
+        """Register the optimizer, random generator and scaler states for this worker's checkpoints."""
         names = names_of(client)
         names.optimizers.add(self)
         names.wrapped += 1
-        which = str(names.wrapped) if names.wrapped > 1 else ""
+        suffix = str(names.wrapped) if names.wrapped > 1 else ""
 
-        this = ref(self)  # one that its script has let go has no state
+        weak_self = ref(self)  # an optimizer that the script has dropped saves no state
 
         def get() -> Any:
-            return None if (alive := this()) is None else optimizer_state(alive, names.name)
+            return None if (optimizer := weak_self()) is None else optimizer_state(optimizer, names.name)
 
         def load(state: Any) -> None:
-            if state is not None and (alive := this()) is not None:
-                load_optimizer_state(alive, names.name, state)
+            if state is not None and (optimizer := weak_self()) is not None:
+                load_optimizer_state(optimizer, names.name, state)
 
         def groups() -> Any:
-            return None if (alive := this()) is None else alive._groups_now()
+            return None if (optimizer := weak_self()) is None else optimizer._group_options()
 
         def load_groups(state: Any) -> None:
-            if state is not None and (alive := this()) is not None:
-                alive._load_groups(state)
+            if state is not None and (optimizer := weak_self()) is not None:
+                optimizer._load_groups(state)
 
-        client.register_state(f"ps.torch.optimizer{which}", get, load)
-        client.register_state(f"ps.torch.groups{which}", groups, load_groups, moves_behind=True)
-        if not which:
+        client.register_state(f"ps.torch.optimizer{suffix}", get, load)
+        client.register_state(f"ps.torch.groups{suffix}", groups, load_groups, moves_behind=True)
+        if not suffix:
             devices = [parameter.device for group in self.param_groups for parameter in group["params"]]
             client.register_state("ps.torch.random", partial(random_state, devices), load_random_state)
         if scaler is not None:
-            self.register_state(**{f"ps.torch.scaler{which}": scaler})
+            self.register_state(**{f"ps.torch.scaler{suffix}": scaler})
 
-    def _groups_now(self) -> Any:
-        """Rates and other options, which schedules and scripts change behind a step."""
+    def _group_options(self) -> Any:
+        """Return the current group options for a checkpoint, and warn once if a scheduler is not registered."""
         if not (self._has_schedule or self._has_warned) and any("initial_lr" in group for group in self.param_groups):
             self._has_warned = True
             log.warning(
-                "a schedule of learning rates is not part of this worker's state, and would begin anew; expected "
-                "optimizer.register_state(schedule=schedule)"
+                "The learning rate scheduler is not checkpointed and would restart on resume. "
+                "Call optimizer.register_state(schedule=schedule)."
             )
         return options_of(self)
 
     def _load_groups(self, state: Any) -> None:
-        """Again behind each schedule that is registered: made anew, it has set the rates of its own beginning."""
-        self._groups = state
+        """Restore group options. This is repeated for each registered scheduler, whose constructor resets them."""
+        self._restored_groups = state
         for group, options in zip(self.param_groups, state or (), strict=False):
             group.update(restored(options))
 
 
 def _parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    """By their own names, tied ones once. Raises: ConfigError for a model that has none, or none yet."""
+    """Return a model's parameters by name, tied ones once. Raise ConfigError if there are none or any is lazy."""
     parameters = dict(plain_model(model).named_parameters())
     if not parameters:
-        raise ConfigError("model: expected parameters, got none")
-    lazy = [name for name, one in parameters.items() if isinstance(one, torch.nn.parameter.UninitializedParameter)]
+        raise ConfigError("model: The model has no parameters.")
+    lazy = [
+        name
+        for name, parameter in parameters.items()
+        if isinstance(parameter, torch.nn.parameter.UninitializedParameter)
+    ]
     if lazy:
         raise ConfigError(
-            f"parameter {lazy[0]!r}: expected values, got a lazy one; run one batch through the model first"
+            f"Parameter {lazy[0]!r} is lazy and not yet initialized. Run one batch through the model first."
         )
     return parameters
 
 
-def _check(model: torch.nn.Module) -> None:
-    """Raises: ConfigError for wrappers that move gradients themselves, or keep parts of parameters only."""
+def _reject_parallel_wrappers(model: torch.nn.Module) -> None:
+    """Raise ConfigError for DDP and FSDP models, which exchange gradients or shard parameters themselves."""
     for module in model.modules():
         kind = type(module).__name__
         if kind == "DistributedDataParallel":
             raise ConfigError(
-                f"model: expected one that exchanges no gradients itself, got {kind}; pass the module inside, and the "
-                f"ranks that it was for as process_group="
+                f"model: {kind} exchanges gradients itself. Pass the inner module instead, and its ranks as "
+                "process_group=."
             )
         if kind == "FullyShardedDataParallel" or hasattr(module, "unshard"):
             raise ConfigError(
-                f"model: expected one that exchanges no gradients itself, got {kind} with parameters that are sharded, "
-                f"while servers hold whole ones; pass the module before FSDP was applied, and process_group="
+                f"model: {kind} has sharded parameters, which are not supported. Pass the module without FSDP, and "
+                "its ranks as process_group=."
             )

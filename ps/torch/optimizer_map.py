@@ -1,7 +1,7 @@
-"""Which server optimizer does what a torch optimizer would.
+"""Map PyTorch optimizers to equivalent server optimizers.
 
-A server steps once per clock with the mean of all workers' gradients, as torch would with the gradient of the whole
-batch. What has no twin is refused, with the list.
+A server steps once per clock with the mean of all workers' gradients, as PyTorch would with the gradient of the global
+batch. Optimizers and options without an equivalent are rejected.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ Group = Mapping[str, Any]
 
 
 def _sgd(group: Group) -> str:
-    _same("SGD", group, dampening=0)
+    _require_defaults("SGD", group, dampening=0)
     if not group["momentum"]:
         return "sgd:"
     return f"{'nesterov' if group['nesterov'] else 'momentum'}:decay={group['momentum']!r},"
 
 
 def _adam(name: str, group: Group) -> str:
-    _same(name, group, amsgrad=False)
+    _require_defaults(name, group, amsgrad=False)
     beta1, beta2 = (float(beta) for beta in group["betas"])
-    is_decoupled = group.get("decoupled_weight_decay", name == "AdamW")  # older releases do not have it
+    is_decoupled = group.get("decoupled_weight_decay", name == "AdamW")  # absent in older PyTorch releases
     return f"{'adamw' if is_decoupled else 'adam'}:beta1={beta1!r},beta2={beta2!r},eps={float(group['eps'])!r},"
 
 
 def _adagrad(group: Group) -> str:
-    _same("Adagrad", group, lr_decay=0, initial_accumulator_value=0)
+    _require_defaults("Adagrad", group, lr_decay=0, initial_accumulator_value=0)
     return f"adagrad:eps={float(group['eps'])!r},"
 
 
 def _rmsprop(group: Group) -> str:
-    _same("RMSprop", group, momentum=0, centered=False)
+    _require_defaults("RMSprop", group, momentum=0, centered=False)
     return f"rmsprop:decay={float(group['alpha'])!r},eps={float(group['eps'])!r},"
 
 
@@ -51,39 +51,42 @@ TWINS: dict[type[torch.optim.Optimizer], Callable[[Group], str]] = {
 
 
 def twins_of(optimizer: torch.optim.Optimizer) -> list[str]:
-    """The server optimizer of each group, as `--optimizer` spells it, without its rate: `adam:beta1=0.9,...,`.
+    """Return a server optimizer spec for each parameter group, ready for `lr=` to be appended.
 
-    Raises: ConfigError when there is none.
+    An example is `adam:beta1=0.9,beta2=0.999,eps=1e-08,`.
+
+    Raises:
+        ConfigError: The optimizer or one of its options has no server-side equivalent.
     """
-    spell = TWINS.get(type(optimizer))
-    if spell is None:
+    make_spec = TWINS.get(type(optimizer))
+    if make_spec is None:
         raise ConfigError(
-            f"optimizer: expected one of torch.optim.{', '.join(kind.__name__ for kind in TWINS)}, which servers can "
-            f"take over, got {type(optimizer).__name__}; under --consistency local any torch optimizer steps"
+            f"optimizer: expected one of torch.optim.{', '.join(kind.__name__ for kind in TWINS)}, got "
+            f"{type(optimizer).__name__}. Servers cannot run it; --consistency local supports any PyTorch optimizer."
         )
-    return [_decaying(type(optimizer).__name__, spell(group), group) for group in optimizer.param_groups]
+    return [_with_weight_decay(type(optimizer).__name__, make_spec(group), group) for group in optimizer.param_groups]
 
 
 def has_moments(optimizer: torch.optim.Optimizer) -> bool:
-    """Servers keep more than the values for it. Raises: ConfigError as `twins_of`."""
-    return any(server_optimizer(f"{twin}lr=1").state for twin in twins_of(optimizer))
+    """Return whether the equivalent server optimizer has state, such as momentum buffers."""
+    return any(server_optimizer(f"{spec}lr=1").state for spec in twins_of(optimizer))
 
 
-def _decaying(name: str, twin: str, group: Group) -> str:
-    """The twin with its group's weight decay; adamw has one where nothing is said."""
-    _same(name, group, maximize=False)
+def _with_weight_decay(name: str, spec: str, group: Group) -> str:
+    """Append the group's weight decay to a spec. For adamw, do so even for zero, because its default is nonzero."""
+    _require_defaults(name, group, maximize=False)
     decay = float(group.get("weight_decay", 0.0))
-    return f"{twin}weight_decay={decay!r}," if decay or twin.startswith("adamw:") else twin
+    return f"{spec}weight_decay={decay!r}," if decay or spec.startswith("adamw:") else spec
 
 
 def rate_of(group: Group) -> float:
-    """A group's learning rate; schedulers may make it a tensor."""
+    """Return a parameter group's learning rate as a float, even if a scheduler stored a tensor."""
     return float(group["lr"])
 
 
-def _same(name: str, group: Group, **expected: Any) -> None:
+def _require_defaults(name: str, group: Group, **expected: Any) -> None:
     for option, value in expected.items():
         if group.get(option, value) != value:
             raise ConfigError(
-                f"optimizer: {name}: {option}: expected {value}, got {group[option]}: servers have no twin"
+                f"optimizer: {name}: {option}: expected {value}, got {group[option]}. Servers do not support it."
             )

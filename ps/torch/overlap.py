@@ -1,4 +1,4 @@
-"""Gradients leave while `backward` computes the next ones, and values come while the next forward pass computes."""
+"""Overlap communication with computation: push during the backward pass, and pull during the next forward pass."""
 
 from __future__ import annotations
 
@@ -23,39 +23,40 @@ from ps.worker.ops.pull import PullFuture
 
 log = logging.getLogger("ps")
 
-REMEDY = "leave out overlap=True, which is not for that"
-_HOOKS = WeakTensorKeyDictionary()  # parameter -> that of the last optimizer that has it
+REMEDY = "remove overlap=True"
+_HOOKS = WeakTensorKeyDictionary()  # parameter -> gradient hook of the latest optimizer that trains it
 
 
 def unhook(mirrors: Iterable[Mirror]) -> None:
-    """Their gradients leave with a step again."""
+    """Remove the gradient hooks, so that these parameters are pushed by `step` instead of during `backward`."""
     for mirror in mirrors:
         if (hook := _HOOKS.pop(mirror.parameter, None)) is not None:
             hook.remove()
 
 
 class Owner(Protocol):
-    """The optimizer whose gradients these are."""
+    """The interface that overlapped communication needs from the distributed optimizer."""
 
     examples: float
 
     def begin_clock(self, client: Client) -> None:
-        """Tells the servers what has to be there before the first gradient."""
+        """Send the optimizer settings and parameter writes that must precede the clock's first gradient."""
 
     def check_clock(self, client: Client) -> None:
-        """Raises: ConfigError where there is more to tell since then."""
+        """Raise ConfigError if optimizer settings or parameters have changed since `begin_clock`."""
 
     def thin(self, mirror: Mirror) -> Factors | None:
-        """What may travel in place of this gradient."""
+        """Return a parameter's factored gradient, or None to send it dense."""
 
     def came(self, mirrors: Iterable[Mirror]) -> None:
-        """These have the values of the servers."""
+        """Record that these parameters now hold the values pulled from the servers."""
 
 
 class Overlap:
-    """One clock after the other. Whatever a script does to a gradient after it has left is an error, never lost.
+    """The state of `overlap=True`, which pushes gradients as autograd produces them.
 
-    owner: gives the optimizer while it is in use.
+    Changing a gradient after it was pushed raises an error, so the change is never silently lost. `owner` is a weak
+    reference to the optimizer.
     """
 
     def __init__(
@@ -66,15 +67,15 @@ class Overlap:
         accumulate: int,
     ) -> None:
         self._client, self._owner, self._trained, self._accumulate = client, owner, trained, accumulate
-        self._computed: dict[str, int] = {}  # calls of backward that have reached it
-        self._ready: dict[str, int] = {}  # bytes of gradients that wait for more, to leave with them
-        self._sent: dict[str, tuple[int, int]] = {}  # what the gradients were that have left
-        self._examples = 0.0  # behind them
-        self._is_silent = False
+        self._backward_counts: dict[str, int] = {}  # backward passes that reached each parameter in this clock
+        self._ready: dict[str, int] = {}  # sizes of finished gradients, batched until they fill a chunk
+        self._sent: dict[str, tuple[int, int]] = {}  # fingerprints of the gradients already pushed
+        self._examples = 0.0  # the weight of those pushes
+        self._sync_disabled = False
         self.hook()
 
     def hook(self) -> None:
-        """From now on gradients of all that is trained leave as they are computed."""
+        """Install hooks that push each trained parameter's gradient once it is computed."""
         for mirror in self._trained.values():
             if not mirror.parameter.requires_grad:
                 continue
@@ -84,123 +85,128 @@ class Overlap:
 
     @property
     def has_begun(self) -> bool:
-        """Gradients have left since the last step."""
+        """Whether any gradient has been pushed since the last step."""
         return bool(self._sent)
 
     @contextmanager
     def silent(self) -> Iterator[None]:
-        """Calls of backward only accumulate meanwhile, and do not count."""
-        before, self._is_silent = self._is_silent, True
+        """Accumulate gradients without pushing. Backward passes in the block do not count toward `accumulate`."""
+        before, self._sync_disabled = self._sync_disabled, True
         try:
             yield
         finally:
-            self._is_silent = before
-
-    # ---- a clock ----------------------------------------------------------------------------------------------------
+            self._sync_disabled = before
 
     def _on_computed(self, mirror: Mirror, _: torch.Tensor) -> None:
         owner, name = self._owner(), mirror.name
-        if self._is_silent or owner is None:
+        if self._sync_disabled or owner is None:
             return
         if name in self._sent:
             raise ConfigError(
-                f"gradient of {name!r}: expected step() before the next backward(), as it has left already, got "
-                f"none; say accumulate=, or no_sync() around all but the last; {REMEDY}"
+                f"backward() ran again after the gradient of {name!r} was pushed. Call step() first, set accumulate=, "
+                f"wrap all but the last backward() in no_sync(), or {REMEDY}."
             )
-        self._computed[name] = self._computed.get(name, 0) + 1
-        if self._computed[name] >= self._accumulate:
+        self._backward_counts[name] = self._backward_counts.get(name, 0) + 1
+        if self._backward_counts[name] >= self._accumulate:
             self._ready[name] = mirror.parameter.nbytes
             if sum(self._ready.values()) >= PART_BYTES:
                 self._begin(owner)
-                self._client.push(self._leaving(owner, self._ready), self._examples)
+                self._client.push(self._take_gradients(owner, self._ready), self._examples)
 
     def step(self, owner: Owner) -> None:
-        """Sends what has not left, ends the clock, and lets the new values come."""
+        """Push the remaining gradients, end the clock and start pulling the updated parameters."""
         if self._sent:
-            self._check(owner)
+            self._check_unchanged(owner)
         self._begin(owner)
         client, trained = self._client, self._trained
-        rest = [name for name, one in trained.items() if one.parameter.grad is not None and name not in self._sent]
+        unsent = [
+            name for name, mirror in trained.items() if mirror.parameter.grad is not None and name not in self._sent
+        ]
         arrays = {name: mirror.array for name, mirror in trained.items()}
-        if rest:
-            pull = client.push_pull_later(self._leaving(owner, rest), self._examples, names=list(trained), out=arrays)
+        if unsent:
+            pull = client.push_pull_later(
+                self._take_gradients(owner, unsent), self._examples, names=list(trained), out=arrays
+            )
         else:
             client.tick()
             pull = client.pull_later(list(trained), out=arrays)
-        self._computed.clear()
+        self._backward_counts.clear()
         self._ready.clear()
         self._sent.clear()
         for mirror in trained.values():
-            if not expect(mirror.parameter, partial(self._arrive, mirror, pull)):
+            if not expect(mirror.parameter, partial(self._await_value, mirror, pull)):
                 pull.wait([mirror.name])
-                self._take(mirror)
+                self._load_value(mirror)
 
     def _begin(self, owner: Owner) -> None:
         if not self._sent:
             self._examples = float(owner.examples)
             owner.begin_clock(self._client)
 
-    def _check(self, owner: Owner) -> None:
-        """Raises: ConfigError where the script has changed what the first gradients left with."""
+    def _check_unchanged(self, owner: Owner) -> None:
+        """Raise ConfigError if the script changed a pushed gradient, its weight or the optimizer settings."""
         if owner.examples != self._examples:
             raise ConfigError(
-                f"examples: expected {self._examples:g}, as when the first gradients left, got {owner.examples:g}; set "
-                f"it before backward()"
+                f"optimizer.examples changed from {self._examples:g} to {owner.examples:g} after the first gradients "
+                "were pushed. Set it before backward()."
             )
-        for name, left in self._sent.items():
+        for name, fingerprint in self._sent.items():
             mirror = self._trained[name]
-            if mirror.parameter.grad is None or _state(mirror, gradient(mirror)) != left:
+            if mirror.parameter.grad is None or _fingerprint(mirror, gradient(mirror)) != fingerprint:
                 raise ConfigError(
-                    f"gradient of {name!r}: expected it as backward() has left it, as the servers have it already, got "
-                    f"another one; {REMEDY}"
+                    f"The gradient of {name!r} was modified after backward() pushed it. To modify gradients before "
+                    f"step(), {REMEDY}."
                 )
         owner.check_clock(self._client)
 
-    def _leaving(self, owner: Owner, names: Iterable[str]) -> dict[str, Any]:
-        """Their gradients, which somebody sends now."""
+    def _take_gradients(self, owner: Owner, names: Iterable[str]) -> dict[str, Any]:
+        """Return the named gradients for a push, and mark them as sent."""
         grads: dict[str, Any] = {}
         for name in names:
             mirror = self._trained[name]
             dense = gradient(mirror)
-            self._sent[name] = _state(mirror, dense)
+            self._sent[name] = _fingerprint(mirror, dense)
             grads[name] = owner.thin(mirror) or dense
         self._ready = {}
         return grads
 
-    def _arrive(self, mirror: Mirror, pull: PullFuture) -> None:
-        """Puts the new values into the parameter. Where they do not come any more all get back what is there."""
+    def _await_value(self, mirror: Mirror, pull: PullFuture) -> None:
+        """Wait for a parameter's new value and load it. If the pull fails, stop waiting for all parameters."""
         with self._client.lock:
-            if not is_awaited(mirror.parameter):  # another thread was faster
+            if not is_awaited(mirror.parameter):  # another thread already loaded it
                 return
             try:
                 if not pull.is_given_up:
                     pull.wait([mirror.name])
-                    self._take(mirror)
+                    self._load_value(mirror)
                     return
             except Error:
-                self._put_back()
+                self._abandon_pull()
                 raise
-            self._put_back()
+            self._abandon_pull()
 
-    def _take(self, mirror: Mirror) -> None:
+    def _load_value(self, mirror: Mirror) -> None:
         put_back(mirror.parameter)
         mirror.load()
         if (owner := self._owner()) is None:
-            remember([mirror])  # whoever trains it next goes on from here
+            remember([mirror])  # the baseline for the next optimizer's write detection
         else:
             owner.came([mirror])
 
-    def _put_back(self) -> None:
+    def _abandon_pull(self) -> None:
         log.warning(
-            "worker %d: the new values of the last step have not all come: some parameters have those of the step "
-            "before", self._client.rank,
+            "worker %d: The last step's pull did not finish. Some parameters still hold the values of the previous "
+            "step.", self._client.rank,
         )  # fmt: skip
         for mirror in self._trained.values():
             put_back(mirror.parameter)
 
 
-def _state(mirror: Mirror, dense: Array) -> tuple[int, int]:
-    """Changes with the gradient, which `dense` is: torch counts most changes, even by a factor of 1, and a digest sees
-    the others."""
+def _fingerprint(mirror: Mirror, dense: Array) -> tuple[int, int]:
+    """Return a fingerprint that changes when a gradient is modified.
+
+    PyTorch's version counter catches most in-place operations, even multiplying by 1. The content hash catches the
+    rest.
+    """
     assert mirror.parameter.grad is not None
     return mirror.parameter.grad._version, digest(dense)

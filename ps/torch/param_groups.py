@@ -1,4 +1,4 @@
-"""What the servers have been told of an optimizer's groups, and what is news to them."""
+"""Track an optimizer's parameter groups, so that only changed settings are sent to the servers."""
 
 from __future__ import annotations
 
@@ -11,48 +11,52 @@ from ps.torch.optimizer_map import rate_of, twins_of
 
 
 class Told(NamedTuple):
-    """How servers are to step a parameter, as `client.step_by` takes it."""
+    """The optimizer settings for one parameter, in the form that `client.step_by` accepts."""
 
-    optimizer: str  # its own rate is 1
+    optimizer: str  # a spec string with lr=1
     lr: float
-    owner: int = 0  # how many other optimizers have begun with it before this one
+    owner: int = 0  # number of earlier optimizers that held the parameter
 
 
 class Rules:
-    """The options of each group, which a scheduler or the script may change at any time."""
+    """A tracker of parameter group options, which a scheduler or the script may change at any time."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
-        self._groups: list[dict[str, int]] = []  # names, and how many optimizers have begun with each before
+        self._groups: list[dict[str, int]] = []  # per group: name -> number of earlier optimizers that held it
 
     def __len__(self) -> int:
-        """Groups so far."""
+        """Return the number of tracked parameter groups."""
         return len(self._groups)
 
     def add(self, groups: Iterable[Mapping[str, int]]) -> None:
-        """More groups, as the names of what they train, and how many optimizers have begun with each before."""
+        """Track more groups. Each maps parameter names to the number of earlier optimizers that held them."""
         self._groups += map(dict, groups)
 
     def first(self) -> Told:
-        """What the run's optimizer is, where this is the first that is wrapped: that of group 0, at the largest rate.
+        """Return the settings for the run's default optimizer: group 0's options with the largest learning rate.
 
-        A schedule that begins at 0 has kept the rate that it goes up to.
+        `initial_lr` is considered too, because a warm-up schedule may have set the current rate to 0.
         """
         groups = self._optimizer.param_groups
         rates = [max(rate_of(group), float(group.get("initial_lr", 0.0))) for group in groups]
         return Told(f"{twins_of(self._optimizer)[0]}lr=1", max(rates) or 1.0)
 
-    def news(self, told: dict[str, Told]) -> Iterator[tuple[Told, list[str]]]:
-        """What has changed, with the parameters that it is for. told: what was told last of each, by any optimizer.
+    def news(self, last_sent: dict[str, Told]) -> Iterator[tuple[Told, list[str]]]:
+        """Yield the settings that have changed, each with the names of the parameters that it applies to.
 
-        Raises: ConfigError for options that servers have no twin of.
+        Args:
+            last_sent: The settings last sent for each parameter by any optimizer. Updated in place.
+
+        Raises:
+            ConfigError: An option has no server-side equivalent.
         """
-        news: dict[Told, list[str]] = {}
-        of_groups = zip(self._optimizer.param_groups, twins_of(self._optimizer), self._groups, strict=True)
-        for group, twin, names in of_groups:
-            for name, before in names.items():
-                now = Told(f"{twin}lr=1", rate_of(group), before)
-                if told.get(name) != now:
-                    told[name] = now
-                    news.setdefault(now, []).append(name)
-        yield from news.items()
+        changes: dict[Told, list[str]] = {}
+        groups = zip(self._optimizer.param_groups, twins_of(self._optimizer), self._groups, strict=True)
+        for group, spec, names in groups:
+            for name, owner in names.items():
+                settings = Told(f"{spec}lr=1", rate_of(group), owner)
+                if last_sent.get(name) != settings:
+                    last_sent[name] = settings
+                    changes.setdefault(settings, []).append(name)
+        yield from changes.items()

@@ -1,4 +1,4 @@
-"""Parameters whose new values are under way: whoever looks at one waits for them."""
+"""Parameters whose new values are still being pulled. Reading one blocks until its value arrives."""
 
 from __future__ import annotations
 
@@ -11,30 +11,33 @@ import torch
 from ps.torch.tensors import outside_graphs
 
 Tensor = torch.Tensor
-# What a script asks of parameters between two steps without a look at their values.
+# Attributes that scripts read between steps and that do not depend on the parameter's value.
 ABOUT_IT = {
     getattr(Tensor, name).__get__ for name in ("grad", "requires_grad", "dtype", "device", "is_leaf", "_version")
 }
 
-SET_GRAD = getattr(Tensor, "grad").__set__  # noqa: B009  # typed as what it gives
+SET_GRAD = getattr(Tensor, "grad").__set__  # noqa: B009  # mypy does not see the descriptor
 
 
 class Awaited(torch.nn.Parameter):
-    """Is all NaN meanwhile: what passes Python by, as TorchScript does, gets no old values."""
+    """A parameter that waits for its pulled value on first use.
 
-    _ps_awaited: tuple[Callable[[], None], Tensor]
+    Its data is NaN until then, so code that bypasses Python, such as TorchScript, cannot silently read stale values.
+    """
+
+    _ps_pending: tuple[Callable[[], None], Tensor]
 
     @classmethod
     def __torch_function__(
         cls, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        given = kwargs or {}
+        keywords = kwargs or {}
         if func in ABOUT_IT or (func == SET_GRAD and args[1] is None):
             with torch._C.DisableTorchFunctionSubclass():
-                return func(*args, **given)
-        for parameter in _awaited((args, given)):
+                return func(*args, **keywords)
+        for parameter in _find_pending((args, keywords)):
             arrived(parameter)
-        return func(*args, **given)
+        return func(*args, **keywords)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         arrived(self)
@@ -45,32 +48,33 @@ class Awaited(torch.nn.Parameter):
         return self.__reduce_ex__(protocol)
 
 
-def expect(parameter: torch.nn.Parameter, arrive: Callable[[], None]) -> bool:
-    """From now on whoever looks at it calls `arrive`, which waits for its values and then does `put_back`.
+def expect(parameter: torch.nn.Parameter, wait: Callable[[], None]) -> bool:
+    """Mark a parameter as pending, so that its next use calls `wait`, which must end with `clear_pending`.
 
-    False: a class of the script's own is left as it is.
+    Returns:
+        False, without marking the parameter, if it is a custom `Parameter` subclass.
     """
     if type(parameter) is not torch.nn.Parameter:
         return False
     data = parameter.data
-    nothing = data.new_full((), torch.nan).expand(data.shape)  # one element of memory
-    parameter._ps_awaited = arrive, data  # type: ignore[attr-defined]
+    placeholder = data.new_full((), torch.nan).expand(data.shape)  # allocates a single element
+    parameter._ps_pending = wait, data  # type: ignore[attr-defined]
     parameter.__class__ = Awaited
-    _set_data(parameter, nothing)
+    _set_data(parameter, placeholder)
     return True
 
 
 def is_awaited(parameter: torch.nn.Parameter) -> bool:
-    """Nobody has looked at it yet."""
+    """Return whether a parameter is still marked as waiting for its pulled value."""
     return type(parameter) is Awaited
 
 
 def put_back(parameter: torch.nn.Parameter) -> None:
-    """It is as any other again, with what its own memory holds. Twice is once."""
+    """Turn a pending parameter back into an ordinary one with its original storage. Safe to call twice."""
     if type(parameter) is Awaited:
-        _set_data(parameter, parameter._ps_awaited[1])
+        _set_data(parameter, parameter._ps_pending[1])
         parameter.__class__ = torch.nn.Parameter  # type: ignore[assignment]
-        del parameter._ps_awaited
+        del parameter._ps_pending
 
 
 def _set_data(parameter: torch.nn.Parameter, data: Tensor) -> None:
@@ -80,16 +84,16 @@ def _set_data(parameter: torch.nn.Parameter, data: Tensor) -> None:
 
 @outside_graphs
 def arrived(parameter: torch.nn.Parameter) -> None:
-    """Returns once its values are there. Raises: what `arrive` does; then the next look calls it again."""
+    """Block until a pending parameter's value has arrived. After an exception, the next use may wait again."""
     if type(parameter) is Awaited:
-        parameter._ps_awaited[0]()
+        parameter._ps_pending[0]()
 
 
-def _awaited(value: Any) -> Iterator[Awaited]:
+def _find_pending(value: Any) -> Iterator[Awaited]:
     if type(value) is Awaited:
         yield value
     elif isinstance(value, list | tuple):
-        for one in value:
-            yield from _awaited(one)
+        for item in value:
+            yield from _find_pending(item)
     elif isinstance(value, dict):
-        yield from _awaited(list(value.values()))
+        yield from _find_pending(list(value.values()))

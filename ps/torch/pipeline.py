@@ -1,4 +1,4 @@
-"""A `torch.nn.Sequential` in parts, each on a worker of its own: micro-batches go through them in a row."""
+"""Pipeline parallelism: split a `torch.nn.Sequential` into stages on separate workers, and stream micro-batches."""
 
 from __future__ import annotations
 
@@ -22,21 +22,31 @@ log = logging.getLogger("ps")
 
 Loss: TypeAlias = Callable[[torch.Tensor, Any], torch.Tensor]
 ON, BACK, SCORES, NORM = "ps.torch.on", "ps.torch.back", "ps.torch.scores", "ps.torch.norm"  # mailboxes
-CUT, TARGETS = "ps.torch.cut", "ps.torch.targets"  # mailboxes of the first clock
-SHOWN = 64  # elements of the targets that two parts compare
+CUT, TARGETS = "ps.torch.cut", "ps.torch.targets"  # mailboxes for the consistency check at clock 0
+SHOWN = 64  # number of target elements that the stages compare
 
 
 class Pipeline(torch.nn.Sequential):
-    """This worker's part of `model`, as a module whose parameters have the names that they have in the whole one.
+    """This worker's stage of a pipeline-parallel model, with the same parameter names as in the full model.
 
-    Every worker of a replica makes the same calls with the same batch; the run option `parts` says how many they are.
-    The first part takes the inputs, the last one the targets. Wrap it, with its parameters, in a DistributedOptimizer.
+    The run option `parts` sets the number of stages. All workers of a pipeline make the same calls with the same batch;
+    the first stage uses the inputs and the last uses the targets. Wrap the stage in a `DistributedOptimizer`.
 
-    parts: how many layers each part gets, as (3, 2), or their number; then, and without it, the largest part has as few
-    parameters as can be. micro_batches: what a batch is cut into, so that parts work at the same time (Huang et al.,
-    GPipe, NeurIPS 2019). The loss is one of the whole batch, so gradients are those of the uncut model, to rounding;
-    but batch norm sees micro-batches alone. Layers on the device "meta" get memory, and first values by their
-    `reset_parameters`, where they belong: so no machine ever holds all of the model. Raises: ConfigError.
+    The loss is computed over the whole batch, so gradients match the unsplit model up to rounding. Batch normalization,
+    however, sees one micro-batch at a time. Layers may be reused, but layers that share trainable parameters, tables or
+    changing buffers must be in the same stage.
+
+    Args:
+        model: The full model. Layers on the "meta" device are allocated only on their own stage and initialized with
+            `reset_parameters`, so no machine has to hold the whole model.
+        client: The client from `ps.connect()`.
+        parts: The number of layers in each stage, such as (3, 2). If omitted or given as the number of stages, the
+            split minimizes the parameter count of the largest stage.
+        micro_batches: The number of micro-batches per batch, which lets stages work concurrently (Huang et al., GPipe,
+            NeurIPS 2019).
+
+    Raises:
+        ConfigError: The model is not a `Sequential`, or it cannot be split as requested.
     """
 
     def __init__(
@@ -55,16 +65,19 @@ class Pipeline(torch.nn.Sequential):
             raise ConfigError(f"micro_batches: expected >= 1, got {micro_batches}")
         layers = list(zip(model._modules, model, strict=True))  # `named_children` skips repeated modules
         shared = find_shared_state(list(model))
-        lengths = _lengths(list(model), client.config.parts, parts, shared)
+        lengths = _stage_lengths(list(model), client.config.parts, parts, shared)
         first = sum(lengths[: client.part])
         super().__init__(OrderedDict(layers[first : first + lengths[client.part]]))
         self.client, self.micro_batches, self.has_ended = client, micro_batches, False
         self.cut = np.array([micro_batches, *lengths])
         self.is_first, self.is_last = client.part == 0, client.part == client.config.parts - 1
         if self.is_first and self.is_last and client.size > 1 and client.rank == 0:
-            log.warning("Pipeline: each of %d workers has the whole model; psctl run --parts N cuts it", client.size)
+            log.warning(
+                "Pipeline: Each of the %d workers holds the whole model. Use psctl run --parts N to split it.",
+                client.size,
+            )
         for name, layer in self.named_children():
-            _materialise(name, layer)
+            _materialize(name, layer)
         self._guards: list[ConstantGuard] = []
         for state in shared:
             uses = state.uses_in(range(first, first + len(self)))
@@ -76,106 +89,132 @@ class Pipeline(torch.nn.Sequential):
     # ---- training ---------------------------------------------------------------------------------------------------
 
     def backward(self, inputs: Any, targets: Any, loss: Loss) -> float | None:
-        """Leaves the gradients of `loss(model(inputs), targets)` where `loss.backward()` of the whole model would.
+        """Run the forward and backward passes across all stages, and accumulate gradients in this stage's parameters.
 
-        inputs, targets: tensors, or arrays as `ps.data.shard` gives them; all parts have the same.
-        Returns the loss on the last part, None on the others. Where the replica ends, as the job is stopped or another
-        part was lost, there are no gradients and no loss; `client.should_stop` is true then.
+        Args:
+            inputs: The batch as a tensor or NumPy array, identical on all stages.
+            targets: The targets, identical on all stages.
+            loss: A function of (outputs, targets) that returns a scalar tensor.
+
+        Returns:
+            The loss on the last stage, and None on the others. If the job stops or another stage is lost, every stage
+                returns None without gradients, and `client.should_stop` is true.
         """
         inputs, targets = (torch.as_tensor(x) if isinstance(x, np.ndarray) else x for x in (inputs, targets))
         try:
             if self.client.clock == 0:
-                self._check_alike(targets)
-            sizes = [len(part) for part in np.array_split(np.empty(len(inputs)), min(self.micro_batches, len(inputs)))]
-            came = self._forward(inputs.split(sizes), ON)
+                self._check_stages_agree(targets)
+            sizes = [
+                len(micro_batch)
+                for micro_batch in np.array_split(np.empty(len(inputs)), min(self.micro_batches, len(inputs)))
+            ]
+            activations = self._forward(inputs.split(sizes), ON)
             if not self.is_last:
-                self._back(came, [None] * len(came))
+                self._backward(activations, [None] * len(activations))
                 return None
-            return self._loss(came, targets, loss)
+            return self._backward_from_loss(activations, targets, loss)
         except StoppedError as error:
-            self._end(error)
+            self._handle_stop(error)
             return None
 
-    def _forward(self, inputs: Sequence[torch.Tensor], box: str) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """What has come in of each micro-batch, and what has come out."""
-        self._check_end()
-        came = []
-        for part in inputs:
+    def _forward(self, inputs: Sequence[torch.Tensor], mailbox: str) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Run micro-batches through this stage, and return the (input, output) pair of each."""
+        self._check_running()
+        activations = []
+        for stage_input in inputs:
             if not self.is_first:
-                part = self._receive(box)
-                part.requires_grad_(part.is_floating_point() and torch.is_grad_enabled())
-            first = part.clone() if part.requires_grad else part  # a layer may write into it, but into no leaf
+                stage_input = self._receive(mailbox)
+                stage_input.requires_grad_(stage_input.is_floating_point() and torch.is_grad_enabled())
+            writable = (
+                stage_input.clone() if stage_input.requires_grad else stage_input
+            )  # In-place layers cannot modify an autograd leaf.
             with ExitStack() as guards:
                 for guard in self._guards:
                     guards.enter_context(guard.watch())
-                out = super().forward(first)  # type: ignore[no-untyped-call]
+                out = super().forward(writable)  # type: ignore[no-untyped-call]
             if not isinstance(out, torch.Tensor):
-                raise ConfigError(f"model: expected layers that give one tensor, got {type(out).__name__}")
+                raise ConfigError(f"model: expected layers that return one tensor, got {type(out).__name__}")
             if not self.is_last:
-                self._send(box, out, self.client.part + 1)
-            came.append((part, out))
-        return came
+                self._send(mailbox, out, self.client.part + 1)
+            activations.append((stage_input, out))
+        return activations
 
-    def _check_alike(self, targets: Any) -> None:
-        """Else a part that has other batches of the same size, or another cut, would train on nonsense without a word.
+    def _check_stages_agree(self, targets: Any) -> None:
+        """Raise ConfigError unless this stage has the same split and targets as stage 0.
 
-        Only floats that are close count as the same: machines may have computed them. Raises: ConfigError.
+        A mismatch with compatible shapes would otherwise train silently on wrong data. Targets are compared with a
+        tolerance, because different machines may have computed them.
         """
-        self._check_end()
+        self._check_running()
         client = self.client
-        shown = np.empty(0)
+        sample = np.empty(0)
         if isinstance(targets, torch.Tensor):
-            shown = targets.detach().reshape(-1)[:SHOWN].cpu().double().numpy()
+            sample = targets.detach().reshape(-1)[:SHOWN].cpu().double().numpy()
         if self.is_first:
-            for part in range(1, client.config.parts):
-                client.send(CUT, self.cut, part)
-                client.send(TARGETS, shown, part)
+            for stage in range(1, client.config.parts):
+                client.send(CUT, self.cut, stage)
+                client.send(TARGETS, sample, stage)
             return
-        cut, others = client.receive(CUT), client.receive(TARGETS)
-        if not np.array_equal(cut, self.cut):
-            (expected, *layers), (got, *own) = cut.tolist(), self.cut.tolist()
+        first_split, first_sample = client.receive(CUT), client.receive(TARGETS)
+        if not np.array_equal(first_split, self.cut):
+            (expected, *layers), (got, *own_layers) = first_split.tolist(), self.cut.tolist()
             raise ConfigError(
-                f"Pipeline: expected micro_batches={expected}, parts={tuple(layers)} as on part 0, "
-                f"got micro_batches={got}, parts={tuple(own)}"
+                f"Pipeline: expected micro_batches={expected}, parts={tuple(layers)} as on stage 0, "
+                f"got micro_batches={got}, parts={tuple(own_layers)}"
             )
-        if shown.size and others.size and not _are_close(shown, others):
+        if sample.size and first_sample.size and not _are_close(sample, first_sample):
             raise ConfigError(
-                f"Pipeline.backward: expected the batch of part 0, got other targets on part {client.part}; give all "
-                "parts the same batches, as ps.data.shard does, from data in the same order"
+                f"Pipeline.backward: Stage {client.part} has different targets than stage 0. Give all stages the same "
+                "batches in the same order, for example with ps.data.shard."
             )
 
-    def _loss(self, came: list[tuple[torch.Tensor, torch.Tensor]], targets: Any, loss: Loss) -> float:
-        """Of the whole batch: its mean may be of anything."""
-        outs = [out.detach().requires_grad_() for _, out in came]
+    def _backward_from_loss(
+        self, activations: list[tuple[torch.Tensor, torch.Tensor]], targets: Any, loss: Loss
+    ) -> float:
+        """Compute and backpropagate the loss of the whole batch, which need not be a mean of micro-batch losses."""
+        outs = [out.detach().requires_grad_() for _, out in activations]
         value = loss(torch.cat(outs), targets)
         value.backward()
-        self._back(came, [out.grad for out in outs])
+        self._backward(activations, [out.grad for out in outs])
         return float(value.detach())
 
-    def _back(self, came: list[tuple[torch.Tensor, torch.Tensor]], grads: Sequence[torch.Tensor | None]) -> None:
-        for (part, out), grad in zip(came, grads, strict=True):
+    def _backward(
+        self, activations: list[tuple[torch.Tensor, torch.Tensor]], grads: Sequence[torch.Tensor | None]
+    ) -> None:
+        for (stage_input, out), grad in zip(activations, grads, strict=True):
             if not self.is_last and out.is_floating_point():
                 grad = self._receive(BACK)
             if out.requires_grad:
                 out.backward(grad)
-            if not self.is_first and part.is_floating_point():
-                self._send(BACK, torch.zeros_like(part) if part.grad is None else part.grad, self.client.part - 1)
+            if not self.is_first and stage_input.is_floating_point():
+                self._send(
+                    BACK,
+                    torch.zeros_like(stage_input) if stage_input.grad is None else stage_input.grad,
+                    self.client.part - 1,
+                )
 
     def clip_grad_norm_(self, max_norm: float) -> float:
-        """As torch.nn.utils.clip_grad_norm_ of the whole model: all parts call it. Returns the norm before; 0 where the
-        replica ends, as in `backward`."""
-        client, parts = self.client, range(self.client.config.parts)
-        own = sum((float(p.grad.double().square().sum()) for p in self.parameters() if p.grad is not None), 0.0)
-        others = [part for part in parts if part != client.part]
+        """Clip gradients by their norm over all stages, like `torch.nn.utils.clip_grad_norm_` on the full model.
+
+        Every stage must call this.
+
+        Returns:
+            The total norm before clipping, or 0 if the job has stopped or another stage was lost.
+        """
+        client, stages = self.client, range(self.client.config.parts)
+        local_square = sum(
+            (float(p.grad.double().square().sum()) for p in self.parameters() if p.grad is not None), 0.0
+        )
+        others = [stage for stage in stages if stage != client.part]
         try:
-            self._check_end()
-            for part in others:
-                client.send(f"{NORM}{client.part}", np.array(own), part)
-            squares = {part: float(client.receive(f"{NORM}{part}")) for part in others} | {client.part: own}
+            self._check_running()
+            for stage in others:
+                client.send(f"{NORM}{client.part}", np.array(local_square), stage)
+            squares = {stage: float(client.receive(f"{NORM}{stage}")) for stage in others} | {client.part: local_square}
         except StoppedError as error:
-            self._end(error)
+            self._handle_stop(error)
             return 0.0
-        norm = float(np.sqrt(sum(squares[part] for part in parts)))
+        norm = float(np.sqrt(sum(squares[stage] for stage in stages)))
         for parameter in self.parameters():
             if parameter.grad is not None:
                 parameter.grad.mul_(min(max_norm / (norm + 1e-6), 1.0))
@@ -184,68 +223,73 @@ class Pipeline(torch.nn.Sequential):
     # ---- evaluation -------------------------------------------------------------------------------------------------
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor | None:
-        """What the whole model gives, on the last part; None on the others, which are called alike. No gradients.
+        """Evaluate the full model without gradients. Every stage must call this.
 
-        None also where the replica ends, as in `backward`.
+        Returns:
+            The output on the last stage. None on other stages, and if the job has stopped or another stage was lost.
         """
         try:
             with torch.no_grad():
                 [(_, out)] = self._forward([inputs], SCORES)
         except StoppedError as error:
-            self._end(error)
+            self._handle_stop(error)
             return None
         return out if self.is_last else None
 
     # ---- copies -----------------------------------------------------------------------------------------------------
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Pipeline:
-        """An average of the model, say: with layers of its own, and the same client."""
-        made = memo[id(self)] = type(self).__new__(type(self))
+        """Copy the layers but share the client, for example to keep a moving average of the model."""
+        clone = memo[id(self)] = type(self).__new__(type(self))
         memo[id(self.client)] = self.client
-        made.__dict__.update(copy.deepcopy(self.__dict__, memo))
-        return made
+        clone.__dict__.update(copy.deepcopy(self.__dict__, memo))
+        return clone
 
     def __getstate__(self) -> dict[str, Any]:
-        """Saved as a whole it is layers alone."""
+        """Return the state for pickling, without the client."""
         return {**self.__dict__, "client": None}
 
-    # ---- inside -----------------------------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------------------------
 
-    def _end(self, error: StoppedError) -> None:
-        """The replica ends, and this clock has no gradient. Raises: the error, where only the other part has ended."""
+    def _handle_stop(self, error: StoppedError) -> None:
+        """Mark the pipeline as stopped and drop its gradients. Re-raise `error` if this worker was not told to stop."""
         if not self.client.should_stop:
             raise error
         self.has_ended = True
         self.zero_grad()
 
-    def _check_end(self) -> None:
-        """Raises: StoppedError where a call before has met the end of the replica: others may wait for this one."""
+    def _check_running(self) -> None:
+        """Raise StoppedError if the pipeline has already stopped, because waiting for other stages could deadlock."""
         if self.has_ended:
-            raise StoppedError("Pipeline: its replica has ended")
+            raise StoppedError("Pipeline: The job has stopped or another stage was lost.")
 
-    def _send(self, name: str, tensor: torch.Tensor, part: int) -> None:
-        self.client.send(name, to_array(tensor.detach().cpu().contiguous()), part)
+    def _send(self, name: str, tensor: torch.Tensor, stage: int) -> None:
+        self.client.send(name, to_array(tensor.detach().cpu().contiguous()), stage)
 
     def _receive(self, name: str) -> torch.Tensor:
         device = next((parameter.device for parameter in self.parameters()), torch.device("cpu"))
         return from_array(self.client.receive(name)).to(device)
 
 
-def _are_close(one: np.ndarray[Any, Any], other: np.ndarray[Any, Any]) -> bool:
-    return one.shape == other.shape and np.allclose(one, other, rtol=1e-3, atol=1e-6, equal_nan=True)
+def _are_close(array: np.ndarray[Any, Any], other: np.ndarray[Any, Any]) -> bool:
+    return array.shape == other.shape and np.allclose(array, other, rtol=1e-3, atol=1e-6, equal_nan=True)
 
 
-def _lengths(
+def _stage_lengths(
     layers: Sequence[torch.nn.Module], count: int, parts: int | Sequence[int] | None, shared: Sequence[SharedState]
 ) -> list[int]:
-    """How many layers each part gets. count: of parts, as the run has it. Raises: ConfigError."""
-    given = count if parts is None else parts if isinstance(parts, int) else len(parts)
-    if given != count:
-        raise ConfigError(f"parts: expected {count}, as the run has it, got {given}; start it with --parts {given}")
+    """Return the number of layers in each of the run's `count` stages. Raise ConfigError for an invalid split."""
+    requested = count if parts is None else parts if isinstance(parts, int) else len(parts)
+    if requested != count:
+        raise ConfigError(
+            f"parts: expected the run's {count} stages, got {requested}. Start it with --parts {requested}."
+        )
     sizes = [sum(parameter.numel() for parameter in layer.parameters()) for layer in layers]
     inseparable = [state for state in shared if state.needs_one_stage]
     if parts is None or isinstance(parts, int):
-        lengths = _balanced(sizes, count, inseparable) or _balanced(sizes, count, [])  # the latter is rejected below
+        lengths = _balance_stages(sizes, count, inseparable) or _balance_stages(
+            sizes, count, []
+        )  # the latter is rejected below
     else:
         lengths = list(parts)
         if min(lengths) < 1 or sum(lengths) != len(layers):
@@ -254,8 +298,8 @@ def _lengths(
             )
     if not lengths or not all(sum(sizes[sum(lengths[:i]) : sum(lengths[: i + 1])]) for i in range(count)):
         raise ConfigError(
-            f"parts: expected at least one layer with parameters in each of {count} parts, got layers with "
-            f"{sizes} parameters{f', cut as {lengths}' if lengths else ''}"
+            f"parts: expected at least one layer with parameters in each of {count} stages, got layers with "
+            f"{sizes} parameters{f', split as {lengths}' if lengths else ''}"
         )
     for state in inseparable:
         if state.crosses(accumulate(lengths)):
@@ -263,9 +307,14 @@ def _lengths(
     return lengths
 
 
-def _balanced(sizes: Sequence[int], count: int, inseparable: Sequence[SharedState]) -> list[int]:
-    """Cuts a row of sizes so that the largest sum is as small as can be; each part has some. Empty: there is no way."""
-    best: dict[int, tuple[int, list[int]]] = {0: (0, [])}  # layers so far -> the largest sum, and the cut
+def _balance_stages(sizes: Sequence[int], count: int, inseparable: Sequence[SharedState]) -> list[int]:
+    """Split layers into `count` stages so that the largest has as few parameters as possible.
+
+    Returns:
+        The number of layers per stage. Empty if no split gives every stage some parameters and keeps each `inseparable`
+            state within one stage.
+    """
+    best: dict[int, tuple[int, list[int]]] = {0: (0, [])}  # layers assigned -> (largest stage, stage lengths)
     for _ in range(count):
         longer: dict[int, tuple[int, list[int]]] = {}
         for start, (largest, lengths) in best.items():
@@ -279,18 +328,18 @@ def _balanced(sizes: Sequence[int], count: int, inseparable: Sequence[SharedStat
     return best.get(len(sizes), (0, []))[1]
 
 
-def _materialise(name: str, layer: torch.nn.Module) -> None:
-    """Gives memory and first values to what was made on the device "meta". Raises: ConfigError."""
-    if not any(one.is_meta for one in [*layer.parameters(), *layer.buffers()]):
+def _materialize(name: str, layer: torch.nn.Module) -> None:
+    """Allocate and initialize a layer created on the "meta" device. Raise ConfigError if it has no initializer."""
+    if not any(tensor.is_meta for tensor in [*layer.parameters(), *layer.buffers()]):
         return
     layer.to_empty(device="cpu")
     for inner, module in layer.named_modules():
         if not any(True for _ in [*module.parameters(recurse=False), *module.buffers(recurse=False)]):
             continue
         if not hasattr(module, "reset_parameters"):
-            where = f"{name}.{inner}".strip(".")
+            path = f"{name}.{inner}".strip(".")
             raise ConfigError(
-                f"layer {where!r}: expected reset_parameters, which gives first values to what was made on the device "
-                f"meta, got a {type(module).__name__} without"
+                f"Layer {path!r} ({type(module).__name__}) is on the meta device and cannot be initialized. "
+                "Define reset_parameters(), or create the layer on a real device."
             )
         module.reset_parameters()

@@ -1,4 +1,4 @@
-"""What a worker is: one process, or a group of torch.distributed whose rank 0 alone speaks to the cluster."""
+"""Workers made of one process, or of a `torch.distributed` group in which only rank 0 connects to the cluster."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from ps.client.client import Client
 from ps.torch.tensors import Mirror, in_buckets
 
 T = TypeVar("T")
-FRAME_BYTES = 256  # of what rank 0 says in a step, unless it is an error
+FRAME_BYTES = 256  # fixed size of rank 0's per-step broadcast; longer messages, such as errors, need a second one
 KINDS: dict[str, type[errors.Error]] = {
     kind.__name__: kind for kind in (errors.ConfigError, errors.DeadlineError, errors.StoppedError)
 }
 
 
 class About(NamedTuple):
-    """What the client says of the worker."""
+    """A worker's rank, clock and stop flag, and the number of workers in the run."""
 
     rank: int
     size: int
@@ -32,42 +32,42 @@ class About(NamedTuple):
 
 
 class Member(Protocol):
-    """This process in its worker. Every method is one for all processes of the worker, in the same order."""
+    """The processes that make up one worker. Every method is collective: all of them must call it in the same order."""
 
     @property
     def about(self) -> About: ...
 
     def ask(self, call: Callable[[Client], T]) -> T:
-        """What `call` gives with the worker's client: a value that JSON has."""
+        """Run `call` with the worker's client, and return its JSON-compatible result on every process."""
 
-    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, written: int) -> float:
-        """Every gradient becomes that of the whole worker; returns the examples behind it.
+    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, write_digest: int) -> float:
+        """Average the gradients over the worker's processes, and return their total number of examples.
 
-        written: what the script has written into them, as a number below 2**20; 0: nothing.
+        `write_digest` is a hash below 2**20 of the script's direct parameter writes, or 0 if there were none.
         """
 
     def load(self, mirrors: Iterable[Mirror]) -> None:
-        """The parameters take over what has been pulled."""
+        """Load the pulled values into the parameters on every process."""
 
 
 class Alone:
-    """A worker of one process."""
+    """A worker that consists of a single process."""
 
     def __init__(self, client: Client | None) -> None:
         if client is None:
             raise errors.ConfigError(
-                "client: expected that of ps.connect(), got None, which is for ranks above 0 of a process_group"
+                "client: expected the result of ps.connect(), got None. None is for nonzero ranks of a process_group."
             )
         self._client = client
 
     @property
     def about(self) -> About:
-        return _about(self._client)
+        return _status(self._client)
 
     def ask(self, call: Callable[[Client], T]) -> T:
         return call(self._client)
 
-    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, written: int) -> float:
+    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, write_digest: int) -> float:
         return examples
 
     def load(self, mirrors: Iterable[Mirror]) -> None:
@@ -76,63 +76,64 @@ class Alone:
 
 
 class Group:
-    """A worker of several processes. Each call is a collective of the group, with the group's own timeout.
+    """A worker that consists of a process group. Each call is a collective and uses the group's timeout.
 
-    Raises: ConfigError on all ranks, unless rank 0 alone has a client and all have the same parameters.
+    Raises:
+        ConfigError: On all ranks, if their parameters differ or rank 0 is not the only one with a client.
     """
 
     def __init__(self, client: Client | None, group: dist.ProcessGroup, mirrors: Sequence[Mirror]) -> None:
         if dist.get_rank(group) < 0:
             raise errors.ConfigError(
-                "process_group: expected a group with this process in it, got one without; pass its own group"
+                "process_group: This process is not a member of the group. Pass the group that it belongs to."
             )
         self._client, self._group = client, group
-        self._first = dist.get_global_rank(group, 0)
-        self._device = mirrors[0].parameter.device  # what the group's backend can move
-        self._check(mirrors)
-        self._about = About(0, 0, 0, False)
+        self._root_rank = dist.get_global_rank(group, 0)
+        self._device = mirrors[0].parameter.device  # a device that the group's backend supports
+        self._check_ranks_agree(mirrors)
+        self._status = About(0, 0, 0, False)
         self.ask(lambda _: None)
 
     @property
     def about(self) -> About:
-        """As of the last step."""
-        return self._about
+        """The worker's status as of the last step."""
+        return self._status
 
     def ask(self, call: Callable[[Client], T]) -> T:
-        """What `call` gives on rank 0, told to all; what it raises there is raised on all. Raises: as `call`."""
-        told: dict[str, Any] = {}
+        """Run `call` on rank 0 and broadcast its result. An exception is raised on all ranks."""
+        message: dict[str, Any] = {}
         if self._client is not None:
             try:
-                told = {"result": call(self._client), "about": _about(self._client)}
+                message = {"result": call(self._client), "about": _status(self._client)}
             except Exception as error:
-                with suppress(RuntimeError):  # the others may be gone: the error to see is this one
-                    self._tell({"error": [type(error).__name__, str(error)]})
+                with suppress(RuntimeError):  # a failed broadcast must not hide the original error
+                    self._broadcast_message({"error": [type(error).__name__, str(error)]})
                 raise
-        told = self._tell(told)
-        if "error" in told:
-            kind, text = told["error"]
+        message = self._broadcast_message(message)
+        if "error" in message:
+            kind, text = message["error"]
             prefix = "" if kind in KINDS else f"{kind}: "
             raise KINDS.get(kind, errors.PeerError)(f"rank 0 of process_group: {prefix}{text}")
-        self._about = About(*told["about"])
-        result: T = told["result"]
+        self._status = About(*message["about"])
+        result: T = message["result"]
         return result
 
-    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, written: int) -> float:
-        """The mean over all ranks, weighted by their examples; a rank without a gradient that others have adds zeros.
+    def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, write_digest: int) -> float:
+        """Average gradients in place across ranks, weighted by example count. A missing gradient counts as zero.
 
-        In place, as torch's DistributedDataParallel does it. Raises: ConfigError on all ranks unless they have written
-        the same.
+        Raises:
+            ConfigError: On all ranks, if they wrote different values into their parameters.
         """
-        head = [examples, written, written**2, *(float(one.grad is not None) for one in parameters)]
-        summed = torch.tensor(head, dtype=torch.float64, device=self._device)
+        header = [examples, write_digest, write_digest**2, *(float(p.grad is not None) for p in parameters)]
+        summed = torch.tensor(header, dtype=torch.float64, device=self._device)
         dist.all_reduce(summed, group=self._group)
-        total, first, second, *counts = summed.tolist()
-        if second * dist.get_world_size(self._group) != first**2:  # of equal numbers alone
+        total, digest_sum, square_sum, *counts = summed.tolist()
+        if square_sum * dist.get_world_size(self._group) != digest_sum**2:  # the digests have nonzero variance
             raise errors.ConfigError(
-                "step: expected all ranks of process_group to write the same into their parameters, got different "
-                "values; let each rank do what rank 0 does between two steps"
+                "step: The ranks of process_group wrote different values into their parameters. Make the same "
+                "changes on every rank between steps."
             )
-        share = examples / total if total else 0.0  # of zero examples rank 0 tells when it pushes
+        share = examples / total if total else 0.0  # rank 0 reports a zero total when it pushes
         grads = []
         for parameter, count in zip(parameters, counts, strict=True):
             if count:
@@ -148,56 +149,56 @@ class Group:
             if self._client is not None:
                 mirror.load()
             tensors.append(mirror.parameter.data)
-        in_buckets(tensors, self._from_first)
+        in_buckets(tensors, self._broadcast)
 
-    def _check(self, mirrors: Sequence[Mirror]) -> None:
-        described = [(one.name, tuple(one.parameter.shape), str(one.parameter.dtype)) for one in mirrors]
-        row = [int(self._client is not None), zlib.crc32(repr(described).encode())]
-        own = torch.tensor(row, device=self._device)
-        rows = [torch.empty_like(own) for _ in range(dist.get_world_size(self._group))]
-        dist.all_gather(rows, own, group=self._group)
-        told = torch.stack(rows).tolist()
-        if (holders := [rank for rank, (holds, _) in enumerate(told) if holds]) != [0]:
+    def _check_ranks_agree(self, mirrors: Sequence[Mirror]) -> None:
+        signature = [(mirror.name, tuple(mirror.parameter.shape), str(mirror.parameter.dtype)) for mirror in mirrors]
+        row = [int(self._client is not None), zlib.crc32(repr(signature).encode())]
+        local_row = torch.tensor(row, device=self._device)
+        rows = [torch.empty_like(local_row) for _ in range(dist.get_world_size(self._group))]
+        dist.all_gather(rows, local_row, group=self._group)
+        gathered = torch.stack(rows).tolist()
+        if (holders := [rank for rank, (holds, _) in enumerate(gathered) if holds]) != [0]:
             raise errors.ConfigError(
-                f"client: expected that of ps.connect() on rank 0 of process_group and None on its other ranks, got "
-                f"one on {_ranks(holders)}; say: client = ps.connect() if dist.get_rank(process_group) == 0 else None"
+                f"client: Only rank 0 of process_group must have a client, but found one on {_format_ranks(holders)}. "
+                "Use: client = ps.connect() if dist.get_rank(process_group) == 0 else None"
             )
-        if others := [rank for rank, (_, digest) in enumerate(told) if digest != told[0][1]]:
+        if mismatched := [rank for rank, (_, digest) in enumerate(gathered) if digest != gathered[0][1]]:
             raise errors.ConfigError(
-                f"model: expected the same parameters (names, shapes, dtypes) on all ranks of process_group, got "
-                f"others than rank 0 on {_ranks(others)}"
+                f"model: The parameters on {_format_ranks(mismatched)} of process_group differ from rank 0. "
+                "Their names, shapes and dtypes must match on all ranks."
             )
 
-    def _tell(self, told: dict[str, Any]) -> dict[str, Any]:
-        """What rank 0 says; what others say is lost. One collective, unless it is long."""
-        text = json.dumps(told).encode()
+    def _broadcast_message(self, message: dict[str, Any]) -> dict[str, Any]:
+        """Broadcast rank 0's message, ignoring those of other ranks. A short message takes a single collective."""
+        text = json.dumps(message).encode()
         short = text if len(text) <= FRAME_BYTES else json.dumps({"bytes": len(text)}).encode()
-        heard = self._heard(short.ljust(FRAME_BYTES))
-        if "bytes" in heard:
-            heard = self._heard(text.ljust(heard["bytes"])[: heard["bytes"]])
-        return heard
+        received = self._broadcast_json(short.ljust(FRAME_BYTES))
+        if "bytes" in received:
+            received = self._broadcast_json(text.ljust(received["bytes"])[: received["bytes"]])
+        return received
 
-    def _heard(self, text: bytes) -> dict[str, Any]:
-        """That of rank 0, as long as this one."""
+    def _broadcast_json(self, text: bytes) -> dict[str, Any]:
+        """Broadcast and decode rank 0's JSON. `text` must have the same length on all ranks."""
         raw = torch.frombuffer(bytearray(text), dtype=torch.uint8).to(self._device)
-        self._from_first(raw)
-        heard: dict[str, Any] = json.loads(bytes(raw.tolist()))
-        return heard
+        self._broadcast(raw)
+        received: dict[str, Any] = json.loads(bytes(raw.tolist()))
+        return received
 
-    def _from_first(self, tensor: torch.Tensor) -> None:
-        dist.broadcast(tensor, self._first, group=self._group)
+    def _broadcast(self, tensor: torch.Tensor) -> None:
+        dist.broadcast(tensor, self._root_rank, group=self._group)
 
 
 def member(client: Client | None, group: dist.ProcessGroup | None, mirrors: Sequence[Mirror]) -> Member:
-    """Raises: as `Alone` and `Group`."""
+    """Wrap a single process, or `group` if given, as one worker. Raise ConfigError if the setup is invalid."""
     return Alone(client) if group is None else Group(client, group, mirrors)
 
 
-def _about(client: Client) -> About:
+def _status(client: Client) -> About:
     return About(client.rank, client.size, client.clock, client.should_stop)
 
 
-def _ranks(ranks: Sequence[int]) -> str:
+def _format_ranks(ranks: Sequence[int]) -> str:
     if not ranks:
         return "no rank"
     return f"rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))}"

@@ -1,7 +1,7 @@
-"""What a worker's checkpoint holds of PyTorch: plain types and arrays, as MessagePack carries, and back.
+"""Convert PyTorch training state to and from the plain types that a worker checkpoint can store.
 
-None, bool, int, float, str, bytes, lists, dicts with text as keys, and NumPy arrays. What is none of these stands in a
-dict with one key that says what it was.
+The plain types are None, bool, int, float, str, bytes, lists, dicts with string keys, and NumPy arrays. Other supported
+values are wrapped in a dict whose only key identifies the original type.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ NameOf = Callable[[torch.nn.Parameter], str]
 
 
 class Stateful(Protocol):
-    """A scheduler, a sampler, an average of weights, ..."""
+    """An object with PyTorch-style state, such as a scheduler, a sampler or a weight average."""
 
     def state_dict(self) -> dict[str, Any]: ...
     def load_state_dict(self, state_dict: dict[str, Any], /) -> Any: ...
 
 
-def plain(value: Any, where: str) -> Plain:
-    """A copy that shares no memory. where: names it in errors. Raises: ConfigError for what has no plain form."""
+def plain(value: Any, path: str) -> Plain:
+    """Deep-copy a value into plain types. Raise ConfigError, naming `path`, for an unsupported type."""
     match value:
         case None | bool() | str() | bytes():
             return value
         case int() | float():
-            return int(value) if isinstance(value, int) else float(value)  # of subclasses, too
+            return int(value) if isinstance(value, int) else float(value)  # also converts subclasses
         case torch.Tensor():
             return {TENSOR: to_array(value.detach().to("cpu", copy=True).contiguous())}
         case np.ndarray() if value.dtype != object:
@@ -43,22 +43,22 @@ def plain(value: Any, where: str) -> Plain:
         case np.generic():
             return value.item()
         case list():
-            return [plain(one, f"{where}[{place}]") for place, one in enumerate(value)]
+            return [plain(item, f"{path}[{index}]") for index, item in enumerate(value)]
         case tuple():
-            return {TUPLE: plain(list(value), where)}
+            return {TUPLE: plain(list(value), path)}
         case dict() if type(value) is not Counter and all(type(key) is str for key in value):
-            return {key: plain(one, f"{where}.{key}") for key, one in value.items()}
+            return {key: plain(item, f"{path}.{key}") for key, item in value.items()}
         case dict():
             kind = COUNTER if type(value) is Counter else DICT
-            return {kind: [[plain(key, where), plain(one, f"{where}[{key!r}]")] for key, one in value.items()]}
+            return {kind: [[plain(key, path), plain(item, f"{path}[{key!r}]")] for key, item in value.items()]}
     raise ConfigError(
-        f"state: {where}: expected numbers, text, tensors, arrays, or lists, tuples and dicts of these, got a "
+        f"state: {path}: expected numbers, text, tensors, arrays, or lists, tuples and dicts of these, got a "
         f"{type(value).__name__}"
     )
 
 
 def restored(value: Plain) -> Any:
-    """What `plain` was given, in memory of its own."""
+    """Rebuild a value that `to_plain` converted, without sharing memory with the input."""
     match value:
         case {"ps:tensor": array}:
             return from_array(np.array(array))
@@ -69,27 +69,27 @@ def restored(value: Plain) -> Any:
         case {"ps:counter": items}:
             return Counter(dict(restored(items)))
         case dict():
-            return {key: restored(one) for key, one in value.items()}
+            return {key: restored(item) for key, item in value.items()}
         case list():
-            return [restored(one) for one in value]
+            return [restored(item) for item in value]
         case np.ndarray():
             return value.copy()
     return value
 
 
-# ---- an optimizer, by the names of the parameters -------------------------------------------------------------------
+# Optimizer state, keyed by parameter name.
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> list[Plain]:
-    """Of each group, without its parameters."""
+    """Return the options of each parameter group as plain data, without the parameters."""
     return [
-        plain({option: value for option, value in group.items() if option != "params"}, f"groups[{place}]")
-        for place, group in enumerate(optimizer.param_groups)
+        plain({option: value for option, value in group.items() if option != "params"}, f"groups[{index}]")
+        for index, group in enumerate(optimizer.param_groups)
     ]
 
 
 def optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf) -> Plain:
-    """Options of its groups, and what it has of each parameter."""
+    """Return an optimizer's group options and per-parameter state as plain data."""
     parameters = {
         name_of(p): {"shape": list(p.shape), "state": plain(dict(optimizer.state[p]), f"parameters.{name_of(p)}")}
         for group in optimizer.param_groups
@@ -100,29 +100,32 @@ def optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf) -> Plain:
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf, state: Plain) -> None:
-    """Raises: ConfigError naming what does not fit."""
-    own, given = optimizer.state_dict()["param_groups"], state["groups"]
-    if len(own) != len(given):
-        raise ConfigError(f"groups: expected {len(own)}, as this optimizer has, got {len(given)}")
-    for place, group in enumerate(given):
+    """Restore an optimizer from `optimizer_state`. Raise ConfigError if the groups, names or shapes do not match."""
+    current, saved = optimizer.state_dict()["param_groups"], state["groups"]
+    if len(current) != len(saved):
+        raise ConfigError(f"groups: expected {len(current)} parameter groups, got {len(saved)}")
+    for index, group in enumerate(saved):
         if missing := sorted(optimizer.defaults.keys() - group.keys()):
-            raise ConfigError(f"groups[{place}]: expected {missing[0]!r} in it, got {', '.join(sorted(group))}")
+            raise ConfigError(f"groups[{index}]: expected the option {missing[0]!r}, got {', '.join(sorted(group))}")
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
-    places = {name_of(p): place for place, p in enumerate(parameters)}
-    for name, one in state["parameters"].items():
-        if name not in places:
-            raise ConfigError(f"parameters: expected those of this optimizer, got {name!r}")
-        if list(one["shape"]) != (shape := list(parameters[places[name]].shape)):
-            raise ConfigError(f"parameters.{name}: expected shape {tuple(shape)}, got {tuple(one['shape'])}")
+    indices = {name_of(p): index for index, p in enumerate(parameters)}
+    for name, entry in state["parameters"].items():
+        if name not in indices:
+            raise ConfigError(f"parameters: The saved parameter {name!r} is not in this optimizer.")
+        if list(entry["shape"]) != (shape := list(parameters[indices[name]].shape)):
+            raise ConfigError(f"parameters.{name}: expected shape {tuple(shape)}, got {tuple(entry['shape'])}")
     optimizer.load_state_dict(
         {
-            "state": {places[name]: restored(one["state"]) for name, one in state["parameters"].items()},
-            "param_groups": [{**mine, **restored(other)} for mine, other in zip(own, given, strict=True)],
+            "state": {indices[name]: restored(entry["state"]) for name, entry in state["parameters"].items()},
+            "param_groups": [
+                {**current_group, **restored(saved_group)}
+                for current_group, saved_group in zip(current, saved, strict=True)
+            ],
         }
     )
 
 
-# ---- anything with state_dict ---------------------------------------------------------------------------------------
+# Objects with `state_dict`.
 
 
 def object_state(owner: Stateful, name: str) -> Plain:
@@ -130,31 +133,31 @@ def object_state(owner: Stateful, name: str) -> Plain:
 
 
 def load_object_state(owner: Stateful, state: Plain) -> None:
-    """Raises: ConfigError naming a key that is missing, or a tensor of another shape."""
-    given = restored(state)
-    for key, now in owner.state_dict().items():
-        if key not in given:
-            raise ConfigError(f"{key}: expected it, as {type(owner).__name__} has it, got none")
-        shapes = [tuple(one.shape) for one in (now, given[key]) if isinstance(one, torch.Tensor)]
+    """Restore an object from `object_state`. Raise ConfigError for a missing key or a tensor of the wrong shape."""
+    saved = restored(state)
+    for key, current in owner.state_dict().items():
+        if key not in saved:
+            raise ConfigError(f"{key}: The saved state lacks this key, which {type(owner).__name__} needs.")
+        shapes = [tuple(item.shape) for item in (current, saved[key]) if isinstance(item, torch.Tensor)]
         if len(set(shapes)) > 1:
             raise ConfigError(f"{key}: expected shape {shapes[0]}, got {shapes[1]}")
-    owner.load_state_dict(given)
+    owner.load_state_dict(saved)
 
 
-# ---- random numbers -------------------------------------------------------------------------------------------------
+# Random number generators.
 
 
 def random_state(devices: Iterable[torch.device]) -> Plain:
-    """Of torch (dropout), and of Python and NumPy, from which loaders and augmentations draw. devices: of the model."""
-    cuda = {str(one): torch.cuda.get_rng_state(one) for one in set(devices) if one.type == "cuda"}
+    """Capture the random generator states of PyTorch (CPU and the CUDA `devices`), Python and NumPy."""
+    cuda = {str(device): torch.cuda.get_rng_state(device) for device in set(devices) if device.type == "cuda"}
     numpy = np.random.get_state(legacy=False)
     return plain({"torch": torch.get_rng_state(), "cuda": cuda, "python": random.getstate(), "numpy": numpy}, "random")
 
 
 def load_random_state(state: Plain) -> None:
-    given = restored(state)
-    torch.set_rng_state(given["torch"])
-    for device, one in given["cuda"].items():
-        torch.cuda.set_rng_state(one, device)
-    random.setstate(given["python"])
-    np.random.set_state(given["numpy"])
+    saved = restored(state)
+    torch.set_rng_state(saved["torch"])
+    for device, rng_state in saved["cuda"].items():
+        torch.cuda.set_rng_state(rng_state, device)
+    random.setstate(saved["python"])
+    np.random.set_state(saved["numpy"])

@@ -1,4 +1,4 @@
-"""Tensors as the arrays that a client takes and fills: the same memory on the CPU, a copy beside a GPU."""
+"""Expose PyTorch tensors to the client as NumPy arrays: zero-copy on the CPU, through a host copy on a GPU."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ps.errors import ConfigError
 
 Array = np.ndarray[Any, Any]
 F = TypeVar("F", bound=Callable[..., Any])
-BUCKET_BYTES = 25 << 20  # of tensors that a collective moves together, as in torch's DistributedDataParallel
+BUCKET_BYTES = 25 << 20  # bytes per collective, as in DistributedDataParallel
 
 
 class Mirror:
-    """One parameter, and the array that a client takes and fills: its own memory on the CPU, else a copy beside it."""
+    """A parameter and its NumPy counterpart: the same memory if it is contiguous on the CPU, otherwise a host copy."""
 
     def __init__(self, name: str, parameter: torch.nn.Parameter) -> None:
         self.name, self.parameter = name, parameter
@@ -26,92 +26,95 @@ class Mirror:
             kind = str(data.layout if data.layout != torch.strided else data.dtype).removeprefix("torch.")
             raise ConfigError(f"parameter {name!r}: expected a dense tensor of real numbers, got {kind}")
         self._dtype, self._shape = data.dtype, data.shape
-        self._copy: Array | None = None
+        self._host_copy: Array | None = None
 
     @property
     def array(self) -> Array:
-        """What values are pulled into; then `load`. A script may give the parameter other memory at any time."""
+        """The array to pull into before calling `load`.
+
+        It is looked up on every access, because a script may replace the parameter's storage at any time.
+        """
         data = self.parameter.data
         if data.dtype != self._dtype or data.shape != self._shape:
             expected, got = (
                 f"{tuple(shape)} {dtype}" for shape, dtype in ((self._shape, self._dtype), (data.shape, data.dtype))
             )
             raise ConfigError(
-                f"parameter {self.name!r}: expected {expected}, as it was when the optimizer was wrapped, got {got}; "
-                f"convert the model (.half, .double) before ps.torch.DistributedOptimizer"
+                f"Parameter {self.name!r} changed from {expected} to {got} after the optimizer was wrapped. "
+                "Convert the model (.half, .double) before creating ps.torch.DistributedOptimizer."
             )
         if data.device.type == "cpu" and data.is_contiguous():
-            self._copy = None
+            self._host_copy = None
             return to_array(data)
-        if self._copy is None:
-            self._copy = to_array(torch.empty_like(data, device="cpu", memory_format=torch.contiguous_format))
-        return self._copy
+        if self._host_copy is None:
+            self._host_copy = to_array(torch.empty_like(data, device="cpu", memory_format=torch.contiguous_format))
+        return self._host_copy
 
     def read(self) -> Array:
-        """The array, with the parameter's values."""
+        """Return the parameter's current value as an array, refreshing the host copy if there is one."""
         array = self.array
-        if self._copy is not None:
+        if self._host_copy is not None:
             from_array(array).copy_(self.parameter.data)
         return array
 
     def load(self) -> None:
-        """The parameter takes over the array's values."""
-        if self._copy is not None:
-            self.parameter.data.copy_(from_array(self._copy))
+        """Copy the array into the parameter, unless they already share memory."""
+        if self._host_copy is not None:
+            self.parameter.data.copy_(from_array(self._host_copy))
 
 
 def outside_graphs(function: F) -> F:
-    """Called as it is where torch.compile has made a graph of what is around it."""
+    """Exclude a function from `torch.compile` graphs, so that it always runs eagerly."""
     return cast(F, torch.compiler.disable(function))
 
 
 def plain_model(model: torch.nn.Module) -> torch.nn.Module:
-    """The module that torch.compile was given; any other is itself."""
+    """Return the original module inside a `torch.compile` wrapper, or `model` itself if it is not compiled."""
     return cast(torch.nn.Module, getattr(model, "_orig_mod", model))
 
 
 def gradient(mirror: Mirror) -> Array:
-    """The gradient as an array: its memory on the CPU, else a copy. Raises: ConfigError for a sparse one."""
+    """Return a parameter's gradient as an array, without copying on the CPU. Raise ConfigError if it is sparse."""
     grad = mirror.parameter.grad
     assert grad is not None
     if grad.layout != torch.strided:
         raise ConfigError(
-            f"gradient of {mirror.name!r}: expected a dense one, got {str(grad.layout).removeprefix('torch.')}; make "
-            f"its module with sparse=False, or a ps.torch.Embedding, of which only the rows of a batch travel"
+            f"gradient of {mirror.name!r}: expected a dense tensor, got {str(grad.layout).removeprefix('torch.')}. "
+            "Use sparse=False, or ps.torch.Embedding, which transfers only the rows of each batch."
         )
     return to_array(grad.detach().to("cpu").contiguous())
 
 
 @torch.no_grad()
 def in_buckets(tensors: Iterable[torch.Tensor], exchange: Callable[[torch.Tensor], Any]) -> None:
-    """`exchange` changes flat tensors in place, each some of these, of one dtype on one device, in this order."""
-    kinds: dict[tuple[torch.dtype, torch.device], list[list[torch.Tensor]]] = {}
+    """Apply the in-place collective `exchange` to tensors, flattened in order into buckets per dtype and device."""
+    buckets_by_kind: dict[tuple[torch.dtype, torch.device], list[list[torch.Tensor]]] = {}
     for tensor in tensors:
-        buckets = kinds.setdefault((tensor.dtype, tensor.device), [[]])
-        if buckets[-1] and sum(one.nbytes for one in buckets[-1]) + tensor.nbytes > BUCKET_BYTES:
+        buckets = buckets_by_kind.setdefault((tensor.dtype, tensor.device), [[]])
+        if buckets[-1] and sum(item.nbytes for item in buckets[-1]) + tensor.nbytes > BUCKET_BYTES:
             buckets.append([])
         buckets[-1].append(tensor)
-    for bucket in (one for buckets in kinds.values() for one in buckets):
+    for bucket in (item for buckets in buckets_by_kind.values() for item in buckets):
         if len(bucket) == 1 and bucket[0].is_contiguous():
             exchange(bucket[0].view(-1))
             continue
         flat = torch.cat([tensor.reshape(-1) for tensor in bucket])
         exchange(flat)
-        for tensor, part in zip(bucket, flat.split([tensor.numel() for tensor in bucket]), strict=True):
-            tensor.copy_(part.view_as(tensor))
+        for tensor, segment in zip(bucket, flat.split([tensor.numel() for tensor in bucket]), strict=True):
+            tensor.copy_(segment.view_as(tensor))
 
 
 def to_array(tensor: torch.Tensor) -> Array:
-    """The memory of a tensor on the CPU, as an array."""
+    """Return a NumPy view of a CPU tensor, including bfloat16."""
     if tensor.dtype == torch.bfloat16:
         bits: Array = tensor.view(torch.int16).numpy()
-        brains: Array = bits.view(ml_dtypes.bfloat16)
-        return brains
+        array: Array = bits.view(ml_dtypes.bfloat16)
+        return array
     return tensor.numpy()
 
 
 def from_array(array: Array) -> torch.Tensor:
-    """The memory of an array, as a tensor."""
+    """Return a tensor that shares memory with a NumPy array, including bfloat16."""
     if array.dtype == ml_dtypes.bfloat16:
         return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
     return torch.from_numpy(array)

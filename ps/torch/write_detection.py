@@ -1,4 +1,4 @@
-"""What a script has written into parameters since the last step: torch counts only some of such writes."""
+"""Detect a script's direct writes to parameters by hashing, because PyTorch's version counter misses some writes."""
 
 from __future__ import annotations
 
@@ -18,58 +18,71 @@ Values = Callable[[list[str]], Mapping[str, Array]]
 
 @dataclass
 class Known:
-    """What servers and worker have had alike of a parameter. copy: once a script has written into it."""
+    """A parameter's last synchronized value: always a digest, and also a full copy once the script has written to
+    it.
+    """
 
     digest: int
     copy: Array | None = None
 
 
-_KNOWN = WeakTensorKeyDictionary()  # parameter -> Known: one, however many optimizers have it
+_BASELINES = WeakTensorKeyDictionary()  # parameter -> baseline, shared by all optimizers that train it
 
 
 def remember(mirrors: Iterable[Mirror]) -> None:
-    """From now on a difference from these values is the script's."""
+    """Record the parameters' current values as the baseline for detecting later writes."""
     for mirror in mirrors:
-        array, known = mirror.read(), _KNOWN.get(mirror.parameter)
-        if known is None:
-            _KNOWN[mirror.parameter] = Known(digest(array))
+        array, baseline = mirror.read(), _BASELINES.get(mirror.parameter)
+        if baseline is None:
+            _BASELINES[mirror.parameter] = Known(digest(array))
             continue
-        known.digest = digest(array)
-        if known.copy is not None:
-            np.copyto(known.copy, array)
+        baseline.digest = digest(array)
+        if baseline.copy is not None:
+            np.copyto(baseline.copy, array)
 
 
 class Written:
-    """What a script has written into the parameters of one optimizer."""
+    """A detector of direct writes to one optimizer's parameters, such as weight clipping."""
 
     def __init__(self, mirrors: Mapping[str, Mirror]) -> None:
         self._mirrors = mirrors
-        self.found: dict[str, int] = {}  # digests of what the script has written
+        self.found: dict[str, int] = {}  # name -> new digest, for each modified parameter
 
     def look(self) -> int:
-        """Finds what has been written. 0: nothing; the same number below 2**20 wherever the same was written."""
-        digests = {name: digest(one.read()) for name, one in self._mirrors.items()}
-        self.found = {name: now for name, now in digests.items() if now != _KNOWN[self._mirrors[name].parameter].digest}
+        """Find the modified parameters, and return a nonzero hash of their values below 2**20, or 0 if there are
+        none.
+        """
+        digests = {name: digest(mirror.read()) for name, mirror in self._mirrors.items()}
+        self.found = {
+            name: current
+            for name, current in digests.items()
+            if current != _BASELINES[self._mirrors[name].parameter].digest
+        }
         return zlib.crc32(repr(self.found).encode()) % (2**20 - 1) + 1 if self.found else 0
 
-    def changes(self, values: Values) -> dict[str, Array]:
-        """By name what `look` has found, NaN elsewhere: of half precision servers know more than is seen here.
+    def changes(self, fetch_previous: Values) -> dict[str, Array]:
+        """Return the parameters that `scan` found modified, with NaN in every unchanged element.
 
-        values: gives those of the last step again.
+        Unchanged elements must not be overwritten, because servers store half-precision parameters at higher precision.
+
+        Args:
+            fetch_previous: Fetches the last step's values for parameters whose baseline has no copy yet.
         """
-        known = {name: _KNOWN[self._mirrors[name].parameter] for name in self.found}
-        if unknown := [name for name, one in known.items() if one.copy is None]:
-            for name, copy in values(unknown).items():
-                known[name].copy = copy
-        return {name: _difference(self._mirrors[name].read(), one.copy) for name, one in known.items()}
+        baselines = {name: _BASELINES[self._mirrors[name].parameter] for name in self.found}
+        if without_copy := [name for name, baseline in baselines.items() if baseline.copy is None]:
+            for name, copy in fetch_previous(without_copy).items():
+                baselines[name].copy = copy
+        return {
+            name: _mask_unchanged(self._mirrors[name].read(), baseline.copy) for name, baseline in baselines.items()
+        }
 
 
 def digest(array: Array) -> int:
-    """The same for the same bytes, and else hardly ever."""
+    """Return a fast 64-bit hash of an array's bytes."""
     return xxhash.xxh3_64_intdigest(array.reshape(-1).view(np.uint8).data)
 
 
-def _difference(array: Array, before: Array | None) -> Array:
+def _mask_unchanged(array: Array, before: Array | None) -> Array:
     wide = array.astype(np.float64 if array.dtype == np.float64 else np.float32)
     wide[array == before] = np.nan
     return wide

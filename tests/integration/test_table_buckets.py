@@ -1,4 +1,4 @@
-"""Buckets of a table that a step does not touch: nobody waits for them, and nobody pays for them without need."""
+"""Table buckets under sparse access and faults. Buckets that a step does not touch add no waits or needless pushes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.integration.test_tables import train
 
 
 def one_row_each(client: ps.Client) -> int:
-    """No two workers have an id, or a bucket, in common."""
+    """Train one row per worker, each in a different bucket."""
     client.register({"t": ps.Table(1, init="zeros", buckets=64), "b": np.zeros(1, np.float32)})
     ids = np.array([7 * client.rank + 1])
     while client.clock < 12:
@@ -27,26 +27,26 @@ def one_row_each(client: ps.Client) -> int:
     return client.clock
 
 
-def test_a_quorum_waits_for_nobody_who_has_other_rows(seed: int | None) -> None:
-    with cluster(seed, workers=2, servers=2, optimizer="add", consistency="quorum:n=2") as one:
-        assert one.run(one_row_each, timeout=DEADLINE_S) == [12, 12]
-        assert one.pull(rows={"t": [1, 8]})["t"].tolist() == [[12], [12]]
+def test_quorum_completes_when_workers_use_disjoint_buckets(seed: int | None) -> None:
+    with cluster(seed, workers=2, servers=2, optimizer="add", consistency="quorum:n=2") as local:
+        assert local.run(one_row_each, timeout=DEADLINE_S) == [12, 12]
+        assert local.pull(rows={"t": [1, 8]})["t"].tolist() == [[12], [12]]
 
 
-def test_without_rounds_only_touched_buckets_are_pushed() -> None:
-    with ps.LocalCluster(workers=2, optimizer="add", consistency="async", seed=1) as one:
-        one.run(one_row_each)
-        counts = dict(one.metrics())["server:0"].histograms["staleness", ()]
-        assert one.pull(rows={"t": [1, 8]})["t"].tolist() == [[12], [12]]
-    assert counts.n == 2 * 12 * 2, "a bucket and the array, of each worker in each clock"
+def test_async_pushes_only_touched_buckets() -> None:
+    with ps.LocalCluster(workers=2, optimizer="add", consistency="async", seed=1) as local:
+        local.run(one_row_each)
+        counts = dict(local.metrics())["server:0"].histograms["staleness", ()]
+        assert local.pull(rows={"t": [1, 8]})["t"].tolist() == [[12], [12]]
+    assert counts.n == 2 * 12 * 2, "each worker pushes one bucket and the array per clock"
 
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
-def test_messages_that_are_lost_repeated_and_late_change_no_byte(seed: int, consistency: str) -> None:
-    """What is asked of a bucket travels beside the pull: each answer has the rows of its own question."""
-    spelled = {"workers": 3, "consistency": consistency, "optimizer": "adagrad:lr=0.1", "resend_s": 0.05}
-    sim = Simulator(RunConfig.check(spelled), LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1), seed=seed)
+def test_dropped_duplicated_and_reordered_messages_do_not_change_result(seed: int, consistency: str) -> None:
+    """Each pull carries its own keys, so a reply must never be matched to a different request."""
+    options = {"workers": 3, "consistency": consistency, "optimizer": "adagrad:lr=0.1", "resend_s": 0.05}
+    sim = Simulator(RunConfig.check(options), LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1), seed=seed)
     scripts = [sim.run_worker(rank, train) for rank in range(3)]
     sim.run(lambda: all(script.is_over for script in scripts), 1_000_000)
     assert [script.error for script in scripts] == [None] * 3
@@ -55,7 +55,7 @@ def test_messages_that_are_lost_repeated_and_late_change_no_byte(seed: int, cons
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "async", "quorum:n=1"])
-def test_a_step_without_any_id_is_a_step(seed: int | None, consistency: str) -> None:
+def test_step_with_no_ids_succeeds(seed: int | None, consistency: str) -> None:
     def empty(client: ps.Client) -> Any:
         client.register({"t": ps.Table(2)})
         values = client.pull(rows={"t": []})
@@ -63,56 +63,56 @@ def test_a_step_without_any_id_is_a_step(seed: int | None, consistency: str) -> 
         client.tick()
         return client.pull(rows={"t": np.zeros((3, 0), int)})["t"].shape
 
-    with cluster(seed, workers=2, consistency=consistency) as one:
-        assert one.run(empty, timeout=DEADLINE_S) == [(3, 0, 2)] * 2
+    with cluster(seed, workers=2, consistency=consistency) as local:
+        assert local.run(empty, timeout=DEADLINE_S) == [(3, 0, 2)] * 2
 
 
-def test_servers_tell_how_many_rows_there_are() -> None:
-    spelled = {"workers": 2, "servers": 2, "optimizer": "add"}
-    sim = Simulator(RunConfig.check(spelled), seed=1)
+def test_servers_report_row_counts() -> None:
+    options = {"workers": 2, "servers": 2, "optimizer": "add"}
+    sim = Simulator(RunConfig.check(options), seed=1)
     scripts = [sim.run_worker(rank, one_row_each) for rank in range(2)]
     sim.run(lambda: all(script.is_over for script in scripts), 1_000_000)
-    told = {}
+    metrics = {}
     for shard, server in sim.servers.items():
         server.measure_tables()
-        told[f"server:{shard}"] = server.metrics.snapshot().to_dict()
-    [(name, rows, nbytes, gone)] = tables({"metrics": told})
-    assert (name, rows, gone) == ("t", 2, 0) and nbytes >= 2 * (4 + 8)
+        metrics[f"server:{shard}"] = server.metrics.snapshot().to_dict()
+    [(name, rows, nbytes, evicted)] = tables({"metrics": metrics})
+    assert (name, rows, evicted) == ("t", 2, 0) and nbytes >= 2 * (4 + 8)
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
-def test_a_server_that_takes_over_has_dropped_the_same_rows(consistency: str) -> None:
+def test_follower_evicts_same_rows_as_primary(consistency: str) -> None:
     def run(killed: dict[int, str]) -> tuple[str, int]:
-        def fleeting(client: ps.Client) -> None:
+        def train_with_churn(client: ps.Client) -> None:
             client.register({"t": ps.Table(2, admit=2, ttl=16, rows_max=400, buckets=4, rowwise=True)})
             while client.clock < 60:
                 if client.rank == 0 and client.clock in killed:
-                    one.kill(killed[client.clock])
-                if client.clock % 7 != 3:  # else nobody pushes anything
+                    local.kill(killed[client.clock])
+                if client.clock % 7 != 3:  # leave some clocks without any push
                     ids = np.random.default_rng([client.rank, client.clock]).integers(0, 300, 60) + 10 * client.clock
                     client.push({"t": ps.Rows(ids, 1 + client.pull(rows={"t": ids})["t"])})
                 client.tick()
 
         options = {"optimizer": "adagrad:lr=0.1", "consistency": consistency, "replicas": 2, "seed": 5}
-        with ps.LocalCluster(workers=1 + (consistency == "bsp"), servers=2, **options) as one:
-            one.run(fleeting)
-            return one.checksum(), len(one.table("t")[0])
+        with ps.LocalCluster(workers=1 + (consistency == "bsp"), servers=2, **options) as local:
+            local.run(train_with_churn)
+            return local.checksum(), len(local.table("t")[0])
 
     undisturbed = run({})
     assert run({25: "server:0", 40: "server:1", 50: "server:0"}) == undisturbed and 50 < undisturbed[1] < 400
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_a_worker_that_comes_back_reads_the_rows_that_it_had_read(replicas: int) -> None:
-    """Where it died some servers are a commit ahead of others."""
-    spelled = {"workers": 2, "servers": 3, "on_worker_loss": "wait", "replicas": replicas, "resend_s": 0.05}
+def test_restarted_worker_reads_same_row_versions(replicas: int) -> None:
+    """When the worker crashes, some servers are one commit ahead of the others."""
+    options = {"workers": 2, "servers": 3, "on_worker_loss": "wait", "replicas": replicas, "resend_s": 0.05}
 
-    def run(*deaths: int) -> list[bytes]:
+    def run(*kill_clocks: int) -> list[bytes]:
         clock_W = [0, 0]
 
-        def by_clock(client: ps.Client) -> Any:
+        def train_from_clock(client: ps.Client) -> Any:
             client.register({"t": ps.Table(2, ttl=1, buckets=4), "b": np.zeros(1, np.float32)})
-            while client.clock < 30:  # some rows come, change and go
+            while client.clock < 30:  # rows are created, updated and evicted
                 ids = np.random.default_rng([client.rank, client.clock]).integers(0, 90, 40) + 5 * client.clock
                 rows = client.pull(rows={"t": ids})["t"]
                 client.push({"t": ps.Rows(ids, np.sin(rows + rows.sum() + ids[:, None])), "b": np.ones(1)})
@@ -121,13 +121,13 @@ def test_a_worker_that_comes_back_reads_the_rows_that_it_had_read(replicas: int)
             client.barrier()
             return client.pull(rows={"t": np.arange(300)})["t"]
 
-        sim = Simulator(RunConfig.check(spelled), LinkFaults(drop=0.3), seed=2, copies=replicas > 1)
-        scripts = [sim.run_worker(rank, by_clock) for rank in range(2)]
-        for death in deaths:
-            sim.run(lambda: clock_W[1] >= death, 1_000_000)  # noqa: B023
+        sim = Simulator(RunConfig.check(options), LinkFaults(drop=0.3), seed=2, copies=replicas > 1)
+        scripts = [sim.run_worker(rank, train_from_clock) for rank in range(2)]
+        for kill_clock in kill_clocks:
+            sim.run(lambda: clock_W[1] >= kill_clock, 1_000_000)  # noqa: B023
             sim.kill_worker(1)
             sim.run(lambda then=sim.now + 1: sim.now >= then or sim.is_quiet, 1_000_000)
-            scripts[1] = sim.run_worker(1, by_clock)
+            scripts[1] = sim.run_worker(1, train_from_clock)
         sim.run(lambda: all(script.is_over for script in scripts), 1_000_000)
         assert [script.error for script in scripts] == [None] * 2
         return [script.result.tobytes() for script in scripts]

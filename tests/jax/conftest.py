@@ -1,4 +1,4 @@
-"""JAX on the CPU, with four devices, before anything imports it."""
+"""Configure JAX with four CPU devices before it is imported."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A small network with its data, and two ways to train it: by workers together, by one process and optax alone."""
+"""A small test network, with a distributed training loop and a single-process optax reference."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ import optax
 import ps
 import ps.jax
 
-BATCH = 8  # rows of a worker's batch
+BATCH = 8  # examples per worker and step
 Array = np.ndarray[Any, Any]
 
 
-def wide(is_wide: bool) -> AbstractContextManager[None]:
-    """Where JAX has float64. It is of a thread, so each worker says it for itself."""
-    context: AbstractContextManager[None] = jax.enable_x64(is_wide)
+def wide(enabled: bool) -> AbstractContextManager[None]:
+    """Enable or disable float64. The setting is thread-local, so each worker must apply it."""
+    context: AbstractContextManager[None] = jax.enable_x64(enabled)
     return context
 
 
 def initial_params(dtype: Any = np.float32) -> Any:
-    """Two layers: dicts, lists, tuples, None."""
+    """Return a two-layer network as a pytree that mixes dicts, lists, tuples and None."""
     random = np.random.default_rng(0)
 
     def layer(rows: int, columns: int) -> dict[str, Array]:
@@ -36,7 +36,7 @@ def initial_params(dtype: Any = np.float32) -> Any:
 
 
 def data(dtype: Any = np.float32) -> tuple[Array, Array]:
-    """Rows of 12 numbers; the label is which of the first four is the largest."""
+    """Return examples with 12 features, labeled with the argmax of the first four."""
     x = np.random.default_rng(1).standard_normal((64, 12))
     return x.astype(dtype), x[:, :4].argmax(1)
 
@@ -52,10 +52,10 @@ gradient = jax.jit(jax.grad(loss))
 
 
 def batch_of(step: int, worker: int, rows: int = BATCH, dtype: Any = np.float32) -> tuple[Array, Array]:
-    """A worker's batch of this step."""
+    """Return a worker's batch for one step."""
     x, y = data(dtype)
-    chosen = (np.arange(rows) + BATCH * (3 * step + worker)) % len(x)
-    return x[chosen], y[chosen]
+    indices = (np.arange(rows) + BATCH * (3 * step + worker)) % len(x)
+    return x[indices], y[indices]
 
 
 def whole_loss(params: Any) -> float:
@@ -63,13 +63,13 @@ def whole_loss(params: Any) -> float:
 
 
 def run(train: Callable[[ps.Client], Any], workers: int = 1, **options: Any) -> list[Any]:
-    """What `train` gives in each worker of a cluster of this process."""
+    """Run `train` on every worker of an in-process cluster and return the results."""
     with ps.LocalCluster(workers=workers, **options) as cluster:
         return cluster.run(train)
 
 
 def together(
-    asked: str | optax.GradientTransformation | None,
+    spec: str | optax.GradientTransformation | None,
     workers: int,
     steps: int,
     *,
@@ -77,19 +77,19 @@ def together(
     batches: Sequence[int] = (),
     **options: Any,
 ) -> list[Any]:
-    """All parameters as each worker has them at the end. asked: the optimizer. options: of the cluster."""
+    """Train on a cluster with `options`, and return each worker's final parameters."""
 
     def train(client: ps.Client) -> Any:
         with wide(dtype == np.float64):
             params = initial_params(dtype)
-            if client.rank:  # the values of rank 0 hold
+            if client.rank:  # must be replaced by rank 0's values
                 params = jax.tree.map(lambda leaf: leaf + 1, params)
-            optimizer = ps.jax.DistributedOptimizer(asked, params, client)
+            optimizer = ps.jax.DistributedOptimizer(spec, params, client)
             rows = batches[client.rank] if batches else BATCH
             for step in range(steps):
                 grads = gradient(optimizer.params, *batch_of(step, client.rank, rows, dtype))
                 optimizer.step(grads, weight=rows)
-            client.barrier()  # with a pull under way
+            client.barrier()  # while a pull is in flight
             return jax.tree.map(np.array, optimizer.params)
 
     return run(train, workers, **{"servers": 2, **options})
@@ -103,7 +103,7 @@ def alone(
     dtype: Any = np.float32,
     batches: Sequence[int] = (),
 ) -> Any:
-    """One process that computes every worker's gradient and steps by optax with the mean over all rows."""
+    """Train in one process with optax, using the example-weighted mean of all workers' gradients."""
     rows = list(batches) or [BATCH] * workers
     with wide(dtype == np.float64):
         inner, params = make(), initial_params(dtype)
@@ -112,7 +112,9 @@ def alone(
 
         @jax.jit
         def update(grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
-            mean = jax.tree.map(lambda *parts: sum(n * g for n, g in zip(rows, parts, strict=True)) / sum(rows), *grads)
+            mean = jax.tree.map(
+                lambda *leaves: sum(n * g for n, g in zip(rows, leaves, strict=True)) / sum(rows), *grads
+            )
             updates, state = inner.update(mean, state, params)
             return optax.apply_updates(params, updates), state
 
@@ -126,6 +128,6 @@ def flat(params: Any) -> Array:
     return np.concatenate([np.ravel(leaf).astype(np.float64) for leaf in jax.tree.leaves(params)])
 
 
-def distance(one: Any, other: Any) -> float:
-    """In the 2-norm over all parameters, relative."""
-    return float(np.linalg.norm(flat(one) - flat(other)) / np.linalg.norm(flat(other)))
+def distance(actual: Any, expected: Any) -> float:
+    """Return the relative L2 distance over all parameters."""
+    return float(np.linalg.norm(flat(actual) - flat(expected)) / np.linalg.norm(flat(expected)))

@@ -1,4 +1,4 @@
-"""One script under every model, what JAX makes of the arrays that it gets, and mistakes."""
+"""The JAX optimizer: consistency models, array ownership, checkpoint state and usage errors."""
 
 from __future__ import annotations
 
@@ -31,43 +31,43 @@ class Layer:
     name: str
 
 
-def refused(why: str, asked: Any = "sgd:lr=0.1", params: Any = None, **options: Any) -> None:
-    """The wrapper is, in a cluster with these options."""
+def assert_rejected(message: str, spec: Any = "sgd:lr=0.1", params: Any = None, **options: Any) -> None:
+    """Assert that constructing the optimizer in a cluster with `options` raises `message`."""
 
     def train(client: ps.Client) -> None:
-        with pytest.raises(ConfigError, match=re.escape(why)):
-            DistributedOptimizer(asked, {"w": np.zeros(3, np.float32)} if params is None else params, client)
+        with pytest.raises(ConfigError, match=re.escape(message)):
+            DistributedOptimizer(spec, {"w": np.zeros(3, np.float32)} if params is None else params, client)
 
     run(train, **options)
 
 
 @pytest.mark.parametrize("options", MODELS, ids=lambda options: ",".join(options.values()))
-def test_one_script_under_every_model(options: dict[str, Any]) -> None:
+def test_same_script_trains_under_every_consistency_model(options: dict[str, Any]) -> None:
     values = together("momentum:lr=0.1,decay=0.5", 2, 50, seed=1, **options)
     before = whole_loss(initial_params())
-    assert all(whole_loss(one) < 0.5 * before for one in values)
+    assert all(whole_loss(result) < 0.5 * before for result in values)
 
 
-def test_the_runs_own_rate_steps_locally_where_the_script_names_no_optimizer() -> None:
+def test_local_lr_is_used_when_script_has_no_optimizer() -> None:
     options: dict[str, Any] = {"consistency": "local:every=4,local_lr=0.1", "optimizer": "sgd:lr=1"}
-    for one in together(None, 2, 80, seed=1, **options):
-        assert whole_loss(one) < 0.7 * whole_loss(initial_params())
+    for result in together(None, 2, 80, seed=1, **options):
+        assert whole_loss(result) < 0.7 * whole_loss(initial_params())
 
 
 @pytest.mark.parametrize("options", [{}, LOCAL], ids=["bsp", "local"])
-def test_a_compiled_function_is_traced_once(options: dict[str, Any]) -> None:
-    """Also where a leaf is a number of Python, whose type JAX calls weak."""
+def test_jitted_function_is_traced_once(options: dict[str, Any]) -> None:
+    """Includes a Python scalar leaf, which JAX treats as weakly typed."""
     traces = []
 
     @jax.jit
-    def counted(params: Any, x: Any, y: Any) -> Any:
+    def traced_loss(params: Any, x: Any, y: Any) -> Any:
         traces.append(1)
         return jax.value_and_grad(lambda params: params["gain"] * loss(params["net"], x, y))(params)
 
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("adam:lr=0.01", {"net": initial_params(), "gain": 1.0}, client)
         for step in range(10):
-            _, grads = counted(optimizer.params, *batch_of(step, 0))
+            _, grads = traced_loss(optimizer.params, *batch_of(step, 0))
             optimizer.step(grads)
 
     run(train, **options)
@@ -75,23 +75,23 @@ def test_a_compiled_function_is_traced_once(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, LOCAL], ids=["bsp", "local"])
-def test_params_that_are_held_do_not_change(options: dict[str, Any]) -> None:
-    """JAX goes on using the memory of a NumPy array that is aligned: a later pull must not write there."""
+def test_returned_params_are_never_overwritten(options: dict[str, Any]) -> None:
+    """JAX aliases aligned NumPy memory, so later pulls must not reuse those buffers."""
     params = {f"w{i}": np.zeros(5000 + i, np.float32) for i in range(16)}
 
     def train(client: ps.Client) -> None:
-        optimizer, held = DistributedOptimizer("sgd:lr=1", params, client), []
+        optimizer, history = DistributedOptimizer("sgd:lr=1", params, client), []
         for _ in range(6):
-            held.append(optimizer.params)
-            optimizer.step(jax.tree.map(lambda leaf: -jnp.ones_like(leaf), held[-1]))
-        held.append(optimizer.params)
-        for steps, one in enumerate(held):
-            np.testing.assert_allclose(flat(one), steps, rtol=1e-6)
+            history.append(optimizer.params)
+            optimizer.step(jax.tree.map(lambda leaf: -jnp.ones_like(leaf), history[-1]))
+        history.append(optimizer.params)
+        for steps, result in enumerate(history):
+            np.testing.assert_allclose(flat(result), steps, rtol=1e-6)
 
     run(train, **options)
 
 
-def test_structure_shapes_and_types_come_back() -> None:
+def test_structure_shapes_and_dtypes_are_preserved() -> None:
     params = {
         "a": Layer(jnp.ones((2, 3), jnp.bfloat16), jnp.zeros(3, jnp.float16), "kept"),
         "b": [jnp.float32(1), None, (jnp.ones((0, 2)),)],
@@ -112,7 +112,7 @@ def test_structure_shapes_and_types_come_back() -> None:
         np.testing.assert_array_equal(np.asarray(leaf, np.float32), np.asarray(before, np.float32) - 0.5)
 
 
-def test_a_tree_may_be_one_leaf() -> None:
+def test_params_can_be_a_single_array() -> None:
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("sgd:lr=1", jnp.zeros(3), client)
         optimizer.step(jnp.arange(3.0))
@@ -121,8 +121,8 @@ def test_a_tree_may_be_one_leaf() -> None:
     np.testing.assert_array_equal(run(train)[0], [0, -1, -2])
 
 
-def test_halves_learn_in_the_servers_single_precision() -> None:
-    """1 + 1000 steps of 2^-12: each alone is lost in bfloat16, which has 8 bits."""
+def test_bfloat16_updates_accumulate_in_float32_on_servers() -> None:
+    """Add 2^-12 to 1, 1024 times. With bfloat16's 8 bits of precision, each update alone would be lost."""
 
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer(f"sgd:lr={2.0**-12!r}", {"w": jnp.ones(3, jnp.bfloat16)}, client)
@@ -148,13 +148,13 @@ def test_leaves_stay_on_their_devices() -> None:
     np.testing.assert_array_equal(after["spread"], -np.ones((8, 2)))
 
 
-def test_params_follow_while_a_worker_has_no_leased_data_left() -> None:
+def test_params_stay_current_during_idle_clocks() -> None:
     def train(client: ps.Client) -> Any:
-        optimizer, own = DistributedOptimizer("sgd:lr=0.1", initial_params(), client), 0
+        optimizer, steps = DistributedOptimizer("sgd:lr=0.1", initial_params(), client), 0
         for x, y in ps.data.leased(batch_of(0, 0, 56), client, batch=8, epochs=1, lease=16):
             optimizer.step(gradient(optimizer.params, x, y), weight=len(x))
-            own += 1
-        return client.clock - own, flat(optimizer.params), flat(optimizer.pull())
+            steps += 1
+        return client.clock - steps, flat(optimizer.params), flat(optimizer.pull())
 
     idle, followed, pulled = zip(*run(train, 2, seed=1), strict=True)
     assert max(idle) > 0
@@ -162,7 +162,7 @@ def test_params_follow_while_a_worker_has_no_leased_data_left() -> None:
 
 
 @pytest.mark.parametrize("options", [{}, LOCAL], ids=["bsp", "local"])
-def test_what_a_rule_of_the_run_has_frozen_stays(options: dict[str, Any]) -> None:
+def test_parameters_frozen_by_run_do_not_change(options: dict[str, Any]) -> None:
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("adamw:lr=0.1", initial_params(), client)
         for step in range(6):
@@ -174,31 +174,31 @@ def test_what_a_rule_of_the_run_has_frozen_stays(options: dict[str, Any]) -> Non
     assert not np.array_equal(after["layers"][1]["w"], initial_params()["layers"][1]["w"])
 
 
-def test_moments_under_local_are_state_of_the_worker() -> None:
-    """Adam's step depends on gradients and moments only: from the same state it is the same step."""
+def test_local_moments_are_part_of_worker_state() -> None:
+    """Adam's update depends only on gradients and moments, so restoring the state must repeat the update."""
 
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("adam:lr=0.1", initial_params(), client)
-        at = [flat(optimizer.params)]
+        history = [flat(optimizer.params)]
 
         def step(number: int) -> None:
             optimizer.step(gradient(initial_params(), *batch_of(number, 0)))
-            at.append(flat(optimizer.params))
+            history.append(flat(optimizer.params))
 
         step(0)
-        kept = client.state()
-        assert all(type(one) is np.ndarray for one in kept["ps.jax"].values())
+        saved = client.state()
+        assert all(type(leaf) is np.ndarray for leaf in saved["ps.jax"].values())
         step(1)
-        client.load_state(kept)
+        client.load_state(saved)
         step(1)
         step(1)
         with pytest.raises(ConfigError, match=r"^load_state: 'ps\.jax': expected .*mu.*, got count$"):
             client.load_state({"ps.jax": {"count": np.zeros(())}})
-        return np.diff(at, axis=0)
+        return np.diff(history, axis=0)
 
-    ((_, first, again, next),) = run(train, consistency="local:every=100")
-    np.testing.assert_allclose(first, again, atol=1e-6)
-    assert np.abs(next - again).max() > 1e-3
+    ((_, first, repeated, following),) = run(train, consistency="local:every=100")
+    np.testing.assert_allclose(first, repeated, atol=1e-6)
+    assert np.abs(following - repeated).max() > 1e-3
 
 
 @pytest.mark.parametrize(
@@ -210,37 +210,40 @@ def test_moments_under_local_are_state_of_the_worker() -> None:
         (lambda leaf: leaf.astype(np.int32), "int32 of shape (3, 4)"),
     ],
 )
-def test_a_state_that_does_not_fit_is_named(change: Any, got: str) -> None:
+def test_mismatched_state_is_rejected_by_name(change: Any, got: str) -> None:
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("adam:lr=0.1", {"w": np.ones((3, 4), np.float32)}, client)
         optimizer.step({"w": np.ones((3, 4), np.float32)})
-        kept = client.state()["ps.jax"]
-        (name,) = (name for name in kept if name.endswith("mu/w"))
-        why = f"load_state: 'ps.jax': {name}: expected float32 of shape (3, 4), got {got}"
-        with pytest.raises(ConfigError, match=f"^{re.escape(why)}$"):
-            client.load_state({"ps.jax": {**kept, name: change(kept[name])}})
+        saved = client.state()["ps.jax"]
+        (name,) = (name for name in saved if name.endswith("mu/w"))
+        message = f"load_state: 'ps.jax': {name}: expected float32 of shape (3, 4), got {got}"
+        with pytest.raises(ConfigError, match=f"^{re.escape(message)}$"):
+            client.load_state({"ps.jax": {**saved, name: change(saved[name])}})
         for name, leaf in client.state()["ps.jax"].items():
-            np.testing.assert_array_equal(leaf, kept[name])
+            np.testing.assert_array_equal(leaf, saved[name])
 
     run(train, consistency="local:every=4", optimizer="sgd:lr=1")
 
 
-# ---- mistakes -------------------------------------------------------------------------------------------------------
-def test_optax_is_for_local() -> None:
+# ---- usage errors ---------------------------------------------------------------------------------------------------
+def test_optax_transformation_requires_local_consistency() -> None:
     for consistency in ("bsp", "ssp:staleness=3", "async"):
-        refused(
-            f"optimizer: expected a spelling such as 'adamw:lr=3e-4' under --consistency {consistency}, where servers "
-            f"step, got an optax transformation",
+        assert_rejected(
+            f"optimizer: expected a spec string such as 'adamw:lr=3e-4' under --consistency {consistency}, "
+            f"got an optax transformation",
             optax.adam(1e-3), consistency=consistency,
         )  # fmt: skip
 
 
-def test_what_is_no_optimizer_is_named() -> None:
-    refused("expected a spelling such as 'adamw:lr=3e-4' under --consistency bsp, where servers step, got 0.1", 0.1)
-    refused("expected a spelling such as 'adamw:lr=3e-4' or an optax transformation", None, **LOCAL)
-    refused("expected one of sgd, momentum, nesterov, rmsprop, adam, adamw under --consistency local", "ftrl:lr=1",
-            **LOCAL)  # fmt: skip
-    refused("optimizer: expected sgd:lr=0.1 as the script brings it, or none named by the run", optimizer="adam:lr=1")
+def test_invalid_optimizer_is_rejected() -> None:
+    assert_rejected("expected a spec string such as 'adamw:lr=3e-4' under --consistency bsp, got 0.1", 0.1)
+    assert_rejected("expected a spec string such as 'adamw:lr=3e-4' or an optax transformation", None, **LOCAL)
+    assert_rejected(
+        "expected one of sgd, momentum, nesterov, rmsprop, adam, adamw under --consistency local", "ftrl:lr=1", **LOCAL
+    )
+    assert_rejected(
+        "optimizer: expected sgd:lr=0.1 as the script brings it, or none named by the run", optimizer="adam:lr=1"
+    )
 
 
 @pytest.mark.parametrize(
@@ -254,44 +257,44 @@ def test_what_is_no_optimizer_is_named() -> None:
         ("tanh", "str"),
     ],
 )
-def test_what_cannot_be_trained_is_named(leaf: Any, got: str) -> None:
-    why = (
-        f"parameter 'a/0': expected one of float16, bfloat16, float32, float64, got {got}; keep what is not trained out"
+def test_non_trainable_leaf_is_rejected(leaf: Any, got: str) -> None:
+    message = (
+        f"parameter 'a/0': expected one of float16, bfloat16, float32, float64, got {got}. Keep non-trainable leaves"
     )
-    refused(why, params={"a": [leaf], "w": np.zeros(3)})
+    assert_rejected(message, params={"a": [leaf], "w": np.zeros(3)})
 
 
-def test_other_trees_that_cannot_be_registered() -> None:
-    refused("parameter 'key': expected real numbers, got a PRNG key", params={"key": jax.random.key(0)})
-    refused("params: expected a pytree with arrays as leaves, got one without leaves", params={"a": None})
-    refused("params: expected one leaf 'a/b', got two", params={"a": {"b": np.ones(1)}, "a/b": np.ones(1)})
+def test_prng_key_empty_tree_and_duplicate_path_are_rejected() -> None:
+    assert_rejected("parameter 'key': A PRNG key cannot be trained", params={"key": jax.random.key(0)})
+    assert_rejected("params: expected a pytree with arrays as leaves, got one without leaves", params={"a": None})
+    assert_rejected("params: Two leaves have the path 'a/b'", params={"a": {"b": np.ones(1)}, "a/b": np.ones(1)})
 
 
 @pytest.mark.parametrize(
-    ("grads", "why"),
+    ("grads", "message"),
     [
-        ({"a": [np.ones(3)]}, "gradient of 'a/1': expected an array, as params have one there, got none"),
-        ({"a": [np.ones(3), None]}, "gradient of 'a/1': expected an array, as params have one there, got none"),
+        ({"a": [np.ones(3)]}, "gradient of 'a/1' is missing. Pass one for every leaf of params."),
+        ({"a": [np.ones(3), None]}, "gradient of 'a/1' is missing. Pass one for every leaf of params."),
         (
             {"a": [np.ones(3)] * 2, "b": np.ones(1)},
-            "gradient of 'b': expected none, as params have no such leaf",
+            "gradient of 'b' has no matching leaf in params",
         ),
         ({"a": [np.ones(3), np.ones(4)]}, "gradient of 'a/1': expected shape (3,), got (4,)"),
     ],
 )
 @pytest.mark.parametrize("options", [{}, LOCAL], ids=["bsp", "local"])
-def test_gradients_of_another_tree_are_named(grads: Any, why: str, options: dict[str, Any]) -> None:
+def test_mismatched_gradient_tree_is_rejected(grads: Any, message: str, options: dict[str, Any]) -> None:
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("sgd:lr=0.1", {"a": [np.zeros(3), np.zeros(3)]}, client)
-        with pytest.raises(ConfigError, match=re.escape(why)):
+        with pytest.raises(ConfigError, match=re.escape(message)):
             optimizer.step(grads)
-        optimizer.step({"a": [np.ones(3), np.ones(3)]})  # the job goes on
+        optimizer.step({"a": [np.ones(3), np.ones(3)]})  # training can continue
         np.testing.assert_allclose(optimizer.params["a"][1], -0.1, rtol=1e-6)
 
     run(train, **options)
 
 
-def test_a_gradient_with_nan_is_dropped() -> None:
+def test_nan_gradient_is_dropped() -> None:
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("sgd:lr=0.1", {"w": np.ones(3)}, client)
         optimizer.step({"w": jnp.array([0.0, jnp.nan, 0.0])})
@@ -303,40 +306,40 @@ def test_a_gradient_with_nan_is_dropped() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "weight", "why"),
+    ("value", "weight", "message"),
     [(jnp.nan, 1.0, "step_to: expected finite values, got NaN or Inf"), (0.5, 0.0, "push: weight: expected a number")],
 )
-def test_a_step_that_is_refused_under_local_has_not_been_made(value: float, weight: float, why: str) -> None:
-    """Adam's moments are as before, too: what comes next is optax's second step."""
+def test_rejected_local_step_leaves_state_unchanged(value: float, weight: float, message: str) -> None:
+    """Adam's moments are unchanged too, so the next step equals optax's second step."""
 
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("adam:lr=0.1", {"w": np.ones(3, np.float32)}, client)
         optimizer.step({"w": jnp.array([1.0, 2.0, 3.0])})
         before = optimizer.params["w"]
-        with pytest.raises(ConfigError, match=why):
+        with pytest.raises(ConfigError, match=message):
             optimizer.step({"w": jnp.array([0.0, value, 0.0])}, weight)
         np.testing.assert_array_equal(optimizer.params["w"], before)
         assert client.clock == 1
         optimizer.step({"w": jnp.array([-1.0, 0.0, 1.0])})
-        inner, alone = optax.adam(0.1), {"w": jnp.ones(3)}
-        state = inner.init(alone)
+        inner, reference = optax.adam(0.1), {"w": jnp.ones(3)}
+        state = inner.init(reference)
         for grad in ([1.0, 2.0, 3.0], [-1.0, 0.0, 1.0]):
             updates, state = inner.update({"w": jnp.array(grad)}, state)
-            alone = optax.apply_updates(alone, updates)
-        np.testing.assert_allclose(optimizer.params["w"], alone["w"], rtol=1e-5)
+            reference = optax.apply_updates(reference, updates)
+        np.testing.assert_allclose(optimizer.params["w"], reference["w"], rtol=1e-5)
 
     run(train, consistency="local:every=100")
 
 
-def test_gradients_at_old_parameters_are_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_step_without_reading_params_warns(caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> None:
         params = initial_params()
         optimizer = DistributedOptimizer("sgd:lr=0.1", params, client)
         for clock in range(4):
-            optimizer.step(gradient(params, *batch_of(clock, 0)))  # never optimizer.params
+            optimizer.step(gradient(params, *batch_of(clock, 0)))  # deliberately not optimizer.params
 
     run(train)
     assert [record.getMessage() for record in caplog.records if "optimizer.params" in record.getMessage()] == [
-        "worker 0: step at clock 1: expected gradients at optimizer.params, which was not read since the last step; "
-        "read it in each step: no other variable follows the training"
+        "worker 0: step at clock 1: optimizer.params was not read since the last step, so the gradients may be stale. "
+        "Read it in every step; your own variables are not updated."
     ]

@@ -1,4 +1,4 @@
-"""Tables in a pytree train as matrices with all their rows do that plain JAX and optax step."""
+"""Tables in a pytree train like dense embedding matrices in plain JAX and optax."""
 
 from __future__ import annotations
 
@@ -25,28 +25,28 @@ OPTAX = {
 
 
 def params() -> dict[str, Any]:
-    return {"of": [ps.Table(WIDTH, "normal:std=0.5"), ps.Table(1, "zeros")], "top": np.ones(WIDTH, np.float32)}
+    return {"t": [ps.Table(WIDTH, "normal:std=0.5"), ps.Table(1, "zeros")], "top": np.ones(WIDTH, np.float32)}
 
 
-def loss(found: Any, y: Any) -> Any:
-    """found: params with a row for each id."""
-    vectors, biases = found["of"]
-    return jnp.square(vectors.prod(1) @ found["top"] + biases.sum((1, 2)) - y).mean()
+def loss(values: Any, y: Any) -> Any:
+    """Compute the loss from parameters in which each table is replaced by its looked-up rows."""
+    vectors, biases = values["t"]
+    return jnp.square(vectors.prod(1) @ values["top"] + biases.sum((1, 2)) - y).mean()
 
 
 def batch(step: int, worker: int) -> tuple[Any, Any]:
-    """Pairs of ids, among them some twice; workers have more or fewer of them."""
+    """Return id pairs, some repeated, and their targets. The batch size differs between workers."""
     ids = np.random.default_rng((step, worker)).integers(0, ROWS, (6 + 4 * worker, 2))
     return ids, (ids.sum(1) / ROWS).astype(np.float32)
 
 
-def alone(spec: str, dense: Any) -> Any:
-    """One process that has all rows: `dense`, params with matrices."""
+def train_reference(spec: str, dense: Any) -> Any:
+    """Train the reference in one process, starting from parameters with dense embedding matrices."""
 
     @jax.jit
     @jax.grad
     def gradient(dense: Any, ids: Any, y: Any) -> Any:
-        return loss({"of": [matrix[ids] for matrix in dense["of"]], "top": dense["top"]}, y)
+        return loss({"t": [matrix[ids] for matrix in dense["t"]], "top": dense["top"]}, y)
 
     inner = OPTAX[spec]()
     update, state = jax.jit(inner.update), inner.init(dense)
@@ -58,37 +58,37 @@ def alone(spec: str, dense: Any) -> Any:
 
 
 @pytest.mark.parametrize("spec", OPTAX)
-def test_workers_train_tables_as_plain_jax_trains_matrices(spec: str) -> None:
+def test_tables_match_dense_matrices_in_plain_jax(spec: str) -> None:
     traces = []
 
     @jax.jit
-    def gradient(found: Any, y: Any) -> Any:
+    def gradient(values: Any, y: Any) -> Any:
         traces.append(len(y))
-        return jax.grad(loss)(found, y)
+        return jax.grad(loss)(values, y)
 
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer(spec, params(), client)
-        everything = {"of/0": ALL, "of/1": ALL}
-        before = optimizer.params_with(everything)
+        all_rows = {"t/0": ALL, "t/1": ALL}
+        before = optimizer.params_with(all_rows)
         for step in range(STEPS):
             ids, y = batch(step, client.rank)
-            rows = {"of/0": ids, "of/1": ids}
+            rows = {"t/0": ids, "t/1": ids}
             grads = gradient(optimizer.params_with(rows), y)
-            optimizer.params_with(everything)  # looking in between changes nothing
+            optimizer.params_with(all_rows)  # an extra lookup has no effect
             optimizer.step(grads, weight=len(y), rows=rows)
-        return before, optimizer.params_with(everything)
+        return before, optimizer.params_with(all_rows)
 
     with ps.LocalCluster(workers=WORKERS, servers=2, seed=1) as cluster:
         (before, first), (_, second) = cluster.run(train)
-        trained, _ = cluster.table("of/0")
+        trained, _ = cluster.table("t/0")
     jax.tree.map(np.testing.assert_array_equal, first, second)
-    jax.tree.map(partial(np.testing.assert_allclose, atol=2e-6), first, alone(spec, before))
+    jax.tree.map(partial(np.testing.assert_allclose, atol=2e-6), first, train_reference(spec, before))
     assert {*trained.tolist()} == {id for step in range(STEPS) for w in range(WORKERS) for id in batch(step, w)[0].flat}
-    assert sorted(traces) == [6, 10]  # once for each size of a batch
+    assert sorted(traces) == [6, 10]  # compiled once per batch size
 
 
-def test_a_model_may_be_tables_alone() -> None:
-    """Also where a worker has no leased data left."""
+def test_model_with_only_tables_trains() -> None:
+    """One worker runs out of leased data before the other."""
 
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("sgd:lr=1", ps.Table(1, "zeros"), client)
@@ -99,39 +99,39 @@ def test_a_model_may_be_tables_alone() -> None:
         client.barrier()
         return optimizer.params_with({"params": np.arange(57)})[:, 0]
 
-    for found in run(train, 2, seed=1):
-        assert (found[:56] > 0).all() and found[56] == 0
+    for values in run(train, 2, seed=1):
+        assert (values[:56] > 0).all() and values[56] == 0
 
 
 IDS = np.array([3, 4])
 
 
 @pytest.mark.parametrize(
-    ("call", "why"),
+    ("call", "message"),
     [
-        (lambda o: o.params_with({"top": IDS}), "params_with: rows: expected names of tables (of/0, of/1), got 'top'"),
+        (lambda o: o.params_with({"top": IDS}), "params_with: rows: expected names of tables (t/0, t/1), got 'top'"),
         (lambda o: o.params_with(IDS), "params_with: rows: expected a dict name -> array, got ndarray"),
-        (lambda o: o.params_with({"of/0": ["a"]}), "expected integers as ids, got <U1; hash text with ps.ids(column)"),
+        (lambda o: o.params_with({"t/0": ["a"]}), "expected integers as ids, got <U1; hash text with ps.ids(column)"),
         (
-            lambda o: o.step(o.params_with({"of/0": IDS})),
-            "gradient of 'of/0': expected step(grads, rows={'of/0': ids}), as it is a table's, got no ids",
+            lambda o: o.step(o.params_with({"t/0": IDS})),
+            "gradient of 't/0' needs the table's ids. Call step(grads, rows={'t/0': ids}).",
         ),
         (
-            lambda o: o.step(o.params, rows={"of/0": IDS}),
-            "gradient of 'of/0': expected an array, as params_with(rows) has one there, got none",
+            lambda o: o.step(o.params, rows={"t/0": IDS}),
+            "gradient of 't/0' is missing. Pass one for every leaf of params_with(rows).",
         ),
         (
-            lambda o: o.step(o.params_with({"of/0": IDS}), rows={"of/0": IDS[:1]}),
-            "gradient of 'of/0': expected shape (1, 3), got (2, 3)",
+            lambda o: o.step(o.params_with({"t/0": IDS}), rows={"t/0": IDS[:1]}),
+            "gradient of 't/0': expected shape (1, 3), got (2, 3)",
         ),
     ],
 )  # fmt: skip
-def test_mistakes_name_the_table(call: Any, why: str) -> None:
+def test_usage_errors_name_the_table(call: Any, message: str) -> None:
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("sgd:lr=1", params(), client)
-        with pytest.raises(ps.ConfigError, match=re.escape(why)):
+        with pytest.raises(ps.ConfigError, match=re.escape(message)):
             call(optimizer)
-        optimizer.step(optimizer.params)  # the job goes on
+        optimizer.step(optimizer.params)  # training can continue
         np.testing.assert_array_equal(optimizer.params["top"], np.zeros(WIDTH))
 
     run(train)

@@ -1,4 +1,4 @@
-"""A worker of several ranks, as `psctl worker -- torchrun` starts it. All leave their final values in a folder."""
+"""A multi-rank worker for `psctl worker -- torchrun`. Each rank saves its final parameters to a directory."""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Two workers of two processes each: this process has rank 0 of both, in threads; two others are rank 1 of one each.
+"""A test harness for two workers with two ranks each, connected by real gloo process groups.
 
-So the cluster is one of threads here, and the groups are real ones, over gloo.
+Rank 0 of each worker is a thread of this process, in an in-process cluster. Each rank 1 is a child process.
 """
 
 from __future__ import annotations
 
 import multiprocessing
-import pickle  # of its own: torch's pipes share memory, and keep a thread for it
+import pickle  # used directly, because PyTorch's pipe pickler shares memory and leaves a thread running
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
@@ -21,12 +21,12 @@ import ps
 from tests.pytorch.models import run
 
 DEADLINE_S = 60.0  # reached only by a hang
-RANKS = 4  # of both groups together: 2 * group + rank in it
+RANKS = 4  # in both groups; a rank's index is 2 * group + its rank in the group
 
 
 @dataclass(frozen=True)
 class Place:
-    """One process in its worker; `index` counts those of both groups."""
+    """One rank's client, process group and index among all four ranks."""
 
     client: ps.Client | None
     group: dist.ProcessGroup
@@ -35,40 +35,43 @@ class Place:
 
 @dataclass(frozen=True)
 class Raised:
-    """How a rank has failed."""
+    """The type name and message of an exception raised on a rank."""
 
     kind: str
     text: str
 
 
-Train = Callable[..., Any]  # (place, *args), importable by name
+Train = Callable[..., Any]  # called as train(context, *args); must be importable by name
 
 
 class World:
-    """The processes, for many tests."""
+    """The child processes and process groups, shared between tests."""
 
     def __init__(self, folder: Path) -> None:
         context = multiprocessing.get_context("spawn")
         self._peers: list[tuple[Any, Connection]] = []
         for rank in (1, 2):
-            ours, theirs = context.Pipe()
-            process = context.Process(target=_serve, args=(rank, str(folder / "store"), theirs), daemon=True)
+            parent_end, child_end = context.Pipe()
+            process = context.Process(target=_serve, args=(rank, str(folder / "store"), child_end), daemon=True)
             process.start()
-            theirs.close()
-            self._peers.append((process, ours))
+            child_end.close()
+            self._peers.append((process, parent_end))
         self._groups = _join(0, str(folder / "store"))
 
     def run(self, train: Train, *args: Any, **options: Any) -> list[Any]:
-        """What `train(place, *args)` gives on each of the four ranks, or how it has failed; options: of the cluster."""
+        """Run `train(context, *args)` on all four ranks, and return each result or error.
+
+        `options` go to the cluster.
+        """
         for _, pipe in self._peers:
             pipe.send_bytes(pickle.dumps((train, args)))
-        mine = run(
-            lambda client: _outcome(train, Place(client, self._groups[client.rank], 2 * client.rank), args),
+        local = run(
+            lambda client: _run_rank(train, Place(client, self._groups[client.rank], 2 * client.rank), args),
             workers=2,
             **options,
         )
-        theirs = [self._heard(pipe) for _, pipe in self._peers]
-        return [mine[0], theirs[0], mine[1], theirs[1]]
+        remote = [self._receive(pipe) for _, pipe in self._peers]
+        return [local[0], remote[0], local[1], remote[1]]
 
     def close(self) -> None:
         dist.destroy_process_group()
@@ -78,22 +81,22 @@ class World:
             process.join(DEADLINE_S)
             process.kill()
 
-    def _heard(self, pipe: Connection) -> Any:
-        assert pipe.poll(DEADLINE_S), "a rank 1 hangs"
+    def _receive(self, pipe: Connection) -> Any:
+        assert pipe.poll(DEADLINE_S), "a child rank did not respond"
         return pickle.loads(pipe.recv_bytes())
 
 
 def good(outcomes: Sequence[Any]) -> list[Any]:
-    """The same, when none has failed."""
-    assert not [one for one in outcomes if isinstance(one, Raised)], outcomes
+    """Assert that no rank failed, and return the results."""
+    assert not [outcome for outcome in outcomes if isinstance(outcome, Raised)], outcomes
     return list(outcomes)
 
 
 def _join(rank: int, store: str) -> list[dist.ProcessGroup]:
-    """The two groups. Only their members may use them."""
-    wait = timedelta(seconds=DEADLINE_S)
-    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=3, timeout=wait)
-    return [dist.new_group([0, other], timeout=wait) for other in (1, 2)]
+    """Create both process groups. Only a group's members may use it."""
+    timeout = timedelta(seconds=DEADLINE_S)
+    dist.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=3, timeout=timeout)
+    return [dist.new_group([0, other], timeout=timeout) for other in (1, 2)]
 
 
 def _serve(rank: int, store: str, pipe: Connection) -> None:
@@ -105,11 +108,11 @@ def _serve(rank: int, store: str, pipe: Connection) -> None:
         except EOFError:
             dist.destroy_process_group()
             return
-        pipe.send_bytes(pickle.dumps(_outcome(train, Place(None, group, 2 * rank - 1), args)))
+        pipe.send_bytes(pickle.dumps(_run_rank(train, Place(None, group, 2 * rank - 1), args)))
 
 
-def _outcome(train: Train, place: Place, args: Sequence[Any]) -> Any:
+def _run_rank(train: Train, context: Place, args: Sequence[Any]) -> Any:
     try:
-        return train(place, *args)
+        return train(context, *args)
     except Exception as error:
         return Raised(type(error).__name__, str(error))

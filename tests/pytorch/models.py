@@ -1,6 +1,6 @@
-"""Small models with their data, and two ways to train them: by workers together, by one process alone.
+"""Small test models, with a distributed training loop and a single-process reference.
 
-Models are made in one thread: torch's random state is one per process.
+Create models on one thread only, because PyTorch's random state is process-wide.
 """
 
 from __future__ import annotations
@@ -15,27 +15,27 @@ from torch import nn
 import ps
 import ps.torch
 
-BATCH = 8  # rows of a worker's batch
+BATCH = 8  # examples per worker and step
 Optimizers = Callable[[nn.Module], torch.optim.Optimizer]
 Schedule = Callable[[torch.optim.Optimizer], torch.optim.lr_scheduler.LRScheduler]
-Gradient = Sequence[torch.Tensor]  # of one worker: one tensor per parameter
+Gradient = Sequence[torch.Tensor]  # one worker's gradient, a tensor per parameter
 
 
 class TinyGpt(nn.Module):
-    """Characters in, the next character out: one block, tied embeddings."""
+    """A one-block character-level transformer with tied embeddings."""
 
-    def __init__(self, letters: int = 16, width: int = 16, length: int = 8) -> None:
+    def __init__(self, vocab_size: int = 16, width: int = 16, length: int = 8) -> None:
         super().__init__()
-        self.letters, self.places = nn.Embedding(letters, width), nn.Embedding(length, width)
+        self.tokens, self.positions = nn.Embedding(vocab_size, width), nn.Embedding(length, width)
         self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
         self.attention = nn.MultiheadAttention(width, 2, batch_first=True)
         self.mlp = nn.Sequential(nn.Linear(width, 4 * width), nn.GELU(), nn.Linear(4 * width, width))
-        self.head = nn.Linear(width, letters, bias=False)
-        self.head.weight = self.letters.weight
+        self.head = nn.Linear(width, vocab_size, bias=False)
+        self.head.weight = self.tokens.weight
         self.register_buffer("mask", torch.triu(torch.ones(length, length, dtype=torch.bool), 1))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        h = self.letters(x) + self.places(torch.arange(x.shape[1]))
+        h = self.tokens(x) + self.positions(torch.arange(x.shape[1]))
         n = self.norm1(h)
         h = h + self.attention(n, n, n, attn_mask=self.mask, need_weights=False)[0]
         logits: torch.Tensor = self.head(h + self.mlp(self.norm2(h)))
@@ -52,7 +52,7 @@ def cnn() -> nn.Module:
 
 
 class Problem:
-    """A model, and batches by (step, worker)."""
+    """A model with a dataset that yields a deterministic batch for each (step, worker)."""
 
     def __init__(self, kind: str, seed: int = 0, dtype: torch.dtype = torch.float32) -> None:
         with torch.random.fork_rng():
@@ -61,7 +61,7 @@ class Problem:
             shape = {"mlp": (64, 12), "cnn": (64, 64), "gpt": (64, 8)}[kind]
             if kind == "gpt":
                 x = torch.randint(0, 16, shape)
-                self.x, self.y = x, x.roll(-1, 1)  # to be learnt: the next letter of a ring
+                self.x, self.y = x, x.roll(-1, 1)  # predict the next token, wrapping around
             else:
                 self.x = torch.randn(shape, dtype=dtype)
                 self.y = self.x[:, :4].argmax(1)
@@ -70,12 +70,12 @@ class Problem:
         return copy.deepcopy(self.model)
 
     def loss(self, model: nn.Module, step: int, worker: int, batch: int = BATCH) -> torch.Tensor:
-        """Of a worker's batch of this step."""
+        """Return the loss on a worker's batch for one step."""
         rows = (torch.arange(batch) + batch * (3 * step + worker)) % len(self.x)
         return nn.functional.cross_entropy(model(self.x[rows]), self.y[rows].flatten())
 
     def whole_loss(self, values: torch.Tensor) -> float:
-        """Of all data, with these parameters."""
+        """Return the loss on the full dataset for a flat parameter vector."""
         model = self.copy()
         nn.utils.vector_to_parameters(values, model.parameters())
         with torch.no_grad():
@@ -84,7 +84,7 @@ class Problem:
 
 
 def run(train: Callable[[ps.Client], Any], workers: int = 1, **options: Any) -> list[Any]:
-    """What `train` gives in each worker of a cluster of this process."""
+    """Run `train` on every worker of an in-process cluster and return the results."""
     with ps.LocalCluster(workers=workers, **options) as cluster:
         return cluster.run(train)
 
@@ -101,15 +101,17 @@ def together(
     servers: int = 2,
     **options: Any,
 ) -> list[torch.Tensor]:
-    """All parameters as each worker has them at the end, flat.
+    """Train on a cluster, and return each worker's final parameters as a flat vector.
 
-    The loop knows nothing of consistency or compression. batches: rows of each worker's; the wrapper is told when they
-    are given. wrapper: keywords of ps.torch.DistributedOptimizer. options: of the cluster.
+    Args:
+        batches: Each worker's batch size. If given, it also sets `optimizer.examples`.
+        wrapper: Keyword arguments for `ps.torch.DistributedOptimizer`.
+        **options: Cluster options. The loop is the same for every consistency model and codec.
     """
 
     def train(client: ps.Client) -> torch.Tensor:
         model = problem.copy()
-        if client.rank:  # the values of rank 0 hold
+        if client.rank:  # must be replaced by rank 0's values
             with torch.no_grad():
                 for parameter in model.parameters():
                     parameter.add_(1.0)
@@ -138,20 +140,20 @@ def alone(
     *,
     schedule: Schedule | None = None,
     batches: Sequence[int] = (),
-    of_each: Callable[[Gradient], Gradient] = lambda grads: grads,
+    transform: Callable[[Gradient], Gradient] = lambda grads: grads,
 ) -> torch.Tensor:
-    """One process that computes every worker's gradient and steps with the mean over all rows: all parameters, flat.
+    """Train in one process on the example-weighted mean of all workers' gradients, and return the flat parameters.
 
-    of_each: what a worker does to its gradient.
+    `transform` is applied to each worker's gradient before averaging.
     """
     model, batches = problem.copy(), batches or [BATCH] * workers
     optimizer, parameters = make(model), list(model.parameters())
     scheduler = schedule(optimizer) if schedule else None
     for step in range(steps):
         losses = [problem.loss(model, step, worker, batch) for worker, batch in enumerate(batches)]
-        grads = [of_each(torch.autograd.grad(loss, parameters)) for loss in losses]
-        for parameter, *parts in zip(parameters, *grads, strict=True):
-            weighted = (batch * part for batch, part in zip(batches, parts, strict=True))
+        grads = [transform(torch.autograd.grad(loss, parameters)) for loss in losses]
+        for parameter, *worker_grads in zip(parameters, *grads, strict=True):
+            weighted = (batch * grad for batch, grad in zip(batches, worker_grads, strict=True))
             parameter.grad = sum(weighted, torch.zeros_like(parameter)) / sum(batches)
         optimizer.step()
         if scheduler:
@@ -163,6 +165,6 @@ def flat(model: nn.Module) -> torch.Tensor:
     return torch.cat([parameter.detach().flatten().clone() for parameter in model.parameters()])
 
 
-def distance(one: torch.Tensor, other: torch.Tensor) -> float:
-    """In the 2-norm over all parameters, relative."""
-    return float((one - other).norm() / other.norm())
+def distance(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    """Return the relative L2 distance between two parameter vectors."""
+    return float((actual - expected).norm() / expected.norm())

@@ -1,4 +1,4 @@
-"""Embeddings without a number of rows train as torch's own do that have all of them."""
+"""Dynamic embeddings train like PyTorch's fixed-size embeddings."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
 
 
 class Model(nn.Module):
-    """ids: made anew for each model, ours or torch's own."""
+    """A model that takes its embedding modules as arguments, so that they can come from `ps.torch` or `torch.nn`."""
 
-    def __init__(self, one: nn.Module, bag: nn.Module) -> None:
+    def __init__(self, single: nn.Module, bag: nn.Module) -> None:
         super().__init__()
         torch.manual_seed(1)
-        self.one, self.bag, self.top = one, bag, nn.Linear(WIDTH, 1)
+        self.single, self.bag, self.top = single, bag, nn.Linear(WIDTH, 1)
 
     def forward(self, ids: torch.Tensor) -> torch.Tensor:
         pooled = self.bag(ids) + self.bag(ids.reshape(-1), torch.arange(0, ids.numel(), ids.shape[1]))
-        score: torch.Tensor = self.top(self.one(ids).sum(1) * pooled + self.one(ids[:, 0]))
+        score: torch.Tensor = self.top(self.single(ids).sum(1) * pooled + self.single(ids[:, 0]))
         return score[:, 0]
 
 
-def trained(model: Model, optimizer: torch.optim.Optimizer) -> list[float]:
-    """Losses; each step takes what two batches have added up."""
+def run_steps(model: Model, optimizer: torch.optim.Optimizer) -> list[float]:
+    """Train with two accumulated batches per step, and return the losses."""
     rng, losses = np.random.default_rng(3), []
     for _ in range(10):
         optimizer.zero_grad()
@@ -53,28 +53,28 @@ def trained(model: Model, optimizer: torch.optim.Optimizer) -> list[float]:
 
 @pytest.mark.parametrize("kind", OPTIMIZERS)
 @pytest.mark.parametrize("mode", ["sum", "mean", "max"])
-def test_it_trains_as_an_embedding_of_torch_with_all_rows(kind: str, mode: str) -> None:
+def test_training_matches_torch_embedding(kind: str, mode: str) -> None:
     def train(client: ps.Client) -> None:
-        ours = Model(
+        model = Model(
             ps.torch.Embedding(WIDTH, "uniform:bound=0.3"), ps.torch.EmbeddingBag(WIDTH, mode, "normal:std=0.2")
         )
-        optimizer = ps.torch.DistributedOptimizer(OPTIMIZERS[kind](ours.parameters()), ours, client)
-        first = client.pull([], rows=dict.fromkeys(("one", "bag"), np.arange(ROWS)))
-        theirs = Model(nn.Embedding(ROWS, WIDTH), nn.EmbeddingBag(ROWS, WIDTH, mode=mode))
-        theirs.top.load_state_dict(ours.top.state_dict())
+        optimizer = ps.torch.DistributedOptimizer(OPTIMIZERS[kind](model.parameters()), model, client)
+        first = client.pull([], rows=dict.fromkeys(("single", "bag"), np.arange(ROWS)))
+        reference = Model(nn.Embedding(ROWS, WIDTH), nn.EmbeddingBag(ROWS, WIDTH, mode=mode))
+        reference.top.load_state_dict(model.top.state_dict())
         for name, rows in first.items():
-            theirs.get_submodule(name).weight.data = torch.from_numpy(rows.copy())
-        expected = trained(theirs, OPTIMIZERS[kind](theirs.parameters()))
-        np.testing.assert_allclose(trained(ours, optimizer), expected, rtol=1e-4)
-        last = client.pull([], rows=dict.fromkeys(("one", "bag"), np.arange(ROWS)))
+            reference.get_submodule(name).weight.data = torch.from_numpy(rows.copy())
+        expected = run_steps(reference, OPTIMIZERS[kind](reference.parameters()))
+        np.testing.assert_allclose(run_steps(model, optimizer), expected, rtol=1e-4)
+        last = client.pull([], rows=dict.fromkeys(("single", "bag"), np.arange(ROWS)))
         for name, rows in last.items():
-            np.testing.assert_allclose(rows, theirs.get_submodule(name).weight.detach(), atol=1e-5)
+            np.testing.assert_allclose(rows, reference.get_submodule(name).weight.detach(), atol=1e-5)
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
 
 
-def test_looking_without_gradients_trains_nothing() -> None:
+def test_lookup_under_no_grad_creates_no_rows() -> None:
     def train(client: ps.Client) -> None:
         model = Model(ps.torch.Embedding(WIDTH), ps.torch.EmbeddingBag(WIDTH))
         optimizer = ps.torch.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), model, client)
@@ -85,11 +85,11 @@ def test_looking_without_gradients_trains_nothing() -> None:
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
-        assert len(cluster.table("one")[0]) == 0
+        assert len(cluster.table("single")[0]) == 0
 
 
-class Factors(nn.Module):
-    """Its bias takes no part in what it returns."""
+class TableOnlyModel(nn.Module):
+    """A model whose output depends only on its table. The dense bias never gets a gradient."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -99,14 +99,14 @@ class Factors(nn.Module):
         return self.users(ids).sum()
 
 
-def wrapped(client: ps.Client, model: nn.Module, **options: Any) -> ps.torch.DistributedOptimizer:
+def wrap(client: ps.Client, model: nn.Module, **options: Any) -> ps.torch.DistributedOptimizer:
     return ps.torch.DistributedOptimizer(OPTIMIZERS["sgd"](model.parameters()), model, client, **options)
 
 
-def test_rows_learn_where_no_parameter_of_torch_has_a_gradient() -> None:
+def test_rows_train_without_any_dense_gradient() -> None:
     def train(client: ps.Client) -> None:
-        model = Factors()
-        optimizer = wrapped(client, model)
+        model = TableOnlyModel()
+        optimizer = wrap(client, model)
         model(torch.tensor([3, -4])).backward()
         optimizer.step()
 
@@ -115,10 +115,10 @@ def test_rows_learn_where_no_parameter_of_torch_has_a_gradient() -> None:
         assert cluster.table("users")[0].tolist() == [-4, 3]
 
 
-def test_each_backward_through_one_graph_counts_once() -> None:
+def test_repeated_backward_counts_each_gradient_once() -> None:
     def train(client: ps.Client) -> Any:
-        model, ids = Factors(), torch.tensor([3])
-        optimizer = wrapped(client, model)
+        model, ids = TableOnlyModel(), torch.tensor([3])
+        optimizer = wrap(client, model)
         before = model(ids)
         for _ in range(3):
             before.backward(retain_graph=True)
@@ -129,12 +129,12 @@ def test_each_backward_through_one_graph_counts_once() -> None:
         assert cluster.run(train)[0] == pytest.approx(3 * WIDTH * 0.05, rel=1e-4)
 
 
-def test_zero_grad_drops_the_gradients_of_rows_that_were_not_stepped() -> None:
+def test_zero_grad_discards_pending_row_gradients() -> None:
     def train(client: ps.Client) -> None:
-        model = Factors()
-        optimizer = wrapped(client, model)
+        model = TableOnlyModel()
+        optimizer = wrap(client, model)
         model(torch.tensor([3])).backward()
-        loss = model(torch.tensor([5]))  # many scripts look before they call it
+        loss = model(torch.tensor([5]))  # many scripts run forward before zero_grad
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -144,41 +144,41 @@ def test_zero_grad_drops_the_gradients_of_rows_that_were_not_stepped() -> None:
         assert cluster.table("users")[0].tolist() == [5]
 
 
-def test_two_models_with_modules_of_one_name_have_a_table_each() -> None:
+def test_same_module_name_in_two_models_gives_separate_tables() -> None:
     def train(client: ps.Client) -> None:
-        models = Factors(), Factors()
-        for place, (model, optimizer) in enumerate([(model, wrapped(client, model)) for model in models]):
-            model(torch.tensor([place])).backward()
+        models = TableOnlyModel(), TableOnlyModel()
+        for index, (model, optimizer) in enumerate([(model, wrap(client, model)) for model in models]):
+            model(torch.tensor([index])).backward()
             optimizer.step()
-        wrapped(client, models[1])  # again: it keeps its table
+        wrap(client, models[1])  # wrapping again reuses the table
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
         assert [cluster.table(name)[0].tolist() for name in ("users", "model2.users")] == [[0], [1]]
 
 
-def test_a_model_with_tables_can_be_copied_and_saved() -> None:
+def test_model_with_tables_can_be_copied_and_saved() -> None:
     def train(client: ps.Client) -> None:
-        model, ids, file = Factors(), torch.tensor([3]), BytesIO()
-        wrapped(client, model)
+        model, ids, file = TableOnlyModel(), torch.tensor([3]), BytesIO()
+        wrap(client, model)
         assert deepcopy(model)(ids) == model(ids)
         torch.save(model, file)
         file.seek(0)
-        with pytest.raises(ps.ConfigError, match="wrap it before"):
+        with pytest.raises(ps.ConfigError, match="before the first forward pass"):
             torch.load(file, weights_only=False)(ids)
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
 
 
-def test_gradients_that_would_be_clipped_or_unscaled_without_their_rows_are_refused() -> None:
+def test_clip_norm_and_scaler_are_rejected_with_tables() -> None:
     def train(client: ps.Client) -> None:
         scaler = torch.amp.GradScaler("cpu")
         for options in ({"clip_norm": 1.0}, {"scaler": scaler}):
             with pytest.raises(ps.ConfigError, match=f"table 'users': .* Remove (the )?{next(iter(options))}"):
-                wrapped(client, Factors(), **options)
-        model = Factors()
-        optimizer = wrapped(client, model, scaler=torch.amp.GradScaler("cpu", enabled=False))
+                wrap(client, TableOnlyModel(), **options)
+        model = TableOnlyModel()
+        optimizer = wrap(client, model, scaler=torch.amp.GradScaler("cpu", enabled=False))
         scaler.scale(model(torch.tensor([3])) + model.bias.sum()).backward()
         with pytest.raises(ps.ConfigError, match="cannot be combined with a GradScaler"):
             scaler.step(optimizer)
@@ -187,16 +187,16 @@ def test_gradients_that_would_be_clipped_or_unscaled_without_their_rows_are_refu
         cluster.run(train)
 
 
-def test_what_tables_cannot_do_yet_is_said() -> None:
+def test_unwrapped_model_and_lr_change_are_rejected() -> None:
     def train(client: ps.Client) -> None:
         model = Model(ps.torch.Embedding(WIDTH), ps.torch.EmbeddingBag(WIDTH))
-        with pytest.raises(ps.ConfigError, match="expected its model in a ps"):
+        with pytest.raises(ps.ConfigError, match="Wrap the model in ps"):
             model(torch.arange(8).reshape(2, 4))
-        own = OPTIMIZERS["sgd"](model.parameters())
-        optimizer = ps.torch.DistributedOptimizer(own, model, client)
+        inner = OPTIMIZERS["sgd"](model.parameters())
+        optimizer = ps.torch.DistributedOptimizer(inner, model, client)
         model(torch.arange(8).reshape(2, 4)).sum().backward()
-        own.param_groups[0]["lr"] = 0.01
-        with pytest.raises(ps.ConfigError, match=r"table 'one': expected lr=0.05 in all groups.*got 0.01"):
+        inner.param_groups[0]["lr"] = 0.01
+        with pytest.raises(ps.ConfigError, match=r"table 'single': expected lr=0.05 in all groups.*got 0.01"):
             optimizer.step()
 
     with ps.LocalCluster(seed=1) as cluster:
@@ -223,7 +223,7 @@ def test_reused_buffers_and_in_place_outputs_match_torch(bags: bool, in_place: b
     def train(client: ps.Client) -> Any:
         kind = ps.torch.EmbeddingBag if bags else ps.torch.Embedding
         table = kind(WIDTH, start=(range(ROWS), initial.numpy()), **options)
-        optimizer = wrapped(client, nn.ModuleDict({"table": table, "top": nn.Linear(1, 1)}))
+        optimizer = wrap(client, nn.ModuleDict({"table": table, "top": nn.Linear(1, 1)}))
         accumulate(table)
         optimizer.step()
         return client.pull([], rows={"table": np.arange(ROWS)})["table"]

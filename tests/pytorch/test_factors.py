@@ -1,8 +1,9 @@
-"""Linear layers whose gradients travel as factors: the same training, in the bytes of the formula; dense where not.
+"""Factored gradients of linear layers: same training result, predicted byte counts, and fallback to dense.
 
-Factors are float32 (float64 travels dense): the server sums the K products of an element in another order than torch,
-so a step differs by up to K roundings of |U| |V|, 2^-24 each. K = 8 and 20 steps at rate 0.05: below 20 x 0.05 x 8 x
-2^-24 = 5e-7 of the values, where |U| |V| is not above them; BOUND is twice that, and 2e-8 is what comes out.
+Factors are float32. The server sums an element's K products in a different order than PyTorch, so a step can differ by
+K rounding errors of 2^-24 |U| |V|. For K = 8 and 20 steps at learning rate 0.05, the relative error is below 20 x 0.05
+x 8 x 2^-24 = 5e-7, provided that |U| |V| does not exceed the weights. BOUND is twice that, and the observed error is
+2e-8.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ import ps.torch
 from ps.compression.cost import Machine, factor_bytes
 from tests.pytorch.models import BATCH, Problem, alone, distance, flat, run
 
-FAST = Machine(server_flops=float("inf"))  # factors whenever they are fewer bytes
+FAST = Machine(server_flops=float("inf"))  # chooses factors whenever they are smaller
 NEVER = Machine(server_flops=1.0)
 BOUND = 1e-6
-M, N = 96, 64  # of a layer; its 24 kB are a slice
-Batch = Callable[[nn.Module, int], torch.Tensor]  # the loss of a model in this step
-Loop = Callable[[nn.Module, Any, int], None]  # backward of one step
+M, N = 96, 64  # layer shape; at 24 kB it gets its own slice
+Batch = Callable[[nn.Module, int], torch.Tensor]  # (model, step) -> loss
+Loop = Callable[[nn.Module, Any, int], None]  # runs one step's forward and backward passes
 
 
 def sgd(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.SGD(model.parameters(), 0.05)
 
 
-def sent(client: ps.Client) -> int:
+def pushed_bytes(client: ps.Client) -> int:
     return client.metrics.snapshot().total("push_bytes", direction="sent")
 
 
@@ -58,18 +59,18 @@ def square(model: nn.Module, step: int) -> torch.Tensor:
 
 
 class Outcome:
-    """Of one worker: its model at the end, and what each step has sent."""
+    """One worker's final parameters and the bytes that it pushed in each step."""
 
     def __init__(self, model: nn.Module, nbytes: list[int]) -> None:
         self.values, self.nbytes = flat(model), nbytes
 
     @property
-    def thin(self) -> list[bool]:
-        """Whether each step has sent less than the gradient."""
+    def factored(self) -> list[bool]:
+        """Whether each step pushed fewer bytes than the dense gradient has."""
         return [nbytes < 4 * len(self.values) for nbytes in self.nbytes]
 
 
-def trained(
+def train_and_compare(
     make: Callable[[], nn.Module],
     loop: Loop,
     steps: int = 4,
@@ -77,7 +78,7 @@ def trained(
     wrapper: dict[str, Any] | None = None,
     **options: Any,
 ) -> Outcome:
-    """One worker's; checked against the same loop without ps."""
+    """Train on one worker, and assert that the result matches the same loop in plain PyTorch."""
 
     def train(client: ps.Client) -> Outcome:
         model = seeded(make)
@@ -85,11 +86,11 @@ def trained(
         client._worker.schemes.machine = machine
         nbytes = []
         for step in range(steps):
-            before = sent(client)
+            before = pushed_bytes(client)
             optimizer.zero_grad()
             loop(model, optimizer, step)
             optimizer.step()
-            nbytes.append(sent(client) - before)
+            nbytes.append(pushed_bytes(client) - before)
         return Outcome(model, nbytes)
 
     outcome: Outcome = run(train, **options)[0]
@@ -107,11 +108,11 @@ def linear() -> nn.Module:
     return nn.Linear(N, M, bias=False)
 
 
-# ---- the same training ----------------------------------------------------------------------------------------------
+# Factored gradients.
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_two_workers_train_as_one_process_does(servers: int) -> None:
+def test_two_workers_match_single_process(servers: int) -> None:
     problem, steps = Problem("mlp"), 20
 
     def train(client: ps.Client) -> tuple[torch.Tensor, int]:
@@ -123,26 +124,27 @@ def test_two_workers_train_as_one_process_does(servers: int) -> None:
             problem.loss(model, step, client.rank).backward()
             optimizer.step()
         client.barrier()
-        return flat(model), sent(client)
+        return flat(model), pushed_bytes(client)
 
     outcomes = run(train, workers=2, servers=servers)
-    square, rest = factor_bytes(BATCH, 48, 48, 1, 1), 12 * 48 + 48 + 48 + 48 * 4 + 4  # small ones share a dense slice
+    # small parameters share a dense slice
+    square, rest = factor_bytes(BATCH, 48, 48, 1, 1), 12 * 48 + 48 + 48 + 48 * 4 + 4
     for values, nbytes in outcomes:
         assert torch.equal(values, outcomes[0][0])
         assert nbytes == steps * (square + 4 * rest)
         assert 0 < distance(values, alone(problem, sgd, 2, steps)) < BOUND
 
 
-def test_one_layer_sends_the_bytes_of_the_formula() -> None:
-    assert trained(linear, backward(square)).nbytes == [factor_bytes(BATCH, M, N, 1, 1)] * 4
+def test_layer_sends_predicted_bytes() -> None:
+    assert train_and_compare(linear, backward(square)).nbytes == [factor_bytes(BATCH, M, N, 1, 1)] * 4
 
 
-def test_a_large_layer_leaves_during_backward_as_factors() -> None:
+def test_large_layer_is_sent_as_factors() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(normal(step, BATCH, 1024)).square().mean().backward()
 
     assert (
-        trained(lambda: nn.Linear(1024, 1024, bias=False), loop, 2).nbytes
+        train_and_compare(lambda: nn.Linear(1024, 1024, bias=False), loop, 2).nbytes
         == [factor_bytes(BATCH, 1024, 1024, 1, 1)] * 2
     )
 
@@ -160,11 +162,11 @@ class Recurrent(nn.Module):
         return last
 
 
-def test_rows_of_all_calls_count() -> None:
+def test_factors_include_rows_of_all_calls() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(normal(step, 4, N)).square().mean().backward()
 
-    assert trained(Recurrent, loop).nbytes == [factor_bytes(4 + 4 + 8, N, N, 1, 1)] * 4
+    assert train_and_compare(Recurrent, loop).nbytes == [factor_bytes(4 + 4 + 8, N, N, 1, 1)] * 4
 
 
 class TiedLayers(nn.Module):
@@ -178,114 +180,114 @@ class TiedLayers(nn.Module):
         return y
 
 
-def test_two_layers_with_one_weight_append_rows() -> None:
-    assert trained(TiedLayers, backward(square)).nbytes == [factor_bytes(2 * BATCH, N, N, 1, 1)] * 4
+def test_tied_layers_concatenate_their_factors() -> None:
+    assert train_and_compare(TiedLayers, backward(square)).nbytes == [factor_bytes(2 * BATCH, N, N, 1, 1)] * 4
 
 
 @pytest.mark.parametrize("shape", [(N,), (3, 4, N), (2, 3, 2, N), (0, N)], ids=str)
-def test_positions_are_rows(shape: tuple[int, ...]) -> None:
+def test_leading_dimensions_are_flattened_into_rows(shape: tuple[int, ...]) -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(input=normal(step, *shape)).square().sum().mul(0.01).backward()
 
     k = torch.Size(shape[:-1]).numel()
-    assert trained(linear, loop).nbytes == [factor_bytes(k, M, N, 1, 1)] * 4
+    assert train_and_compare(linear, loop).nbytes == [factor_bytes(k, M, N, 1, 1)] * 4
 
 
-@pytest.mark.parametrize("way", ["accumulate", "no_sync"])
-def test_rows_of_several_calls_of_backward_count(way: str) -> None:
+@pytest.mark.parametrize("mode", ["accumulate", "no_sync"])
+def test_factors_accumulate_over_backward_calls(mode: str) -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
-        if way == "no_sync" and hasattr(optimizer, "no_sync"):
+        if mode == "no_sync" and hasattr(optimizer, "no_sync"):
             with optimizer.no_sync():
                 square(model, 2 * step).backward()
         else:
             square(model, 2 * step).backward()
         square(model, 2 * step + 1).backward()
 
-    wrapper = {"accumulate": 2} if way == "accumulate" else {}
-    assert trained(linear, loop, wrapper=wrapper).nbytes == [factor_bytes(2 * BATCH, M, N, 1, 1)] * 4
+    wrapper = {"accumulate": 2} if mode == "accumulate" else {}
+    assert train_and_compare(linear, loop, wrapper=wrapper).nbytes == [factor_bytes(2 * BATCH, M, N, 1, 1)] * 4
 
 
-def test_gradients_that_are_set_to_zero_instead_of_none() -> None:
+def test_factors_work_with_zeroed_gradients() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         optimizer.zero_grad(set_to_none=False)
         square(model, step).backward()
 
-    assert all(trained(linear, loop).thin)
+    assert all(train_and_compare(linear, loop).factored)
 
 
-def test_passes_without_backward_do_not_count() -> None:
+def test_forward_without_backward_adds_no_rows() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         square(model, step + 100)
         with torch.no_grad():
             square(model, step + 200)
         square(model, step).backward()
 
-    assert all(trained(linear, loop).thin)
+    assert all(train_and_compare(linear, loop).factored)
 
 
-# ---- dense ----------------------------------------------------------------------------------------------------------
+# Fallback to dense gradients.
 
 
 @pytest.mark.parametrize("k", [38, 39])
-def test_the_rule_decides_by_all_rows(k: int) -> None:
-    """(M N - 4) / (M + N) = 38.375; with two calls, each alone would be worth it."""
+def test_cost_rule_uses_total_row_count(k: int) -> None:
+    """The break-even point is K = (M N - 4) / (M + N) = 38.375. Each of the two calls alone is below it."""
 
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         (model(normal(step, 20, N)).square().sum() + model(normal(step + 50, k - 20, N)).square().sum()).mul(
             1e-3
         ).backward()
 
-    assert trained(linear, loop).thin == [k == 38] * 4
+    assert train_and_compare(linear, loop).factored == [k == 38] * 4
 
 
-def test_one_large_batch_is_dense_for_one_step() -> None:
+def test_large_batch_is_dense_for_that_step_only() -> None:
     def uneven(model: nn.Module, optimizer: Any, step: int) -> None:
         large = model(normal(step + 50, 60, N)).square().mean() if step == 1 else 0
         (square(model, step) + large).backward()
 
-    assert trained(linear, uneven).thin == [True, False, True, True]
+    assert train_and_compare(linear, uneven).factored == [True, False, True, True]
 
 
-def test_nothing_is_kept_where_dense_takes_less_time() -> None:
+def test_no_factors_are_recorded_when_dense_is_faster() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         y = model(normal(step, BATCH, N))
         assert y._backward_hooks is None
         y.square().mean().backward()
 
-    assert not any(trained(linear, loop, machine=NEVER).thin)
+    assert not any(train_and_compare(linear, loop, machine=NEVER).factored)
 
 
-class AlsoElsewhere(nn.Module):
-    """A weight that is used outside of its module, too: as a penalty, a matrix or an embedding."""
+class WeightReuse(nn.Module):
+    """A model that also uses a layer's weight directly: in a penalty, a matrix product or a tied embedding."""
 
-    def __init__(self, way: str) -> None:
+    def __init__(self, mode: str) -> None:
         super().__init__()
-        self.way, self.layer = way, nn.Linear(N, M, bias=False)
-        if way == "tied":
-            self.letters = nn.Embedding(M, N)
-            self.letters.weight = self.layer.weight
+        self.mode, self.layer = mode, nn.Linear(N, M, bias=False)
+        if mode == "tied":
+            self.tokens = nn.Embedding(M, N)
+            self.tokens.weight = self.layer.weight
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         weight, y = self.layer.weight, self.layer(x)
-        if self.way == "penalty":
+        if self.mode == "penalty":
             other = 1e-4 * weight.square().sum()
-        elif self.way == "matrix":
+        elif self.mode == "matrix":
             other = nn.functional.linear(x, weight).sum() / 100
         else:
-            other = self.letters(torch.arange(BATCH)).sum() / 100
+            other = self.tokens(torch.arange(BATCH)).sum() / 100
         loss: torch.Tensor = y.square().mean() + other
         return loss
 
 
-@pytest.mark.parametrize("way", ["penalty", "matrix", "tied"])
-def test_a_weight_used_elsewhere_is_dense(way: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("mode", ["penalty", "matrix", "tied"])
+def test_weight_used_outside_its_layer_is_dense(mode: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="ps")
 
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(normal(step, BATCH, N)).backward()
 
-    assert not any(trained(lambda: AlsoElsewhere(way), loop).thin)
-    assert caplog.text.count("dense, as its gradient is not only that of its module's calls") == 1
+    assert not any(train_and_compare(lambda: WeightReuse(mode), loop).factored)
+    assert caplog.text.count("dense, because its gradient differs from the product of the layer's factors") == 1
 
 
 def double_after_backward(model: nn.Module, optimizer: Any, step: int) -> None:
@@ -301,7 +303,7 @@ def input_changes_after_backward(model: nn.Module, optimizer: Any, step: int) ->
     x.zero_()
 
 
-def input_gradient_alone(model: nn.Module, optimizer: Any, step: int) -> None:
+def input_gradient_only(model: nn.Module, optimizer: Any, step: int) -> None:
     x = normal(step, BATCH, N).requires_grad_()
     model(x).sum().backward(inputs=[x])
     square(model, step).backward()
@@ -313,41 +315,41 @@ def autocast(model: nn.Module, optimizer: Any, step: int) -> None:
     y.float().square().mean().backward()
 
 
-@pytest.mark.parametrize("loop", [double_after_backward, input_changes_after_backward, input_gradient_alone, autocast])
-def test_what_the_script_may_do_between(loop: Loop) -> None:
-    assert not any(trained(linear, loop).thin)
+@pytest.mark.parametrize("loop", [double_after_backward, input_changes_after_backward, input_gradient_only, autocast])
+def test_loops_that_invalidate_factors_fall_back_to_dense(loop: Loop) -> None:
+    assert not any(train_and_compare(linear, loop).factored)
 
 
-def test_a_hook_on_the_weight_makes_it_dense() -> None:
+def test_gradient_hook_forces_dense() -> None:
     def make() -> nn.Module:
         layer = nn.Linear(N, M, bias=False)
         layer.weight.register_hook(lambda grad: grad.clamp(-1e-3, 1e-3))
         return layer
 
-    assert not any(trained(make, backward(square)).thin)
+    assert not any(train_and_compare(make, backward(square)).factored)
 
 
-def test_a_model_is_copied_and_saved_whole_as_without_factors() -> None:
+def test_model_with_factor_hooks_can_be_copied_and_pickled() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         square(model, step).backward()
         for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
             assert torch.equal(flat(other), flat(model))
-            square(other, step).backward()  # is no part of the step
+            square(other, step).backward()  # must not affect the original's factors
 
-    assert all(trained(linear, loop).thin)
+    assert all(train_and_compare(linear, loop).factored)
 
 
-def test_a_gradient_that_the_script_has_changed_is_dense() -> None:
+def test_gradient_modified_through_data_is_dense() -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(normal(step, BATCH, N)).square().mean().backward()
         next(model.parameters()).grad.data.mul_(2)  # type: ignore[union-attr]
 
-    assert not any(trained(linear, loop).thin)
+    assert not any(train_and_compare(linear, loop).factored)
 
 
 @pytest.mark.parametrize("wrapper", [{"clip_norm": 1e3}, {"scaler": torch.amp.GradScaler("cpu", enabled=False)}])
-def test_what_needs_the_whole_gradient_is_dense(wrapper: dict[str, Any]) -> None:
-    assert not any(trained(linear, backward(square), wrapper=wrapper).thin)
+def test_clip_norm_and_scaler_force_dense(wrapper: dict[str, Any]) -> None:
+    assert not any(train_and_compare(linear, backward(square), wrapper=wrapper).factored)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64])
@@ -355,63 +357,63 @@ def test_other_dtypes_are_dense(dtype: torch.dtype) -> None:
     def loop(model: nn.Module, optimizer: Any, step: int) -> None:
         model(normal(step, BATCH, N).to(dtype)).square().mean().backward()
 
-    assert not any(trained(lambda: linear().to(dtype), loop).thin)
+    assert not any(train_and_compare(lambda: linear().to(dtype), loop).factored)
 
 
-@pytest.mark.parametrize("part", [False, True])
-def test_compiled_layers_are_dense(part: bool) -> None:
+@pytest.mark.parametrize("submodule", [False, True])
+def test_compiled_layers_are_dense(submodule: bool) -> None:
     def make() -> nn.Module:
         layer = linear()
-        if part:
+        if submodule:
             layer.compile(backend="eager")
             return nn.Sequential(layer)
         compiled = torch.compile(layer, backend="eager")
         assert isinstance(compiled, nn.Module)
         return compiled
 
-    assert not any(trained(make, backward(square)).thin)
+    assert not any(train_and_compare(make, backward(square)).factored)
 
 
-def test_a_gradient_of_nan_is_dropped_and_changes_no_choice() -> None:
+def test_nan_gradient_is_dropped_without_disabling_factors() -> None:
     def train(client: ps.Client) -> list[int]:
         model = seeded(linear)
         optimizer = ps.torch.DistributedOptimizer(sgd(model), model, client)
         client._worker.schemes.machine = FAST
         nbytes = []
         for scale in (float("nan"), 1.0):
-            before = sent(client)
+            before = pushed_bytes(client)
             optimizer.zero_grad()
             (scale * square(model, 0)).backward()
             optimizer.step()
-            nbytes.append(sent(client) - before)
+            nbytes.append(pushed_bytes(client) - before)
         return nbytes
 
     assert run(train) == [[0, factor_bytes(BATCH, M, N, 1, 1)]]
 
 
-def test_the_link_is_measured_where_there_is_a_choice() -> None:
+def test_link_is_measured_only_if_a_layer_can_be_factored() -> None:
     def train(client: ps.Client) -> tuple[bool, bool]:
-        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(N, M).double())  # travel in a bundle, and in float64
+        model = nn.Sequential(nn.Linear(4, 4), nn.Linear(N, M).double())  # ineligible: bundled, and float64
         ps.torch.DistributedOptimizer(sgd(model), model, client)
         return client._worker.link > 0, client._worker.schemes.machine.link_bytes_per_s == Machine().link_bytes_per_s
 
-    def measured(client: ps.Client) -> tuple[bool, bool]:
+    def train_eligible(client: ps.Client) -> tuple[bool, bool]:
         model = linear()
         ps.torch.DistributedOptimizer(sgd(model), model, client)
         return client._worker.link > 0, client._worker.schemes.machine.link_bytes_per_s == client._worker.link
 
     assert run(train) == [(False, True)]
-    assert run(measured) == [(True, True)]
+    assert run(train_eligible) == [(True, True)]
 
 
-def test_the_choice_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_factor_choice_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="ps")
-    trained(linear, backward(square))
+    train_and_compare(linear, backward(square))
     assert caplog.text.count("'weight': factors, 5.1 kB instead of 24.6 kB per push: K = 8") == 1
 
 
-def test_the_choice_is_said_where_the_gradient_travels(caplog: pytest.LogCaptureFixture) -> None:
-    """No factors are pushed then: else `--factors workers` on a fast link does nothing, without a word."""
+def test_dense_choice_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    """Without this log line, `--factors workers` would silently have no effect on a fast link."""
     caplog.set_level(logging.INFO, logger="ps")
 
     def train(client: ps.Client) -> None:
@@ -426,20 +428,20 @@ def test_the_choice_is_said_where_the_gradient_travels(caplog: pytest.LogCapture
     assert caplog.text.count("'weight': dense, ") == 1
 
 
-# ---- between workers ------------------------------------------------------------------------------------------------
+# Factor broadcast between workers.
 
 
 def adamw_in_groups(model: nn.Module) -> torch.optim.Optimizer:
-    biases = [one for one in model.parameters() if one.ndim == 1]
-    rest = [one for one in model.parameters() if one.ndim > 1]
+    biases = [parameter for parameter in model.parameters() if parameter.ndim == 1]
+    rest = [parameter for parameter in model.parameters() if parameter.ndim > 1]
     return torch.optim.AdamW([{"params": biases, "weight_decay": 0.0}, {"params": rest}], 0.01, weight_decay=0.1)
 
 
 @pytest.mark.parametrize("make", [sgd, adamw_in_groups])
-def test_workers_make_the_values_themselves_without_a_change_of_the_script(
+def test_factor_broadcast_matches_server_update(
     make: Callable[[nn.Module], torch.optim.Optimizer],
 ) -> None:
-    """With a schedule and groups of its own; the bytes of the same run through the servers."""
+    """Uses a scheduler and parameter groups, and requires bitwise equality with `--factors server`."""
     problem, steps = Problem("mlp"), 8
 
     def train(client: ps.Client) -> tuple[torch.Tensor, list[int]]:
@@ -455,7 +457,7 @@ def test_workers_make_the_values_themselves_without_a_change_of_the_script(
             pulled.append(client.metrics.snapshot().total("pull_bytes", direction="received"))
         return flat(model), pulled
 
-    plain, made = (run(train, workers=2, servers=2, seed=1, factors=who) for who in ("server", "workers"))
-    for (expected, whole), (values, pulled) in zip(plain, made, strict=True):
+    via_server, via_workers = (run(train, workers=2, servers=2, seed=1, factors=mode) for mode in ("server", "workers"))
+    for (expected, dense), (values, pulled) in zip(via_server, via_workers, strict=True):
         assert torch.equal(values, expected)
-        assert pulled[-1] - pulled[-2] < whole[-1] - whole[-2] - 4 * 48 * 48 + 500, "all but the square layer"
+        assert pulled[-1] - pulled[-2] < dense[-1] - dense[-2] - 4 * 48 * 48 + 500, "the 48 x 48 layer is not pulled"

@@ -1,4 +1,4 @@
-"""Workers that are groups of processes: two groups of two ranks, and one process that combines in the same grouping."""
+"""Process groups as workers: two groups of two ranks, compared with a single-process reference."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MAKE: dict[str, Optimizers] = {
 
 @dataclass(frozen=True)
 class Case:
-    """What is trained, for so many steps. batches: rows of each rank's; backwards: per step."""
+    """A training setup. `batches` holds each rank's batch size, and `backwards` the backward passes per step."""
 
     make: str = "sgd"
     steps: int = 20
@@ -39,45 +39,45 @@ class Case:
         return torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5 if self.decays else 1.0)
 
     def gradients(self, model: nn.Module, step: int, rank: int) -> None:
-        """Added to those of the model."""
+        """Accumulate one rank's gradients for a step into the model."""
         for turn in range(self.backwards):
             self.problem.loss(model, step + 100 * turn, rank, self.batches[rank]).backward()
 
 
-PLAIN = Case()  # made here, not in threads: torch's random state is one per process
+PLAIN = Case()  # created on the main thread, because PyTorch's random state is process-wide
 
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    made = World(tmp_path_factory.mktemp("world"))
-    yield made
-    made.close()
+    harness = World(tmp_path_factory.mktemp("world"))
+    yield harness
+    harness.close()
 
 
-# ---- what ranks do ---------------------------------------------------------------------------------------------------
+# Training loops.
 
 
-def wrapped(place: Place, case: Case = PLAIN, **more: Any) -> tuple[nn.Module, DistributedOptimizer]:
-    """The model of a rank, and its optimizer; those of rank 0 of worker 0 have the right values."""
+def wrap(context: Place, case: Case = PLAIN, **overrides: Any) -> tuple[nn.Module, DistributedOptimizer]:
+    """Create a rank's model and optimizer. Only rank 0 of worker 0 starts with the correct values."""
     model = case.problem.copy()
-    if place.index:
+    if context.index:
         with torch.no_grad():
             for parameter in model.parameters():
                 parameter.add_(1.0)
-    wrapper = {**case.wrapper, **more}
+    wrapper = {**case.wrapper, **overrides}
     return model, DistributedOptimizer(
-        MAKE[case.make](model), model, place.client, process_group=place.group, **wrapper
+        MAKE[case.make](model), model, context.client, process_group=context.group, **wrapper
     )
 
 
-def train(place: Place, case: Case) -> torch.Tensor:
-    model, optimizer = wrapped(place, case)
-    assert optimizer.worker == (place.index // 2, 2, 0, False)
+def train(context: Place, case: Case) -> torch.Tensor:
+    model, optimizer = wrap(context, case)
+    assert optimizer.worker == (context.index // 2, 2, 0, False)
     scheduler = case.schedule(optimizer)
-    optimizer.examples = case.batches[place.index]
+    optimizer.examples = case.batches[context.index]
     for step in range(case.steps):
         optimizer.zero_grad()
-        case.gradients(model, step, place.index)
+        case.gradients(model, step, context.index)
         optimizer.step()
         scheduler.step()
     assert optimizer.worker.clock == case.steps
@@ -85,38 +85,38 @@ def train(place: Place, case: Case) -> torch.Tensor:
 
 
 def group_gradient(case: Case, model: nn.Module, step: int, group: int) -> list[torch.Tensor]:
-    """The mean of two ranks, clipped as the case says."""
+    """Return the weighted mean gradient of a group's two ranks, clipped if the case asks for it."""
     ranks = [2 * group, 2 * group + 1]
-    parts = []
+    contributions = []
     for rank in ranks:
         model.zero_grad()
         case.gradients(model, step, rank)
-        parts.append([p.grad * case.batches[rank] for p in model.parameters() if p.grad is not None])
+        contributions.append([p.grad * case.batches[rank] for p in model.parameters() if p.grad is not None])
     model.zero_grad()
     rows = sum(case.batches[rank] for rank in ranks)
-    for parameter, one, other in zip(model.parameters(), *parts, strict=True):
-        parameter.grad = (one + other) / rows
+    for parameter, first, other in zip(model.parameters(), *contributions, strict=True):
+        parameter.grad = (first + other) / rows
     if "clip_norm" in case.wrapper:
         nn.utils.clip_grad_norm_(model.parameters(), case.wrapper["clip_norm"])
     return [p.grad for p in model.parameters() if p.grad is not None]
 
 
 def reference(case: Case) -> torch.Tensor:
-    """One process: the mean of each group, then that of the groups, weighted by their rows."""
+    """Train in one process, averaging by example count within each group and then across groups."""
     model = case.problem.copy()
     optimizer = MAKE[case.make](model)
     scheduler = case.schedule(optimizer)
     rows = [sum(case.batches[:2]), sum(case.batches[2:])]
     for step in range(case.steps):
-        parts = [group_gradient(case, model, step, group) for group in range(2)]
-        for parameter, one, other in zip(model.parameters(), *parts, strict=True):
-            parameter.grad = (rows[0] * one + rows[1] * other) / sum(rows)
+        contributions = [group_gradient(case, model, step, group) for group in range(2)]
+        for parameter, first, other in zip(model.parameters(), *contributions, strict=True):
+            parameter.grad = (rows[0] * first + rows[1] * other) / sum(rows)
         optimizer.step()
         scheduler.step()
     return flat(model)
 
 
-# ---- the same values -------------------------------------------------------------------------------------------------
+# Equivalence with the reference.
 
 CASES = {
     "sgd": Case(),
@@ -128,24 +128,24 @@ CASES = {
 }
 
 
-TORCHRUN = Case("adam", batches=(12, 4, 6, 2))  # of group_script.py
+TORCHRUN = Case("adam", batches=(12, 4, 6, 2))  # used by group_script.py
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_two_groups_of_two_equal_the_flat_reference(world: World, name: str) -> None:
+def test_two_groups_match_reference(world: World, name: str) -> None:
     values = good(world.run(train, CASES[name], servers=2))
     assert all(torch.equal(values[0], other) for other in values)
     assert distance(values[0], reference(CASES[name])) < 1e-12
 
 
-def test_groups_do_diloco(world: World) -> None:
-    """Each group's ranks step with one gradient; the outer step is Nesterov's with what the groups have moved."""
+def test_groups_match_diloco_reference(world: World) -> None:
+    """A group's ranks step with a shared gradient, and the outer Nesterov step uses the groups' pseudo-gradients."""
     every, case = 5, Case("adam")
     values = good(
         world.run(train, case, consistency=f"local:every={every}", optimizer="nesterov:lr=0.7,decay=0.5", servers=2)
     )
-    whole = case.problem.copy()
-    outer = torch.optim.SGD(whole.parameters(), 0.7, momentum=0.5, nesterov=True)
+    global_model = case.problem.copy()
+    outer = torch.optim.SGD(global_model.parameters(), 0.7, momentum=0.5, nesterov=True)
     models = [case.problem.copy() for _ in range(2)]
     inner = [MAKE["adam"](model) for model in models]
     for step in range(case.steps):
@@ -153,84 +153,86 @@ def test_groups_do_diloco(world: World) -> None:
             group_gradient(case, model, step, group)
             inner[group].step()
         if (step + 1) % every == 0:
-            for parameter, one, other in zip(whole.parameters(), *(m.parameters() for m in models), strict=True):
-                parameter.grad = parameter.detach() - (one.detach() + other.detach()) / 2
+            for parameter, first, other in zip(
+                global_model.parameters(), *(m.parameters() for m in models), strict=True
+            ):
+                parameter.grad = parameter.detach() - (first.detach() + other.detach()) / 2
             outer.step()
             for model in models:
-                model.load_state_dict(whole.state_dict())
+                model.load_state_dict(global_model.state_dict())
     assert all(torch.equal(values[0], other) for other in values)
-    assert distance(values[0], flat(whole)) < 1e-12
+    assert distance(values[0], flat(global_model)) < 1e-12
 
 
-def train_uneven(place: Place, model: nn.Module) -> dict[str, torch.Tensor]:
-    """Rank 1 of each group alone uses a layer, and nobody in odd steps."""
-    mine = Uneven().double()
-    mine.load_state_dict(model.state_dict())
-    optimizer = DistributedOptimizer(MAKE["sgd"](mine), mine, place.client, process_group=place.group)
+def train_uneven(context: Place, model: nn.Module) -> dict[str, torch.Tensor]:
+    """Train a model with a layer that only rank 1 uses, and only in even steps."""
+    local = Uneven().double()
+    local.load_state_dict(model.state_dict())
+    optimizer = DistributedOptimizer(MAKE["sgd"](local), local, context.client, process_group=context.group)
     for step in range(6):
         optimizer.zero_grad()
         x = torch.arange(8).roll(step)
-        nn.functional.cross_entropy(mine(x, step % 2 == 0 and place.index % 2 == 1), x).backward()
+        nn.functional.cross_entropy(local(x, step % 2 == 0 and context.index % 2 == 1), x).backward()
         optimizer.step()
-    return {name: parameter.detach() for name, parameter in mine.named_parameters()}
+    return {name: parameter.detach() for name, parameter in local.named_parameters()}
 
 
 def test_tied_frozen_and_unused_parameters(world: World) -> None:
-    """All ranks have the same rows, so that running means of batch norm agree."""
+    """All ranks use the same batch, so their batch norm statistics agree."""
     with torch.random.fork_rng():
         torch.manual_seed(3)
-        model, alone = Uneven().double(), Uneven().double()
-    alone.load_state_dict(model.state_dict())
-    optimizer = MAKE["sgd"](alone)
+        model, reference_model = Uneven().double(), Uneven().double()
+    reference_model.load_state_dict(model.state_dict())
+    optimizer = MAKE["sgd"](reference_model)
     for step in range(6):
         optimizer.zero_grad()
         x = torch.arange(8).roll(step)
         for used in (False, step % 2 == 0):
-            (nn.functional.cross_entropy(alone(x, used), x) / 2).backward()
+            (nn.functional.cross_entropy(reference_model(x, used), x) / 2).backward()
         optimizer.step()
-    expected = {name: parameter.detach() for name, parameter in alone.named_parameters()}
+    expected = {name: parameter.detach() for name, parameter in reference_model.named_parameters()}
     for values in good(world.run(train_uneven, model, servers=2)):
         torch.testing.assert_close(values, expected, rtol=1e-12, atol=1e-12)
 
 
-def overflow(place: Place) -> tuple[torch.Tensor, float]:
-    """In rank 1 of worker 0 only."""
+def train_with_overflow(context: Place) -> tuple[torch.Tensor, float]:
+    """Train for two steps. In the first, the gradient overflows on rank 1 of worker 0."""
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-    model, optimizer = wrapped(place, scaler=scaler)
-    for factor in (float("inf") if place.index == 1 else 1.0, 1.0):
+    model, optimizer = wrap(context, scaler=scaler)
+    for factor in (float("inf") if context.index == 1 else 1.0, 1.0):
         optimizer.zero_grad()
-        scaler.scale(PLAIN.problem.loss(model, 0, place.index) * factor).backward()
+        scaler.scale(PLAIN.problem.loss(model, 0, context.index) * factor).backward()
         optimizer.step()
         scaler.update()
     return flat(model), scaler.get_scale()
 
 
-def test_an_overflow_is_that_of_the_whole_group(world: World) -> None:
-    """The other group's step counts; in the second step both do."""
-    outcomes = good(world.run(overflow))
+def test_overflow_skips_step_for_whole_group(world: World) -> None:
+    """Only the other group contributes to the first step. Both contribute to the second."""
+    outcomes = good(world.run(train_with_overflow))
     assert [scale for _, scale in outcomes] == [2.0, 2.0, 4.0, 4.0]
     model = PLAIN.problem.copy()
     for groups in ([1], [0, 1]):
-        parts = [group_gradient(PLAIN, model, 0, group) for group in groups]
+        contributions = [group_gradient(PLAIN, model, 0, group) for group in groups]
         with torch.no_grad():
-            for parameter, *grads in zip(model.parameters(), *parts, strict=True):
+            for parameter, *grads in zip(model.parameters(), *contributions, strict=True):
                 parameter -= 0.05 * torch.stack(grads).mean(0)
     assert all(distance(values, flat(model)) < 1e-12 for values, _ in outcomes)
 
 
-def state_names(place: Place) -> list[str]:
-    _, optimizer = wrapped(place, scaler=torch.amp.GradScaler("cpu"))
+def state_names(context: Place) -> list[str]:
+    _, optimizer = wrap(context, scaler=torch.amp.GradScaler("cpu"))
     optimizer.register_state(schedule=torch.optim.lr_scheduler.StepLR(optimizer, 5))
-    return [] if place.client is None else sorted(place.client.state())
+    return [] if context.client is None else sorted(context.client.state())
 
 
-def test_the_state_of_a_worker_is_that_of_its_rank_0(world: World) -> None:
-    of_torch = [f"ps.torch.{name}" for name in ("groups", "optimizer", "random", "scaler")]
-    names = ["ps.compression", *of_torch, "schedule"]
+def test_worker_state_is_kept_by_rank_0(world: World) -> None:
+    torch_names = [f"ps.torch.{name}" for name in ("groups", "optimizer", "random", "scaler")]
+    names = ["ps.compression", *torch_names, "schedule"]
     assert good(world.run(state_names)) == [names, [], names, []]
 
 
-# ---- ends and mistakes -----------------------------------------------------------------------------------------------
+# Stopping and errors.
 
 
 def step_once(model: nn.Module, optimizer: DistributedOptimizer, index: int) -> None:
@@ -239,128 +241,125 @@ def step_once(model: nn.Module, optimizer: DistributedOptimizer, index: int) -> 
     optimizer.step()
 
 
-def until_stopped(place: Place) -> tuple[int, bool]:
-    """Steps, and whether a step has told."""
-    model, optimizer = wrapped(place)
+def until_stopped(context: Place) -> tuple[int, bool]:
+    """Train until the job stops. Return the step count and whether `step` raised StoppedError."""
+    model, optimizer = wrap(context)
     steps = 0
     try:
         while not optimizer.worker.should_stop:
-            step_once(model, optimizer, place.index)
+            step_once(model, optimizer, context.index)
             steps += 1
-            if steps == 3 and place.index == 0:
-                assert place.client is not None
-                place.client.stop("enough")
+            if steps == 3 and context.index == 0:
+                assert context.client is not None
+                context.client.stop("enough")
     except StoppedError:
         return steps, True
     return steps, False
 
 
-def test_a_stop_reaches_all_ranks_in_the_same_step(world: World) -> None:
+def test_stop_reaches_all_ranks_in_same_step(world: World) -> None:
     outcomes = good(world.run(until_stopped))
     assert outcomes[0] == outcomes[1] and outcomes[2] == outcomes[3] and min(outcomes)[0] >= 3
 
 
-def closed(place: Place) -> None:
-    model, optimizer = wrapped(place)
-    if place.client is not None:
-        place.client.close()
-    step_once(model, optimizer, place.index)
+def step_after_close(context: Place) -> None:
+    model, optimizer = wrap(context)
+    if context.client is not None:
+        context.client.close()
+    step_once(model, optimizer, context.index)
 
 
-def test_a_mistake_of_rank_0_is_that_of_its_group(world: World) -> None:
-    for outcome in world.run(closed):
+def test_config_error_on_rank_0_is_raised_on_all_ranks(world: World) -> None:
+    for outcome in world.run(step_after_close):
         assert outcome.kind == "ConfigError" and "this client is closed" in outcome.text
 
 
-def broken(place: Place, error: Exception) -> None:
-    model, optimizer = wrapped(place)
-    client: Any = place.client
+def step_with_error(context: Place, error: Exception) -> None:
+    model, optimizer = wrap(context)
+    client: Any = context.client
     if client is not None:
 
-        def breaks(*_: Any, **__: Any) -> None:
+        def fail(*_: Any, **__: Any) -> None:
             raise error
 
-        client.push_pull = breaks
-    step_once(model, optimizer, place.index)
+        client.push_pull = fail
+    step_once(model, optimizer, context.index)
 
 
-@pytest.mark.parametrize("text", ["of no kind of ours", "with umlauts äöü " * 1000])
-def test_any_error_of_rank_0_is_told(world: World, text: str) -> None:
-    outcomes = world.run(broken, RuntimeError(text))
+@pytest.mark.parametrize("text", ["unexpected failure", "with umlauts äöü " * 1000])
+def test_other_error_on_rank_0_becomes_peer_error(world: World, text: str) -> None:
+    outcomes = world.run(step_with_error, RuntimeError(text))
     assert outcomes[::2] == [Raised("RuntimeError", text)] * 2
     assert outcomes[1::2] == [Raised("PeerError", f"rank 0 of process_group: RuntimeError: {text}")] * 2
 
 
-def test_a_deadline_of_rank_0_is_that_of_its_group(world: World) -> None:
-    outcomes = world.run(broken, DeadlineError("after 30 s: server 0 has not answered"))
-    assert [one.kind for one in outcomes] == ["DeadlineError"] * 4
+def test_deadline_on_rank_0_is_raised_on_all_ranks(world: World) -> None:
+    outcomes = world.run(step_with_error, DeadlineError("after 30 s: server 0 has not answered"))
+    assert [outcome.kind for outcome in outcomes] == ["DeadlineError"] * 4
     assert outcomes[1].text == f"rank 0 of process_group: {outcomes[0].text}"
 
 
-def writes(place: Place, alike: bool) -> torch.Tensor:
-    model, optimizer = wrapped(place)
-    step_once(model, optimizer, place.index)
-    next(model.parameters()).data.fill_(0.5 if alike else place.index)
+def write_and_step(context: Place, identical: bool) -> torch.Tensor:
+    model, optimizer = wrap(context)
+    step_once(model, optimizer, context.index)
+    next(model.parameters()).data.fill_(0.5 if identical else context.index)
     for group in optimizer.param_groups:
         group["lr"] = 0.0
-    step_once(model, optimizer, place.index)
+    step_once(model, optimizer, context.index)
     return next(model.parameters()).detach()
 
 
-def test_what_all_ranks_write_alike_holds(world: World) -> None:
-    assert all((one == 0.5).all() for one in world.run(writes, True))
+def test_identical_writes_on_all_ranks_are_kept(world: World) -> None:
+    assert all((weight == 0.5).all() for weight in world.run(write_and_step, True))
 
 
-def test_ranks_that_write_different_values_are_told(world: World) -> None:
-    for outcome in world.run(writes, False):
-        assert isinstance(outcome, Raised) and "write the same into their parameters" in outcome.text
+def test_conflicting_writes_between_ranks_are_rejected(world: World) -> None:
+    for outcome in world.run(write_and_step, False):
+        assert isinstance(outcome, Raised) and "wrote different values into their parameters" in outcome.text
 
 
-def wrong(place: Place, way: str) -> None:
-    client: Any = place.client
-    if way == "everywhere":
+def misconfigure(context: Place, mode: str) -> None:
+    client: Any = context.client
+    if mode == "everywhere":
         client = client or object()
-    elif way == "nowhere":
+    elif mode == "nowhere":
         client = None
-    model = nn.Linear(4, 3 if way == "model" and place.index % 2 else 2)
-    own = torch.optim.SGD(model.parameters(), 0.1)
-    DistributedOptimizer(own, model, client, process_group=place.group)
+    model = nn.Linear(4, 3 if mode == "model" and context.index % 2 else 2)
+    inner = torch.optim.SGD(model.parameters(), 0.1)
+    DistributedOptimizer(inner, model, client, process_group=context.group)
 
 
 @pytest.mark.parametrize(
-    ("way", "why"),
+    ("mode", "message"),
     [
-        ("everywhere", "client: expected that of ps.connect() on rank 0 of process_group and None on its other ranks, "
-         "got one on ranks 0, 1; say: "),
-        ("nowhere", "client: expected that of ps.connect() on rank 0 of process_group and None on its other ranks, "
-         "got one on no rank; say: "),
-        ("model", "model: expected the same parameters (names, shapes, dtypes) on all ranks of process_group, got "
-         "others than rank 0 on rank 1"),
+        ("everywhere", "client: Only rank 0 of process_group must have a client, but found one on ranks 0, 1. Use: "),
+        ("nowhere", "client: Only rank 0 of process_group must have a client, but found one on no rank. Use: "),
+        ("model", "model: The parameters on rank 1 of process_group differ from rank 0. Their names, shapes and"),
     ],
 )  # fmt: skip
-def test_what_does_not_fit_is_refused_on_all_ranks(world: World, way: str, why: str) -> None:
-    outcomes: Sequence[Raised] = world.run(wrong, way)
+def test_invalid_setup_is_rejected_on_all_ranks(world: World, mode: str, message: str) -> None:
+    outcomes: Sequence[Raised] = world.run(misconfigure, mode)
     assert len(outcomes) == RANKS
-    assert all(one.kind == "ConfigError" and one.text.startswith(why) for one in outcomes), outcomes
+    assert all(outcome.kind == "ConfigError" and outcome.text.startswith(message) for outcome in outcomes), outcomes
 
 
-def test_a_client_is_needed_without_a_group() -> None:
+def test_client_is_required_without_process_group() -> None:
     model = nn.Linear(2, 2)
-    with pytest.raises(ConfigError, match=r"client: expected that of ps.connect\(\), got None, which is for ranks abo"):
+    with pytest.raises(ConfigError, match=r"client: expected the result of ps.connect\(\), got None. None is for"):
         DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, None)
 
 
-def test_wrappers_of_torch_are_refused_inside_a_model_too() -> None:
+def test_nested_ddp_and_fsdp_modules_are_rejected() -> None:
     class DistributedDataParallel(nn.Linear):
         pass
 
     class FSDPLinear(nn.Linear):
         def unshard(self) -> None: ...
 
-    for inner, why in (
-        (DistributedDataParallel(2, 2), "got DistributedDataParallel; pass the module inside, and the ranks that it"),
-        (FSDPLinear(2, 2), "got FSDPLinear with parameters that are sharded, while servers hold whole ones; pass the"),
+    for inner, message in (
+        (DistributedDataParallel(2, 2), "DistributedDataParallel exchanges gradients itself. Pass the inner module"),
+        (FSDPLinear(2, 2), "FSDPLinear has sharded parameters, which are not supported. Pass the module without FSDP"),
     ):
         model = nn.Sequential(inner)
-        with pytest.raises(ConfigError, match=why):
+        with pytest.raises(ConfigError, match=message):
             DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, None)

@@ -1,7 +1,7 @@
-"""What people write in training loops: with one worker under bsp all of it ends where plain torch ends.
+"""Common training loop idioms give the same result as plain PyTorch, with one worker under `bsp`.
 
-To add one: a function that trains with the optimizers that `wrap(optimizer, model)` gives, and returns what a script
-would look at. It runs twice, alone and in a cluster.
+To add an idiom, write a function that gets its optimizers from `wrap(optimizer, model)` and returns the values to
+compare. It is run twice: with plain PyTorch and in a cluster.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ def batches(steps: int = STEPS) -> Iterator[torch.Tensor]:
         yield torch.randn(16, 6, generator=source)
 
 
-def loss_of(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
+def compute_loss(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
     return nn.functional.mse_loss(model(x), x.sum(1, keepdim=True))
 
 
 def step(model: nn.Module, optimizer: torch.optim.Optimizer, x: torch.Tensor) -> float:
     optimizer.zero_grad()
-    loss = loss_of(model, x)
+    loss = compute_loss(model, x)
     loss.backward()
     optimizer.step()
     return loss.item()
@@ -68,50 +68,55 @@ def adam(model: nn.Module, lr: float = 0.01, **options: Any) -> torch.optim.Opti
     return torch.optim.Adam(model.parameters(), lr, **options)
 
 
-# ---- several networks, several optimizers ---------------------------------------------------------------------------
+# Multiple networks and optimizers.
 
 
-def play(generator: nn.Module, critic: nn.Module, of_g: torch.optim.Optimizer, of_c: torch.optim.Optimizer) -> None:
+def train_gan(
+    generator: nn.Module,
+    critic: nn.Module,
+    generator_optimizer: torch.optim.Optimizer,
+    critic_optimizer: torch.optim.Optimizer,
+) -> None:
     score = nn.functional.binary_cross_entropy_with_logits
     for x in batches():
-        of_c.zero_grad()
+        critic_optimizer.zero_grad()
         real, fake = critic(x), critic(generator(x).detach())
         (score(real, torch.ones_like(real)) + score(fake, torch.zeros_like(fake))).backward()
-        of_c.step()
-        of_g.zero_grad()
+        critic_optimizer.step()
+        generator_optimizer.zero_grad()
         fake = critic(generator(x))
         score(fake, torch.ones_like(fake)).backward()
-        of_g.step()
+        generator_optimizer.step()
 
 
 @idiom
-def a_gan(wrap: Wrap) -> Any:
+def gan(wrap: Wrap) -> Any:
     generator, critic = net(6, 6), net()
-    play(generator, critic, wrap(adam(generator, betas=(0.5, 0.9)), generator), wrap(adam(critic, 0.004), critic))
+    train_gan(generator, critic, wrap(adam(generator, betas=(0.5, 0.9)), generator), wrap(adam(critic, 0.004), critic))
     return generator.state_dict(), critic.state_dict()
 
 
 @idiom
-def a_gan_whose_networks_are_one_model_and_have_optimizers_of_two_kinds(wrap: Wrap) -> Any:
+def gan_in_one_module_with_different_optimizers(wrap: Wrap) -> Any:
     both = nn.ModuleDict({"generator": net(6, 6), "critic": net()})
-    of_g, of_c = adam(both["generator"]), sgd(both["critic"], momentum=0.9)
-    play(both["generator"], both["critic"], wrap(of_g, both), wrap(of_c, both))
+    generator_optimizer, critic_optimizer = adam(both["generator"]), sgd(both["critic"], momentum=0.9)
+    train_gan(both["generator"], both["critic"], wrap(generator_optimizer, both), wrap(critic_optimizer, both))
     return both.state_dict()
 
 
 @idiom
 def optimizers_that_share_layers(wrap: Wrap) -> Any:
-    """As in actor-critic code: both train the encoder, each with moments of its own; a target follows."""
+    """Actor-critic style: two optimizers with separate moments train one encoder, and a target network tracks it."""
     model = nn.ModuleDict({"encoder": nn.Linear(6, 8), "actor": nn.Linear(8, 1), "critic": nn.Linear(8, 1)})
     target = copy.deepcopy(model)
-    of_a, of_c = (
+    actor_optimizer, critic_optimizer = (
         wrap(torch.optim.Adam([*model["encoder"].parameters(), *model[head].parameters()], lr), model)
         for head, lr in (("actor", 0.01), ("critic", 0.03))
     )
     for x in batches():
         with torch.no_grad():
             value = target["critic"](target["encoder"](x)) + x.sum(1, keepdim=True)
-        for optimizer, head in ((of_c, "critic"), (of_a, "actor")):
+        for optimizer, head in ((critic_optimizer, "critic"), (actor_optimizer, "actor")):
             optimizer.zero_grad()
             nn.functional.mse_loss(model[head](model["encoder"](x)), value).backward()
             optimizer.step()
@@ -122,7 +127,7 @@ def optimizers_that_share_layers(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_gradient_penalty(wrap: Wrap) -> Any:
+def gradient_penalty(wrap: Wrap) -> Any:
     critic = net()
     optimizer = wrap(adam(critic), critic)
     for x in batches():
@@ -135,69 +140,69 @@ def a_gradient_penalty(wrap: Wrap) -> Any:
     return critic.state_dict()
 
 
-# ---- weights that the script writes ---------------------------------------------------------------------------------
+# Direct writes to weights.
 
 
 @idiom
-def weights_that_are_clipped_after_each_step(wrap: Wrap) -> Any:
-    model, seen = net(), []
+def weight_clipping(wrap: Wrap) -> Any:
+    model, history = net(), []
     optimizer = wrap(sgd(model, 0.2), model)
     for x in batches():
-        seen.append(step(model, optimizer, x))
+        history.append(step(model, optimizer, x))
         for parameter in model.parameters():
             parameter.data.clamp_(-0.2, 0.2)
-    return seen, model.state_dict()
+    return history, model.state_dict()
 
 
 @idiom
-def weights_that_are_written_as_numpy_arrays(wrap: Wrap) -> Any:
+def write_through_numpy(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model, momentum=0.9), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         step(model, optimizer, x)
-        if place == 2:
+        if index == 2:
             model.get_parameter("0.weight").detach().numpy()[0] = 0.0
     return model.state_dict()
 
 
 @idiom
-def an_embedding_with_a_largest_norm(wrap: Wrap) -> Any:
+def embedding_max_norm(wrap: Wrap) -> Any:
     model = nn.Sequential(nn.Embedding(12, 6, max_norm=0.7), nn.Flatten(), nn.Linear(12, 1))
     optimizer = wrap(sgd(model, 0.3), model)
-    for place in range(STEPS):
+    for index in range(STEPS):
         optimizer.zero_grad()
-        x = (torch.arange(8) + 3 * place).reshape(4, 2) % 12
+        x = (torch.arange(8) + 3 * index).reshape(4, 2) % 12
         (model(x) - 1).square().mean().backward()
         optimizer.step()
     return model.state_dict()
 
 
 @idiom
-def the_best_state_is_loaded_and_trained_on(wrap: Wrap) -> Any:
+def load_best_state_and_train(wrap: Wrap) -> Any:
     model = net()
-    optimizer, kept = wrap(adam(model), model), None
-    for place, x in enumerate(batches()):
+    optimizer, best_state = wrap(adam(model), model), None
+    for index, x in enumerate(batches()):
         step(model, optimizer, x)
-        if place == 1:
-            kept = copy.deepcopy(model.state_dict())
-        if place == 3:
-            assert kept is not None
-            model.load_state_dict(kept)
+        if index == 1:
+            best_state = copy.deepcopy(model.state_dict())
+        if index == 3:
+            assert best_state is not None
+            model.load_state_dict(best_state)
     return model.state_dict()
 
 
 @idiom
-def the_best_state_is_loaded_and_tested(wrap: Wrap) -> Any:
+def load_best_state_and_evaluate(wrap: Wrap) -> Any:
     model = net()
-    optimizer, kept = wrap(sgd(model), model), copy.deepcopy(model.state_dict())
+    optimizer, best_state = wrap(sgd(model), model), copy.deepcopy(model.state_dict())
     for x in batches():
         step(model, optimizer, x)
-    model.load_state_dict(kept)
-    return [loss_of(model, x).item() for x in batches(2)]
+    model.load_state_dict(best_state)
+    return [compute_loss(model, x).item() for x in batches(2)]
 
 
 @idiom
-def a_vector_becomes_the_parameters(wrap: Wrap) -> Any:
+def vector_to_parameters(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model, momentum=0.5), model)
     for x in batches():
@@ -208,30 +213,30 @@ def a_vector_becomes_the_parameters(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_head_that_is_made_anew(wrap: Wrap) -> Any:
+def reinitialize_head(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(adam(model), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         step(model, optimizer, x)
-        if place == 2:
+        if index == 2:
             nn.init.constant_(model.get_parameter("2.weight"), 0.1)
     return model.state_dict()
 
 
 @idiom
 def sharpness_aware_steps(wrap: Wrap) -> Any:
-    """The weights move up the gradient and back for a second pass."""
+    """Perturb the weights along the gradient for a second pass, then restore them."""
     model = net()
     optimizer = wrap(sgd(model), model)
     for x in batches():
         optimizer.zero_grad()
-        loss_of(model, x).backward()
-        moves = [0.05 * one.grad.sign() for one in model.parameters() if one.grad is not None]
+        compute_loss(model, x).backward()
+        moves = [0.05 * param.grad.sign() for param in model.parameters() if param.grad is not None]
         with torch.no_grad():
             for parameter, move in zip(model.parameters(), moves, strict=True):
                 parameter.add_(move)
         optimizer.zero_grad()
-        loss_of(model, x).backward()
+        compute_loss(model, x).backward()
         with torch.no_grad():
             for parameter, move in zip(model.parameters(), moves, strict=True):
                 parameter.sub_(move)
@@ -240,24 +245,24 @@ def sharpness_aware_steps(wrap: Wrap) -> Any:
 
 
 @idiom
-def averages_are_swapped_in_for_a_test(wrap: Wrap) -> Any:
-    model, seen = net(), []
-    optimizer, average = wrap(sgd(model), model), [one.detach().clone() for one in model.parameters()]
+def swap_in_ema_for_evaluation(wrap: Wrap) -> Any:
+    model, history = net(), []
+    optimizer, average = wrap(sgd(model), model), [param.detach().clone() for param in model.parameters()]
     for x in batches():
         step(model, optimizer, x)
-        own = [one.detach().clone() for one in model.parameters()]
+        backup = [param.detach().clone() for param in model.parameters()]
         for mean, parameter in zip(average, model.parameters(), strict=True):
             mean.lerp_(parameter.detach(), 0.1)
             parameter.data.copy_(mean)
-        seen.append(loss_of(model, x).item())
-        for parameter, value in zip(model.parameters(), own, strict=True):
+        history.append(compute_loss(model, x).item())
+        for parameter, value in zip(model.parameters(), backup, strict=True):
             parameter.data.copy_(value)
-    return seen, model.state_dict()
+    return history, model.state_dict()
 
 
 @idiom
-def a_teacher_inside_the_model_follows_it(wrap: Wrap) -> Any:
-    """As in MoCo and BYOL: weights without a gradient that the script moves."""
+def ema_teacher(wrap: Wrap) -> Any:
+    """As in MoCo and BYOL, the script updates frozen weights directly."""
     model = nn.ModuleDict({"student": net(), "teacher": net()})
     model["teacher"].requires_grad_(False)
     optimizer = wrap(sgd(model["student"]), model)
@@ -265,15 +270,15 @@ def a_teacher_inside_the_model_follows_it(wrap: Wrap) -> Any:
         optimizer.zero_grad()
         nn.functional.mse_loss(model["student"](x), model["teacher"](x) + x.sum(1, keepdim=True)).backward()
         optimizer.step()
-        for mine, other in zip(model["teacher"].parameters(), model["student"].parameters(), strict=True):
-            mine.data.mul_(0.9).add_(other.data, alpha=0.1)
+        for teacher, other in zip(model["teacher"].parameters(), model["student"].parameters(), strict=True):
+            teacher.data.mul_(0.9).add_(other.data, alpha=0.1)
     return model.state_dict()
 
 
-# ---- weights that are read elsewhere --------------------------------------------------------------------------------
+# Weights read outside their module.
 
 
-def _renormed(norm: Callable[[nn.Module], nn.Module], wrap: Wrap) -> Any:
+def _train_reparametrized(norm: Callable[[nn.Module], nn.Module], wrap: Wrap) -> Any:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", FutureWarning)
         model = nn.Sequential(norm(nn.Linear(6, 8)), nn.Tanh(), norm(nn.Linear(8, 1)))
@@ -283,41 +288,41 @@ def _renormed(norm: Callable[[nn.Module], nn.Module], wrap: Wrap) -> Any:
 
 @idiom
 def weight_norm(wrap: Wrap) -> Any:
-    return _renormed(nn.utils.weight_norm, wrap)
+    return _train_reparametrized(nn.utils.weight_norm, wrap)
 
 
 @idiom
 def weight_norm_by_parametrization(wrap: Wrap) -> Any:
-    return _renormed(parametrizations.weight_norm, wrap)
+    return _train_reparametrized(parametrizations.weight_norm, wrap)
 
 
 @idiom
 def spectral_norm(wrap: Wrap) -> Any:
-    return _renormed(nn.utils.spectral_norm, wrap)
+    return _train_reparametrized(nn.utils.spectral_norm, wrap)
 
 
 @idiom
 def pruned_weights(wrap: Wrap) -> Any:
-    return _renormed(lambda module: prune.l1_unstructured(module, "weight", amount=0.3), wrap)
+    return _train_reparametrized(lambda module: prune.l1_unstructured(module, "weight", amount=0.3), wrap)
 
 
 @idiom
-def tied_weights_that_are_used_without_their_module(wrap: Wrap) -> Any:
+def tied_weights_used_directly(wrap: Wrap) -> Any:
     class Tied(nn.Module):
         def __init__(self) -> None:
             super().__init__()
-            self.letters, self.head = nn.Embedding(8, 6), nn.Linear(6, 8, bias=False)
-            self.head.weight = self.letters.weight
+            self.tokens, self.head = nn.Embedding(8, 6), nn.Linear(6, 8, bias=False)
+            self.head.weight = self.tokens.weight
 
         def forward(self, x: torch.Tensor) -> torch.Tensor:
-            logits: torch.Tensor = self.letters(x) @ self.head.weight.T
+            logits: torch.Tensor = self.tokens(x) @ self.head.weight.T
             return logits
 
     model = Tied()
     optimizer = wrap(adam(model, 0.05), model)
-    for place in range(STEPS):
+    for index in range(STEPS):
         optimizer.zero_grad()
-        x = torch.arange(8).roll(place)
+        x = torch.arange(8).roll(index)
         nn.functional.cross_entropy(model(x), x.roll(1)).backward()
         optimizer.step()
     return model.state_dict()
@@ -332,48 +337,50 @@ def copies_and_averages_of_the_model(wrap: Wrap) -> Any:
         step(model, optimizer, x)
         mean.update_parameters(model)
         copies.append(copy.deepcopy(model))
-    return [one.state_dict() for one in (mean, *copies)], [loss_of(one, x).item() for one in copies]
+    return [snapshot.state_dict() for snapshot in (mean, *copies)], [
+        compute_loss(snapshot, x).item() for snapshot in copies
+    ]
 
 
 @idiom
-def the_model_is_tested_in_a_second_thread(wrap: Wrap) -> Any:
-    model, seen = net(), []
+def evaluate_on_second_thread(wrap: Wrap) -> Any:
+    model, history = net(), []
     optimizer = wrap(sgd(model), model)
 
     def test(x: torch.Tensor) -> None:
         with torch.no_grad():
-            seen.append(loss_of(model, x).item())
+            history.append(compute_loss(model, x).item())
 
     for x in batches():
         step(model, optimizer, x)
         thread = threading.Thread(target=test, args=(x,))
         thread.start()
         thread.join()
-    return seen
+    return history
 
 
-# ---- layers that learn for some of the time -------------------------------------------------------------------------
+# Layers that train only in some steps.
 
 
 @idiom
-def a_layer_is_thawed_and_frozen_again(wrap: Wrap) -> Any:
+def unfreeze_and_refreeze(wrap: Wrap) -> Any:
     model, states = net(), []
     model[0].requires_grad_(False)
     optimizer = wrap(adam(model, weight_decay=0.1), model)
-    for place, x in enumerate(batches(9)):
-        model[0].requires_grad_(3 <= place < 6)
+    for index, x in enumerate(batches(9)):
+        model[0].requires_grad_(3 <= index < 6)
         step(model, optimizer, x)
         states.append(copy.deepcopy(model.state_dict()))
     return states
 
 
 @idiom
-def a_layer_gets_a_group_once_it_is_thawed(wrap: Wrap) -> Any:
+def unfreeze_with_new_group(wrap: Wrap) -> Any:
     model = net()
     model[0].requires_grad_(False)
-    optimizer = wrap(torch.optim.Adam((one for one in model.parameters() if one.requires_grad), 0.01), model)
-    for place, x in enumerate(batches(9)):
-        if place == 4:
+    optimizer = wrap(torch.optim.Adam((param for param in model.parameters() if param.requires_grad), 0.01), model)
+    for index, x in enumerate(batches(9)):
+        if index == 4:
             model[0].requires_grad_(True)
             optimizer.add_param_group({"params": list(model[0].parameters()), "lr": 0.002})
         step(model, optimizer, x)
@@ -381,11 +388,11 @@ def a_layer_gets_a_group_once_it_is_thawed(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_model_grows(wrap: Wrap) -> Any:
+def append_layer(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model, momentum=0.9), model)
-    for place, x in enumerate(batches()):
-        if place == 3:
+    for index, x in enumerate(batches()):
+        if index == 3:
             model.append(nn.Linear(1, 1))
             nn.init.ones_(model.get_parameter("3.weight"))
             nn.init.zeros_(model.get_parameter("3.bias"))
@@ -395,7 +402,7 @@ def a_model_grows(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_second_stage_with_an_optimizer_of_its_own(wrap: Wrap) -> Any:
+def replace_optimizer(wrap: Wrap) -> Any:
     model = net()
     for make in (adam, adam, sgd):
         optimizer = wrap(make(model), model)
@@ -405,68 +412,68 @@ def a_second_stage_with_an_optimizer_of_its_own(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_second_stage_that_begins_with_the_best_state(wrap: Wrap) -> Any:
+def replace_optimizer_after_loading_state(wrap: Wrap) -> Any:
     model, states = net(), []
-    kept = copy.deepcopy(model.state_dict())
+    best_state = copy.deepcopy(model.state_dict())
     for make in (adam, sgd):
         optimizer = wrap(make(model), model)
         for x in batches(3):
             step(model, optimizer, x)
         states.append(copy.deepcopy(model.state_dict()))
-        model.load_state_dict(kept)
+        model.load_state_dict(best_state)
     return states
 
 
 @idiom
-def a_layer_that_is_used_now_and_then(wrap: Wrap) -> Any:
+def conditionally_used_layer(wrap: Wrap) -> Any:
     first, other, last = net(6, 6), net(6, 6), net()
     model = nn.ModuleList([first, other, last])
     optimizer = wrap(adam(model, weight_decay=0.1), model)
-    for place, x in enumerate(batches(8)):
+    for index, x in enumerate(batches(8)):
         optimizer.zero_grad()
-        hidden = first(x) + (other(x) if place % 3 == 1 else 0)
+        hidden = first(x) + (other(x) if index % 3 == 1 else 0)
         nn.functional.mse_loss(last(hidden), x.sum(1, keepdim=True)).backward()
         optimizer.step()
     return model.state_dict()
 
 
 @idiom
-def gradients_that_are_set_to_zero_and_not_to_none(wrap: Wrap) -> Any:
+def zero_grad_without_set_to_none(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model, momentum=0.9), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         optimizer.zero_grad(set_to_none=False)
-        if place % 2 == 0:
-            loss_of(model, x).backward()
+        if index % 2 == 0:
+            compute_loss(model, x).backward()
         optimizer.step()
     return model.state_dict()
 
 
-# ---- gradients that the script changes ------------------------------------------------------------------------------
+# Gradients modified by the script.
 
 
 @idiom
-def gradients_that_are_scaled_behind_torchs_back(wrap: Wrap) -> Any:
+def scale_gradients_through_data(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(adam(model), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         optimizer.zero_grad()
-        loss_of(model, x).backward()
+        compute_loss(model, x).backward()
         for parameter in model.parameters():
             assert parameter.grad is not None
-            parameter.grad.data.mul_(0.5 + place)
+            parameter.grad.data.mul_(0.5 + index)
             parameter.grad.numpy()[0] *= 2
         optimizer.step()
     return model.state_dict()
 
 
 @idiom
-def gradients_that_are_clipped(wrap: Wrap) -> Any:
+def gradient_clipping(wrap: Wrap) -> Any:
     model, norms = net(), []
     optimizer = wrap(sgd(model, 0.2), model)
     for x in batches():
         optimizer.zero_grad()
-        loss_of(model, x).backward()
+        compute_loss(model, x).backward()
         norms.append(nn.utils.clip_grad_norm_(model.parameters(), 0.5).item())
         nn.utils.clip_grad_value_(model.parameters(), 0.1)
         optimizer.step()
@@ -474,50 +481,50 @@ def gradients_that_are_clipped(wrap: Wrap) -> Any:
 
 
 @idiom
-def hooks_of_the_optimizer_that_is_wrapped(wrap: Wrap) -> Any:
-    model, seen = net(), []
-    own = sgd(model)
-    own.register_step_pre_hook(lambda *_: nn.utils.clip_grad_value_(model.parameters(), 0.1))
-    own.register_step_post_hook(lambda *_: seen.append(flat(model)))
-    optimizer = wrap(own, model)
+def inner_optimizer_hooks(wrap: Wrap) -> Any:
+    model, history = net(), []
+    inner = sgd(model)
+    inner.register_step_pre_hook(lambda *_: nn.utils.clip_grad_value_(model.parameters(), 0.1))
+    inner.register_step_post_hook(lambda *_: history.append(flat(model)))
+    optimizer = wrap(inner, model)
     for x in batches():
         step(model, optimizer, x)
-    return seen
+    return history
 
 
 @idiom
-def bad_batches_that_are_skipped(wrap: Wrap) -> Any:
+def skip_bad_batches(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(adam(model), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         optimizer.zero_grad()
-        (loss_of(model, x) * (math.nan if place == 2 else 1)).backward()
-        if place in (2, 3):
+        (compute_loss(model, x) * (math.nan if index == 2 else 1)).backward()
+        if index in (2, 3):
             continue
         optimizer.step()
     return model.state_dict()
 
 
 @idiom
-def gradients_that_add_up_with_some_left_over(wrap: Wrap) -> Any:
+def accumulation_with_remainder(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model), model)
     for _ in range(2):
-        for place, x in enumerate(batches(5)):
-            (loss_of(model, x) / 2).backward()
-            if place % 2 == 1:
+        for index, x in enumerate(batches(5)):
+            (compute_loss(model, x) / 2).backward()
+            if index % 2 == 1:
                 optimizer.step()
                 optimizer.zero_grad()
     return model.state_dict()
 
 
 @idiom
-def a_scaler_that_steps_by_itself(wrap: Wrap) -> Any:
+def grad_scaler_step(wrap: Wrap) -> Any:
     model, scaler = net(), torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
     optimizer = wrap(sgd(model), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         optimizer.zero_grad()
-        scaler.scale(loss_of(model, x) * (math.inf if place == 3 else 1)).backward()
+        scaler.scale(compute_loss(model, x) * (math.inf if index == 3 else 1)).backward()
         scaler.unscale_(optimizer)
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         scaler.step(optimizer)
@@ -526,30 +533,30 @@ def a_scaler_that_steps_by_itself(wrap: Wrap) -> Any:
 
 
 @idiom
-def a_closure(wrap: Wrap) -> Any:
-    model, seen = net(), []
+def step_with_closure(wrap: Wrap) -> Any:
+    model, history = net(), []
     optimizer = wrap(sgd(model), model)
     for x in batches():
 
-        def again(x: torch.Tensor = x) -> torch.Tensor:
+        def closure(x: torch.Tensor = x) -> torch.Tensor:
             optimizer.zero_grad()
-            loss = loss_of(model, x)
+            loss = compute_loss(model, x)
             loss.backward()
             return loss
 
-        seen.append(optimizer.step(again).item())  # type: ignore[attr-defined,call-overload]
-    return seen, model.state_dict()
+        history.append(optimizer.step(closure).item())  # type: ignore[attr-defined,call-overload]
+    return history, model.state_dict()
 
 
-# ---- rates and other options that change ----------------------------------------------------------------------------
+# Changing learning rates and options.
 
 
-def _scheduled(make: Callable[[torch.optim.Optimizer], Any], wrap: Wrap, before: bool = False) -> Any:
+def _train_scheduled(make: Callable[[torch.optim.Optimizer], Any], wrap: Wrap, before: bool = False) -> Any:
     model = net()
     groups = [{"params": model[0].parameters()}, {"params": model[2].parameters(), "lr": 0.02}]
-    own = torch.optim.AdamW(groups, 0.01)
-    schedule = make(own) if before else None
-    optimizer = wrap(own, model)
+    inner = torch.optim.AdamW(groups, 0.01)
+    schedule = make(inner) if before else None
+    optimizer = wrap(inner, model)
     schedule = schedule or make(optimizer)
     for x in batches(8):
         step(model, optimizer, x)
@@ -558,33 +565,37 @@ def _scheduled(make: Callable[[torch.optim.Optimizer], Any], wrap: Wrap, before:
 
 
 @idiom
-def a_warm_up_from_zero(wrap: Wrap) -> Any:
-    return _scheduled(lambda own: lr_scheduler.LambdaLR(own, lambda place: min(place / 4, 1.0)), wrap)
+def warmup_from_zero(wrap: Wrap) -> Any:
+    return _train_scheduled(lambda inner: lr_scheduler.LambdaLR(inner, lambda index: min(index / 4, 1.0)), wrap)
 
 
 @idiom
-def a_schedule_that_was_made_before(wrap: Wrap) -> Any:
-    return _scheduled(lambda own: lr_scheduler.LambdaLR(own, lambda place: min(place / 4, 1.0)), wrap, before=True)
+def scheduler_created_before_wrapping(wrap: Wrap) -> Any:
+    return _train_scheduled(
+        lambda inner: lr_scheduler.LambdaLR(inner, lambda index: min(index / 4, 1.0)), wrap, before=True
+    )
 
 
 @idiom
-def a_schedule_of_its_own_for_each_group(wrap: Wrap) -> Any:
-    return _scheduled(lambda own: lr_scheduler.LambdaLR(own, [lambda place: 0.5**place, lambda place: 1 + place]), wrap)
+def per_group_schedule(wrap: Wrap) -> Any:
+    return _train_scheduled(
+        lambda inner: lr_scheduler.LambdaLR(inner, [lambda index: 0.5**index, lambda index: 1 + index]), wrap
+    )
 
 
 @idiom
-def one_cycle_of_rate_and_momentum(wrap: Wrap) -> Any:
-    return _scheduled(lambda own: lr_scheduler.OneCycleLR(own, 0.02, total_steps=10), wrap)
+def one_cycle_schedule(wrap: Wrap) -> Any:
+    return _train_scheduled(lambda inner: lr_scheduler.OneCycleLR(inner, 0.02, total_steps=10), wrap)
 
 
 @idiom
-def a_rate_for_each_of_many_layers(wrap: Wrap) -> Any:
-    """As timm's layer decay: more groups than pushes may be under way."""
+def layerwise_learning_rates(wrap: Wrap) -> Any:
+    """Like timm's layer decay. There are more groups than the limit on in-flight pushes."""
     model = nn.Sequential(*(nn.Linear(6, 6) for _ in range(39)), nn.Linear(6, 1))
-    groups = [{"params": layer.parameters(), "lr": 0.01 * 0.9**place} for place, layer in enumerate(model)]
-    own = torch.optim.Adam(groups)
-    optimizer = wrap(own, model)
-    schedule = lr_scheduler.CosineAnnealingLR(own, 10)
+    groups = [{"params": layer.parameters(), "lr": 0.01 * 0.9**index} for index, layer in enumerate(model)]
+    inner = torch.optim.Adam(groups)
+    optimizer = wrap(inner, model)
+    schedule = lr_scheduler.CosineAnnealingLR(inner, 10)
     for x in batches(3):
         step(model, optimizer, x)
         schedule.step()
@@ -592,17 +603,17 @@ def a_rate_for_each_of_many_layers(wrap: Wrap) -> Any:
 
 
 @idiom
-def weights_that_decay_and_others_that_do_not(wrap: Wrap) -> Any:
+def selective_weight_decay(wrap: Wrap) -> Any:
     """As in nanoGPT, with its warm-up, accumulation and clipping."""
     model = nn.Sequential(nn.Linear(6, 8), nn.LayerNorm(8), nn.GELU(), nn.Linear(8, 1))
-    matrices, others = ([one for one in model.parameters() if (one.dim() > 1) is kind] for kind in (True, False))
+    matrices, others = ([param for param in model.parameters() if (param.dim() > 1) is kind] for kind in (True, False))
     groups = [{"params": matrices, "weight_decay": 0.1}, {"params": others, "weight_decay": 0.0}]
     optimizer = wrap(torch.optim.AdamW(groups, 0.01, betas=(0.9, 0.95)), model)
-    for place, x in enumerate(batches()):
+    for index, x in enumerate(batches()):
         for group in optimizer.param_groups:
-            group["lr"] = 0.01 * min((place + 1) / 3, 1.0)
-        for part in x.chunk(2):
-            (loss_of(model, part) / 2).backward()
+            group["lr"] = 0.01 * min((index + 1) / 3, 1.0)
+        for micro_batch in x.chunk(2):
+            (compute_loss(model, micro_batch) / 2).backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad(set_to_none=True)
@@ -610,23 +621,23 @@ def weights_that_decay_and_others_that_do_not(wrap: Wrap) -> Any:
 
 
 @idiom
-def options_that_are_changed_by_hand(wrap: Wrap) -> Any:
+def manual_option_changes(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model, momentum=0.5), model)
-    for place, x in enumerate(batches()):
-        if place == 3:
+    for index, x in enumerate(batches()):
+        if index == 3:
             optimizer.param_groups[0].update(lr=0.01, momentum=0.9, weight_decay=0.1)
-        if place == 4:
+        if index == 4:
             optimizer.param_groups[0]["nesterov"] = True
         step(model, optimizer, x)
     return model.state_dict()
 
 
-# ---- how a model is called ------------------------------------------------------------------------------------------
+# Ways to call the model.
 
 
 @idiom
-def a_compiled_model(wrap: Wrap) -> Any:
+def compiled_model(wrap: Wrap) -> Any:
     model = net()
     compiled = torch.compile(model, backend="eager")
     assert isinstance(compiled, nn.Module)
@@ -635,17 +646,17 @@ def a_compiled_model(wrap: Wrap) -> Any:
 
 
 @idiom
-def activations_that_are_computed_again(wrap: Wrap) -> Any:
+def activation_checkpointing(wrap: Wrap) -> Any:
     model = net()
     optimizer = wrap(sgd(model), model)
 
-    def again(x: torch.Tensor) -> torch.Tensor:
+    def recompute(x: torch.Tensor) -> torch.Tensor:
         out: torch.Tensor = checkpoint(model, x, use_reentrant=False)
         return out
 
     for x in batches():
         optimizer.zero_grad()
-        nn.functional.mse_loss(again(x), x.sum(1, keepdim=True)).backward()
+        nn.functional.mse_loss(recompute(x), x.sum(1, keepdim=True)).backward()
         optimizer.step()
     return model.state_dict()
 
@@ -664,16 +675,16 @@ def several_passes_in_one_step(wrap: Wrap) -> Any:
     return model.state_dict()
 
 
-# ---- the comparison -------------------------------------------------------------------------------------------------
+# Comparison with plain PyTorch.
 
 
-def alone(use: Idiom) -> Any:
-    return use(lambda optimizer, model: optimizer)
+def run_plain(loop: Idiom) -> Any:
+    return loop(lambda optimizer, model: optimizer)
 
 
-def in_a_cluster(use: Idiom, **options: Any) -> Any:
+def run_distributed(loop: Idiom, **options: Any) -> Any:
     def train(client: ps.Client) -> Any:
-        return use(lambda optimizer, model: DistributedOptimizer(optimizer, model, client))
+        return loop(lambda optimizer, model: DistributedOptimizer(optimizer, model, client))
 
     return run(train, **options)[0]
 
@@ -686,73 +697,71 @@ def _in_double_precision() -> Iterator[None]:
     torch.set_default_dtype(torch.float32)
 
 
-@pytest.mark.parametrize("use", IDIOMS, ids=lambda use: use.__name__)
-def test_it_ends_where_plain_torch_ends(use: Idiom) -> None:
+@pytest.mark.parametrize("loop", IDIOMS, ids=lambda loop: loop.__name__)
+def test_idiom_matches_plain_torch(loop: Idiom) -> None:
     torch.manual_seed(0)
-    expected = alone(use)
+    expected = run_plain(loop)
     torch.manual_seed(0)
-    torch.testing.assert_close(in_a_cluster(use, servers=2), expected, rtol=1e-11, atol=1e-13)
+    torch.testing.assert_close(run_distributed(loop, servers=2), expected, rtol=1e-11, atol=1e-13)
 
 
-# ---- several workers ------------------------------------------------------------------------------------------------
+# Multiple workers.
 
 
-class Workers:
-    """Each with its own batches, and with what it does to the first weight after the third step."""
+class WritingLoop:
+    """A training loop in which each worker calls `write` on the first weight after the third step."""
 
     def __init__(self, write: Callable[[int, torch.Tensor], Any], lr: float = 0.3) -> None:
-        self.model, self.write, self.lr = net(), write, lr  # made once: threads share torch's random state
+        self.model, self.write, self.lr = net(), write, lr  # created once: threads share PyTorch's random state
 
     def __call__(self, client: ps.Client) -> torch.Tensor:
         model = copy.deepcopy(self.model)
         optimizer = DistributedOptimizer(sgd(model, self.lr), model, client)
-        for place, x in enumerate(batches()):
+        for index, x in enumerate(batches()):
             step(model, optimizer, x + client.rank)
-            if place == 2:
+            if index == 2:
                 self.write(client.rank, model.get_parameter("0.weight").data)
         return flat(model)
 
 
-def test_what_all_workers_write_alike_holds() -> None:
-    workers = Workers(lambda _, weight: weight.clamp_(-0.1, 0.1))
-    ends = run(workers, workers=2)
+def test_identical_writes_on_all_workers_are_kept() -> None:
+    workers = WritingLoop(lambda _, weight: weight.clamp_(-0.1, 0.1))
+    results = run(workers, workers=2)
     model = workers.model
-    own = sgd(model, workers.lr)
-    for place, x in enumerate(batches()):
-        own.zero_grad()
-        ((loss_of(model, x) + loss_of(model, x + 1)) / 2).backward()
-        own.step()
-        if place == 2:
+    inner = sgd(model, workers.lr)
+    for index, x in enumerate(batches()):
+        inner.zero_grad()
+        ((compute_loss(model, x) + compute_loss(model, x + 1)) / 2).backward()
+        inner.step()
+        if index == 2:
             model.get_parameter("0.weight").data.clamp_(-0.1, 0.1)
-    torch.testing.assert_close(ends, [flat(model)] * 2, rtol=1e-11, atol=1e-13)
+    torch.testing.assert_close(results, [flat(model)] * 2, rtol=1e-11, atol=1e-13)
 
 
-def test_what_one_worker_writes_holds_for_all() -> None:
-    workers = Workers(lambda rank, weight: rank or weight[0].fill_(0.125), lr=0.0)
-    ends, expected = run(workers, workers=2), flat(workers.model)
+def test_write_by_one_worker_reaches_all() -> None:
+    workers = WritingLoop(lambda rank, weight: rank or weight[0].fill_(0.125), lr=0.0)
+    results, expected = run(workers, workers=2), flat(workers.model)
     expected[:6] = 0.125
-    assert all(torch.equal(one, expected) for one in ends)
+    assert all(torch.equal(result, expected) for result in results)
 
 
-def test_workers_that_write_different_values_are_told() -> None:
+def test_conflicting_writes_between_workers_are_rejected() -> None:
     with pytest.raises(Error, match=r"'0.weight'.* got 0 from worker 0 and 1 from worker 1 at clock 3"):
-        run(Workers(lambda rank, weight: weight.fill_(rank)), workers=2)
+        run(WritingLoop(lambda rank, weight: weight.fill_(rank)), workers=2)
 
 
 @pytest.mark.parametrize("consistency", ["async", "ssp:staleness=2", "quorum:n=1"])
-def test_what_is_written_holds_until_the_next_step_where_others_would_lose_what_they_push(
-    consistency: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Such scripts go on: an embedding with a largest norm, values that were pulled for a test."""
-    workers = Workers(lambda _, weight: weight.fill_(0.5), lr=0.0)
-    ends = run(workers, workers=2, consistency=consistency)
-    assert all(torch.equal(one, flat(workers.model)) for one in ends)
-    told = [one.getMessage() for one in caplog.records if "expected the values of the last step" in one.getMessage()]
-    assert len(told) == 2 and all("'0.weight'" in one and consistency in one for one in told)
+def test_write_without_bsp_is_discarded_with_warning(consistency: str, caplog: pytest.LogCaptureFixture) -> None:
+    """This is not an error, because `max_norm` embeddings and evaluation code also write to parameters."""
+    workers = WritingLoop(lambda _, weight: weight.fill_(0.5), lr=0.0)
+    results = run(workers, workers=2, consistency=consistency)
+    assert all(torch.equal(result, flat(workers.model)) for result in results)
+    messages = [message for message in caplog.messages if "this step discards the change" in message]
+    assert len(messages) == 2 and all("'0.weight'" in message and consistency in message for message in messages)
 
 
-def test_optimizers_that_share_layers_have_written_nothing() -> None:
-    """Each finds what the other has pulled."""
+def test_pull_by_another_optimizer_is_not_a_write() -> None:
+    """Two optimizers share layers, so each sees values that the other pulled."""
 
     def train(client: ps.Client) -> Any:
         return optimizers_that_share_layers(lambda optimizer, model: DistributedOptimizer(optimizer, model, client))
@@ -760,7 +769,7 @@ def test_optimizers_that_share_layers_have_written_nothing() -> None:
     assert len(run(train, workers=2, consistency="async")) == 2
 
 
-def test_an_optimizer_that_its_script_has_let_go_is_let_go() -> None:
+def test_dropped_optimizer_is_garbage_collected() -> None:
     def train(client: ps.Client) -> Any:
         model = net()
         first = weakref.ref(DistributedOptimizer(sgd(model), model, client))

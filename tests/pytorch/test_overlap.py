@@ -1,4 +1,4 @@
-"""Gradients that leave during `backward`, and values that come when somebody looks: the same training, or an error."""
+"""With `overlap=True`, training either gives the same result as without it or raises an error."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.pytorch.models import Optimizers, Problem, alone, flat, run, together
 from tests.runs import MODELS
 
 OVERLAP = {"overlap": True}
-WIDE = 1200  # its square takes more than a message, so that gradients leave before `step`
+WIDE = 1200  # a WIDE x WIDE gradient exceeds one chunk, so it is pushed before `step`
 
 
 def with_momentum(model: nn.Module) -> torch.optim.Optimizer:
@@ -31,7 +31,7 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
     return torch.optim.AdamW(model.parameters(), 0.01)
 
 
-def wide(layers: int = 2) -> nn.Module:
+def wide_model(layers: int = 2) -> nn.Module:
     torch.manual_seed(0)
     return nn.Sequential(*(nn.Linear(WIDE, WIDE) for _ in range(layers)), nn.Linear(WIDE, 1)).double()
 
@@ -40,19 +40,19 @@ def backward(model: nn.Module, scale: float = 1.0) -> None:
     (scale * model(torch.linspace(-1, 1, 2 * WIDE, dtype=torch.float64).reshape(2, WIDE)).square().mean()).backward()
 
 
-def trained(use: Callable[[nn.Module, DistributedOptimizer], Any], **options: Any) -> Any:
-    """What `use` gives with a wide model and its wrapped optimizer, in a cluster of one worker."""
+def run_loop(loop: Callable[[nn.Module, DistributedOptimizer], Any], **options: Any) -> Any:
+    """Return `loop(model, optimizer)` for a wide model on a one-worker cluster."""
 
     def train(client: ps.Client) -> Any:
-        model = wide()
-        return use(model, DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, **options))
+        model = wide_model()
+        return loop(model, DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, **options))
 
     return run(train)[0]
 
 
 @pytest.mark.parametrize("make", [with_momentum, adamw])
 @pytest.mark.parametrize("kind", ["mlp", "cnn", "gpt"])
-def test_a_run_ends_in_the_same_bytes(kind: str, make: Optimizers) -> None:
+def test_overlap_is_bitwise_identical(kind: str, make: Optimizers) -> None:
     problem = Problem(kind, dtype=torch.float64)
     plain, *_ = together(problem, make, 2, 8)
     for values in together(problem, make, 2, 8, wrapper=OVERLAP):
@@ -60,20 +60,20 @@ def test_a_run_ends_in_the_same_bytes(kind: str, make: Optimizers) -> None:
     assert torch.allclose(plain, alone(problem, make, 2, 8), rtol=0, atol=1e-9)
 
 
-ON_SERVERS = [one for one in MODELS if not RunConfig(**one).model().cadence.accumulates]
+ON_SERVERS = [options for options in MODELS if not RunConfig(**options).model().cadence.accumulates]
 
 
 @pytest.mark.parametrize("options", ON_SERVERS, ids=lambda options: ",".join(options.values()))
-def test_every_model_whose_servers_step_learns(options: dict[str, Any]) -> None:
+def test_overlap_trains_under_every_server_side_consistency_model(options: dict[str, Any]) -> None:
     problem = Problem("mlp")
     values = together(problem, with_momentum, 2, 50, seed=1, wrapper=OVERLAP, **options)
     before = problem.whole_loss(flat(problem.model))
-    assert all(problem.whole_loss(one) < 0.5 * before for one in values)
+    assert all(problem.whole_loss(tensor) < 0.5 * before for tensor in values)
 
 
-def test_gradients_leave_before_the_step() -> None:
+def test_gradients_are_pushed_before_step() -> None:
     def train(client: ps.Client) -> list[float]:
-        model = wide()
+        model = wide_model()
         optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=True)
         sent = client.metrics.counter("push_bytes", direction="sent")
         seen = []
@@ -94,7 +94,7 @@ def average(model: nn.Module) -> Mapping[str, torch.Tensor]:
     return state
 
 
-def saved(model: nn.Module) -> Mapping[str, torch.Tensor]:
+def read_via_save(model: nn.Module) -> Mapping[str, torch.Tensor]:
     file = io.BytesIO()
     torch.save(model, file)
     file.seek(0)
@@ -102,64 +102,66 @@ def saved(model: nn.Module) -> Mapping[str, torch.Tensor]:
     return state
 
 
-def loaded(model: nn.Module) -> Mapping[str, torch.Tensor]:
-    other = wide()
+def read_via_load(model: nn.Module) -> Mapping[str, torch.Tensor]:
+    other = wide_model()
     other.load_state_dict(model.state_dict())
     return other.state_dict()
 
 
-def called(model: nn.Module) -> Mapping[str, torch.Tensor]:
+def read_via_functional_call(model: nn.Module) -> Mapping[str, torch.Tensor]:
     x = torch.ones(1, WIDE, dtype=torch.float64)
     output = torch.func.functional_call(model, dict(model.named_parameters()), x)
     return {**model.state_dict(), "output": output}
 
 
-def by_threads(model: nn.Module) -> Mapping[str, torch.Tensor]:
+def read_from_threads(model: nn.Module) -> Mapping[str, torch.Tensor]:
     with ThreadPoolExecutor(4) as pool:
-        found = [pool.submit(lambda: {name: one.detach() for name, one in model.named_parameters()}) for _ in range(4)]
-        first, *others = (one.result() for one in found)
+        futures = [
+            pool.submit(lambda: {name: tensor.detach() for name, tensor in model.named_parameters()}) for _ in range(4)
+        ]
+        first, *others = (future.result() for future in futures)
     assert all(torch.equal(other[name], first[name]) for other in others for name in first)
     return first
 
 
-LOOKS: dict[str, Callable[[nn.Module], Mapping[str, torch.Tensor]]] = {
+READERS: dict[str, Callable[[nn.Module], Mapping[str, torch.Tensor]]] = {
     "state_dict": lambda model: model.state_dict(),
     "deepcopy": lambda model: copy.deepcopy(model).state_dict(),
-    "torch.save": saved,
-    "data": lambda model: {name: one.data for name, one in model.named_parameters()},
-    "numpy": lambda model: {name: torch.tensor(one.detach().numpy()) for name, one in model.named_parameters()},
+    "torch.save": read_via_save,
+    "data": lambda model: {name: tensor.data for name, tensor in model.named_parameters()},
+    "numpy": lambda model: {name: torch.tensor(tensor.detach().numpy()) for name, tensor in model.named_parameters()},
     "foreach": lambda model: dict(
         zip(dict(model.named_parameters()), torch._foreach_add(list(model.parameters()), 0.0), strict=True)
     ),
     "an average": average,
-    "another model": loaded,
-    "functional_call": called,
-    "four threads": by_threads,
+    "another model": read_via_load,
+    "functional_call": read_via_functional_call,
+    "four threads": read_from_threads,
 }
 
 
-@pytest.mark.parametrize("look", LOOKS)
-def test_whoever_looks_sees_the_new_values(look: str) -> None:
-    """Right behind `step`, when nothing of them can have been waited for."""
+@pytest.mark.parametrize("reader", READERS)
+def test_every_kind_of_read_sees_new_values(reader: str) -> None:
+    """Each read happens directly after `step`, while the parameters are still pending."""
 
-    def use(model: nn.Module, optimizer: DistributedOptimizer) -> list[dict[str, torch.Tensor]]:
+    def loop(model: nn.Module, optimizer: DistributedOptimizer) -> list[dict[str, torch.Tensor]]:
         seen = []
         for _ in range(2):
             optimizer.zero_grad()
             backward(model)
             optimizer.step()
-            seen.append({name: one.detach().clone() for name, one in LOOKS[look](model).items()})
-            assert all(type(one) is nn.Parameter for one in model.parameters())
+            seen.append({name: tensor.detach().clone() for name, tensor in READERS[reader](model).items()})
+            assert all(type(tensor) is nn.Parameter for tensor in model.parameters())
         return seen
 
-    for seen, plain in zip(trained(use, overlap=True), trained(use), strict=True):
+    for seen, plain in zip(run_loop(loop, overlap=True), run_loop(loop), strict=True):
         assert seen.keys() == plain.keys()
         assert all(torch.equal(seen[name], plain[name]) for name in plain)
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
-def test_what_passes_python_by_gets_no_old_values() -> None:
-    def use(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def test_torchscript_never_reads_stale_values() -> None:
+    def loop(model: nn.Module, optimizer: DistributedOptimizer) -> None:
         x = torch.ones(1, WIDE, dtype=torch.float64)
         script = torch.jit.script(model)
         backward(model)
@@ -168,11 +170,11 @@ def test_what_passes_python_by_gets_no_old_values() -> None:
         optimizer.synchronize()
         assert torch.equal(script(x), model(x))
 
-    trained(use, overlap=True)
+    run_loop(loop, overlap=True)
 
 
 class Scale(torch.autograd.Function):
-    """Torch does not ask a parameter's class before `apply`."""
+    """A custom autograd function. `apply` does not dispatch through `__torch_function__`."""
 
     @staticmethod
     def forward(ctx: Any, x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
@@ -185,39 +187,39 @@ class Scale(torch.autograd.Function):
         return grads[0] * weight, (grads[0] * x).sum(0)
 
 
-class Odd(nn.Module):
-    """What models have beside layers: frozen parameters, one of a class of its own, one for a function of its own."""
+class UnusualModel(nn.Module):
+    """A model with frozen parameters, a `Parameter` subclass and a parameter used by a custom autograd function."""
 
-    class Own(nn.Parameter):
+    class CustomParameter(nn.Parameter):
         pass
 
     def __init__(self) -> None:
         super().__init__()
-        self.layers = wide()
+        self.layers = wide_model()
         self.layers[0].requires_grad_(False)
         self.scale = nn.Parameter(torch.ones(WIDE, dtype=torch.float64))
-        self.own = self.Own(torch.ones(WIDE, dtype=torch.float64))
+        self.custom = self.CustomParameter(torch.ones(WIDE, dtype=torch.float64))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        y: torch.Tensor = self.layers(Scale.apply(x, self.scale) + self.own)  # type: ignore[no-untyped-call]
+        y: torch.Tensor = self.layers(Scale.apply(x, self.scale) + self.custom)  # type: ignore[no-untyped-call]
         return y
 
 
-def test_odd_parameters_train_as_always() -> None:
+def test_unusual_parameters_train_identically() -> None:
     def train(client: ps.Client, **options: bool) -> torch.Tensor:
-        model = Odd()
+        model = UnusualModel()
         optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, **options)
         for _ in range(3):
             optimizer.zero_grad()
             backward(model)
             optimizer.step()
-        assert type(model.own) is Odd.Own
+        assert type(model.custom) is UnusualModel.CustomParameter
         return flat(model)
 
     assert torch.equal(run(lambda client: train(client, overlap=True))[0], run(train)[0])
 
 
-def test_a_batch_that_is_dropped_before_anything_has_left_does_no_harm() -> None:
+def test_batch_can_be_skipped_before_any_push() -> None:
     def train(client: ps.Client) -> torch.Tensor:
         model = nn.Linear(3, 1).double()
         with torch.no_grad():
@@ -227,7 +229,7 @@ def test_a_batch_that_is_dropped_before_anything_has_left_does_no_harm() -> None
         for clock in range(4):
             model(torch.ones(1, 3, dtype=torch.float64)).sum().backward()
             if clock % 2:
-                optimizer.zero_grad()  # and no step
+                optimizer.zero_grad()  # skip the step
                 continue
             optimizer.step()
             optimizer.zero_grad()
@@ -236,45 +238,45 @@ def test_a_batch_that_is_dropped_before_anything_has_left_does_no_harm() -> None
     assert torch.allclose(run(train)[0], torch.tensor([0.8, 0.8, 0.8, -0.2], dtype=torch.float64))
 
 
-def test_a_model_is_of_use_after_a_script_has_failed(caplog: pytest.LogCaptureFixture) -> None:
-    """Whatever has come of the last step is there, and a line says so."""
+def test_model_is_usable_after_script_error(caplog: pytest.LogCaptureFixture) -> None:
+    """The parameters keep whatever values arrived, and a warning is logged."""
     models = []
 
     def train(client: ps.Client) -> None:
-        model = wide()
+        model = wide_model()
         models.append(model)
         optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=True)
         backward(model)
         optimizer.step()
-        raise ValueError("of the script")
+        raise ValueError("script failed")
 
-    with pytest.raises(ValueError, match="of the script"):
+    with pytest.raises(ValueError, match="script failed"):
         run(train)
     assert all(value.isfinite().all() for value in models[0].state_dict().values())
-    assert "have not all come" in caplog.text
+    assert "The last step's pull did not finish" in caplog.text
 
 
-def test_the_values_of_the_last_step_are_there_when_the_client_is_closed() -> None:
+def test_last_step_is_applied_when_client_closes() -> None:
     def train(client: ps.Client) -> nn.Module:
-        model = wide()
+        model = wide_model()
         optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=True)
         backward(model)
         optimizer.step()
         return model
 
-    plain = wide()
+    plain = wide_model()
     backward(plain)
     torch.optim.SGD(plain.parameters(), 0.1).step()
-    for one, other in zip(run(train)[0].parameters(), plain.parameters(), strict=True):
-        assert torch.allclose(one, other, rtol=0, atol=1e-6)
+    for tensor, other in zip(run(train)[0].parameters(), plain.parameters(), strict=True):
+        assert torch.allclose(tensor, other, rtol=0, atol=1e-6)
 
 
-@pytest.mark.parametrize("how", ["accumulate", "no_sync"])
-def test_several_backward_in_a_step_add_up(how: str) -> None:
-    def use(model: nn.Module, optimizer: DistributedOptimizer) -> torch.Tensor:
+@pytest.mark.parametrize("mode", ["accumulate", "no_sync"])
+def test_multiple_backward_calls_accumulate(mode: str) -> None:
+    def loop(model: nn.Module, optimizer: DistributedOptimizer) -> torch.Tensor:
         for _ in range(2):
             optimizer.zero_grad()
-            if how == "accumulate":
+            if mode == "accumulate":
                 backward(model, 0.25)
             else:
                 with optimizer.no_sync():
@@ -283,8 +285,8 @@ def test_several_backward_in_a_step_add_up(how: str) -> None:
             optimizer.step()
         return flat(model)
 
-    options = {"accumulate": 2} if how == "accumulate" else {}
-    assert torch.allclose(trained(use, overlap=True, **options), trained(use), rtol=0, atol=1e-7)
+    options = {"accumulate": 2} if mode == "accumulate" else {}
+    assert torch.allclose(run_loop(loop, overlap=True, **options), run_loop(loop), rtol=0, atol=1e-7)
 
 
 def clips(model: nn.Module, optimizer: DistributedOptimizer) -> None:
@@ -293,69 +295,72 @@ def clips(model: nn.Module, optimizer: DistributedOptimizer) -> None:
 
 
 def clips_by_a_factor_of_one(model: nn.Module, optimizer: DistributedOptimizer) -> None:
-    """So that a script hears of it in its first step, not in the first one that clips."""
+    """Clip with no effect. This must fail in the first step, not only once a gradient exceeds the norm."""
     backward(model)
     nn.utils.clip_grad_norm_(model.parameters(), 1e9)
 
 
-def clips_without_torch_seeing_it(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def clips_through_data(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     for parameter in model.parameters():
         assert parameter.grad is not None
         parameter.grad.data.clamp_(-1e-9, 1e-9)
 
 
-def leaves_out_a_step(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def skips_step(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     optimizer.zero_grad()
     backward(model)
 
 
-def forgets_a_gradient(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def clears_gradients(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     optimizer.zero_grad()
 
 
-def writes(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def writes_parameters(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     for parameter in model.parameters():
         parameter.data.mul_(0.9)
 
 
-def changes_the_rate(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def changes_lr(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     optimizer.param_groups[0]["lr"] = 0.2
 
 
-def counts_late(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+def sets_examples_late(model: nn.Module, optimizer: DistributedOptimizer) -> None:
     backward(model)
     optimizer.examples = 7
 
 
 @pytest.mark.parametrize(
-    ("careless", "words"),
+    ("misuse", "message"),
     [
-        (clips, "gradient of '.*': expected it as backward.* has left it"),
-        (clips_without_torch_seeing_it, "gradient of '.*': expected it as backward.* has left it"),
-        (clips_by_a_factor_of_one, "gradient of '.*': expected it as backward.* has left it"),
-        (leaves_out_a_step, "gradient of '.*': expected step.* before the next backward"),
-        (forgets_a_gradient, "gradient of '.*': expected it as backward.* has left it"),
-        (writes, "expected parameters and options of groups as they were when the first gradients left"),
-        (changes_the_rate, "expected parameters and options of groups as they were when the first gradients left"),
-        (counts_late, "examples: expected 1, as when the first gradients left, got 7; set it before backward"),
+        (clips, "gradient of '.*' was modified after backward.* pushed it"),
+        (clips_through_data, "gradient of '.*' was modified after backward.* pushed it"),
+        (clips_by_a_factor_of_one, "gradient of '.*' was modified after backward.* pushed it"),
+        (skips_step, "ran again after the gradient of '.*' was pushed. Call step"),
+        (clears_gradients, "gradient of '.*' was modified after backward.* pushed it"),
+        (writes_parameters, "Parameters or group options changed after the first gradients were pushed"),
+        (changes_lr, "Parameters or group options changed after the first gradients were pushed"),
+        (
+            sets_examples_late,
+            "examples changed from 1 to 7 after the first gradients were pushed. Set it before backward",
+        ),
     ],
 )
-def test_what_comes_too_late_is_an_error(careless: Callable[..., None], words: str) -> None:
-    def use(model: nn.Module, optimizer: DistributedOptimizer) -> None:
-        careless(model, optimizer)
+def test_change_after_push_is_rejected(misuse: Callable[..., None], message: str) -> None:
+    def loop(model: nn.Module, optimizer: DistributedOptimizer) -> None:
+        misuse(model, optimizer)
         optimizer.step()
 
-    with pytest.raises(ConfigError, match=words):
-        trained(use, overlap=True)
+    with pytest.raises(ConfigError, match=message):
+        run_loop(loop, overlap=True)
 
 
 @pytest.mark.parametrize(
-    ("wrapper", "cluster", "words"),
+    ("wrapper", "cluster", "message"),
     [
         ({"clip_norm": 1.0}, {}, "overlap: .* with DistributedOptimizer.clip_norm"),
         ({"scaler": torch.amp.GradScaler("cpu")}, {}, "overlap: .* with a GradScaler"),
@@ -363,12 +368,12 @@ def test_what_comes_too_late_is_an_error(careless: Callable[..., None], words: s
         ({}, {"consistency": "local:every=5"}, "overlap: .* with accumulated pushes"),
     ],
 )
-def test_what_needs_all_gradients_first_is_refused(
-    wrapper: dict[str, Any], cluster: dict[str, Any], words: str
+def test_options_that_need_all_gradients_are_rejected(
+    wrapper: dict[str, Any], cluster: dict[str, Any], message: str
 ) -> None:
     def train(client: ps.Client) -> None:
         model = nn.Linear(2, 2)
-        with pytest.raises(ConfigError, match=words):
+        with pytest.raises(ConfigError, match=message):
             DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=True, **wrapper)
 
     run(train, **cluster)
@@ -376,20 +381,20 @@ def test_what_needs_all_gradients_first_is_refused(
 
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.parametrize("clusters", [1, 2])
-def test_an_optimizer_takes_the_place_of_another(clusters: int, overlap: bool) -> None:
-    """In the same run, or in the next one of a notebook, where both are alive."""
-    model, optimizers = wide(), list[DistributedOptimizer]()
+def test_optimizer_can_be_replaced(clusters: int, overlap: bool) -> None:
+    """The old optimizer stays alive. The new one is in the same run or, as in a notebook, in a later run."""
+    model, optimizers = wide_model(), list[DistributedOptimizer]()
 
     def train(client: ps.Client) -> None:
         for _ in range(2 // clusters):
-            now = overlap if not optimizers else not overlap
-            optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=now)
+            enabled = overlap if not optimizers else not overlap
+            optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client, overlap=enabled)
             optimizers.append(optimizer)
             backward(model)
             optimizer.step()
             optimizer.zero_grad()
 
-    plain = wide()
+    plain = wide_model()
     for _ in range(2):
         backward(plain)
         torch.optim.SGD(plain.parameters(), 0.1).step()
@@ -399,16 +404,16 @@ def test_an_optimizer_takes_the_place_of_another(clusters: int, overlap: bool) -
     assert torch.allclose(flat(model), flat(plain), rtol=0, atol=1e-9)
 
 
-def test_gradients_that_would_count_in_the_step_of_another_optimizer_are_an_error() -> None:
-    """As those of a generator in the step of its critic."""
+def test_gradients_pushed_for_another_optimizer_are_rejected() -> None:
+    """For example, a critic's backward pass reaches an undetached generator."""
 
     def train(client: ps.Client) -> None:
-        one, other = wide(), nn.Linear(1, 1).double()
-        first = DistributedOptimizer(torch.optim.SGD(one.parameters(), 0.1), one, client, overlap=True)
-        optimizer = DistributedOptimizer(torch.optim.SGD(other.parameters(), 0.1), other, client)
-        other(one(torch.ones(1, WIDE, dtype=torch.float64))).sum().backward()
+        generator, critic = wide_model(), nn.Linear(1, 1).double()
+        first = DistributedOptimizer(torch.optim.SGD(generator.parameters(), 0.1), generator, client, overlap=True)
+        optimizer = DistributedOptimizer(torch.optim.SGD(critic.parameters(), 0.1), critic, client)
+        critic(generator(torch.ones(1, WIDE, dtype=torch.float64))).sum().backward()
         optimizer.step()
         first.step()
 
-    with pytest.raises(ConfigError, match="expected gradients of this optimizer alone"):
+    with pytest.raises(ConfigError, match="already pushed gradients for another optimizer"):
         run(train)

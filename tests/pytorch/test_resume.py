@@ -1,4 +1,4 @@
-"""A run that goes on from a checkpoint has the rates and the random numbers of one that was not interrupted."""
+"""A resumed run has the same learning rates and random numbers as an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import nn
 import ps
 
 schedules = torch.optim.lr_scheduler
-MAKE: dict[str, Callable[[Any], Any]] = {
+SCHEDULERS: dict[str, Callable[[Any], Any]] = {
     "steps": lambda optimizer: schedules.StepLR(optimizer, 2, 0.5),
     "warm-up": lambda optimizer: schedules.LinearLR(optimizer, 0.01, 1.0, 8),
     "cosine": lambda optimizer: schedules.CosineAnnealingLR(optimizer, 12),
@@ -22,14 +22,14 @@ MAKE: dict[str, Callable[[Any], Any]] = {
 }
 
 
-@pytest.mark.parametrize(("name", "model"), [*((name, "bsp") for name in MAKE), ("steps", "local:every=4")])
-def test_it_goes_on_at_its_rates_and_with_its_random_numbers(name: str, model: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "model"), [*((name, "bsp") for name in SCHEDULERS), ("steps", "local:every=4")])
+def test_resume_restores_learning_rates_and_random_state(name: str, model: str, tmp_path: Path) -> None:
     def run(clocks: int, **options: Any) -> list[Any]:
         def train(client: ps.Client) -> list[Any]:
             torch.manual_seed(7)
             net = nn.Sequential(nn.Linear(20, 64), nn.ReLU(), nn.Dropout(0.3), nn.Linear(64, 3))
             optimizer = ps.torch.DistributedOptimizer(torch.optim.Adam(net.parameters(), 1e-2), net, client)
-            if schedule := MAKE[name](optimizer):
+            if schedule := SCHEDULERS[name](optimizer):
                 optimizer.register_state(schedule=schedule)
             rates = {}
             while client.clock < clocks:
@@ -45,18 +45,18 @@ def test_it_goes_on_at_its_rates_and_with_its_random_numbers(name: str, model: s
             return [rates, [parameter.sum().item() for parameter in net.parameters()]]
 
         with ps.LocalCluster(1, 1, seed=1, consistency=model, **options) as cluster:
-            [found] = cluster.run(train)
-        return list(found)
+            [result] = cluster.run(train)
+        return list(result)
 
     rates, sums = run(16)
-    place = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
-    run(11, **place)
-    rates_after, sums_after = run(16, **place)
+    checkpointing = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
+    run(11, **checkpointing)
+    rates_after, sums_after = run(16, **checkpointing)
     assert 0 < min(rates_after) <= 8 and sums_after == sums
     assert rates_after == {clock: rates[clock] for clock in rates_after}
 
 
-def test_a_schedule_that_is_not_registered_is_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_unregistered_scheduler_warns(caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> None:
         net = nn.Linear(2, 1)
         optimizer = ps.torch.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1), net, client)

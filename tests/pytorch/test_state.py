@@ -1,4 +1,4 @@
-"""A job in two halves, the second made anew from the values and the worker's state of the first, against one in one."""
+"""A job that is restarted from its parameters and worker state matches an uninterrupted job."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ import ps.torch
 from ps.torch.state import plain, restored
 from tests.carried import carried
 
-N, M = 8, 12  # steps of the halves; rounds of `local` are 4 long
+N, M = 8, 12  # steps before and after the restart; a `local` round has 4
 ROWS = 8
 Values = dict[str, torch.Tensor]
-Half = tuple[Values, dict[str, Any]]  # what a half ends with, and what the next begins with
-Train = Callable[[ps.Client, Values | None, dict[str, Any], int, list[Half]], None]
+Saved = tuple[Values, dict[str, Any]]  # parameters and worker state
+Train = Callable[[ps.Client, Values | None, dict[str, Any], int, list[Saved]], None]
 LOCAL: dict[str, Any] = {"consistency": "local:every=4", "optimizer": "sgd:lr=1"}
-CODED: dict[str, Any] = {"consistency": "bsp", "push_compression": "onebit:min_elements=0,group=16"}
+COMPRESSED: dict[str, Any] = {"consistency": "bsp", "push_compression": "onebit:min_elements=0,group=16"}
 
 
 def network() -> nn.Module:
@@ -33,39 +33,41 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Dropout(0.5), nn.Linear(16, 3))
 
 
-def half(train: Train, options: dict[str, Any], seed: int, start: Half | None, steps: int) -> Half:
-    """Steps of one worker in a fresh cluster. seed: of what is drawn before any state is loaded."""
+def run_segment(train: Train, options: dict[str, Any], seed: int, start: Saved | None, steps: int) -> Saved:
+    """Train one worker in a fresh cluster. `seed` sets the random state that applies until a state is loaded."""
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)
     values, state = (None, {}) if start is None else start
-    ended: list[Half] = []
+    results: list[Saved] = []
     with ps.LocalCluster(workers=1, seed=1, **options) as cluster:
-        cluster.run(partial(_train, train, values, carried(state), steps, ended))
-    return ended[0]
+        cluster.run(partial(_train, train, values, carried(state), steps, results))
+    return results[0]
 
 
 def _train(
-    train: Train, values: Values | None, state: dict[str, Any], steps: int, ended: list[Half], client: ps.Client
+    train: Train, values: Values | None, state: dict[str, Any], steps: int, results: list[Saved], client: ps.Client
 ) -> None:
-    train(client, values, state, steps, ended)
+    train(client, values, state, steps, results)
 
 
-def taken(client: ps.Client, model: nn.Module) -> Half:
+def capture(client: ps.Client, model: nn.Module) -> Saved:
     client.barrier()
     return {name: value.clone() for name, value in model.state_dict().items()}, client.state()
 
 
-def local_adamw(client: ps.Client, values: Values | None, state: dict[str, Any], steps: int, ended: list[Half]) -> None:
-    """AdamW with a schedule, scaled losses, dropout, and noise of Python's and NumPy's own generators."""
-    drawn = torch.get_rng_state()
+def local_adamw(
+    client: ps.Client, values: Values | None, state: dict[str, Any], steps: int, results: list[Saved]
+) -> None:
+    """Train with AdamW, a scheduler, loss scaling, dropout, and noise from the Python and NumPy generators."""
+    rng_state = torch.get_rng_state()
     model = network()
-    torch.set_rng_state(drawn)
+    torch.set_rng_state(rng_state)
     if values is not None:
         model.load_state_dict(values)
-    own = torch.optim.AdamW(model.parameters(), lr=0.02)
+    inner = torch.optim.AdamW(model.parameters(), lr=0.02)
     scaler = torch.amp.GradScaler("cpu", init_scale=3.0, growth_factor=1.7, growth_interval=3)
-    optimizer = ps.torch.DistributedOptimizer(own, model, client, scaler=scaler)
+    optimizer = ps.torch.DistributedOptimizer(inner, model, client, scaler=scaler)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, N + M)
     optimizer.register_state(schedule=schedule)
     client.load_state(state)
@@ -77,13 +79,13 @@ def local_adamw(client: ps.Client, values: Values | None, state: dict[str, Any],
         optimizer.step()
         scaler.update()
         schedule.step()
-    ended.append(taken(client, model))
+    results.append(capture(client, model))
 
 
 def leased_onebit(
-    client: ps.Client, values: Values | None, state: dict[str, Any], steps: int, ended: list[Half]
+    client: ps.Client, values: Values | None, state: dict[str, Any], steps: int, results: list[Saved]
 ) -> None:
-    """Gradients at one bit, of leased examples; the servers step, at a rate that a schedule moves."""
+    """Train on leased data with 1-bit gradients and a scheduled server-side optimizer."""
     model = network()
     if values is not None:
         model.load_state_dict(values)
@@ -102,42 +104,42 @@ def leased_onebit(
         model(torch.from_numpy(x)).square().mean().backward()
         optimizer.step()
         schedule.step()
-    ended.append(taken(client, model))
+    results.append(capture(client, model))
 
 
 JOBS: dict[str, tuple[Train, dict[str, Any], set[str]]] = {
     "local_adamw": (local_adamw, LOCAL, {"ps.torch.optimizer", "ps.torch.random", "ps.torch.scaler", "schedule"}),
     "leased_onebit": (
         leased_onebit,
-        CODED,
+        COMPRESSED,
         {"ps.compression", "ps.data.data", "ps.torch.random", "schedule"},
     ),
 }
 
 
-def same(one: Values, other: Values) -> bool:
-    return all(torch.equal(one[name], other[name]) for name in one)
+def equal_values(first: Values, second: Values) -> bool:
+    return all(torch.equal(first[name], second[name]) for name in first)
 
 
 @pytest.mark.parametrize("job", sorted(JOBS))
-def test_a_job_in_two_halves_is_the_job_in_one(job: str) -> None:
+def test_restarted_job_matches_uninterrupted_job(job: str) -> None:
     train, options, needed = JOBS[job]
-    whole, _ = half(train, options, 7, None, N + M)
-    values, state = half(train, options, 7, None, N)
+    uninterrupted, _ = run_segment(train, options, 7, None, N + M)
+    values, state = run_segment(train, options, 7, None, N)
     assert set(state) - needed <= {
         "ps.compression",
         "ps.torch.groups",
         "ps.torch.optimizer",
-    }  # rates stand in both
-    rest, _ = half(train, options, 99, (values, state), M)
-    assert same(rest, whole)
+    }  # the last two both contain the learning rates
+    resumed, _ = run_segment(train, options, 99, (values, state), M)
+    assert equal_values(resumed, uninterrupted)
     for name in sorted(needed):
-        without, _ = half(train, options, 99, (values, {k: v for k, v in state.items() if k != name}), M)
-        assert not same(without, whole), f"the test does not need {name}"
+        without, _ = run_segment(train, options, 99, (values, {k: v for k, v in state.items() if k != name}), M)
+        assert not equal_values(without, uninterrupted), f"omitting {name} must change the result"
 
 
-def loaded(change: Callable[[dict[str, Any]], Any]) -> None:
-    """Loads the state of a worker that has made a step, changed."""
+def load_modified_state(change: Callable[[dict[str, Any]], Any]) -> None:
+    """Take one step, apply `change` to the worker's state, and load the result."""
 
     def train(client: ps.Client) -> None:
         model = network()
@@ -156,16 +158,16 @@ def loaded(change: Callable[[dict[str, Any]], Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         (lambda s: s["ps.torch.optimizer"].pop("groups"), "'ps.torch.optimizer': expected 'groups', as state"),
         (
             lambda s: s["ps.torch.optimizer"]["groups"].append({}),
-            r"'ps.torch.optimizer': groups: expected 1, as this optimizer has, got 2",
+            r"'ps.torch.optimizer': groups: expected 1 parameter groups, got 2",
         ),
         (
             lambda s: s["ps.torch.optimizer"]["groups"][0].pop("betas"),
-            r"'ps.torch.optimizer': groups\[0\]: expected 'betas' in it, got amsgrad, ",
+            r"'ps.torch.optimizer': groups\[0\]: expected the option 'betas', got amsgrad, ",
         ),
         (
             lambda s: s["ps.torch.optimizer"]["parameters"]["0.bias"].update(shape=[4]),
@@ -173,37 +175,40 @@ def loaded(change: Callable[[dict[str, Any]], Any]) -> None:
         ),
         (
             lambda s: s["ps.torch.optimizer"]["parameters"].update({"9.bias": {}}),
-            r"'ps.torch.optimizer': parameters: expected those of this optimizer, got '9.bias'",
+            r"'ps.torch.optimizer': parameters: The saved parameter '9.bias' is not in this optimizer",
         ),
         (lambda s: s["ps.torch.random"].pop("numpy"), "'ps.torch.random': expected 'numpy', as state"),
         (
             lambda s: s["ps.torch.random"].update(torch={"ps:tensor": np.zeros(3, np.uint8)}),
             "'ps.torch.random': expected what state.* fails with (Runtime|Type)Error: ",
         ),
-        (lambda s: s["schedule"].pop("last_epoch"), "'schedule': last_epoch: expected it, as ConstantLR has it, got"),
+        (
+            lambda s: s["schedule"].pop("last_epoch"),
+            "'schedule': last_epoch: .* lacks this key, which ConstantLR needs",
+        ),
         (
             lambda s: s["average"].update({"module.bias": {"ps:tensor": np.zeros(2, np.float32)}}),
             r"'average': module.bias: expected shape \(3,\), got \(2,\)",
         ),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused(change: Callable[[dict[str, Any]], Any], words: str) -> None:
-    with pytest.raises(ps.ConfigError, match=f"^load_state: {words}"):
-        loaded(change)
+def test_mismatched_state_is_rejected(change: Callable[[dict[str, Any]], Any], message: str) -> None:
+    with pytest.raises(ps.ConfigError, match=f"^load_state: {message}"):
+        load_modified_state(change)
 
 
-def test_only_what_has_a_state_can_be_registered() -> None:
+def test_register_state_requires_state_dict_methods() -> None:
     def train(client: ps.Client) -> None:
         model = network()
         optimizer = ps.torch.DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, client)
         optimizer.register_state(rng=np.random.default_rng(1))  # type: ignore[arg-type]
 
-    words = "^register_state: rng: expected state_dict and load_state_dict, got a Generator without"
-    with ps.LocalCluster(workers=1, seed=1) as cluster, pytest.raises(ps.ConfigError, match=words):
+    message = "^register_state: rng: Generator lacks state_dict or load_state_dict"
+    with ps.LocalCluster(workers=1, seed=1) as cluster, pytest.raises(ps.ConfigError, match=message):
         cluster.run(train)
 
 
-def test_everything_comes_back_as_it_was() -> None:
+def test_supported_types_round_trip() -> None:
     value = {
         "numbers": [None, True, 3, 0.1, math.inf, "text", b"bytes"],
         "tuple": (1, (2.5, [3])),
@@ -212,23 +217,27 @@ def test_everything_comes_back_as_it_was() -> None:
         "array": np.arange(3, dtype=np.uint32),
         "scalar": np.float64(0.5),
     }
-    back = restored(carried(plain(value, "value")))
-    array = back.pop("array"), value.pop("array")
+    decoded = restored(carried(plain(value, "value")))
+    array = decoded.pop("array"), value.pop("array")
     assert array[0].dtype == np.uint32 and (array[0] == array[1]).all() and array[0].flags.writeable
-    assert back == value and type(back["tuple"]) is tuple and type(back["counter"]) is Counter
+    assert decoded == value and type(decoded["tuple"]) is tuple and type(decoded["counter"]) is Counter
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.bool])
 @pytest.mark.parametrize("size", [(), (0,), (3, 2)])
-def test_tensors_come_back_in_memory_of_their_own(dtype: torch.dtype, size: tuple[int, ...]) -> None:
+def test_tensors_round_trip_without_sharing_memory(dtype: torch.dtype, size: tuple[int, ...]) -> None:
     tensor = torch.ones(size, dtype=dtype)
-    kept = plain(tensor, "tensor")
+    encoded = plain(tensor, "tensor")
     tensor.zero_()
-    one, other = restored(carried(kept)), restored(kept)
-    other.zero_()
-    assert torch.equal(one, torch.ones(size, dtype=dtype)) and torch.equal(restored(kept), one) and one.dtype == dtype
+    first, second = restored(carried(encoded)), restored(encoded)
+    second.zero_()
+    assert (
+        torch.equal(first, torch.ones(size, dtype=dtype))
+        and torch.equal(restored(encoded), first)
+        and first.dtype == dtype
+    )
 
 
-def test_what_has_no_plain_form_is_named() -> None:
+def test_unsupported_type_error_names_its_path() -> None:
     with pytest.raises(ps.ConfigError, match=r"^state: schedule\.lambdas\[1\]: expected numbers, .* got a function$"):
         plain({"lambdas": [1, lambda: 2]}, "schedule")

@@ -1,4 +1,4 @@
-"""`psctl worker -- torchrun`: groups of real processes in a cluster of real processes, on loopback."""
+"""`psctl worker -- torchrun` with real process groups and a multi-process cluster on loopback."""
 
 from __future__ import annotations
 
@@ -17,52 +17,52 @@ from tests.pytorch.models import distance
 from tests.pytorch.test_groups import TORCHRUN, reference
 
 SCRIPT = Path(__file__).with_name("group_script.py")
-WAITS = """
+WAITING_SCRIPT = """
 import os, signal
 import ps
 
 client = ps.connect() if os.environ["RANK"] == "0" else None
-print("rank", os.environ["RANK"], "is there", flush=True)
+print("rank", os.environ["RANK"], "is ready", flush=True)
 signal.pause()
 """
 
 
 @pytest.fixture
-def at(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
-    place.env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "GLOO_SOCKET_IFNAME": "lo"}
-    yield place
-    for process in place.started:
+def cluster(tmp_path: Path) -> Iterator[Place]:
+    harness = Place(tmp_path)
+    harness.env |= {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "GLOO_SOCKET_IFNAME": "lo"}
+    yield harness
+    for process in harness.started:
         for pid in [*descendants(process.pid), process.pid] if process.poll() is None else []:
             os.kill(pid, signal.SIGKILL)
         process.communicate()
 
 
-def worker_of(at: Place, *script: object) -> list[str]:
+def worker_command(cluster: Place, *script: object) -> list[str]:
     torchrun = ["torchrun", "--standalone", "--nproc-per-node", "2", *map(str, script)]
-    return ["worker", "--controller", at.address, "--", *torchrun]
+    return ["worker", "--controller", cluster.address, "--", *torchrun]
 
 
-def test_two_workers_of_two_ranks_equal_the_flat_reference(at: Place) -> None:
-    controller = at.controller("--workers", "2", "--timeout-s", "60")
-    server = at.server()
-    workers = [at.psctl(*worker_of(at, SCRIPT, at.folder)) for _ in range(2)]
+def test_two_torchrun_workers_match_reference(cluster: Place) -> None:
+    controller = cluster.controller("--workers", "2", "--timeout-s", "60")
+    server = cluster.server()
+    workers = [cluster.psctl(*worker_command(cluster, SCRIPT, cluster.folder)) for _ in range(2)]
     for process in (*workers, controller, server):
         code, out = end(process)
         assert code == 0, out
     expected = reference(TORCHRUN)
-    values = [torch.load(at.folder / f"{index}.pt") for index in range(4)]
+    values = [torch.load(cluster.folder / f"{index}.pt") for index in range(4)]
     assert all(torch.equal(values[0], other) for other in values)
     assert distance(values[0], expected) < 1e-12
 
 
-def test_a_signal_ends_all_ranks(at: Place) -> None:
-    controller = at.controller("--timeout-s", "60")
-    server = at.server()
-    (at.folder / "waits.py").write_text(WAITS)
-    worker = at.psctl(*worker_of(at, "waits.py"))
+def test_sigterm_stops_all_ranks(cluster: Place) -> None:
+    controller = cluster.controller("--timeout-s", "60")
+    server = cluster.server()
+    (cluster.folder / "waits.py").write_text(WAITING_SCRIPT)
+    worker = cluster.psctl(*worker_command(cluster, "waits.py"))
     for _ in range(2):
-        words(worker, "(is there)")
+        words(worker, "(is ready)")
     ranks = descendants(worker.pid)
     assert len(ranks) >= 2
     worker.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""What executors import: least squares on their own rows, and its prediction."""
+"""Least squares training and prediction functions for Spark executors. A stored model refers to this module."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import ps
 
 def train(client: ps.Client, data: dict[str, Any]) -> None:
     x, y = data["features"], data["y"]
-    assert set(data) == {"x0", "x1", "features", "y"}, "text is no number"
+    assert set(data) == {"x0", "x1", "features", "y"}, "string columns must be dropped"
     values = client.register({"w": np.zeros(2)})
     for _ in range(300):
         values = client.push_pull({"w": x.T @ (x @ values["w"] - y) / len(x)}, len(x), out=values)
@@ -22,4 +22,4 @@ def predict(values: dict[str, Any], data: dict[str, Any]) -> Any:
 
 
 def fail(client: ps.Client, data: dict[str, Any]) -> None:
-    raise ValueError("of a wrong sort")
+    raise ValueError("training failed")

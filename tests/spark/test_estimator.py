@@ -1,4 +1,4 @@
-"""`ps.spark.Estimator` in a Pipeline, on executors that are processes of their own."""
+"""`ps.spark.Estimator` in a Spark ML Pipeline, with executors in separate processes."""
 
 from __future__ import annotations
 
@@ -17,26 +17,28 @@ import ps.spark
 from ps.errors import ConfigError, PeerError
 from tests.spark import rows
 
+pytestmark = pytest.mark.filterwarnings("ignore:PySpark does not yet fully support pandas:FutureWarning")
+
 W = np.array([2.0, -3.0])
 
 
 @pytest.fixture(scope="module")
 def session() -> Iterator[Any]:
-    """Two executors; they find this folder as the driver does."""
+    """Start a session with two executors that can import the same modules as the driver."""
     from pyspark.sql import SparkSession
 
     python_path = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
     os.environ |= {"SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable, "PYTHONPATH": python_path}
     builder = SparkSession.builder.master("local-cluster[2,1,1024]").config("spark.executor.memory", "1g")
-    made = builder.config("spark.ui.enabled", "false").config("spark.driver.host", "127.0.0.1").getOrCreate()
-    made.sparkContext.setLogLevel("OFF")
-    yield made
-    gateway = made.sparkContext._gateway
-    made.stop()
+    spark = builder.config("spark.ui.enabled", "false").config("spark.driver.host", "127.0.0.1").getOrCreate()
+    spark.sparkContext.setLogLevel("OFF")
+    yield spark
+    gateway = spark.sparkContext._gateway
+    spark.stop()
     gateway.shutdown()  # ends its thread
 
 
-def test_a_pipeline_trains_predicts_and_comes_back_from_its_files(session: Any, tmp_path: Path) -> None:
+def test_pipeline_trains_predicts_saves_and_loads(session: Any, tmp_path: Path) -> None:
     from pyspark.ml import Pipeline, PipelineModel
     from pyspark.ml.feature import VectorAssembler
 
@@ -50,25 +52,25 @@ def test_a_pipeline_trains_predicts_and_comes_back_from_its_files(session: Any, 
     model = Pipeline(stages=[assembler, estimator]).fit(frame)
     np.testing.assert_allclose(model.stages[1].values["w"], W, atol=1e-9)
     model.write().save(str(tmp_path / "model"))
-    again = PipelineModel.load(str(tmp_path / "model"))
-    for one in (model, again):
-        found = one.transform(frame).select("y", "prediction", "name").collect()
-        assert [row.name for row in found] == [row[3] for row in table]
-        np.testing.assert_allclose([row.prediction for row in found], [row.y for row in found], atol=1e-8)
+    reloaded = PipelineModel.load(str(tmp_path / "model"))
+    for pipeline in (model, reloaded):
+        predictions = pipeline.transform(frame).select("y", "prediction", "name").collect()
+        assert [row.name for row in predictions] == [row[3] for row in table]
+        np.testing.assert_allclose([row.prediction for row in predictions], [row.y for row in predictions], atol=1e-8)
     Pipeline(stages=[estimator]).write().save(str(tmp_path / "estimator"))
     (loaded,) = Pipeline.load(str(tmp_path / "estimator")).getStages()
     assert loaded.getOrDefault("train") == "tests.spark.rows:train"
 
 
-def test_mistakes_are_named(session: Any, capfd: pytest.CaptureFixture[str]) -> None:
+def test_errors_name_the_problem(session: Any, capfd: pytest.CaptureFixture[str]) -> None:
     frame = session.createDataFrame([(1.0, 2.0), (3.0, 4.0)], ["x", "y"])
-    with pytest.raises(ConfigError, match="train: expected a function of a module, got"):
+    with pytest.raises(ConfigError, match="train: Executors cannot import"):
         ps.spark.Estimator(train=lambda client, data: None, predict=rows.predict)
     with pytest.raises(ConfigError, match="columns: expected some of x, y, got 'z'"):
         ps.spark.Estimator(train=rows.fail, predict=rows.predict, columns=["z"]).fit(frame)
-    with pytest.raises(PeerError, match="fit: expected the run to end in order, got exit code 1"):
+    with pytest.raises(PeerError, match="fit: Training failed with exit code 1"):
         ps.spark.Estimator(train=rows.fail, predict=rows.predict, columns=["x"], workers=1).fit(frame)
-    assert capfd.readouterr().err.rstrip().endswith("ValueError: of a wrong sort")
+    assert capfd.readouterr().err.rstrip().endswith("ValueError: training failed")
 
 
 def test_model_saved_by_release_loads_and_predicts(session: Any) -> None:

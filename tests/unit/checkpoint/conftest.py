@@ -1,4 +1,4 @@
-"""Stores of both kinds. No bucket of anybody's is ever asked: its place is taken by one in memory."""
+"""Directory and object store fixtures. The object store is in memory, so no cloud service is contacted."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ps.checkpoint.store import Store
 
 
 def bucket_in_memory() -> Store:
-    """What s3:// gives."""
+    """Return an s3:// store that is backed by memory."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ps.checkpoint.object_store.from_url", lambda url, **options: MemoryStore())
         return Store("s3://bucket/runs/a")
@@ -19,20 +19,20 @@ def bucket_in_memory() -> Store:
 
 @pytest.fixture
 def bucket() -> Store:
-    """An empty one."""
+    """Return an empty in-memory object store."""
     return bucket_in_memory()
 
 
 @pytest.fixture(scope="module")
 def scratch() -> Store:
-    """For hundreds of examples, which no disk has to sync."""
+    """Return a shared in-memory store, so that property tests do not sync hundreds of files to disk."""
     return bucket_in_memory()
 
 
 @pytest.fixture(params=["folder", "bucket"])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
-    """One of each kind."""
+    """Run the test once with a directory and once with an object store."""
     if request.param == "folder":
         return Store(str(tmp_path / "größe 1/..b"))
-    found: Store = request.getfixturevalue("bucket")
-    return found
+    object_store: Store = request.getfixturevalue("bucket")
+    return object_store

@@ -1,4 +1,4 @@
-"""A small checkpoint, as the parts of a run write it."""
+"""Write small checkpoints with the same layout as a real run."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from ps.types import Array
 
 
 def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, shards: int = 2) -> Manifest:
-    """Writes `values` with a worker's state. Slices go to the shards in turn."""
+    """Write a checkpoint with `values` and one worker state, assigning slices to shards round-robin."""
     keyspace, number = Keyspace(), series.next()
-    batch = [Parameter.of(name, array) for name, array in values.items()]
-    keyspace.extend(batch)
+    parameters = [Parameter.of(name, array) for name, array in values.items()]
+    keyspace.extend(parameters)
     arrays: Sequence[dict[str, Array]] = [{} for _ in range(shards)]
-    for slice_id, made in enumerate(keyspace.slices):
-        flat = np.empty(made.size, made.dtype)
-        for index, start, stop, offset in made.pieces:
-            flat[offset : offset + stop - start] = values[batch[index].name].reshape(-1)[start:stop]
+    for slice_id, item in enumerate(keyspace.slices):
+        flat = np.empty(item.size, item.dtype)
+        for index, start, stop, offset in item.pieces:
+            flat[offset : offset + stop - start] = values[parameters[index].name].reshape(-1)[start:stop]
         arrays[slice_id % shards][values_name(slice_id)] = flat
-    parts = [write_part(series.store, shard_file(number, shard), arrays[shard]) for shard in range(shards)]
-    parts.append(write_state(series.store, worker_file(number, 0), {"rng": {"at": clock}}))
+    files = [write_part(series.store, shard_file(number, shard), arrays[shard]) for shard in range(shards)]
+    files.append(write_state(series.store, worker_file(number, 0), {"rng": {"at": clock}}))
     manifest = Manifest(
         number=number,
         clock=clock,
         clocks={0: clock},
         config={"servers": shards},
-        parameters=(tuple(batch),),
+        parameters=(tuple(parameters),),
         slices=tuple(
-            SlicePlace(part=shard_file(number, slice_id % shards), pieces=made.pieces)
-            for slice_id, made in enumerate(keyspace.slices)
+            SlicePlace(part=shard_file(number, slice_id % shards), pieces=item.pieces)
+            for slice_id, item in enumerate(keyspace.slices)
         ),
-        parts=tuple(parts),
+        parts=tuple(files),
         workers={0: worker_file(number, 0)},
     )
     series.finish(manifest)
@@ -45,7 +45,7 @@ def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, s
 
 
 def some_values(seed: int = 0) -> dict[str, Array]:
-    """Cut into several slices, bundled into one, empty, without a shape; of every kind that travels otherwise."""
+    """Return parameters of several dtypes and layouts: split across slices, bundled, empty and scalar."""
     rng = np.random.default_rng(seed)
     return {
         "layer/größe 1": rng.normal(size=(1500, 1000)).astype(np.float32),

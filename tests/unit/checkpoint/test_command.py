@@ -1,4 +1,4 @@
-"""`psctl checkpoints`, as it is typed."""
+"""Tests for the `psctl checkpoints` command."""
 
 from __future__ import annotations
 
@@ -15,55 +15,55 @@ from tests.unit.cli.test_cli import psctl
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> str:
-    """Three finished ones, the second with a wrong byte, and one that is not."""
+def directory(tmp_path: Path) -> str:
+    """Create three finished checkpoints, of which the second is corrupt, and one unfinished checkpoint."""
     store = Store(str(tmp_path / "runs/a"))
     series = Series(store)
-    made = [checkpoint(series, some_values(clock), clock=clock) for clock in (1000, 2000, 3000)]
-    data = bytearray(store.get(made[1].parts[0].name))
+    manifests = [checkpoint(series, some_values(clock), clock=clock) for clock in (1000, 2000, 3000)]
+    data = bytearray(store.get(manifests[1].parts[0].name))
     data[-1] ^= 1
-    store.put(made[1].parts[0].name, [bytes(data)])
+    store.put(manifests[1].parts[0].name, [bytes(data)])
     store.put(shard_file(series.next(), 0), [b"half of it"])
     return store.url
 
 
-def test_the_table_says_what_is_there(capsys: pytest.CaptureFixture[str], place: str) -> None:
-    code, out, _ = psctl(capsys, "checkpoints", place)
+def test_listing_shows_all_checkpoints(capsys: pytest.CaptureFixture[str], directory: str) -> None:
+    code, out, _ = psctl(capsys, "checkpoints", directory)
     head, *rows = out.splitlines()
     assert code == 0 and head.split()[0] == "number" and [row.split()[0] for row in rows] == ["1", "2", "3", "4"]
     assert rows[2].split()[3:] == ["3,000", "6.0", "MB", "6", "1,500,025", "ok"]
     assert rows[3].endswith("incomplete (in progress or interrupted)")
 
 
-def test_check_reads_every_byte(capsys: pytest.CaptureFixture[str], place: str) -> None:
-    code, out, _ = psctl(capsys, "checkpoints", place, "--check")
+def test_check_detects_corrupt_byte(capsys: pytest.CaptureFixture[str], directory: str) -> None:
+    code, out, _ = psctl(capsys, "checkpoints", directory, "--check")
     assert code == 1 and " DAMAGED: 00000002/shard-0.safetensors: expected the checksum " in out.splitlines()[2]
-    code, out, _ = psctl(capsys, "checkpoints", place, "--check", "--json")
-    found = json.loads(out)["checkpoints"]
-    assert code == 1 and [bool(one["damage"]) for one in found] == [False, True, False, False]
-    assert [one["clock"] for one in found] == [1000, 2000, 3000, None] and found[3]["unfinished"]
+    code, out, _ = psctl(capsys, "checkpoints", directory, "--check", "--json")
+    entries = json.loads(out)["checkpoints"]
+    assert code == 1 and [bool(entry["damage"]) for entry in entries] == [False, True, False, False]
+    assert [entry["clock"] for entry in entries] == [1000, 2000, 3000, None] and entries[3]["unfinished"]
 
 
-def test_parameters_are_exported(capsys: pytest.CaptureFixture[str], place: str, tmp_path: Path) -> None:
+def test_parameters_are_exported(capsys: pytest.CaptureFixture[str], directory: str, tmp_path: Path) -> None:
     target = tmp_path / "model.safetensors"
-    for clock, more in ((3000, ()), (1000, ("--number", "1"))):
-        code, out, _ = psctl(capsys, "checkpoints", place, "--export", str(target), *more)
+    for clock, flags in ((3000, ()), (1000, ("--number", "1"))):
+        code, out, _ = psctl(capsys, "checkpoints", directory, "--export", str(target), *flags)
         assert (
             code == 0 and out == f"{target}: Exported the parameters of checkpoint {clock // 1000} (clock {clock}).\n"
         )
         assert load_file(target)["steps"].tolist() == some_values(clock)["steps"].tolist()
-    code, _, err = psctl(capsys, "checkpoints", place, "--export", str(target), "--number", "2")
+    code, _, err = psctl(capsys, "checkpoints", directory, "--export", str(target), "--number", "2")
     assert code == 2 and "00000002/shard-0.safetensors: expected the checksum" in err
 
 
-def test_mistakes_are_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_errors_are_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert psctl(capsys, "checkpoints", str(tmp_path)) == (1, f"No checkpoints in {tmp_path}\n", "")
-    for words, expected in (
-        ((f"{tmp_path}/slip",), "expected a folder with checkpoints, got none"),
+    for args, expected in (
+        ((f"{tmp_path}/typo",), "The checkpoint directory does not exist"),
         ((str(tmp_path), "--number", "1"), "--number: This option requires --export FILE."),
         ((str(tmp_path), "--export", f"{tmp_path}/no/x"), "--export: expected a file in a folder that exists"),
         ((str(tmp_path), "--export", f"{tmp_path}/x"), "No intact checkpoint found."),
     ):
-        code, out, err = psctl(capsys, "checkpoints", *words)
+        code, out, err = psctl(capsys, "checkpoints", *args)
         assert (code, out, err.count("\n")) == (2, "", 1) and expected in err
     assert list(tmp_path.iterdir()) == []

@@ -1,4 +1,4 @@
-"""Whatever write or deletion is the last one before everything ends: the last good checkpoint is there."""
+"""The last good checkpoint survives a crash after any write or deletion."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from tests.unit.checkpoint.helpers import checkpoint, some_values
 VALUES = {"bias": some_values()["bias"]}
 
 
-class Ended(BaseException):
-    """The process, by SIGKILL: nothing handles it."""
+class Crash(BaseException):
+    """A simulated SIGKILL, which ordinary exception handlers do not catch."""
 
 
-class Dying(Store):
-    """Ends after so many files were written or deleted."""
+class CrashingStore(Store):
+    """A store that crashes after `remaining` writes and deletions."""
 
-    left: int
+    remaining: int
 
     def step(self) -> None:
-        if not self.left:
-            raise Ended
-        self.left -= 1
+        if not self.remaining:
+            raise Crash
+        self.remaining -= 1
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, int]:
         self.step()
@@ -39,27 +39,27 @@ class Dying(Store):
             super().delete([name])
 
 
-def test_the_last_good_one_outlives_a_crash_between_any_two_steps(store: Store) -> None:
+def test_last_good_checkpoint_survives_crash_at_any_step(store: Store) -> None:
     series = Series(store)
     for clock in range(4):
         checkpoint(series, VALUES, clock=clock)
     steps = 0
-    for left in range(100):
-        dying = Dying.__new__(Dying)
-        dying.__dict__.update(store.__dict__, left=left)
+    for operations in range(100):
+        crashing = CrashingStore.__new__(CrashingStore)
+        crashing.__dict__.update(store.__dict__, remaining=operations)
         before = series.numbers()
         try:
-            checkpoint(Series(dying), VALUES, clock=100 + left)
+            checkpoint(Series(crashing), VALUES, clock=100 + operations)
             written = True
-            Series(dying).prune()
-        except Ended:
+            Series(crashing).prune()
+        except Crash:
             steps += 1
             written = series.numbers()[-1] > before[-1]
-        found, warnings = series.newest()
-        assert found is not None and warnings == []
-        assert found.clock == 100 + left if written else found.number == before[-1]
+        newest, warnings = series.newest()
+        assert newest is not None and warnings == []
+        assert newest.clock == 100 + operations if written else newest.number == before[-1]
         assert len(series.numbers()) >= 3
-        if dying.left:
+        if crashing.remaining:
             break
     assert steps > 10
     series.prune()

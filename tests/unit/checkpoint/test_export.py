@@ -1,4 +1,4 @@
-"""Parameters for others: whole, in their own dtypes, however they were cut and bundled."""
+"""An export reassembles split and bundled parameters in their registered dtypes."""
 
 from __future__ import annotations
 
@@ -15,26 +15,27 @@ from ps.errors import ConfigError
 from tests.unit.checkpoint.helpers import checkpoint, some_values
 
 
-def test_other_programs_read_the_same_values(store: Store, tmp_path: Path) -> None:
+def test_export_is_readable_by_safetensors(store: Store, tmp_path: Path) -> None:
     values = some_values()
     manifest = checkpoint(Series(store), values)
-    assert len(manifest.slices) > len({piece.parameter for one in manifest.slices for piece in one.pieces[:1]})  # cut
-    assert any(len(one.pieces) > 1 for one in manifest.slices)  # bundled
+    # Some parameters are split, and some are bundled into one slice.
+    assert len(manifest.slices) > len({piece.parameter for item in manifest.slices for piece in item.pieces[:1]})
+    assert any(len(item.pieces) > 1 for item in manifest.slices)
     export(store, manifest, tmp_path / "model.safetensors")
-    found = load_file(tmp_path / "model.safetensors")
-    assert found.keys() == values.keys()
+    exported = load_file(tmp_path / "model.safetensors")
+    assert exported.keys() == values.keys()
     for name, value in values.items():
-        assert (found[name].dtype, found[name].shape) == (value.dtype, value.shape)
-        assert found[name].tobytes() == value.tobytes()
+        assert (exported[name].dtype, exported[name].shape) == (value.dtype, value.shape)
+        assert exported[name].tobytes() == value.tobytes()
     with safe_open(tmp_path / "model.safetensors", framework="numpy") as file:
-        assert file.metadata()["format"] == "pt"  # accelerate and transformers refuse a file that says np
+        assert file.metadata()["format"] == "pt"  # accelerate and transformers reject the format "np"
 
 
-def test_missing_values_are_never_made_up(store: Store, tmp_path: Path) -> None:
+def test_incomplete_checkpoint_fails_and_keeps_old_export(store: Store, tmp_path: Path) -> None:
     manifest = checkpoint(Series(store), some_values())
     target = tmp_path / "model.safetensors"
     target.write_bytes(b"old")
     lost = (manifest.slices[0].model_copy(update={"pieces": ()}), *manifest.slices[1:])
-    with pytest.raises(ConfigError, match=r"expected all values of 'layer/größe 1' in checkpoint 1, got a part"):
+    with pytest.raises(ConfigError, match=r"'layer/größe 1' is incomplete in checkpoint 1"):
         export(store, manifest.model_copy(update={"slices": lost}), target)
     assert target.read_bytes() == b"old" and not list(tmp_path.glob(".*"))

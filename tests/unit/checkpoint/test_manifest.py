@@ -1,4 +1,4 @@
-"""The file that makes a checkpoint one: whatever happened to it, it is never taken for another."""
+"""Manifest serialization, and detection of corrupt or unrelated files."""
 
 from __future__ import annotations
 
@@ -31,43 +31,43 @@ MANIFEST = Manifest(
 )
 
 
-def test_a_manifest_comes_back_and_any_parser_reads_it() -> None:
-    found = parsed(MANIFEST.text(), "x")
-    assert found.model_dump(exclude={"config"}) == MANIFEST.model_dump(exclude={"config"})
-    assert RunConfig(**found.config) == CONFIG  # a lease of infinite length among it
+def test_manifest_round_trips_as_strict_json() -> None:
+    loaded = parsed(MANIFEST.text(), "x")
+    assert loaded.model_dump(exclude={"config"}) == MANIFEST.model_dump(exclude={"config"})
+    assert RunConfig(**loaded.config) == CONFIG  # includes an infinite lease duration
     plain = json.loads(MANIFEST.text(), parse_constant=pytest.fail)
     assert plain["clocks"] == {"0": 500, "3": 502} and plain["written"].endswith("+00:00")
     assert plain["slices"] == [{"part": "00000012/a", "pieces": [[0, 0, 6, 0], [1, 0, 1, 6]]}]
 
 
-def test_no_changed_or_missing_byte_passes() -> None:
-    whole = MANIFEST.text()
-    for at in range(len(whole)):
-        changed = bytearray(whole)
-        changed[at] ^= 1 << at % 8
-        for raw in (bytes(changed), whole[:at]):
-            if raw.rstrip() != whole.rstrip():
-                with pytest.raises(ConfigError, match=r"^a/manifest.json: expected the manifest of a checkpoint"):
+def test_any_corruption_or_truncation_is_detected() -> None:
+    intact = MANIFEST.text()
+    for offset in range(len(intact)):
+        changed = bytearray(intact)
+        changed[offset] ^= 1 << offset % 8
+        for raw in (bytes(changed), intact[:offset]):
+            if raw.rstrip() != intact.rstrip():
+                with pytest.raises(ConfigError, match=r"^a/manifest.json: The manifest"):
                     parsed(raw, "a/manifest.json")
 
 
 @pytest.mark.parametrize(
     ("raw", "expected"),
     [
-        (b"", "expected the manifest of a checkpoint, got 0 bytes that are no whole JSON; take another checkpoint"),
-        (b"\xff\xfe{}", "got 4 bytes that are no whole JSON"),
-        (b"[]", "expected the manifest of a checkpoint of ps, got another program's file"),
-        (b'{"short_name": "Web app", "icons": []}', "got another program's file"),
-        (b'{"version":3,"writer":"ps 3.1"}', "in format 2, got format 3 of ps 3.1; use that release or a newer"),
+        (b"", "The manifest is not valid JSON (0 bytes). Use another checkpoint."),
+        (b"\xff\xfe{}", "not valid JSON (4 bytes)"),
+        (b"[]", "The manifest was not written by ps"),
+        (b'{"short_name": "Web app", "icons": []}', "The manifest was not written by ps"),
+        (b'{"version":3,"writer":"ps 3.1"}', "format 3, but this release reads formats up to 2. Upgrade to ps 3.1"),
     ],
 )
-def test_another_file_is_told_in_one_line(raw: bytes, expected: str) -> None:
+def test_invalid_manifest_error_names_the_problem(raw: bytes, expected: str) -> None:
     with pytest.raises(ConfigError, match=f"^x: .*{re.escape(expected)}"):
         parsed(raw, "x")
 
 
-def test_a_later_release_may_add_what_this_one_passes_over() -> None:
-    class Later(Manifest, frozen=True):
-        colour: str = "blue"
+def test_unknown_fields_from_newer_release_are_ignored() -> None:
+    class NewerManifest(Manifest, frozen=True):
+        color: str = "blue"
 
-    assert parsed(Later(**dict(MANIFEST)).text(), "x").clock == 500
+    assert parsed(NewerManifest(**dict(MANIFEST)).text(), "x").clock == 500

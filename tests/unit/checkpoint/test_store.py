@@ -1,4 +1,4 @@
-"""Files under a folder or a URL: all or nothing, and durable before anybody can see them."""
+"""Checkpoint stores write files atomically, and make them durable before they become visible."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from ps.checkpoint.store import Store
 from ps.errors import ConfigError
 
 
-def test_a_file_comes_back_whole_and_in_ranges(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stores, "BLOCK_BYTES", 7)  # so that chunks are cut, and uploads have several parts
+def test_file_is_read_whole_and_in_ranges(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stores, "BLOCK_BYTES", 7)  # forces split blocks and multipart uploads
     monkeypatch.setattr(object_store, "PART_BYTES", 10)
     data = bytes(range(100))
     chunks: list[bytes | memoryview] = [data[:3], b"", memoryview(data)[3:60], np.frombuffer(data, np.uint8)[60:].data]
@@ -32,7 +32,7 @@ def test_a_file_comes_back_whole_and_in_ranges(store: Store, monkeypatch: pytest
         assert bytes(store.get("00000001/a b.x", start, stop)) == data[start:stop]
 
 
-def test_names_give_sizes_in_order(store: Store) -> None:
+def test_listing_returns_sizes_sorted_by_name(store: Store) -> None:
     for name in ("2/b", "10/ü ~.json", "2/a", "top"):
         store.put(name, [name.encode()])
     assert list(store.names().items()) == [(name, len(name.encode())) for name in ("10/ü ~.json", "2/a", "2/b", "top")]
@@ -41,7 +41,7 @@ def test_names_give_sizes_in_order(store: Store) -> None:
     assert list(store.names()) == ["2/b", "top"]
 
 
-def test_an_empty_file_is_one(store: Store) -> None:
+def test_empty_file_round_trips(store: Store) -> None:
     assert store.put("a", []) == (0, 0)
     assert store.names() == {"a": 0} and bytes(store.get("a")) == bytes(store.get("a", 0, 8)) == b""
 
@@ -53,54 +53,52 @@ def test_create_never_replaces(store: Store) -> None:
     assert store.names() == {"1/manifest.json": 5} and bytes(store.get("1/manifest.json")) == b"first"
 
 
-def test_put_replaces_wholly_or_not_at_all(store: Store) -> None:
-    def broken() -> Iterator[bytes]:
+def test_put_replaces_atomically(store: Store) -> None:
+    def failing_chunks() -> Iterator[bytes]:
         yield b"half"
         raise OSError("the source is gone")
 
     store.put("a", [b"old and long"])
     with pytest.raises(OSError, match="the source is gone"):
-        store.put("a", broken())
+        store.put("a", failing_chunks())
     assert store.names() == {"a": 12} and bytes(store.get("a")) == b"old and long"
     store.put("a", [b"new"])
     assert bytes(store.get("a")) == b"new"
 
 
-def test_a_missing_file_is_named(store: Store) -> None:
+def test_missing_file_error_names_the_file(store: Store) -> None:
     with pytest.raises(FileNotFoundError, match="1/nothing"):
         store.get("1/nothing", 0, 8)
 
 
-def test_a_folder_has_nothing_under_its_name_that_its_disk_lacks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_is_synced_before_it_becomes_visible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(str(tmp_path))
-    done = []
+    calls = []
     real = {name: getattr(os, name) for name in ("fsync", "replace", "link")}
 
-    def synced(handle: int) -> None:
-        done.append(f"sync {Path(os.readlink(f'/proc/self/fd/{handle}')).name.partition('.part')[0][:3]}")
+    def record_sync(handle: int) -> None:
+        calls.append(f"sync {Path(os.readlink(f'/proc/self/fd/{handle}')).name.partition('.part')[0][:3]}")
         real["fsync"](handle)
 
-    monkeypatch.setattr(os, "fsync", synced)
+    monkeypatch.setattr(os, "fsync", record_sync)
 
-    def named(name: str, *paths: Path) -> None:
-        done.append(name)
+    def record_call(name: str, *paths: Path) -> None:
+        calls.append(name)
         real[name](*paths)
 
     for name in ("replace", "link"):
-        monkeypatch.setattr(os, name, partial(named, name))
+        monkeypatch.setattr(os, name, partial(record_call, name))
     store.put("0001/a", [b"x"])
     store.create("0001/b", b"x")
-    made = f"sync {tmp_path.name[:3]}"  # the new folder's name, in the one above it
-    assert done == [made, "sync .a.", "replace", "sync 000", "sync .b.", "link", "sync 000"]
+    parent_sync = f"sync {tmp_path.name[:3]}"  # makes the new directory's entry durable
+    assert calls == [parent_sync, "sync .a.", "replace", "sync 000", "sync .b.", "link", "sync 000"]
 
 
-def test_a_folder_without_hard_links_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refused(*paths: Path) -> None:
+def test_create_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*paths: Path) -> None:
         raise OSError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, "link", refused)
+    monkeypatch.setattr(os, "link", fail)
     store = Store(str(tmp_path))
     store.create("a", b"first")
     with pytest.raises(FileExistsError):
@@ -108,36 +106,36 @@ def test_a_folder_without_hard_links_will_do(tmp_path: Path, monkeypatch: pytest
     assert bytes(store.get("a")) == b"first" and [path.name for path in tmp_path.iterdir()] == ["a"]
 
 
-def test_a_folder_may_hold_what_nobody_can_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """lost+found lies at the top of each disk; a checkpoint that cannot be read is another matter."""
+def test_listing_skips_unreadable_unrelated_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An unreadable lost+found is normal at a mount point, but an unreadable checkpoint is an error."""
     store, scandir = Store(str(tmp_path)), os.scandir
     for name in ("lost+found/#1", "00000001/a", "b"):
         store.put(name, [b""])
 
-    def guarded(path: Any) -> Any:
-        if os.path.basename(path) in closed:
+    def restricted_scandir(path: Any) -> Any:
+        if os.path.basename(path) in unreadable:
             raise PermissionError(errno.EACCES, "Permission denied", os.fspath(path))
         return scandir(path)
 
-    closed = ["lost+found"]
-    monkeypatch.setattr(os, "scandir", guarded)
+    unreadable = ["lost+found"]
+    monkeypatch.setattr(os, "scandir", restricted_scandir)
     assert list(store.names()) == ["00000001/a", "b"]
-    closed = ["00000001"]
+    unreadable = ["00000001"]
     with pytest.raises(PermissionError, match="00000001"):
         store.names()
 
 
-def test_a_folder_that_cannot_be_synced_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on some network mounts. What a disk refuses for a file, or for another reason, is an error."""
+def test_unsupported_directory_sync_is_tolerated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some network mounts cannot sync directories. Any other sync failure is an error."""
     real = os.fsync
 
-    def refused(handle: int) -> None:
+    def fail(handle: int) -> None:
         if os.path.isdir(f"/proc/self/fd/{handle}"):
             raise OSError(code, os.strerror(code))
         real(handle)
 
     code = errno.EINVAL
-    monkeypatch.setattr(os, "fsync", refused)
+    monkeypatch.setattr(os, "fsync", fail)
     store = Store(str(tmp_path))
     store.put("1/a", [b"x"])
     assert store.names() == {"1/a": 1}
@@ -146,18 +144,18 @@ def test_a_folder_that_cannot_be_synced_will_do(tmp_path: Path, monkeypatch: pyt
         store.put("1/b", [b"x"])
 
 
-def test_a_full_disk_is_told_with_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(handle: int) -> None:
+def test_full_disk_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_with_full_disk(handle: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     store = Store(str(tmp_path))
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_with_full_disk)
     with pytest.raises(OSError, match=rf"No space left on device: '{tmp_path}/a'$"):
         store.put("a", [b"x"])
     assert store.names() == {}
 
 
-def test_a_folder_goes_with_its_last_file(tmp_path: Path) -> None:
+def test_directory_is_removed_with_its_last_file(tmp_path: Path) -> None:
     store = Store(str(tmp_path))
     store.put("1/a", [b""])
     store.put("1/b", [b""])
@@ -167,7 +165,7 @@ def test_a_folder_goes_with_its_last_file(tmp_path: Path) -> None:
     assert tmp_path.exists() and not (tmp_path / "1").exists()
 
 
-def test_a_file_url_is_a_path(tmp_path: Path) -> None:
+def test_file_url_is_decoded_to_path(tmp_path: Path) -> None:
     Store(f"file://{tmp_path}/a%20b").put("x", [b"1"])
     assert (tmp_path / "a b/x").read_bytes() == b"1"
 
@@ -182,29 +180,29 @@ def test_a_file_url_is_a_path(tmp_path: Path) -> None:
         ("file://runs/a", "expected file:///PATH with three slashes, got the host 'runs'"),
     ],
 )
-def test_what_cannot_be_a_store_is_told_in_one_line(url: str, expected: str) -> None:
+def test_invalid_url_error_is_one_line(url: str, expected: str) -> None:
     with pytest.raises(ConfigError, match=f"^{re.escape(url)}: .*{re.escape(expected)}") as error:
         Store(url)
     assert "\n" not in str(error.value)
 
 
-def test_a_folder_that_cannot_be_is_told(tmp_path: Path) -> None:
+def test_unusable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(
-        ConfigError, match=r"file/a: expected a folder that can be made and written, got 'File exists' at .*/file$"
+        ConfigError, match=r"file/a: Cannot create or write to the checkpoint directory \(File exists: .*/file\)\.$"
     ):
         Store(str(tmp_path / "file/a"))
-    with pytest.raises(ConfigError, match="expected a path or a URL for checkpoints, got an empty one"):
+    with pytest.raises(ConfigError, match="The checkpoint location is empty"):
         Store("")
-    with pytest.raises(ConfigError, match=r"none: expected a folder with checkpoints, got none"):
+    with pytest.raises(ConfigError, match=r"none: The checkpoint directory does not exist"):
         Store(str(tmp_path / "none"), make=False)
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_errors_of_a_bucket_are_one_line_with_its_name(bucket: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    def refused(*given: object, **options: object) -> None:
+def test_object_store_error_is_one_line_with_url(bucket: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*args: object, **options: object) -> None:
         raise GenericError("Generic S3 error: 503\n\nDebug source:\nGeneric {...}")
 
-    monkeypatch.setattr("obstore.put", refused)
+    monkeypatch.setattr("obstore.put", fail)
     with pytest.raises(OSError, match=r"^s3://bucket/runs/a/1/x: Generic S3 error: 503$"):
         bucket.put("1/x", [b""])

@@ -1,4 +1,4 @@
-"""Ids, frames and what a script says of tables."""
+"""Id hashing, row frames, bucket placement and validation of `Table` and `Rows`."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from ps.tables import frame
 from ps.tables.keys import ids_of, words_of
 from ps.tables.rows import Lookup, Rows, Table
 
-ENDS = np.array([0, 1, -1, 2**63 - 1, -(2**63)])
+EDGE_IDS = np.array([0, 1, -1, 2**63 - 1, -(2**63)])
 
 
 def table(buckets: int = 4, columns: int = 2) -> Parameter:
     return Table(columns, buckets=buckets).parameter("t", Options())
 
 
-def test_every_id_has_a_key_of_its_own_and_comes_back() -> None:
-    ids = np.concatenate((ENDS, np.random.default_rng(1).integers(-(2**63), 2**63 - 1, 10_000)))
+def test_ids_round_trip_through_keys() -> None:
+    ids = np.concatenate((EDGE_IDS, np.random.default_rng(1).integers(-(2**63), 2**63 - 1, 10_000)))
     np.testing.assert_array_equal(ids_of(mix(words_of("", ids))), ids)
-    np.testing.assert_array_equal(ids_of(mix(words_of("", ENDS.astype(np.uint64)))), ENDS)
+    np.testing.assert_array_equal(ids_of(mix(words_of("", EDGE_IDS.astype(np.uint64)))), EDGE_IDS)
     np.testing.assert_array_equal(words_of("", np.arange(5, dtype=np.int8)), words_of("", np.arange(5)))
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_single_id_is_one_of_many() -> None:
+def test_scalar_id_is_accepted() -> None:
     assert words_of("", 5).shape == () and words_of("", 5) == words_of("", [5])[0]
     assert Lookup("", table(), 5).values().shape == (2,)
 
 
-def test_one_long_text_takes_no_memory_for_the_others() -> None:
+def test_long_string_does_not_inflate_memory_of_other_ids() -> None:
     column = np.array(["a"] * 2000 + ["x" * 100_000], object)
     tracemalloc.start()
     try:
@@ -45,7 +45,7 @@ def test_one_long_text_takes_no_memory_for_the_others() -> None:
         tracemalloc.stop()
 
 
-def test_the_id_of_a_text_depends_on_it_and_its_field_alone() -> None:
+def test_string_id_depends_only_on_text_and_field() -> None:
     short, long = ps.ids(["a", "", "abcdefgh"]), ps.ids(["a", "", "abcdefgh", "x" * 100])
     np.testing.assert_array_equal(short, long[:3])
     assert len(set(long.tolist())) == 4
@@ -53,7 +53,7 @@ def test_the_id_of_a_text_depends_on_it_and_its_field_alone() -> None:
     assert not set(short.tolist()) & set(ps.ids(["a", "", "abcdefgh"], field="city").tolist())
 
 
-def test_integers_are_their_own_ids_but_in_a_field() -> None:
+def test_integer_ids_are_hashed_only_with_field() -> None:
     column = np.arange(1000)
     np.testing.assert_array_equal(ps.ids(column), column)
     fields = np.concatenate([ps.ids(column, field=name) for name in "ab"])
@@ -61,19 +61,19 @@ def test_integers_are_their_own_ids_but_in_a_field() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ids", "wrong"),
+    ("ids", "message"),
     [
         (np.zeros(2), "pull: expected integers as ids, got float64"),
         (["a"], r"expected integers as ids, got <U1; hash text with ps.ids\(column\)"),
     ],
 )
-def test_what_is_no_id_is_refused(ids: object, wrong: str) -> None:
-    with pytest.raises(ConfigError, match=wrong):
+def test_non_integer_ids_are_rejected(ids: object, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         words_of("pull", ids)
 
 
 @pytest.mark.parametrize(
-    ("made", "wrong"),
+    ("declaration", "message"),
     [
         (Table(0), "table 'w': columns: expected 1 to 65536, got 0"),
         (Table(1 << 17), "table 'w': columns: expected 1 to 65536, got 131072"),
@@ -90,37 +90,40 @@ def test_what_is_no_id_is_refused(ids: object, wrong: str) -> None:
         (Table(4, init="ones"), "table 'w': init: expected one of normal, uniform, zeros"),
     ],
 )
-def test_a_table_that_cannot_be_names_what_is_wrong(made: Table, wrong: str) -> None:
-    with pytest.raises(ConfigError, match=wrong):
-        made.parameter("w", Options())
+def test_invalid_table_option_is_named(declaration: Table, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        declaration.parameter("w", Options())
 
 
 @pytest.mark.parametrize(
-    ("rows", "wrong"),
+    ("rows", "message"),
     [
-        (Rows([1, 2], np.zeros((2, 3))), r"push of 't': expected rows of shape \(2, 2\), as its ids, got \(2, 3\)"),
+        (
+            Rows([1, 2], np.zeros((2, 3))),
+            r"push of 't': expected rows of shape \(2, 2\) to match the ids, got \(2, 3\)",
+        ),
         (Rows([1.5], np.zeros((1, 2))), "push of 't': expected integers as ids, got float64"),
         (Rows([1], np.zeros((1, 2), complex)), "push of 't': expected real numbers, got complex128"),
     ],
 )
-def test_rows_that_do_not_fit_are_refused(rows: Rows, wrong: str) -> None:
-    with pytest.raises(ConfigError, match=wrong):
+def test_invalid_rows_are_rejected(rows: Rows, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         rows.merged(table())
 
 
-def test_gradients_of_one_id_are_summed_in_the_order_given() -> None:
+def test_repeated_ids_are_summed_in_order() -> None:
     rng = np.random.default_rng(2)
     ids, grads = rng.integers(0, 9, (40, 3)), rng.standard_normal((40, 3, 2)).astype(np.float32)
     merged = Rows(ids, grads).merged(table())
     expected = np.zeros((9, 2), np.float32)
-    for one, grad in zip(ids.reshape(-1), grads.reshape(-1, 2), strict=True):
-        expected[one] = expected[one] + grad
+    for row_id, grad in zip(ids.reshape(-1), grads.reshape(-1, 2), strict=True):
+        expected[row_id] = expected[row_id] + grad
     np.testing.assert_array_equal(merged.grad_UD, expected[ids_of(merged.key_U)])
 
 
 @pytest.mark.parametrize("buckets", [1, 8, 4096])
-def test_every_row_travels_in_the_frame_of_its_bucket_and_comes_back(buckets: int) -> None:
-    keyspace, ids = Keyspace(), np.concatenate((ENDS, np.arange(-50, 50)))
+def test_rows_round_trip_through_bucket_frames(buckets: int) -> None:
+    keyspace, ids = Keyspace(), np.concatenate((EDGE_IDS, np.arange(-50, 50)))
     keyspace.extend([table(buckets=buckets)])
     merged = Rows(ids, np.ones((len(ids), 2))).merged(keyspace.parameters[0])
     lookup, seen = Lookup("", keyspace.parameters[0], ids), []
@@ -137,61 +140,61 @@ def test_every_row_travels_in_the_frame_of_its_bucket_and_comes_back(buckets: in
     np.testing.assert_array_equal(lookup.values(), ids[:, None].repeat(2, axis=1).astype(np.float32))
 
 
-def test_an_answer_of_another_length_is_refused() -> None:
+def test_reply_of_wrong_length_is_rejected() -> None:
     lookup = Lookup("", table(buckets=1), [1, 2])
     with pytest.raises(FrameError, match="rows of bucket 0: expected 16 bytes, got 4"):
         lookup.take(0, np.zeros(1, np.float32))
 
 
-def test_frames_that_no_honest_worker_sends_are_refused() -> None:
+def test_malformed_frames_are_rejected() -> None:
     keyspace = Keyspace()
     keyspace.extend([table(), Parameter("w", (2,), "float32")])
-    item, plain = keyspace.slices[1], keyspace.slices[4]
+    item, dense = keyspace.slices[1], keyspace.slices[4]
     low = 2**62  # where bucket 1 begins
 
-    def made(keys: list[int], value: float = 0.0) -> frame.UInt8:
+    def make_frame(keys: list[int], value: float = 0.0) -> frame.UInt8:
         data = np.empty(16 * len(keys), np.uint8)
         frame.encode(np.array(keys, np.uint64), np.full((len(keys), 2), value, np.float32), data)
         return data
 
-    frame.check(item, made([low, low + 1]))
-    for data, wrong in (
-        (made([low + 1, low]), "keys: expected strictly ascending ones, got others"),
-        (made([low, low]), "keys: expected strictly ascending ones, got others"),
-        (made([low - 1]), "keys: expected those of bucket 1, got some of bucket 0"),
-        (made([low], np.nan), "rows: expected finite numbers, got NaN or Inf"),
-        (made([low])[:-1], "length: expected 16 bytes for each row, got 15"),
+    frame.check(item, make_frame([low, low + 1]))
+    for data, message in (
+        (make_frame([low + 1, low]), "keys: expected strictly ascending order, got unsorted or duplicate keys"),
+        (make_frame([low, low]), "keys: expected strictly ascending order, got unsorted or duplicate keys"),
+        (make_frame([low - 1]), "keys: expected keys of bucket 1, got keys of bucket 0"),
+        (make_frame([low], np.nan), "rows: expected finite numbers, got NaN or Inf"),
+        (make_frame([low])[:-1], "length: expected 16 bytes for each row, got 15"),
     ):
-        with pytest.raises(FrameError, match=wrong):
+        with pytest.raises(FrameError, match=message):
             frame.check(item, data)
     with pytest.raises(FrameError, match="slice: expected a bucket of a table, got none"):
-        frame.check(plain, made([low]))
+        frame.check(dense, make_frame([low]))
 
 
-def test_what_a_pull_wants_travels_in_few_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
-    wanted = [np.array(keys, np.uint64) for keys in ([], [5, 2**64 - 1], [], [0])]
-    for most, buffers in ((64, 1), (16, 4)):
-        monkeypatch.setattr(frame, "FRAME_BYTES_MAX", most)
-        found = frame.packed_keys(wanted)
-        assert len(found) == buffers
-        assert [one.tolist() for one in frame.unpacked_keys(found, 4)] == [one.tolist() for one in wanted]
-    packed = np.concatenate(found).view(np.uint8)
+def test_requested_keys_are_packed_into_few_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
+    requested = [np.array(keys, np.uint64) for keys in ([], [5, 2**64 - 1], [], [0])]
+    for max_bytes, buffers in ((64, 1), (16, 4)):
+        monkeypatch.setattr(frame, "FRAME_BYTES_MAX", max_bytes)
+        encoded = frame.packed_keys(requested)
+        assert len(encoded) == buffers
+        assert [key_U.tolist() for key_U in frame.unpacked_keys(encoded, 4)] == [key_U.tolist() for key_U in requested]
+    packed = np.concatenate(encoded).view(np.uint8)
     huge = np.array([2**64 - 1, 2, 7, 7], np.uint64).view(np.uint8)
     for data, buckets in ((packed[:-1], 4), (packed[:-8], 4), (packed, 3), (packed, 9), (huge, 2), (packed[:0], 1)):
-        with pytest.raises(FrameError, match=f"rows: keys: expected the rows of {buckets} buckets"):
+        with pytest.raises(FrameError, match=f"rows: keys: expected {buckets} bucket counts"):
             frame.unpacked_keys([data], buckets)
 
 
 @pytest.mark.parametrize("shards", [1, 3, 7])
-def test_buckets_are_dealt_out_evenly_whatever_else_there_is(shards: int) -> None:
+def test_buckets_are_spread_evenly_regardless_of_dense_parameters(shards: int) -> None:
     keyspace = Keyspace()
     keyspace.extend([Parameter("w", (1 << 20,), "float32"), table(buckets=32)])
-    of_shard = place(keyspace.slices, empty_map(shards)).shard_S[1:]
-    counts = np.bincount(of_shard, minlength=shards)
+    bucket_shards = place(keyspace.slices, empty_map(shards)).shard_S[1:]
+    counts = np.bincount(bucket_shards, minlength=shards)
     assert counts.max() - counts.min() <= 1
 
 
-def test_tables_of_few_buckets_use_all_servers() -> None:
+def test_single_bucket_tables_use_all_servers() -> None:
     keyspace = Keyspace()
     keyspace.extend([Table(2, buckets=1).parameter(name, Options()) for name in "abcd"])
     assert sorted(place(keyspace.slices, empty_map(4)).shard_S.tolist()) == [0, 1, 2, 3]

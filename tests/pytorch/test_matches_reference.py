@@ -1,4 +1,4 @@
-"""W workers under bsp against one process that steps a torch optimizer with the mean of the same gradients."""
+"""Training under `bsp` matches one process that steps a PyTorch optimizer with the mean of the workers' gradients."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 from tests.pytorch.models import Gradient, Optimizers, Problem, alone, distance, together
 
 STEPS = 30
-MAKE: dict[str, Optimizers] = {
+OPTIMIZERS: dict[str, Optimizers] = {
     "sgd": lambda model: torch.optim.SGD(model.parameters(), 0.05),
     "momentum": lambda model: torch.optim.SGD(model.parameters(), 0.02, momentum=0.9, weight_decay=1e-3),
     "nesterov": lambda model: torch.optim.SGD(model.parameters(), 0.02, momentum=0.9, nesterov=True),
@@ -19,34 +19,38 @@ MAKE: dict[str, Optimizers] = {
 }
 
 
-@pytest.mark.parametrize("name", sorted(MAKE))
+@pytest.mark.parametrize("name", sorted(OPTIMIZERS))
 @pytest.mark.parametrize("workers", [1, 3])
-def test_in_double_precision(name: str, workers: int) -> None:
+def test_bsp_matches_reference_in_float64(name: str, workers: int) -> None:
     problem = Problem("mlp", dtype=torch.float64)
-    values = together(problem, MAKE[name], workers, STEPS)
+    values = together(problem, OPTIMIZERS[name], workers, STEPS)
     assert all(torch.equal(values[0], other) for other in values)
-    assert distance(values[0], alone(problem, MAKE[name], workers, STEPS)) < 1e-12
+    assert distance(values[0], alone(problem, OPTIMIZERS[name], workers, STEPS)) < 1e-12
 
 
 @pytest.mark.parametrize("kind", ["cnn", "gpt", "mlp"])
 @pytest.mark.parametrize("name", ["adam", "adamw", "momentum", "sgd"])
-def test_in_single_precision(kind: str, name: str) -> None:
-    """AdamW of torch multiplies by 1 - lr * weight_decay in float32, 3e-8 off in every step; ours does not. Training a
-    GPT by Adam turns one rounding into 1e-5: so far apart are torch's own fused and its foreach implementation."""
+def test_bsp_matches_reference_in_float32(kind: str, name: str) -> None:
+    """The bounds allow for two rounding effects.
+
+    PyTorch's AdamW computes 1 - lr * weight_decay in float32, an error of 3e-8 per step that the servers do not make.
+    Adam on a GPT amplifies one rounding error to 1e-5, which is also the gap between PyTorch's fused and foreach
+    implementations.
+    """
     bound = {"adam": 1e-6, "adamw": 5e-6}.get(name, 1e-6) * (20 if kind == "gpt" and "adam" in name else 1)
     problem = Problem(kind)
-    values = together(problem, MAKE[name], 2, STEPS)
-    assert distance(values[0], alone(problem, MAKE[name], 2, STEPS)) < bound
+    values = together(problem, OPTIMIZERS[name], 2, STEPS)
+    assert distance(values[0], alone(problem, OPTIMIZERS[name], 2, STEPS)) < bound
 
 
 @pytest.mark.parametrize("kind", ["cnn", "gpt"])
-def test_other_models_in_double_precision(kind: str) -> None:
+def test_cnn_and_gpt_match_reference_in_float64(kind: str) -> None:
     problem = Problem(kind, dtype=torch.float64)
-    values = together(problem, MAKE["adamw"], 2, STEPS)
-    assert distance(values[0], alone(problem, MAKE["adamw"], 2, STEPS)) < 1e-11
+    values = together(problem, OPTIMIZERS["adamw"], 2, STEPS)
+    assert distance(values[0], alone(problem, OPTIMIZERS["adamw"], 2, STEPS)) < 1e-11
 
 
-def test_groups_keep_their_own_rate_and_decay() -> None:
+def test_per_group_lr_and_weight_decay_are_applied() -> None:
     problem = Problem("mlp", dtype=torch.float64)
 
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -60,30 +64,30 @@ def test_groups_keep_their_own_rate_and_decay() -> None:
     assert distance(together(problem, make, 2, STEPS)[0], alone(problem, make, 2, STEPS)) < 1e-12
 
 
-def test_a_scheduler_of_torch_is_followed() -> None:
+def test_servers_follow_torch_scheduler() -> None:
     problem, steps = Problem("mlp", dtype=torch.float64), 40
 
     def schedule(optimizer: torch.optim.Optimizer) -> torch.optim.lr_scheduler.LRScheduler:
         return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
 
-    values = together(problem, MAKE["momentum"], 2, steps, schedule=schedule)
-    assert distance(values[0], alone(problem, MAKE["momentum"], 2, steps, schedule=schedule)) < 1e-12
+    values = together(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)
+    assert distance(values[0], alone(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)) < 1e-12
 
 
-def test_examples_weigh() -> None:
-    """A worker with 12 examples and one with 4: the step is that of all 16."""
+def test_gradients_are_weighted_by_example_count() -> None:
+    """Batches of 12 and 4 examples give the same step as one batch of 16."""
     problem, batches = Problem("mlp", dtype=torch.float64), (12, 4)
-    values = together(problem, MAKE["sgd"], 2, 10, batches=batches)
-    assert distance(values[0], alone(problem, MAKE["sgd"], 2, 10, batches=batches)) < 1e-12
+    values = together(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)
+    assert distance(values[0], alone(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)) < 1e-12
 
 
-def test_clipping_by_norm_is_that_of_each_workers_whole_gradient() -> None:
+def test_clip_norm_applies_to_each_workers_gradient() -> None:
     problem = Problem("mlp", dtype=torch.float64)
 
-    def clipped(grads: Gradient) -> Gradient:
+    def clip(grads: Gradient) -> Gradient:
         norm = torch.sqrt(sum((g.square().sum() for g in grads), torch.zeros((), dtype=torch.float64)))
         return [g * (0.05 / norm).clamp(max=1.0) for g in grads]
 
-    values = together(problem, MAKE["sgd"], 2, 20, wrapper={"clip_norm": 0.05})
-    expected = alone(problem, MAKE["sgd"], 2, 20, of_each=clipped)
+    values = together(problem, OPTIMIZERS["sgd"], 2, 20, wrapper={"clip_norm": 0.05})
+    expected = alone(problem, OPTIMIZERS["sgd"], 2, 20, transform=clip)
     assert distance(values[0], expected) < 1e-6  # torch adds 1e-6 to the norm

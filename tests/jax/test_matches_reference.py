@@ -1,4 +1,4 @@
-"""W workers under bsp against one process that steps by optax with the mean of the same gradients; `local`, too."""
+"""Distributed JAX training under `bsp` and `local` matches a single-process optax reference."""
 
 from __future__ import annotations
 
@@ -34,73 +34,74 @@ def test_bsp_in_double_precision(spec: str, workers: int) -> None:
 
 @pytest.mark.parametrize("spec", OPTAX)
 def test_bsp_in_single_precision(spec: str) -> None:
-    """optax computes 1 - 0.999^t in float32, 3e-5 off at first; servers do so in float64."""
+    """optax computes 1 - 0.999^t in float32, with an initial error of 3e-5. The servers use float64."""
     bound = 5e-6 if "adamw" in spec else 1e-6
     assert distance(together(spec, 2, STEPS)[0], alone(OPTAX[spec], 2, STEPS)) < bound
 
 
-def test_examples_weigh() -> None:
-    """A worker with 12 examples and one with 4: the step is that of all 16."""
+def test_gradients_are_weighted_by_example_count() -> None:
+    """Batches of 12 and 4 examples give the same step as one batch of 16."""
     values = together("sgd:lr=0.05", 2, 10, dtype=np.float64, batches=(12, 4))
     assert distance(values[0], alone(OPTAX["sgd:lr=0.05"], 2, 10, dtype=np.float64, batches=(12, 4))) < 1e-12
 
 
-def test_the_optimizer_may_be_that_of_the_run() -> None:
+def test_run_optimizer_is_used_when_script_has_none() -> None:
     values = together(None, 2, 10, dtype=np.float64, optimizer="momentum:lr=0.02,decay=0.8")
     assert distance(values[0], alone(OPTAX["momentum:lr=0.02,decay=0.8"], 2, 10, dtype=np.float64)) < 1e-12
 
 
 @pytest.mark.parametrize("spec", OPTAX)
-def test_local_steps_alone_are_those_of_optax(spec: str) -> None:
-    """One worker and `sgd:lr=1` outside: what it has moved is what the servers take over."""
+def test_single_worker_local_steps_match_optax(spec: str) -> None:
+    """With one worker and the outer optimizer `sgd:lr=1`, the servers adopt the worker's parameters exactly."""
     values = together(spec, 1, 12, dtype=np.float64, consistency="local:every=4", optimizer="sgd:lr=1")
     assert distance(values[0], alone(OPTAX[spec], 1, 12, dtype=np.float64)) < 1e-12
 
 
-def test_a_round_of_one_clock_with_sgd_equals_bsp() -> None:
+def test_local_sgd_with_period_one_matches_bsp() -> None:
     values = together("sgd:lr=0.05", 3, 20, dtype=np.float64, consistency="local:every=1", optimizer="sgd:lr=1")
     assert distance(values[0], together("sgd:lr=0.05", 3, 20, dtype=np.float64)[0]) < 1e-12
 
 
-def diloco(workers: int, steps: int, every: int, fragments: int, overlap: int, mix: float) -> list[Any]:
-    """Streaming DiLoCo (Douillard et al., arXiv 2501.18512, algorithm 2) as each worker has it at the end, AdamW
-    inside, Nesterov at 0.7 and 0.9 outside. One fragment without overlap is DiLoCo (arXiv 2311.08105, algorithm 1).
+def reference_diloco(workers: int, steps: int, every: int, fragments: int, overlap: int, mix: float) -> list[Any]:
+    """Return each worker's final parameters under Streaming DiLoCo (Douillard et al., arXiv 2501.18512, algorithm 2).
 
-    The large weight is a slice, and what is small another one, which was registered first.
+    The inner optimizer is AdamW, and the outer one is Nesterov with lr 0.7 and momentum 0.9. One fragment without
+    overlap is plain DiLoCo (arXiv 2311.08105, algorithm 1). The small parameters share the first slice, and the large
+    weight has the second.
     """
     with wide(True):
         inner, shared = optax.adamw(5e-3), initial_params(np.float64)
-        update, spread = jax.jit(inner.update), jax.tree.structure(shared)
-        states, mine = [inner.init(shared)] * workers, [jax.tree.leaves(shared)] * workers
-        theta, velocity, coming = [*mine[0]], [np.zeros_like(leaf) for leaf in mine[0]], []
+        update, structure = jax.jit(inner.update), jax.tree.structure(shared)
+        states, worker_leaves = [inner.init(shared)] * workers, [jax.tree.leaves(shared)] * workers
+        theta, velocity, in_flight = [*worker_leaves[0]], [np.zeros_like(leaf) for leaf in worker_leaves[0]], []
         anchor = [*theta]
         for clock in range(1, steps + 1):
-            for worker, own in enumerate(mine):
-                params = jax.tree.unflatten(spread, own)
+            for worker, leaves in enumerate(worker_leaves):
+                params = jax.tree.unflatten(structure, leaves)
                 grads = gradient(params, *batch_of(clock - 1, worker, dtype=np.float64))
                 updates, states[worker] = update(grads, states[worker], params)
-                mine[worker] = jax.tree.leaves(optax.apply_updates(params, updates))
+                worker_leaves[worker] = jax.tree.leaves(optax.apply_updates(params, updates))
             for i, leaf in enumerate(theta):
                 if (clock - (leaf.shape == (12, 48)) * every // fragments) % every == 0:
-                    moved = anchor[i] - sum(own[i] for own in mine) / workers
-                    velocity[i] = 0.9 * velocity[i] + moved
-                    theta[i] = leaf - 0.7 * (moved + 0.9 * velocity[i])
-                    coming.append((clock + overlap, i, theta[i]))
-            for due, i, values in coming:
+                    pseudo_grad = anchor[i] - sum(leaves[i] for leaves in worker_leaves) / workers
+                    velocity[i] = 0.9 * velocity[i] + pseudo_grad
+                    theta[i] = leaf - 0.7 * (pseudo_grad + 0.9 * velocity[i])
+                    in_flight.append((clock + overlap, i, theta[i]))
+            for due, i, values in in_flight:
                 if due == clock:
                     anchor[i] = values
-                    for own in mine:
-                        own[i] = mix * own[i] + (1 - mix) * values
-        return [np.concatenate([np.array(leaf).reshape(-1) for leaf in own]) for own in mine]
+                    for leaves in worker_leaves:
+                        leaves[i] = mix * leaves[i] + (1 - mix) * values
+        return [np.concatenate([np.array(leaf).reshape(-1) for leaf in leaves]) for leaves in worker_leaves]
 
 
 @pytest.mark.parametrize(
     ("every", "fragments", "overlap", "mix"), [(5, 1, 0, 0.0), (4, 2, 0, 0.0), (6, 2, 2, 0.5), (5, 1, 3, 0.25)]
 )
-def test_diloco_with_adamw_inside_equals_its_formula(every: int, fragments: int, overlap: int, mix: float) -> None:
+def test_diloco_with_inner_adamw_matches_reference(every: int, fragments: int, overlap: int, mix: float) -> None:
     values = together(
         optax.adamw(5e-3), 3, 20, dtype=np.float64, optimizer="nesterov:lr=0.7,decay=0.9",
         consistency=f"local:every={every},fragments={fragments},overlap={overlap},mix={mix}",
     )  # fmt: skip
-    for got, want in zip(values, diloco(3, 20, every, fragments, overlap, mix), strict=True):
-        assert distance(flat(got), want) < 1e-12
+    for actual, expected in zip(values, reference_diloco(3, 20, every, fragments, overlap, mix), strict=True):
+        assert distance(flat(actual), expected) < 1e-12

@@ -1,4 +1,4 @@
-"""Checkpoints in a service that speaks like S3: here one of this test, on loopback."""
+"""Checkpoint storage against a fake S3 service on loopback."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import pytest
 
 from ps.checkpoint.store import Store
 
-LISTED = b"""<ListBucketResult><IsTruncated>false</IsTruncated><KeyCount>1</KeyCount><Contents><Key>a/1/begun</Key>
+LISTING = b"""<ListBucketResult><IsTruncated>false</IsTruncated><KeyCount>1</KeyCount><Contents><Key>a/1/begun</Key>
 <LastModified>2026-12-24T05:00:00.000Z</LastModified><ETag>"0"</ETag><Size>7</Size></Contents></ListBucketResult>"""
 
 
-class Service(BaseHTTPRequestHandler):
+class FakeS3Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         self.send_response(200)
-        self.send_header("Content-Length", str(len(LISTED)))
+        self.send_header("Content-Length", str(len(LISTING)))
         self.end_headers()
-        self.wfile.write(LISTED)
+        self.wfile.write(LISTING)
 
     def log_message(self, *_: object) -> None:
         pass
 
 
-def test_an_endpoint_without_tls_is_used_where_it_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    with HTTPServer(("127.0.0.1", 0), Service) as service:
+def test_plain_http_endpoint_is_used_when_configured(monkeypatch: pytest.MonkeyPatch) -> None:
+    with HTTPServer(("127.0.0.1", 0), FakeS3Handler) as service:
         threading.Thread(target=service.serve_forever, daemon=True).start()
         for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "REGION"):
             monkeypatch.setenv(f"AWS_{name}", "x")
