@@ -1,4 +1,4 @@
-"""Worker state as a checkpoint carries it: through MessagePack with its strict defaults, arrays as bytes."""
+"""A strict MessagePack round trip, to check that worker state can be stored in a checkpoint."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ import numpy as np
 
 
 def carried(state: Any) -> Any:
-    """`state` after a round trip. Raises: TypeError for tuples, tensors, NumPy scalars."""
-    packed = msgpack.packb(state, default=_packed, strict_types=True)
-    return msgpack.unpackb(packed, object_hook=_unpacked)
+    """Serialize and deserialize `state`. Tuples, tensors and NumPy scalars raise TypeError."""
+    packed = msgpack.packb(state, default=_pack_array, strict_types=True)
+    return msgpack.unpackb(packed, object_hook=_unpack_array)
 
 
-def _packed(value: Any) -> Any:
+def _pack_array(value: Any) -> Any:
     if type(value) is np.ndarray:
         return {"dtype": str(value.dtype), "shape": list(value.shape), "array": value.tobytes()}
-    raise TypeError(f"no plain type: {type(value)}")
+    raise TypeError(f"Cannot serialize type: {type(value)}")
 
 
-def _unpacked(value: dict[str, Any]) -> Any:
+def _unpack_array(value: dict[str, Any]) -> Any:
     if value.keys() == {"dtype", "shape", "array"}:
-        return np.frombuffer(value["array"], np.dtype(value["dtype"])).reshape(value["shape"])  # nobody writes to it
+        return np.frombuffer(value["array"], np.dtype(value["dtype"])).reshape(value["shape"])  # read-only
     return value

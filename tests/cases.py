@@ -1,4 +1,4 @@
-"""What tests of several folders share: matrices of cases where each costs much, and RDMA without a card."""
+"""Shared test helpers: sampling of expensive parameter grids, and RDMA without hardware."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from ps.transport.fabric import PROVIDER
 
 
 def spread(one_in: int, *axes: Iterable[Any]) -> list[Any]:
-    """The product of the axes: a fair part in every run of the suite, all but one in so many left to `make soak`.
+    """Return the product of the axes as pytest parameters, marking all but one in `one_in` as soak tests.
 
-    Those that stay lie on diagonals: each value of an axis has its turn where the others have `one_in` combinations.
+    The unmarked cases are on diagonals, so each value of an axis is covered if the other axes have at least `one_in`
+    combinations.
     """
-    found = []
+    cases = []
     for case in product(*map(enumerate, axes)):
-        stays = sum(place for place, _ in case) % one_in == 0
-        found.append(pytest.param(*(value for _, value in case), marks=() if stays else pytest.mark.soak))
-    return found
+        always_runs = sum(index for index, _ in case) % one_in == 0
+        cases.append(pytest.param(*(value for _, value in case), marks=() if always_runs else pytest.mark.soak))
+    return cases
 
 
 def use_fabric(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Processes read each other's memory through libfabric, over a provider that needs no card; `make test-rdma` names
-    another one."""
+    """Select a libfabric provider that needs no RDMA NIC, unless `make test-rdma` has set another one."""
     try:
         importlib.import_module("ps.transport._fabric")
     except ImportError:
-        pytest.skip("no libfabric, here or when ps was built: apt-get install libfabric-dev, then make native")
+        pytest.skip("libfabric support is missing. Run apt-get install libfabric-dev, then make native")
     monkeypatch.setenv(PROVIDER, os.environ.get(PROVIDER, "tcp;ofi_rxm"))

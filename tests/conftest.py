@@ -1,6 +1,6 @@
-"""What every test gets: the real data sets, one hypothesis profile, and no thread that outlives its file.
+"""Global test setup: the dataset directory, Hypothesis profiles and a check for leaked threads.
 
-A hang is ended by pytest's own faulthandler (see pyproject.toml), which prints the stack of every thread.
+pytest's faulthandler (see pyproject.toml) ends a hung test and prints the stack of every thread.
 """
 
 from __future__ import annotations
@@ -17,64 +17,68 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-# Before numpy is imported, and inherited by child processes: two test workers on two cores want one BLAS thread each,
-# and a matrix product is repeatable only for a fixed number of threads.
+# Set before NumPy is imported, and inherited by child processes. One BLAS thread avoids oversubscription in parallel
+# test runs and makes matrix products reproducible.
 for variable in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_THREADS"):
     os.environ.setdefault(variable, "1")
 
-whenever = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}  # however busy the machine is
-settings.register_profile("default-ps", max_examples=50, derandomize=True, **whenever)
-settings.register_profile("soak", max_examples=2000, print_blob=True, **whenever)  # new examples in each run
+no_time_limits = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}  # tolerate a busy machine
+settings.register_profile("default-ps", max_examples=50, derandomize=True, **no_time_limits)
+settings.register_profile("soak", max_examples=2000, print_blob=True, **no_time_limits)  # new examples in each run
 settings.load_profile("soak" if os.environ.get("PS_SOAK") == "1" else "default-ps")
 
 CHECKOUT = Path(__file__).resolve().parent.parent
-THREAD_GRACE_S = 2.0  # a thread may still be on its way out when its file's last test returns
+THREAD_GRACE_S = 2.0  # time for threads to exit after a module's last test
 
 
 def pytest_configure() -> None:
-    """Until all files are imported the garbage collector would find none, and take seconds for it."""
+    """Disable garbage collection during test collection, where it takes seconds and frees nothing."""
     gc.disable()
 
 
 def pytest_collection_finish() -> None:
-    """What is there now stays, a million objects of PyTorch and others: each full collection would take half a second
-    to look through them, and every control connection ends with one."""
+    """Freeze the imported objects, about a million with PyTorch.
+
+    Otherwise every full collection takes half a second, and closing a control connection triggers one.
+    """
     gc.freeze()
     gc.enable()
 
 
 @pytest.fixture(scope="session")
 def data_dir() -> Path:
-    """The folder of the real data sets: $PS_DATA, else ../shared/data beside the checkout."""
-    named = os.environ.get("PS_DATA")
-    folder = Path(named) if named else CHECKOUT.parent / "shared" / "data"
+    """Return the dataset directory: $PS_DATA, or ../shared/data relative to the checkout."""
+    configured = os.environ.get("PS_DATA")
+    folder = Path(configured) if configured else CHECKOUT.parent / "shared" / "data"
     if not folder.is_dir():
-        if named:  # a typo must not turn tests off
-            pytest.fail(f"PS_DATA: expected a folder of data sets, got {named!r}, which is none")
-        pytest.skip(f"no data sets: {folder} is no folder; set PS_DATA to the folder that holds mnist/, a9a/, ...")
+        if configured:  # a typo must not turn tests off
+            pytest.fail(f"PS_DATA: expected an existing dataset directory, got {configured!r}")
+        pytest.skip(f"No datasets in {folder}. Set PS_DATA to the directory that contains mnist/, a9a/, ...")
     return folder
 
 
 @pytest.fixture(scope="module", autouse=True)
-def no_thread_outlives_its_file() -> Iterator[None]:
-    """Fails the file whose tests or fixtures leave a thread behind, daemon or not, and shows where it is.
+def check_for_leaked_threads() -> Iterator[None]:
+    """Fail a test module that leaves any thread running, and show the thread's stack.
 
-    Per file and not per test: a cluster that several tests share may start threads in any of them.
+    The check is per module because a cluster shared by several tests may start threads in any of them.
     """
     before = set(threading.enumerate())
     yield
     deadline = time.monotonic() + THREAD_GRACE_S
-    left = [thread for thread in threading.enumerate() if thread not in before]
-    left = [thread for thread in left if type(thread).__name__ != "GarbageCollectorThread"]  # pyzmq's, one per process
-    for thread in left:
+    leaked = [thread for thread in threading.enumerate() if thread not in before]
+    leaked = [
+        thread for thread in leaked if type(thread).__name__ != "GarbageCollectorThread"
+    ]  # pyzmq's, one per process
+    for thread in leaked:
         thread.join(max(0.0, deadline - time.monotonic()))
-    left = [thread for thread in left if thread.is_alive()]
-    if left:
+    leaked = [thread for thread in leaked if thread.is_alive()]
+    if leaked:
         frames = sys._current_frames()
         stacks = [
             f"{thread!r}\n" + "".join(traceback.format_stack(frames[thread.ident]))
-            for thread in left
+            for thread in leaked
             if thread.ident in frames
         ]
-        names = ", ".join(thread.name for thread in left)
+        names = ", ".join(thread.name for thread in leaked)
         pytest.fail(f"threads left running by this file's tests: {names}\n" + "\n".join(stacks), pytrace=False)

@@ -1,4 +1,4 @@
-"""A problem for `client.minimise`, and L-BFGS as one machine does it: two loops over vectors, backtracking."""
+"""A test problem for `client.minimize`, and a single-machine reference implementation of L-BFGS."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import numpy as np
 
 from ps.types import Array
 
-ROWS, SIZE = 240, 1030  # more elements than a slice of the smallest size takes
+ROWS, SIZE = 240, 1030  # SIZE exceeds the minimum slice size
 SHAPES = {"w": (SIZE - 6,), "b": (2, 3)}
 Loss = Callable[[Array, Array], tuple[float, Array]]
 
@@ -23,7 +23,7 @@ def by_name(vector: Array) -> dict[str, Array]:
 
 
 def logistic(seed: int) -> Loss:
-    """Sums over some rows of a logistic loss, a little regularised, in columns of very different size."""
+    """Return a lightly regularized logistic loss, summed over the given rows, with badly scaled features."""
     rng = np.random.default_rng(seed)
     x = rng.standard_normal((ROWS, SIZE)) * np.geomspace(20, 0.2, SIZE)
     signs = np.sign(x @ rng.standard_normal(SIZE) + rng.standard_normal(ROWS))
@@ -37,30 +37,30 @@ def logistic(seed: int) -> Loss:
 
 
 def reference(loss: Loss, steps: int, memory: int) -> tuple[list[Array], list[float]]:
-    """Every point that it tries, and the loss of each that it takes: two loops over vectors, backtracking."""
+    """Run two-loop L-BFGS with backtracking. Returns all trial points and the losses of the accepted ones."""
     rows = np.arange(ROWS)
     point, pairs = np.zeros(SIZE), list[tuple[Array, Array]]()
-    value, grad = (one / ROWS for one in loss(point, rows))
-    tried, taken = [point], [value]
+    value, grad = (total / ROWS for total in loss(point, rows))
+    trial_points, losses = [point], [value]
     for _ in range(steps):
-        p, along = -grad, []
+        p, alphas = -grad, []
         for s, y in reversed(pairs):
-            along.append(s @ p / (s @ y))
-            p = p - along[-1] * y
+            alphas.append(s @ p / (s @ y))
+            p = p - alphas[-1] * y
         if pairs:
             s, y = pairs[-1]
             p = p * (s @ y) / (y @ y)
         for s, y in pairs:
-            p = p + (along.pop() - y @ p / (s @ y)) * s
+            p = p + (alphas.pop() - y @ p / (s @ y)) * s
         length = 1.0 if pairs else min(1.0, 1 / float(np.linalg.norm(grad)))
         while True:
-            tried.append(point + length * p)
-            new, new_grad = (one / ROWS for one in loss(tried[-1], rows))
+            trial_points.append(point + length * p)
+            new, new_grad = (total / ROWS for total in loss(trial_points[-1], rows))
             if new <= value + 1e-4 * length * (grad @ p):
                 break
-            promised = length * (grad @ p)
-            length *= min(max(-promised / (2 * (new - value - promised)), 0.1), 0.5)
-        pairs = [*pairs, (tried[-1] - point, new_grad - grad)][-memory:]
-        point, value, grad = tried[-1], new, new_grad
-        taken.append(value)
-    return tried, taken
+            predicted_change = length * (grad @ p)
+            length *= min(max(-predicted_change / (2 * (new - value - predicted_change)), 0.1), 0.5)
+        pairs = [*pairs, (trial_points[-1] - point, new_grad - grad)][-memory:]
+        point, value, grad = trial_points[-1], new, new_grad
+        losses.append(value)
+    return trial_points, losses

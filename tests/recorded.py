@@ -1,4 +1,4 @@
-"""A run whose gradients know nothing of the values, recorded and replayed: shared by tests of recordings."""
+"""Helpers that record and replay a run whose gradients do not depend on the parameter values."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ Train = Callable[[ps.Client], Any]
 
 
 def gradients(rank: int, clock: int) -> dict[str, Array]:
-    """They know nothing of the values: what an open-loop replay takes for granted."""
+    """Return gradients that depend only on rank and clock, as open-loop replay assumes."""
     rng = np.random.default_rng([rank, clock])
     return {name: rng.standard_normal(shape).astype(start()[name].dtype) for name, shape in SHAPES.items()}
 
 
 def start() -> dict[str, Array]:
-    """One of them in float64."""
+    """Return the initial values, one of which is float64."""
     return {name: np.ones(shape, np.float64 if name == "d" else np.float32) for name, shape in SHAPES.items()}
 
 
@@ -40,17 +40,17 @@ def train(client: ps.Client) -> None:
 
 
 def record(folder: Path, train: Train = train, **options: Any) -> str:
-    """Runs and records; the cluster's checksum."""
-    given = {"servers": 2, "workers": 3, "optimizer": MOMENTUM, "seed": 1, **options}
-    with ps.LocalCluster(**given, record=folder) as cluster:
+    """Run and record a job, and return the cluster's checksum."""
+    settings = {"servers": 2, "workers": 3, "optimizer": MOMENTUM, "seed": 1, **options}
+    with ps.LocalCluster(**settings, record=folder) as cluster:
         cluster.run(train)
         return cluster.checksum()
 
 
 def replayed(folder: Path, **changes: Any) -> tuple[list[Outcome], str]:
-    """The outcomes, and the checksum of all servers."""
-    replays = [Replay(one, Changes(**changes)) for one in recordings(folder)]
-    outcomes = [one.run() for one in replays]
+    """Replay all recordings in a folder and return the outcomes and the combined checksum."""
+    replays = [Replay(recording, Changes(**changes)) for recording in recordings(folder)]
+    outcomes = [replay.run() for replay in replays]
     return outcomes, f"{total(replays):08x}"
 
 

@@ -1,4 +1,4 @@
-"""Runs under which one script must train, whatever its framework."""
+"""Run configurations under which every framework integration must train."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every integration test takes `seed` where the same must hold in real time (threads) and in virtual time."""
+"""The `seed` fixture, which runs a test both with real threads and in the simulator."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ import pytest
 
 @pytest.fixture(params=[None, 7], ids=["threads", "virtual"])
 def seed(request: pytest.FixtureRequest) -> int | None:
-    """The seed of a LocalCluster: None runs it in threads, a number in virtual time."""
+    """Return a `LocalCluster` seed: None selects threads, and a number selects virtual time."""
     value: int | None = request.param
     return value

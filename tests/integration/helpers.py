@@ -1,4 +1,4 @@
-"""A small model, a training loop and a cluster with deadlines: what the integration tests have in common."""
+"""Shared helpers for integration tests: a small model, a training loop and a cluster with timeouts."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import numpy as np
 
 import ps
 
-DEADLINE_S = 60.0  # of a whole run; reached only by a hang
+DEADLINE_S = 60.0  # timeout of a whole run; only a hang reaches it
 Arrays = dict[str, np.ndarray[Any, Any]]
 
 
 def model() -> Arrays:
-    """Two parameters in one bundle, and one with a slice of its own."""
+    """Return two small parameters that share a bundle, and one large parameter with its own slice."""
     return {
         "w": np.ones((3, 4), np.float32),
         "b": np.zeros(5, np.float32),
@@ -24,7 +24,7 @@ def model() -> Arrays:
 
 
 def vector(value: float = 0.0, size: int = 3) -> Arrays:
-    """One parameter."""
+    """Return a model with a single constant vector."""
     return {"w": np.full(size, value, np.float32)}
 
 
@@ -33,12 +33,12 @@ def nothing(client: ps.Client, grads: Arrays) -> None:
 
 
 def noise(params: Arrays, rng: np.random.Generator) -> Arrays:
-    """A gradient."""
+    """Return random gradients for `params`."""
     return {name: np.asarray(rng.standard_normal(value.shape), np.float32) for name, value in params.items()}
 
 
 def steps(clocks: int, each: Callable[[ps.Client, Arrays], None] = nothing) -> Callable[[ps.Client], Arrays]:
-    """A training loop of so many clocks that returns the last values; `each(client, grads)` comes after every push."""
+    """Return a function that trains for `clocks` clocks and returns the final values. `each` runs after every push."""
 
     def train(client: ps.Client) -> Arrays:
         rng = np.random.default_rng(client.rank)
@@ -55,7 +55,7 @@ def steps(clocks: int, each: Callable[[ps.Client, Arrays], None] = nothing) -> C
 
 
 def until_stopped(client: ps.Client) -> int:
-    """Trains until somebody stops the job."""
+    """Train until the job is stopped and return the final clock."""
     client.register(vector())
     while not client.should_stop:
         client.pull()
@@ -65,23 +65,23 @@ def until_stopped(client: ps.Client) -> int:
 
 
 def cluster(seed: int | None, **options: Any) -> ps.LocalCluster:
-    """A LocalCluster of one server and two workers whose calls have a deadline well under the run's."""
+    """Create a two-worker cluster whose call timeout is well below `DEADLINE_S`."""
     return ps.LocalCluster(**{"workers": 2, "timeout_s": 15.0, "seed": seed, **options})
 
 
 def run(seed: int | None, train: Callable[..., Any], **options: Any) -> list[Any]:
-    """The results of a run in a cluster of its own."""
-    with cluster(seed, **options) as one:
-        return one.run(train, timeout=DEADLINE_S)
+    """Run `train` in a new cluster and return the workers' results."""
+    with cluster(seed, **options) as local:
+        return local.run(train, timeout=DEADLINE_S)
 
 
 def our_threads() -> list[str]:
-    """Names of the living threads that ps has started."""
+    """Return the names of the live threads that `ps` started."""
     return [thread.name for thread in threading.enumerate() if thread.name.startswith(("ps ", "sim "))]
 
 
 def assert_equal(left: Arrays, right: Arrays) -> None:
-    """Bit for bit."""
+    """Assert that two sets of arrays are bitwise identical."""
     assert left.keys() == right.keys()
     for name, value in left.items():
         assert value.dtype == right[name].dtype and value.tobytes() == right[name].tobytes(), name

@@ -1,4 +1,4 @@
-"""`async def train` and AsyncClient: the same calls, awaited."""
+"""`AsyncClient` and async training functions."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import ps
 from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, model, noise, our_threads, run, steps
 
 
-async def awaited(client: ps.AsyncClient, clocks: int) -> dict[str, Any]:
-    """What helpers.steps does."""
+async def train_async(client: ps.AsyncClient, clocks: int) -> dict[str, Any]:
+    """Run the async equivalent of the shared training loop."""
     rng = np.random.default_rng(client.rank)
     await client.register(model())
     while client.clock < clocks:
@@ -32,20 +32,20 @@ class Trainer:
         return client.rank
 
 
-def test_async_train_gives_what_plain_train_gives(seed: int | None) -> None:
-    plain = run(seed, steps(5), servers=2)
-    assert_equal(run(seed, partial(awaited, clocks=5), servers=2)[1], plain[1])
+def test_async_training_matches_sync_training(seed: int | None) -> None:
+    expected = run(seed, steps(5), servers=2)
+    assert_equal(run(seed, partial(train_async, clocks=5), servers=2)[1], expected[1])
     assert our_threads() == []
 
 
-def test_async_train_in_a_running_loop_and_from_a_callable_object(seed: int | None) -> None:
+def test_async_callable_object_runs_inside_event_loop(seed: int | None) -> None:
     async def main() -> list[Any]:
         return run(seed, Trainer())
 
     assert asyncio.run(main()) == [0, 1]
 
 
-def test_every_call_has_its_awaited_form(seed: int | None) -> None:
+def test_client_calls_can_be_awaited(seed: int | None) -> None:
     async def train(client: ps.AsyncClient) -> list[Any]:
         x = {"w": np.ones(3, np.float32)}
         registered = await client.register(x, {"w": ps.Options(lr_scale=0.5)}, timeout=10)
@@ -69,9 +69,9 @@ def test_every_call_has_its_awaited_form(seed: int | None) -> None:
             client.sync.spend(0.001)
         return [float(value) for value in values["w"]]
 
-    with cluster(seed, optimizer="sgd:lr=0.5") as one:
-        assert one.run(train, timeout=DEADLINE_S) == [[0.25] * 3] * 2
-        assert one.status()["stopped"] == "worker 0: enough" or one.status()["stopped"] == "worker 1: enough"
+    with cluster(seed, optimizer="sgd:lr=0.5") as local:
+        assert local.run(train, timeout=DEADLINE_S) == [[0.25] * 3] * 2
+        assert local.status()["stopped"] == "worker 0: enough" or local.status()["stopped"] == "worker 1: enough"
 
 
 def test_other_tasks_run_while_a_call_waits() -> None:
@@ -99,7 +99,7 @@ def test_other_tasks_run_while_a_call_waits() -> None:
     assert first == ["work", "barrier", "logged"] and second == ["barrier"]
 
 
-def test_data_shard_takes_the_client_inside(seed: int | None) -> None:
+def test_data_shard_requires_the_sync_client(seed: int | None) -> None:
     async def train(client: ps.AsyncClient) -> int:
         await client.register({"w": np.zeros(3, np.float32)})
         with pytest.raises(ps.ConfigError, match=r"expected a ps.Client, got AsyncClient; write client.sync"):
@@ -113,7 +113,7 @@ def test_data_shard_takes_the_client_inside(seed: int | None) -> None:
     assert sum(run(seed, train)) == 18
 
 
-def test_failure_of_an_async_train_comes_out_and_leaves_no_thread(seed: int | None) -> None:
+def test_async_exception_propagates_without_leaking_threads(seed: int | None) -> None:
     async def train(client: ps.AsyncClient) -> None:
         await client.register({"w": np.zeros(3, np.float32)})
         await client.barrier()
@@ -133,15 +133,15 @@ def test_killed_async_worker_leaves_no_thread(seed: int | None) -> None:
         while client.clock < 6:
             await client.push_pull({"w": np.ones(3, np.float32)})
             if client.rank == 1 and client.clock == 3:
-                one.kill("worker:1")
+                local.kill("worker:1")
         return client.clock
 
-    with cluster(seed, workers=3) as one:
-        assert one.run(train, timeout=DEADLINE_S) == [6, None, 6]
+    with cluster(seed, workers=3) as local:
+        assert local.run(train, timeout=DEADLINE_S) == [6, None, 6]
     assert our_threads() == []
 
 
-def test_async_client_around_a_connected_one(capsys: pytest.CaptureFixture[str]) -> None:
+def test_async_client_wraps_connected_client(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> float:
         async with ps.AsyncClient(ps.connect()) as client:
             await client.register({"w": np.zeros(3, np.float32)})

@@ -1,4 +1,4 @@
-"""`compression="auto"`: one link is measured, everybody is told what it has become, and what a script names holds."""
+"""`compression="auto"`: bandwidth measurement, codec selection and precedence of explicit codecs."""
 
 from __future__ import annotations
 
@@ -33,34 +33,34 @@ def train(client: ps.Client) -> dict[str, int]:
 
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
 @pytest.mark.parametrize("seed", [1, None])
-def test_everybody_is_told_what_pays_on_the_measured_link(
+def test_slow_link_enables_onebit_on_all_workers(
     consistency: str, seed: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(bandwidth_probe, "measured", lambda worker, timeout_s: GIGABIT / 100)
-    raw, encoded = 4 * 4096, 16 + 8 * (8 + 64)  # of a slice of 4096 elements
+    raw, encoded = 4 * 4096, 16 + 8 * (8 + 64)  # bytes per slice of 4096 elements
     with ps.LocalCluster(workers=2, consistency=consistency, compression="auto", seed=seed) as cluster:
         for sizes in cluster.run(train):
             assert sizes["pushed"] == 3 * (encoded + raw + 4 * 8)
-            again = 2 * encoded * (consistency == "async") + 4 * 8  # the first pull brings what `register` has brought
-            assert sizes["pulled"] == (2 * raw + 4 * 8) + again + 2 * (2 * encoded + 4 * 8)
+            first_pull = 2 * encoded * (consistency == "async") + 4 * 8  # repeats the values from `register`
+            assert sizes["pulled"] == (2 * raw + 4 * 8) + first_pull + 2 * (2 * encoded + 4 * 8)
     assert capsys.readouterr().err.startswith("ps: compression onebit: ")
 
 
 @pytest.mark.parametrize("rate", [1e5, 7e5, 1e7])
-def test_a_link_is_measured_as_fast_as_it_is(rate: float) -> None:
-    """Over the slow ones a probe takes 21 and 3 s: it may be sent again meanwhile, but not over and over."""
+def test_measured_bandwidth_matches_link_rate(rate: float) -> None:
+    """On the slow links a probe takes 21 s and 3 s, so retransmissions must stay bounded."""
 
-    def measured(client: ps.Client) -> float:
+    def measure(client: ps.Client) -> float:
         client.register({"w": np.zeros(8, np.float32)})
         client.measure_link()
         return client._worker.link
 
     with ps.LocalCluster(seed=1, network=Network(worker=Host(rate), server=Host(rate))) as cluster:
-        assert cluster.run(measured) == [pytest.approx(rate, rel=0.05)]
+        assert cluster.run(measure) == [pytest.approx(rate, rel=0.05)]
 
 
-def test_on_a_fast_link_it_switches_itself_off(capsys: pytest.CaptureFixture[str]) -> None:
-    with ps.LocalCluster(workers=2, compression="auto") as cluster:  # nothing is as fast as one process
+def test_fast_link_disables_compression(capsys: pytest.CaptureFixture[str]) -> None:
+    with ps.LocalCluster(workers=2, compression="auto") as cluster:  # in-memory transport
         for sizes in cluster.run(train):
             assert sizes["pushed"] == 3 * 4 * (4096 + 4096 + 8)
             assert sizes["pulled"] == 4 * 4 * (4096 + 4096 + 8)  # `register` returns them, too
@@ -71,23 +71,23 @@ def test_on_a_fast_link_it_switches_itself_off(capsys: pytest.CaptureFixture[str
     ("parameters", "link", "spec"),
     [([WIDE], GIGABIT, "onebit"), ([WIDE], 1000 * GIGABIT, "none"), ([NARROW], GIGABIT / 100, "none")],
 )
-def test_the_decision_follows_link_and_sizes(parameters: list[Parameter], link: float, spec: str) -> None:
+def test_codec_selection_depends_on_bandwidth_and_size(parameters: list[Parameter], link: float, spec: str) -> None:
     decision = decide(parameters, link)
     assert decision.spec == spec and decision.why
 
 
-def test_what_is_named_is_not_decided() -> None:
+def test_explicit_codecs_take_precedence() -> None:
     config = RunConfig.check({"compression": "auto", "pull_compression": "int8"})
     assert decided(config, Options(), "onebit") == Options(push_compression="onebit", pull_compression="int8")
     assert decided(config, Options(push_compression="topk"), "onebit").push_compression == "topk"
-    compares = RunConfig.check({"compression": "auto", "optimizer": "dcasgd:lam=1+sgd:lr=1"})
-    assert decided(compares, Options(), "onebit") == Options(push_compression="onebit", pull_compression="none")
+    compensated = RunConfig.check({"compression": "auto", "optimizer": "dcasgd:lam=1+sgd:lr=1"})
+    assert decided(compensated, Options(), "onebit") == Options(push_compression="onebit", pull_compression="none")
 
 
 @pytest.mark.parametrize(
     ("consistency", "servers_mb"), [("bsp", "4.2 MB in the servers"), ("async", "12.6 MB in the servers")]
 )
-def test_the_user_is_told_once_what_compression_costs(
+def test_compression_summary_is_printed_once(
     consistency: str, servers_mb: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def register(client: ps.Client) -> None:

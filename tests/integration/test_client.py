@@ -1,4 +1,4 @@
-"""What a training loop may rely on: arrays, dtypes, verdicts, and calls that are cut short."""
+"""Client guarantees for array ownership, dtypes, push results and interrupted calls."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ DOWNPOUR = "downpour:push_every=2,pull_every=2,local_lr=0.1"
 
 @pytest.mark.parametrize(
     ("seed", "consistency"), [(None, BSP), (None, LOCAL), *((7, name) for name in (BSP, LOCAL, DOWNPOUR, ASYNC))]
-)  # in threads only where the order of arrival does not matter
+)  # threads are used only where arrival order does not matter
 def test_arrays_may_be_overwritten_right_after_push(seed: int | None, consistency: str) -> None:
-    def spoil(client: ps.Client, grads: Arrays) -> None:
+    def overwrite(client: ps.Client, grads: Arrays) -> None:
         for grad in grads.values():
             grad.fill(np.nan)
 
     options: dict[str, Any] = {"servers": 2, "consistency": consistency, "optimizer": "sgd:lr=1"}
-    untouched, spoilt = run(seed, steps(6), **options), run(seed, steps(6, spoil), **options)
-    assert_equal(untouched[0], spoilt[0])
-    assert np.isfinite(spoilt[0]["big"]).all()
+    untouched, overwritten = run(seed, steps(6), **options), run(seed, steps(6, overwrite), **options)
+    assert_equal(untouched[0], overwritten[0])
+    assert np.isfinite(overwritten[0]["big"]).all()
 
 
-def test_registered_and_pulled_arrays_are_the_callers(seed: int | None) -> None:
+def test_caller_owns_registered_and_pulled_arrays(seed: int | None) -> None:
     def train(client: ps.Client) -> float:
         initial = vector(1.0)
         returned = client.register(initial)
@@ -41,35 +41,34 @@ def test_registered_and_pulled_arrays_are_the_callers(seed: int | None) -> None:
         assert (initial["w"] == 1).all()
         initial["w"].fill(np.nan)
         first = client.pull()
-        kept = first["w"]
-        first["w"] += 100  # its own copy
+        first_w = first["w"]
+        first["w"] += 100  # modifies only the caller's copy
         client.push(vector(1.0))
         client.tick()
         second = client.pull()
         second["w"].fill(-1)
-        assert (kept == 101).all()
+        assert (first_w == 101).all()
         return float(client.pull()["w"][0])
 
     np.testing.assert_allclose(run(seed, train, optimizer="sgd:lr=0.5"), [0.5, 0.5])
 
 
 @pytest.mark.parametrize("consistency", [BSP, ASYNC, "ssp:staleness=1", "quorum:n=2", LOCAL])
-def test_a_script_may_begin_with_what_register_returns(consistency: str) -> None:
-    """All begin with the values of rank 0, whatever their own were, and one transfer of them is enough."""
+def test_register_returns_rank_0_values_in_one_transfer(consistency: str) -> None:
 
     def train(client: ps.Client) -> tuple[Arrays, Arrays, int]:
-        own = {"w": np.full(5, client.rank + 1.0, np.float16), "n": np.array([client.rank])}
-        begin = client.register(own)
-        assert (own["w"] == client.rank + 1).all(), "untouched"
+        initial = {"w": np.full(5, client.rank + 1.0, np.float16), "n": np.array([client.rank])}
+        registered = client.register(initial)
+        assert (initial["w"] == client.rank + 1).all(), "the input must not be modified"
         more = {"v": np.full((2, 3), client.rank + 7.0)}
         assert client.register(more, out=more)["v"] is more["v"]
-        return begin, more, client.metrics.snapshot().total("pull_messages", direction="received")
+        return registered, more, client.metrics.snapshot().total("pull_messages", direction="received")
 
     results = run(3, train, workers=3, consistency=consistency)
-    for begin, more, pulled in results:
-        assert_equal(begin, {"w": np.ones(5, np.float16), "n": np.array([0])})
+    for registered, more, pulled in results:
+        assert_equal(registered, {"w": np.ones(5, np.float16), "n": np.array([0])})
         assert_equal(more, {"v": np.full((2, 3), 7.0)})
-        assert pulled == 2, "one for each call"
+        assert pulled == 2, "expected one pull per register call"
 
 
 @pytest.mark.parametrize("consistency", [BSP, ASYNC, LOCAL, "local:every=1,local_lr=0.1", DOWNPOUR])
@@ -102,7 +101,7 @@ def test_push_without_copy_sends_the_array_itself() -> None:
         client.register({"big": np.zeros(10_000, np.float32)})
         client.pull()
         grad = np.ones(10_000, np.float32)
-        client.push({"big": grad}, copy=False)  # one round trip of virtual time away from the server
+        client.push({"big": grad}, copy=False)  # the server reads it later in virtual time
         grad.fill(3)
         client.tick()
         return float(client.pull()["big"][0])
@@ -118,10 +117,10 @@ def test_out_fills_and_returns_the_same_arrays(seed: int | None) -> None:
         assert all(pulled[name] is array for name, array in out.items())
         assert_equal(out, model())
         assert pulled["scalar"].shape == () and pulled["scalar"] == 2 and pulled["empty"].shape == (0, 4)
-        one = np.empty((), np.float32)
-        assert client.pull(["scalar"], out={"scalar": one})["scalar"] is one and one == 2
-        some = client.pull(["b", "w"], out={"w": out["w"]})
-        assert list(some) == ["b", "w"] and some["w"] is out["w"]
+        scalar = np.empty((), np.float32)
+        assert client.pull(["scalar"], out={"scalar": scalar})["scalar"] is scalar and scalar == 2
+        subset = client.pull(["b", "w"], out={"w": out["w"]})
+        assert list(subset) == ["b", "w"] and subset["w"] is out["w"]
         assert client.pull([]) == {}
         grads = noise(pulled, np.random.default_rng(0))
         assert client.push_pull(grads, out=out)["big"] is out["big"]
@@ -132,7 +131,7 @@ def test_out_fills_and_returns_the_same_arrays(seed: int | None) -> None:
 # ---- dtypes ---------------------------------------------------------------------------------------------------------
 
 
-def test_parameters_come_back_in_their_dtype(seed: int | None) -> None:
+def test_pull_returns_registered_dtype(seed: int | None) -> None:
     dtypes = [np.float16, ml_dtypes.bfloat16, np.float32, np.float64, np.int64, np.int8, np.uint16]
     values = {np.dtype(dtype).name: np.array([[1, 2], [3, 4]], dtype) for dtype in dtypes}
     values["big_endian"] = np.array([1, 2], ">f4")
@@ -153,7 +152,7 @@ def test_parameters_come_back_in_their_dtype(seed: int | None) -> None:
         assert (first[name].astype(np.float64) == value.astype(np.float64) - step).all(), name
 
 
-def test_float64_keeps_its_precision_and_any_real_gradient_is_taken(seed: int | None) -> None:
+def test_float64_keeps_precision_and_accepts_any_real_gradient(seed: int | None) -> None:
     def train(client: ps.Client) -> float:
         client.register({"w": np.array([1.0, 1.0])})
         grads = [np.array([2e-16, 0]), [1, 0], np.array([1, 0], np.int32), np.array([1, 0], ml_dtypes.bfloat16)]
@@ -166,10 +165,10 @@ def test_float64_keeps_its_precision_and_any_real_gradient_is_taken(seed: int | 
     assert run(seed, train, optimizer="sgd:lr=1") == [expected, expected]
 
 
-# ---- verdicts -------------------------------------------------------------------------------------------------------
+# ---- push results ---------------------------------------------------------------------------------------------------
 
 
-def test_applied_names_the_version(seed: int | None) -> None:
+def test_applied_result_includes_version(seed: int | None) -> None:
     def train(client: ps.Client) -> None:
         client.register(vector())
         client.pull()
@@ -187,7 +186,7 @@ def test_applied_names_the_version(seed: int | None) -> None:
     run(seed, train)
 
 
-def test_applied_on_arrival_needs_no_tick(seed: int | None) -> None:
+def test_async_push_is_applied_without_tick(seed: int | None) -> None:
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3, np.float32), "b": np.zeros(2, np.float32), "big": np.zeros(5000, np.float32)})
         future = client.push({"w": np.ones(3), "b": np.ones(2), "big": np.ones(5000)})
@@ -196,12 +195,12 @@ def test_applied_on_arrival_needs_no_tick(seed: int | None) -> None:
     run(seed, train, workers=1, consistency=ASYNC)
 
 
-def test_gathered_is_seen_while_the_round_is_open(seed: int | None) -> None:
+def test_result_is_gathered_while_round_is_open(seed: int | None) -> None:
     def train(client: ps.Client) -> dict[str, Any]:
         client.register(vector())
         client.pull()
         future = client.push(vector(1.0)) if client.rank == 0 else None
-        client.barrier()  # settles pushes: gathered is a verdict
+        client.barrier()  # waits for acknowledgments, which include Gathered
         seen = future.verdicts() if future else {}
         client.tick()
         client.pull()
@@ -211,7 +210,7 @@ def test_gathered_is_seen_while_the_round_is_open(seed: int | None) -> None:
     assert run(seed, train) == [{"'w'": ps.Gathered()}, {}]
 
 
-def test_accumulated_pushes_say_so_and_travel_together(seed: int | None) -> None:
+def test_accumulated_pushes_are_reported_and_sent_together(seed: int | None) -> None:
     def train(client: ps.Client) -> float:
         client.register(vector())
         for _ in range(3):
@@ -231,7 +230,7 @@ def test_late_push_is_refused_with_its_reason() -> None:
         client.register(vector())
         client.pull()
         if client.rank == 2:
-            client.spend(5.0)  # virtual: the others are through by then
+            client.spend(5.0)  # the other workers finish in the meantime
         verdicts = []
         for _ in range(2):
             future = client.push(vector(1.0))
@@ -246,9 +245,7 @@ def test_late_push_is_refused_with_its_reason() -> None:
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf, 1e300])
-def test_push_that_is_not_finite_is_dropped_whole_and_named(
-    seed: int | None, bad: float, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_nonfinite_push_is_dropped_and_logged(seed: int | None, bad: float, caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> tuple[Any, float]:
         client.register(model())
         client.pull()
@@ -259,7 +256,7 @@ def test_push_that_is_not_finite_is_dropped_whole_and_named(
         client.tick()
         verdict = future.result(timeout=10.0)
         values = client.pull()
-        client.push({name: np.zeros_like(value) for name, value in values.items()})  # it is not held against anybody
+        client.push({name: np.zeros_like(value) for name, value in values.items()})  # later pushes still work
         client.tick()
         client.pull()
         assert client.metrics.snapshot().total("nonfinite_pushes") == client.rank
@@ -268,7 +265,7 @@ def test_push_that_is_not_finite_is_dropped_whole_and_named(
     (applied, w), (refused, same_w) = run(seed, train, optimizer="sgd:lr=0.5")
     assert set(applied.values()) == {ps.Applied(1)}
     assert refused == {"": ps.Refused("NaN or Inf in b")}
-    assert w == same_w == 0.5  # the clock was closed by worker 0 alone
+    assert w == same_w == 0.5  # only worker 0 contributed
     assert [record.message for record in caplog.records] == ["worker 1: push at clock 0 dropped: NaN or Inf in b"]
 
 
@@ -298,11 +295,11 @@ def test_push_may_come_before_the_first_pull(seed: int | None, consistency: str)
         assert value < 1
 
 
-# ---- calls that are cut short ---------------------------------------------------------------------------------------
+# ---- interrupted calls ----------------------------------------------------------------------------------------------
 
 
-def test_a_push_that_is_interrupted_half_way_ends_this_client_with_words() -> None:
-    """Numbers were given out that nothing will be sent for: to go on would wait for ever, or worse."""
+def test_interrupted_push_makes_client_unusable() -> None:
+    """Sequence numbers were assigned to data that was never sent, so continuing would hang or corrupt the run."""
     size = 3 << 20
 
     def train(client: ps.Client) -> None:
@@ -331,40 +328,40 @@ def test_a_push_that_is_interrupted_half_way_ends_this_client_with_words() -> No
         local.run(train, timeout=DEADLINE_S)
 
 
-def test_a_pull_under_way_ends_with_its_client(seed: int | None) -> None:
+def test_close_completes_pending_pull_and_abandoned_pull_raises(seed: int | None) -> None:
     def train(client: ps.Client) -> tuple[float, str]:
         client.register(vector())
         client.pull()
-        given_up = client.pull_later()
-        given_up.end()
+        abandoned = client.pull_later()
+        abandoned.end()
         client._pending = None
-        assert not given_up.is_done
+        assert not abandoned.is_done
         with pytest.raises(ps.ConfigError) as caught:
-            given_up.result()
+            abandoned.result()
         pending = client.push_pull_later(vector(1.0))
         client.close()
         assert pending.is_done
         return float(pending.result()["w"][0]), str(caught.value)
 
-    for value, said in run(seed, train, optimizer="sgd:lr=0.5", consistency=BSP):
-        assert value == -0.5 and "This pull was canceled" in said
+    for value, message in run(seed, train, optimizer="sgd:lr=0.5", consistency=BSP):
+        assert value == -0.5 and "This pull was canceled" in message
 
 
-def test_values_that_cannot_be_read_are_asked_for_again(seed: int | None) -> None:
+def test_undecodable_pull_reply_is_requested_again(seed: int | None) -> None:
     size = 1 << 16
 
     def train(client: ps.Client) -> float:
         client.register(vector(size=size))
         client.pull()
-        look, broken = client._worker.arrays.look, [1]
+        original, broken = client._worker.arrays.look, [1]
 
-        def once(*args: Any) -> Any:
+        def fail_once(*args: Any) -> Any:
             if broken:
                 broken.pop()
                 raise ps.FrameError("a broken frame")
-            return look(*args)
+            return original(*args)
 
-        client._worker.arrays.look = once  # type: ignore[method-assign, assignment]
+        client._worker.arrays.look = fail_once  # type: ignore[method-assign, assignment]
         pull = client.push_pull_later(vector(1.0, size))
         with pytest.raises(ps.FrameError, match="a broken frame"):
             pull.result()
@@ -375,7 +372,7 @@ def test_values_that_cannot_be_read_are_asked_for_again(seed: int | None) -> Non
     assert run(seed, train, **options) == [-0.5, -0.5]
 
 
-def test_a_rule_that_matches_no_parameter_is_said(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unmatched_parameter_rule_warns_once(capsys: pytest.CaptureFixture[str]) -> None:
     rules = ({"match": "*.bais", "frozen": True}, {"match": "*.w", "frozen": True})
 
     def train(client: ps.Client) -> None:
@@ -383,5 +380,5 @@ def test_a_rule_that_matches_no_parameter_is_said(capsys: pytest.CaptureFixture[
 
     with ps.LocalCluster(workers=2, parameters=rules, seed=1) as cluster:
         cluster.run(train)
-    said = [line for line in capsys.readouterr().err.splitlines() if "without effect" in line]
-    assert len(said) == 1 and "got '*.bais': without effect" in said[0]
+    warnings = [line for line in capsys.readouterr().err.splitlines() if "No parameter registered" in line]
+    assert len(warnings) == 1 and "matches '*.bais'. " in warnings[0]

@@ -1,4 +1,4 @@
-"""ps.connect() without a cluster: one worker with servers of its own, options from the environment; and forks."""
+"""`ps.connect()` without a controller: the embedded cluster, environment variables and forks."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def _no_options(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(variable)
 
 
-def test_alone_it_is_a_cluster_of_one_and_says_so(capsys: pytest.CaptureFixture[str]) -> None:
+def test_connect_starts_embedded_cluster_and_prints_notice(capsys: pytest.CaptureFixture[str]) -> None:
     with ps.connect() as client:
-        said = capsys.readouterr()
-        assert said.out == "" and "this process is a one-worker cluster of its own (bsp, sgd:lr=0.1 or " in said.err
+        output = capsys.readouterr()
+        assert output.out == "" and "Starting an embedded one-worker cluster (bsp, sgd:lr=0.1 or " in output.err
         assert (client.rank, client.size, client.seed) == (0, 1, 0)
         client.register({"w": np.zeros(3, np.float32)})
         assert client.push_pull({"w": np.ones(3, np.float32)})["w"] == pytest.approx([-0.1] * 3)
@@ -50,11 +50,11 @@ def test_options_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, caps
         ("PS_OPTIMIZER", "sdg", "environment variable PS_OPTIMIZER: optimizer: expected one of adagrad, .*, got 'sdg'"),
         ("PS_SERVERS", "0", "environment variable PS_SERVERS: servers: expected greater than or equal to 1, got '0'"),
         ("PS_SEED", "", "environment variable PS_SEED: seed: expected a valid integer.*, got ''"),
-        ("PS_WORKERS", "4", r"variable PS_WORKERS: expected 1, .*, got 4; use ps.LocalCluster\(workers=4\)"),
-        ("PS_CONSISTANCY", "ssp", "PS_CONSISTANCY: expected a run option, did you mean PS_CONSISTENCY?"),
+        ("PS_WORKERS", "4", r"variable PS_WORKERS: expected 1 .*, got 4; use ps.LocalCluster\(workers=4\)"),
+        ("PS_CONSISTANCY", "ssp", "PS_CONSISTANCY: Unknown run option. Did you mean PS_CONSISTENCY?"),
     ],
 )
-def test_wrong_options_name_their_variable(
+def test_invalid_option_error_names_variable(
     monkeypatch: pytest.MonkeyPatch, variable: str, value: str, text: str
 ) -> None:
     monkeypatch.setenv(variable, value)
@@ -63,34 +63,36 @@ def test_wrong_options_name_their_variable(
     assert our_threads() == []
 
 
-def test_a_variable_of_another_system_is_passed_over(
+def test_variables_of_other_systems_are_ignored(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """ps-lite has PS_RESEND, Kubernetes PS_PORT for a service called ps."""
+    """ps-lite uses PS_RESEND, and Kubernetes sets PS_PORT for a service named ps."""
     monkeypatch.setenv("PS_RESEND", "1")
     monkeypatch.setenv("PS_PORT", "tcp://127.0.0.1:2222")
     with ps.connect():
-        said = capsys.readouterr().err
-    assert "ps: PS_RESEND is not used; if you mean the run option, set PS_RESEND_S\n" in said and "PS_PORT" not in said
+        output = capsys.readouterr().err
+    assert (
+        "ps: Ignoring PS_RESEND. If you meant the run option, set PS_RESEND_S.\n" in output and "PS_PORT" not in output
+    )
 
 
-def test_a_reader_needs_a_cluster_to_read() -> None:
-    with pytest.raises(ps.ConfigError, match=r"connect: role: expected 'worker', .*, got 'reader'; .*LocalCluster"):
+def test_reader_requires_controller() -> None:
+    with pytest.raises(ps.ConfigError, match=r"connect: A reader needs a running cluster, .*LocalCluster"):
         ps.connect(role="reader")
 
 
-def test_block_that_raises_ends_the_threads_too() -> None:
+def test_exception_in_with_block_stops_threads() -> None:
     with pytest.raises(ZeroDivisionError), ps.connect() as client:
         client.register({"w": np.zeros(3, np.float32) / (1 // 0)})
     assert our_threads() == []
 
 
-def test_close_twice_and_two_in_one_process() -> None:
-    one, two = ps.connect(), ps.connect()
-    one.register({"w": np.zeros(3, np.float32)})
-    two.register({"w": np.ones(3, np.float32)})
-    assert (one.pull()["w"] == 0).all() and (two.pull()["w"] == 1).all()
-    for client in (one, one, two):
+def test_embedded_clusters_are_independent_and_close_is_idempotent() -> None:
+    first, second = ps.connect(), ps.connect()
+    first.register({"w": np.zeros(3, np.float32)})
+    second.register({"w": np.ones(3, np.float32)})
+    assert (first.pull()["w"] == 0).all() and (second.pull()["w"] == 1).all()
+    for client in (first, first, second):
         client.close()
     assert our_threads() == []
 
@@ -120,7 +122,7 @@ if child == 0:
         except ps.ConfigError as error:
             print(name, error)
     with client, cluster:
-        pass  # ends nothing: both are the parent's
+        pass  # closes nothing, because both belong to the parent
     with ps.connect() as own:
         own.register(values)
         print("own client pulls", own.pull()["w"].tolist())
@@ -134,26 +136,28 @@ cluster.close()
 """
 
 
-def test_client_after_a_fork_raises_with_the_remedy_and_the_parent_goes_on() -> None:
+def test_client_raises_in_forked_child_and_parent_continues() -> None:
     environment = {**os.environ, "PYTHONPATH": str(CHECKOUT), "PS_OPTIMIZER": "sgd:lr=1"}
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stdout + done.stderr
-    *calls, own, parent = done.stdout.splitlines()
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+    assert process.returncode == 0, process.stdout + process.stderr
+    *calls, child, parent = process.stdout.splitlines()
     assert len(calls) == 15
     for line in calls:
         assert "before a fork" in line and "in the child, or start children with 'spawn'" in line, line
-    assert own == "own client pulls [0.0, 0.0, 0.0]"
+    assert child == "own client pulls [0.0, 0.0, 0.0]"
     assert parent == "parent pulls [-1.0, -1.0, -1.0] [0]"
 
 
-def test_script_that_forgets_to_close_ends_all_the_same() -> None:
+def test_script_exits_without_closing_client() -> None:
     script = (
         "import ps, numpy as np\nclient = ps.connect()\nclient.register({'w': np.zeros(3)})\nprint(client.pull()['w'])"
     )
     environment = {**os.environ, "PYTHONPATH": str(CHECKOUT)}
-    done = subprocess.run([sys.executable, "-c", script], env=environment, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stdout) == (0, "[0. 0. 0.]\n"), done.stderr
+    process = subprocess.run(
+        [sys.executable, "-c", script], env=environment, capture_output=True, text=True, timeout=60
+    )
+    assert (process.returncode, process.stdout) == (0, "[0. 0. 0.]\n"), process.stderr
 
 
 def test_embedded_cluster_resumes_from_checkpoint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Mistakes in a training loop: each is refused where it is made, in words that help, and leaves the job alive."""
+"""API misuse raises a helpful error at the call site and leaves the job running."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ READ_ONLY.flags.writeable = False
 
 
 def values() -> dict[str, Any]:
-    """`w` and `b` travel in one bundle; `ids` cannot be trained, `still` may not be."""
+    """Return initial values. `w` and `b` share a bundle, `ids` holds integers, and `still` is registered as frozen."""
     return {
         "w": np.ones((3, 4), np.float32),
         "b": np.zeros(5, np.float32),
@@ -30,9 +30,9 @@ def values() -> dict[str, Any]:
 
 
 def grads(**changed: Any) -> dict[str, Any]:
-    """A right gradient, then changed; None leaves a name out."""
-    made = {name: np.ones(values()[name].shape, np.float32) for name in ("w", "b", "big")} | changed
-    return {name: grad for name, grad in made.items() if grad is not None}
+    """Return valid gradients with the given replacements. None removes a name."""
+    merged = {name: np.ones(values()[name].shape, np.float32) for name in ("w", "b", "big")} | changed
+    return {name: grad for name, grad in merged.items() if grad is not None}
 
 
 def out(**arrays: Any) -> Mistake:
@@ -89,7 +89,7 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
     ),
     "pull with timeout 0": (
         lambda c: c.pull(timeout=0),
-        "timeout: expected seconds > 0, got 0; None: while others are at work",
+        "timeout: expected seconds > 0, got 0. Pass None to wait as long as",
     ),
     "pull with timeout -1": (lambda c: c.pull(timeout=-1.5), "timeout: expected seconds > 0, got -1.5"),
     "pull with timeout NaN": (lambda c: c.pull(timeout=float("nan")), "timeout: expected seconds > 0, got nan"),
@@ -132,15 +132,15 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
     "push booleans": (push(b=np.ones(5, bool)), "push of 'b': expected an array of real numbers, got dtype bool"),
     "push a frozen parameter": (
         push(still=np.zeros(2)),
-        "push of 'still': expected a trainable parameter, got one that is frozen, which is .*; leave it out",
+        "push of 'still': expected a trainable parameter, got one that is frozen. Remove it from the push",
     ),
     "push an integer buffer": (
         push(ids=np.zeros(4)),
-        "push of 'ids': expected a trainable parameter, got one that has dtype int64, .*; leave it out",
+        "push of 'ids': expected a trainable parameter, got one that has dtype int64. Remove it from the push",
     ),
     "weight 0": (
         lambda c: c.push(grads(), weight=0),
-        "push: weight: expected a number of examples > 0 .*, got 0; a clock without",
+        "push: weight: expected a number of examples > 0 .*, got 0. For a clock without",
     ),
     "weight NaN": (
         lambda c: c.push(grads(), weight=float("nan")),
@@ -157,9 +157,9 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
         r"timeout: expected seconds > 0, got 0; use `verdicts\(\)` to check without waiting",
     ),
     "log text": (lambda c: c.log(loss="low"), "log: loss: expected a number, got 'low'"),
-    "log a name that is no text": (
+    "log an invalid Unicode name": (
         lambda c: c.log(**{"eval/\udcff": 1.0}),
-        r"log: expected names that are text, got \['eval/\\udcff'\]",
+        r"log: expected metric names that are valid Unicode, got \['eval/\\udcff'\]",
     ),
     "log an array": (lambda c: c.log(loss=np.zeros(2)), r"log: loss: expected a number, got array\(\[0., 0.\]\)"),
     "set_lr to NaN": (lambda c: c.set_lr(float("nan")), "set_lr: lr: expected a finite number >= 0, got nan"),
@@ -178,9 +178,9 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
     ),
     "shard unequal arrays": (
         lambda c: shard((np.zeros(3), np.zeros(4)), c, batch=1, epochs=1),
-        r"data.shard: arrays: expected one or more, equally long, got lengths \[3, 4\]",
+        r"data.shard: arrays: expected one or more arrays of equal length, got lengths \[3, 4\]",
     ),
-    "shard nothing": (lambda c: shard((), c, batch=1, epochs=1), "data.shard: arrays: expected one or more, .*"),
+    "shard nothing": (lambda c: shard((), c, batch=1, epochs=1), "data.shard: arrays: expected one or more arrays .*"),
     "shard in batches of 0": (
         lambda c: shard((np.zeros(3),), c, batch=0, epochs=1),
         "data.shard: batch: expected >= 1 examples per worker and clock, got 0",
@@ -197,39 +197,39 @@ MISTAKES: dict[str, tuple[Mistake, str]] = {
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "local:every=2,local_lr=0.5"])
-def test_no_mistake_that_is_caught_disturbs_the_run(seed: int | None, consistency: str) -> None:
+def test_caught_errors_do_not_affect_training(seed: int | None, consistency: str) -> None:
     def train(client: ps.Client, make_mistakes: bool) -> tuple[list[str], dict[str, Any]]:
-        told = []
+        messages = []
 
-        def err() -> None:
+        def make_all_mistakes() -> None:
             for name, (mistake, _) in MISTAKES.items() if make_mistakes else ():
                 with pytest.raises(ps.ConfigError) as raised:
                     pytest.fail(f"{name}: {mistake(client)}")
-                told.append(str(raised.value))
+                messages.append(str(raised.value))
 
         client.register(values(), options={"still": ps.Options(frozen=True)})
         for clock in range(4):
             client.pull()
             if client.rank == clock % 2:
-                err()
+                make_all_mistakes()
             client.push(grads(), weight=client.rank + 1)
             client.tick()
         client.barrier()
-        return told, client.pull()
+        return messages, client.pull()
 
     options: dict[str, Any] = {"consistency": consistency, "optimizer": "momentum:lr=0.1,decay=0.9", "servers": 2}
     (_, expected), _ = run(seed, lambda client: train(client, False), **options)
     results = run(seed, lambda client: train(client, True), **options)
-    for told, last in results:
+    for messages, last in results:
         assert_equal(last, expected)
-        for (name, (_, text)), message in zip(MISTAKES.items(), told[: len(MISTAKES)], strict=True):
+        for (name, (_, text)), message in zip(MISTAKES.items(), messages[: len(MISTAKES)], strict=True):
             assert re.match(text, message), f"{name}: {message}"
 
 
-def test_mistakes_before_register(seed: int | None) -> None:
+def test_calls_before_register_raise(seed: int | None) -> None:
     def train(client: ps.Client) -> str:
         for call in (client.pull, client.tick, lambda: client.push({"w": np.zeros(3)})):
-            with pytest.raises(ps.ConfigError, match=r"no parameters yet; call client.register\({name: array}\) first"):
+            with pytest.raises(ps.ConfigError, match=r"No parameters .* Call client.register\({name: array}\) first"):
                 call()
         client.register({"w": np.zeros(3)})
         return client.push_pull({"w": np.ones(3)})["w"].dtype.name
@@ -237,7 +237,7 @@ def test_mistakes_before_register(seed: int | None) -> None:
     assert run(seed, train) == ["float64", "float64"]
 
 
-def test_calls_on_a_closed_client_say_so(seed: int | None) -> None:
+def test_calls_on_closed_client_raise(seed: int | None) -> None:
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3)})
         client.close()
@@ -254,16 +254,16 @@ def test_calls_on_a_closed_client_say_so(seed: int | None) -> None:
             lambda: client.set_lr(0.1),
         ]
         for call in calls:
-            with pytest.raises(ps.ConfigError, match="this client is closed"):
+            with pytest.raises(ps.ConfigError, match="This client is closed"):
                 call()
         assert client.should_stop in (False, True) and client.rank < client.size and client.clock == 0
 
     run(seed, train)
 
 
-# ---- what workers must have in common -------------------------------------------------------------------------------
+# ---- mismatches between workers -------------------------------------------------------------------------------------
 
-COMMON = [
+MISMATCHES = [
     (
         {"w": (3, 4)},
         {"w": (4, 3)},
@@ -278,54 +278,52 @@ COMMON = [
 ]
 
 
-@pytest.mark.parametrize(("one_set", "other_set", "text"), COMMON, ids=["shape", "name", "count"])
-def test_workers_that_register_unlike_parameters_are_told_both(
-    seed: int | None, one_set: Any, other_set: Any, text: str
-) -> None:
+@pytest.mark.parametrize(("one_set", "other_set", "text"), MISMATCHES, ids=["shape", "name", "count"])
+def test_registration_mismatch_reports_both_sides(seed: int | None, one_set: Any, other_set: Any, text: str) -> None:
     def arrays(shapes: Any) -> dict[str, Any]:
         return {name: np.zeros(shape, np.float32) for name, shape in shapes.items()}
 
     def train(client: ps.Client) -> str:
-        said = ""
+        errors = ""
         try:
             client.register(arrays(other_set if client.rank else one_set))
-        except ps.ConfigError as error:  # whoever comes second
-            said = str(error)
+        except ps.ConfigError as error:  # raised on the worker that registers second
+            errors = str(error)
             client.register(arrays(one_set if client.rank else other_set))  # the job is alive
         client.push_pull({name: array + 1 for name, array in client.pull().items()})
-        return said
+        return errors
 
-    said = sorted(run(seed, train))
-    assert said[0] == "" and re.search(text, said[1]), said
-    assert re.match("worker [01]: register: ", said[1]) and "register the same" in said[1]
+    errors = sorted(run(seed, train))
+    assert errors[0] == "" and re.search(text, errors[1]), errors
+    assert re.match("worker [01]: register: ", errors[1]) and "register the same" in errors[1]
 
 
-def test_workers_with_unlike_dtypes_and_options_are_told_both(seed: int | None) -> None:
+def test_dtype_and_option_mismatches_report_both_sides(seed: int | None) -> None:
     def train(client: ps.Client) -> list[str]:
-        said = []
+        errors = []
         attempts: list[tuple[Any, Any]] = [(np.float64, {}), (np.float32, {"w": ps.Options(lr_scale=0.5)})]
-        client.register({"v": np.zeros(2)})  # the first batch is registered together
+        client.register({"v": np.zeros(2)})  # the first registration waits for all workers
         if client.rank == 0:
             client.register({"w": np.zeros(3, np.float32)})
         client.barrier()
         for dtype, options in attempts if client.rank else ():
             with pytest.raises(ps.ConfigError) as raised:
                 client.register({"w": np.zeros(3, dtype)}, options=options)
-            said.append(str(raised.value))
+            errors.append(str(raised.value))
         if client.rank:
             client.register({"w": np.zeros(3, np.float32)})
         client.pull()
-        return said
+        return errors
 
     _, (dtype, options) = run(seed, train)
     assert "'w': expected shape (3,) float32 like worker 0, got shape (3,) float64" in dtype
     assert "'w': options: expected lr_scale=1.0 like worker 0, got lr_scale=0.5; register" in options
 
 
-def test_initial_values_that_never_come_are_missed_by_name(seed: int | None) -> None:
+def test_register_timeout_names_missing_worker(seed: int | None) -> None:
     def train(client: ps.Client) -> str:
         if client.rank == 0:
-            client.barrier()  # it ought to register
+            client.barrier()  # skips `register`
             return ""
         with pytest.raises(ps.DeadlineError) as raised:
             client.register({"w": np.zeros(3)}, timeout=1.5)
@@ -337,7 +335,7 @@ def test_initial_values_that_never_come_are_missed_by_name(seed: int | None) -> 
     assert text.startswith(start), text
 
 
-def test_pull_that_runs_out_of_time_names_whom_it_waits_for(seed: int | None) -> None:
+def test_pull_timeout_names_missing_worker(seed: int | None) -> None:
     def train(client: ps.Client) -> str:
         client.register({"w": np.zeros(3)})
         client.pull()
@@ -351,7 +349,7 @@ def test_pull_that_runs_out_of_time_names_whom_it_waits_for(seed: int | None) ->
             text = str(raised.value)
         client.barrier()
         client.tick() if client.rank else None
-        client.pull()  # caught: the run goes on
+        client.pull()  # the run continues after the caught timeout
         return text
 
     text, _ = run(seed, train, resend_s=0.1)
@@ -362,7 +360,7 @@ def test_pull_that_runs_out_of_time_names_whom_it_waits_for(seed: int | None) ->
     assert re.fullmatch(expected, text), text
 
 
-def test_verdict_that_runs_out_of_time_names_server_and_push(seed: int | None) -> None:
+def test_push_result_timeout_names_server_and_push(seed: int | None) -> None:
     def train(client: ps.Client) -> str:
         client.register({"w": np.zeros(3)})
         client.pull()
@@ -384,7 +382,7 @@ def test_verdict_that_runs_out_of_time_names_server_and_push(seed: int | None) -
     assert re.fullmatch(expected, text), text
 
 
-def test_push_that_would_run_too_far_ahead_waits_and_names_the_push(seed: int | None) -> None:
+def test_push_blocks_at_inflight_limit_and_names_oldest_push(seed: int | None) -> None:
     def train(client: ps.Client) -> str:
         client.register({"w": np.zeros(3)})
         client.pull()
@@ -409,19 +407,19 @@ def test_push_that_would_run_too_far_ahead_waits_and_names_the_push(seed: int | 
     assert "push 1 of 'w' at clock 0: waiting for other workers to finish the round" in text
 
 
-def test_deadline_without_servers_names_them(seed: int | None) -> None:
-    with cluster(seed, servers=2, timeout_s=1.0) as one:
+def test_losing_an_empty_server_fails_the_job(seed: int | None) -> None:
+    with cluster(seed, servers=2, timeout_s=1.0) as local:
 
         def train(client: ps.Client) -> None:
             client.register({"w": np.zeros(3)})
-            one.kill("server:1")  # holds nothing: the only slice is on server 0; the job ends all the same
+            local.kill("server:1")  # the only slice is on server 0
             client.barrier()
 
         with pytest.raises(ps.StoppedError, match=r"server 1 was lost .*before it held any values"):
-            one.run(train, timeout=DEADLINE_S)
+            local.run(train, timeout=DEADLINE_S)
 
 
-def test_all_errors_have_one_root() -> None:
+def test_all_errors_share_a_base_class() -> None:
     for kind in (ps.ConfigError, ps.PeerError, ps.DeadlineError, ps.StoppedError, ps.FrameError, ps.OutboxFull):
         assert issubclass(kind, ps.Error)
     assert issubclass(ps.ConfigError, ValueError) and issubclass(ps.DeadlineError, TimeoutError)

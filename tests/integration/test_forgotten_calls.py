@@ -1,4 +1,4 @@
-"""Calls that a training loop leaves out: it trains as meant, or the call is named at the first sign."""
+"""A training loop that omits a call either trains correctly or gets an early diagnostic."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import pytest
 import ps
 from tests.integration.helpers import run, vector
 
-GATHERING = ["bsp", "quorum:n=1"]
+SYNCHRONOUS = ["bsp", "quorum:n=1"]
 
 
-@pytest.mark.parametrize("consistency", GATHERING)
+@pytest.mark.parametrize("consistency", SYNCHRONOUS)
 @pytest.mark.parametrize("pushes", [2, 30])
-def test_a_loop_that_never_ticks_ends_with_an_error_that_names_it(consistency: str, pushes: int) -> None:
+def test_loop_without_tick_raises(consistency: str, pushes: int) -> None:
     def train(client: ps.Client) -> None:
         client.register(vector())
         for _ in range(pushes):
@@ -26,51 +26,49 @@ def test_a_loop_that_never_ticks_ends_with_an_error_that_names_it(consistency: s
         run(7, train, workers=1, consistency=consistency)
 
 
-@pytest.mark.parametrize("consistency", GATHERING)
-def test_a_push_that_only_a_tick_could_make_room_for_names_it_instead_of_waiting(consistency: str) -> None:
+@pytest.mark.parametrize("consistency", SYNCHRONOUS)
+def test_push_that_needs_tick_raises_instead_of_blocking(consistency: str) -> None:
     def train(client: ps.Client) -> float:
         client.register(vector())
         client.pull()
-        began = client.now
+        start_s = client.now
         for _ in range(32):
             client.push(vector(1.0))
         with pytest.raises(ps.ConfigError, match=r"push: Too many pushes without client.tick\(\)"):
             client.push(vector(1.0))
-        assert client.now - began < 1.0  # virtual seconds: no deadline has run out
-        client.tick()  # and the worker goes on
+        assert client.now - start_s < 1.0  # no timeout has elapsed
+        client.tick()  # the worker is still usable
         return float(client.pull()["w"][0])
 
     np.testing.assert_allclose(run(7, train, workers=1, consistency=consistency), [-0.1])
 
 
 @pytest.mark.parametrize(
-    "consistency", [*GATHERING, "ssp:staleness=1", "async", "downpour", "local:every=2,local_lr=0.1"]
+    "consistency", [*SYNCHRONOUS, "ssp:staleness=1", "async", "downpour", "local:every=2,local_lr=0.1"]
 )
-def test_a_loop_that_pushes_and_pulls_without_a_tick_is_told_so_once(
-    consistency: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_push_and_pull_without_tick_warns_once(consistency: str, caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> list[int]:
         client.register(vector())
-        told = []
+        warning_counts = []
         for _ in range(4):
             client.pull()
             client.push(vector(1.0))
-            told.append(sum("client.tick()" in record.getMessage() for record in caplog.records))
+            warning_counts.append(sum("client.tick()" in record.getMessage() for record in caplog.records))
         client.tick()
-        return told
+        return warning_counts
 
     with caplog.at_level(logging.WARNING, "ps"):
         assert run(7, train, workers=1, consistency=consistency) == [[0, 1, 1, 1]]
 
 
-@pytest.mark.parametrize("consistency", [*GATHERING, "ssp:staleness=1", "async", "local:every=2,local_lr=0.1"])
-def test_a_loop_with_its_ticks_is_told_nothing(consistency: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("consistency", [*SYNCHRONOUS, "ssp:staleness=1", "async", "local:every=2,local_lr=0.1"])
+def test_correct_loop_does_not_warn(consistency: str, caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> None:
         client.register(vector())
         for _ in range(3):
             client.pull()
             client.push(vector(1.0))
-            client.push(vector(1.0))  # two parts of one step
+            client.push(vector(1.0))  # two pushes in one step
             client.tick()
             client.pull()
             client.push_pull(vector(1.0))
@@ -80,8 +78,8 @@ def test_a_loop_with_its_ticks_is_told_nothing(consistency: str, caplog: pytest.
     assert not caplog.records
 
 
-@pytest.mark.parametrize("consistency", [*GATHERING, "async", "downpour:push_every=5,pull_every=5"])
-def test_a_push_after_the_last_tick_counts(consistency: str) -> None:
+@pytest.mark.parametrize("consistency", [*SYNCHRONOUS, "async", "downpour:push_every=5,pull_every=5"])
+def test_push_after_last_tick_is_applied(consistency: str) -> None:
     def train(client: ps.Client) -> None:
         client.register(vector())
         client.push_pull(vector(1.0))
@@ -92,9 +90,9 @@ def test_a_push_after_the_last_tick_counts(consistency: str) -> None:
         np.testing.assert_allclose(cluster.pull()["w"], np.full(3, -0.2), rtol=1e-6)
 
 
-@pytest.mark.parametrize(("consistency", "moved"), [("bsp", -0.3), ("async", -0.3), ("quorum:n=2", -0.1)])
-def test_a_loop_without_pulls_trains_or_is_told_to_pull(
-    consistency: str, moved: float, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("consistency", "expected"), [("bsp", -0.3), ("async", -0.3), ("quorum:n=2", -0.1)])
+def test_loop_without_pulls_trains_or_warns(
+    consistency: str, expected: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     def train(client: ps.Client) -> float:
         client.register(vector())
@@ -107,22 +105,22 @@ def test_a_loop_without_pulls_trains_or_is_told_to_pull(
 
     with caplog.at_level(logging.WARNING, "ps"):
         np.testing.assert_allclose(
-            run(7, train, consistency=consistency, optimizer="sgd:lr=0.1"), [moved, moved], rtol=1e-6
+            run(7, train, consistency=consistency, optimizer="sgd:lr=0.1"), [expected, expected], rtol=1e-6
         )
-    said = ["client.pull() before each gradient" in record.getMessage() for record in caplog.records]
-    assert said == ([True, True] if consistency.startswith("quorum") else [])  # each worker once
+    warned = ["client.pull() before each gradient" in record.getMessage() for record in caplog.records]
+    assert warned == ([True, True] if consistency.startswith("quorum") else [])  # one warning per worker
 
 
-def test_an_evaluation_in_a_thread_of_its_own_uses_the_client_of_the_loop() -> None:
-    """In real time: calls of both threads meet anywhere."""
+def test_evaluation_thread_can_share_client() -> None:
+    """Uses real threads, so that calls interleave arbitrarily."""
 
     def train(client: ps.Client) -> float:
         client.register({"w": np.zeros(200_000, np.float32)})
-        over, failures = threading.Event(), list[BaseException]()
+        finished, failures = threading.Event(), list[BaseException]()
 
         def evaluate() -> None:
             try:
-                while not over.is_set():
+                while not finished.is_set():
                     client.log(accuracy=float(client.pull()["w"][0]))
             except BaseException as error:
                 failures.append(error)
@@ -131,7 +129,7 @@ def test_an_evaluation_in_a_thread_of_its_own_uses_the_client_of_the_loop() -> N
         thread.start()
         for _ in range(100):
             values = client.push_pull({"w": -np.ones(200_000, np.float32)})
-        over.set()
+        finished.set()
         thread.join()
         assert not failures
         return float(values["w"][0])

@@ -1,4 +1,4 @@
-"""Leased data by the public face, in threads and in virtual time."""
+"""`ps.data.leased` end to end, with threads and in the simulator."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EXAMPLES = 60
 
 
 def train(client: ps.Client, begin: Callable[[], object] = int) -> list[int]:
-    """The examples that this worker has computed; `begin` is called once it is registered."""
+    """Train and return the examples that this worker processed. `begin` is called after registration."""
     client.register({"w": np.zeros(EXAMPLES, np.float32)})
     begin()
     seen: list[int] = []
@@ -31,71 +31,71 @@ def train(client: ps.Client, begin: Callable[[], object] = int) -> list[int]:
 
 
 @pytest.mark.parametrize("model", ["bsp", "ssp:staleness=2", "async"])
-def test_workers_share_the_data_out(seed: int | None, model: str) -> None:
-    parts = run(seed, train, workers=3, servers=2, consistency=model, optimizer="add")
-    assert sorted(i for part in parts for i in part) == sorted(2 * list(range(EXAMPLES)))
+def test_each_example_is_processed_once_per_epoch(seed: int | None, model: str) -> None:
+    per_worker = run(seed, train, workers=3, servers=2, consistency=model, optimizer="add")
+    assert sorted(i for examples in per_worker for i in examples) == sorted(2 * list(range(EXAMPLES)))
 
 
 @pytest.mark.parametrize("model", ["bsp", "async"])
-def test_a_killed_workers_examples_are_computed_by_the_others(model: str) -> None:
+def test_killed_workers_examples_are_reassigned(model: str) -> None:
     held = threading.Event()
 
     def body(client: ps.Client) -> list[int]:
         if client.rank == 0:
-            return train(client, lambda: held.wait(DEADLINE_S))  # until the other has some
+            return train(client, lambda: held.wait(DEADLINE_S))  # wait until worker 1 holds a lease
         client.register({"w": np.zeros(EXAMPLES, np.float32)})
         next(ps.data.leased(EXAMPLES, client, batch=4, epochs=2, lease=10))
-        one.kill("worker:1")
+        local.kill("worker:1")
         held.set()
         client.pull()
-        raise AssertionError("it was killed")
+        raise AssertionError("a killed worker must not continue")
 
-    with cluster(None, workers=2, consistency=model, optimizer="add") as one:
-        first, none = one.run(body, timeout=DEADLINE_S)
-        assert none is None and sorted(first) == sorted(2 * list(range(EXAMPLES)))
-        assert (one.pull()["w"] == 2).all()
+    with cluster(None, workers=2, consistency=model, optimizer="add") as local:
+        first, killed = local.run(body, timeout=DEADLINE_S)
+        assert killed is None and sorted(first) == sorted(2 * list(range(EXAMPLES)))
+        assert (local.pull()["w"] == 2).all()
 
 
-def test_who_waits_for_ever_is_told_for_whom() -> None:
-    """One holds the rest and does nothing; nobody else can have it, as it lives."""
-    over = threading.Event()
+def test_timeout_names_lease_holder() -> None:
+    """An idle but live worker holds the last lease, so it cannot be reassigned."""
+    finished = threading.Event()
 
-    def holds(client: ps.Client) -> str:
+    def hold_lease(client: ps.Client) -> str:
         client.register({"w": np.zeros(1, np.float32)})
         batches = ps.data.leased(8, client, batch=8, epochs=1, timeout=0.3)
         if client.rank == 1:
             next(batches)
         client.barrier()
         if client.rank == 1:
-            over.wait(DEADLINE_S)
+            finished.wait(DEADLINE_S)
             return ""
         with pytest.raises(ps.DeadlineError) as caught:
             next(batches)
-        over.set()
+        finished.set()
         return str(caught.value)
 
-    with cluster(None, workers=2, consistency="async") as one:
-        words, _ = one.run(holds, timeout=DEADLINE_S)
-    assert words.startswith("Timed out after 0.3 s: dataset 'data': waiting for worker 1 (clock 0, last seen ")
-    assert words.endswith(" s ago), which holds the remaining examples")
+    with cluster(None, workers=2, consistency="async") as local:
+        message, _ = local.run(hold_lease, timeout=DEADLINE_S)
+    assert message.startswith("Timed out after 0.3 s: dataset 'data': waiting for worker 1 (clock 0, last seen ")
+    assert message.endswith(" s ago), which holds the remaining examples")
 
 
-def test_workers_that_disagree_on_the_data_are_told(seed: int | None) -> None:
-    def differ(client: ps.Client) -> None:
+def test_dataset_size_mismatch_raises(seed: int | None) -> None:
+    def lease_different_sizes(client: ps.Client) -> None:
         client.register({"w": np.zeros(1, np.float32)})
         list(ps.data.leased(8 + client.rank, client, batch=8, epochs=1))
 
     with pytest.raises(ps.ConfigError, match=r"worker \d: data set 'data': expected [89] examples, 1 epochs like the"):
-        run(seed, differ, consistency="async")
+        run(seed, lease_different_sizes, consistency="async")
 
 
-def test_files_are_leased_by_their_numbers(tmp_path: Path) -> None:
-    """A file is one example of several clocks: as docs/data.md has it."""
+def test_files_can_be_leased_by_index(tmp_path: Path) -> None:
+    """Each file is one example that takes several clocks, as in docs/data.md."""
     for number in range(7):
         np.save(tmp_path / f"{number}.npy", np.arange(10 * number, 10 * number + 10))
     files = sorted(tmp_path.glob("*.npy"))
 
-    def reads(client: ps.Client) -> list[int]:
+    def read_data(client: ps.Client) -> list[int]:
         client.register({"w": np.zeros(1, np.float32)})
         seen: list[int] = []
         for [number] in ps.data.leased(len(files), client, batch=1, epochs=1, lease=1, name="files"):
@@ -106,15 +106,15 @@ def test_files_are_leased_by_their_numbers(tmp_path: Path) -> None:
                 seen += rows.tolist()
         return seen
 
-    parts = run(1, reads, workers=3, consistency="ssp:staleness=2")
-    assert sorted(i for part in parts for i in part) == list(range(70))
-    assert min(map(len, parts)) > 0
+    per_worker = run(1, read_data, workers=3, consistency="ssp:staleness=2")
+    assert sorted(i for examples in per_worker for i in examples) == list(range(70))
+    assert min(map(len, per_worker)) > 0
 
 
-def test_tokens_in_a_mapped_file_are_leased_by_blocks(tmp_path: Path) -> None:
+def test_memory_mapped_tokens_can_be_leased_by_block(tmp_path: Path) -> None:
     np.arange(103, dtype=np.uint16).tofile(tmp_path / "tokens.bin")
 
-    def reads(client: ps.Client) -> list[int]:
+    def read_data(client: ps.Client) -> list[int]:
         client.register({"w": np.zeros(1, np.float32)})
         tokens, length = np.memmap(tmp_path / "tokens.bin", np.uint16, mode="r"), 10
         blocks = tokens[: len(tokens) // length * length].reshape(-1, length)
@@ -127,12 +127,12 @@ def test_tokens_in_a_mapped_file_are_leased_by_blocks(tmp_path: Path) -> None:
             seen += block.reshape(-1).tolist()
         return seen
 
-    parts = run(1, reads, workers=2)
-    assert sorted(i for part in parts for i in part) == list(range(100))
+    per_worker = run(1, read_data, workers=2)
+    assert sorted(i for examples in per_worker for i in examples) == list(range(100))
 
 
-def test_short_steps_do_not_wait_for_a_second_question() -> None:
-    """The last examples are withheld in a clock that has ended when the answer comes: it is asked again at once."""
+def test_short_steps_do_not_wait_for_retransmission() -> None:
+    """If a lease is withheld for a clock that has already ended, the worker must request it again immediately."""
 
     def timed(client: ps.Client) -> float:
         client.register({"w": np.zeros(3, np.float32)})

@@ -1,7 +1,7 @@
-"""MNIST learns as well from four workers and two servers as from one process, under every model at one learning rate.
+"""Four workers and two servers reach single-process MNIST accuracy under each consistency model.
 
-The accuracies to reach are those of the data sets' README, less 0.5 points; one worker is slow, so that gradients are
-stale. Virtual time: a failure repeats.
+All models use the same learning rate. The targets are those in the datasets' README minus 0.5 points. One worker is
+slow, so that gradients are stale. The runs are simulated, so failures are reproducible.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ import pytest
 import ps
 
 SEED = 1
-STEP_S = 0.010  # declared compute of one step
+STEP_S = 0.010  # simulated compute time per step
 Array = np.ndarray[Any, Any]
 Values = dict[str, Array]
 
 
 class Mnist(NamedTuple):
-    """Images are rows of 784 float32, standardised."""
+    """The MNIST splits. Each image is a row of 784 standardized float32 values."""
 
     train: tuple[Array, Array]
     test: tuple[Array, Array]
 
 
 class Network(NamedTuple):
-    """A chain of dense layers with ReLU between them, and how it is trained."""
+    """A ReLU multilayer perceptron and its training settings."""
 
-    units: tuple[int, ...]  # of each layer, the input first
-    lr: float  # the same under every model
+    units: tuple[int, ...]  # layer widths, starting with the input
+    lr: float  # the same for every consistency model
     batch: int  # examples per worker and clock
     epochs: int
-    expected: float  # accuracy on the test part
+    expected: float  # test accuracy
 
 
 SOFTMAX = Network((784, 10), lr=0.15, batch=100, epochs=2, expected=0.92 - 0.005)
@@ -46,21 +46,21 @@ MLP = Network((784, 128, 10), lr=0.3, batch=100, epochs=8, expected=0.975 - 0.00
 def mnist(data_dir: Path) -> Mnist:
     folder = data_dir / "mnist"
     if not folder.is_dir():
-        pytest.skip(f"no MNIST: {folder} is no folder; it would hold train-images-idx3-ubyte.gz and three more")
+        pytest.skip(f"MNIST not found. Put train-images-idx3-ubyte.gz and the other three files in {folder}.")
 
     def read(name: str, header: int) -> Array:
         return np.frombuffer(gzip.decompress((folder / name).read_bytes()), np.uint8, offset=header)
 
-    def part(name: str) -> tuple[Array, Array]:
+    def load_split(name: str) -> tuple[Array, Array]:
         pixels = read(f"{name}-images-idx3-ubyte.gz", 16).reshape(-1, 784)
         images = (pixels / np.float32(255) - np.float32(0.1307)) / np.float32(0.3081)
         return images, read(f"{name}-labels-idx1-ubyte.gz", 8).astype(np.int64)
 
-    return Mnist(part("train"), part("t10k"))
+    return Mnist(load_split("train"), load_split("t10k"))
 
 
 def initial_values(network: Network, seed: int) -> Values:
-    """He's normal weights; zeros where there is no hidden layer to break the symmetry of."""
+    """Return He-normal weights, or zeros if there is no hidden layer and thus no symmetry to break."""
     rng = np.random.default_rng(seed)
     values: Values = {}
     for layer, (inputs, outputs) in enumerate(zip(network.units, network.units[1:], strict=False)):
@@ -71,35 +71,32 @@ def initial_values(network: Network, seed: int) -> Values:
 
 
 def activations(values: Values, images: Array) -> list[Array]:
-    """Of every layer, the images first and the class scores last."""
-    found, layers = [images], len(values) // 2
+    """Return the activations of every layer, from the images to the class scores."""
+    outputs, layers = [images], len(values) // 2
     for layer in range(layers):
-        scores = found[-1] @ values[f"w{layer}"] + values[f"b{layer}"]
-        found.append(np.maximum(scores, 0) if layer < layers - 1 else scores)
-    return found
+        scores = outputs[-1] @ values[f"w{layer}"] + values[f"b{layer}"]
+        outputs.append(np.maximum(scores, 0) if layer < layers - 1 else scores)
+    return outputs
 
 
 def gradients(values: Values, images: Array, labels: Array) -> Values:
-    """Of the mean cross-entropy."""
+    """Return the gradients of the mean cross-entropy."""
     *inputs, scores = activations(values, images)
-    back = np.exp(scores - scores.max(axis=1, keepdims=True))
-    back /= back.sum(axis=1, keepdims=True)
-    back[np.arange(len(labels)), labels] -= 1
-    back /= len(labels)
+    delta = np.exp(scores - scores.max(axis=1, keepdims=True))
+    delta /= delta.sum(axis=1, keepdims=True)
+    delta[np.arange(len(labels)), labels] -= 1
+    delta /= len(labels)
     grads = {}
     for layer in reversed(range(len(inputs))):
-        grads[f"w{layer}"], grads[f"b{layer}"] = inputs[layer].T @ back, back.sum(axis=0)
-        back = (back @ values[f"w{layer}"].T) * (inputs[layer] > 0) if layer else back
+        grads[f"w{layer}"], grads[f"b{layer}"] = inputs[layer].T @ delta, delta.sum(axis=0)
+        delta = (delta @ values[f"w{layer}"].T) * (inputs[layer] > 0) if layer else delta
     return grads
 
 
-def trained(
+def train_and_evaluate(
     network: Network, consistency: str, mnist: Mnist, seed: int, compression: str = "none"
 ) -> tuple[float, int, int]:
-    """A run of four workers, the last of which is half as fast as the others.
-
-    Accuracy on the test part; payload bytes that the first worker has pushed and pulled.
-    """
+    """Train with four workers, one at half speed. Returns test accuracy and worker 0's pushed and pulled bytes."""
 
     def train(client: ps.Client) -> tuple[int, int]:
         client.register(initial_values(network, client.seed))
@@ -108,7 +105,7 @@ def trained(
             client.spend(2 * STEP_S if client.rank == 3 else STEP_S)
             client.push(grads, weight=len(labels))
             client.tick()
-        client.barrier()  # who leaves early leaves a larger share of the rate to the others
+        client.barrier()  # leaving early would raise the other workers' share of the learning rate
         counters = client.metrics.snapshot().counters
         pushed = counters["push_bytes", (("direction", "sent"),)]
         return int(pushed), int(counters["pull_bytes", (("direction", "received"),)])
@@ -126,26 +123,26 @@ def trained(
         pytest.param("bsp", SOFTMAX, id="bsp-softmax"),
         pytest.param("ssp:staleness=3", SOFTMAX, id="ssp-softmax"),
         pytest.param("async", SOFTMAX, id="async-softmax"),
-        pytest.param("bsp", MLP, id="bsp-mlp", marks=pytest.mark.soak),  # below, in one bit, it is the same network
+        pytest.param("bsp", MLP, id="bsp-mlp", marks=pytest.mark.soak),  # the onebit test covers this network
         pytest.param("ssp:staleness=3", MLP, id="ssp-mlp", marks=pytest.mark.soak),  # less stale than async
-        pytest.param("async", MLP, id="async-mlp", marks=pytest.mark.soak),  # as processes it is trained every time
+        pytest.param("async", MLP, id="async-mlp", marks=pytest.mark.soak),  # the multi-process tests cover this
     ],
 )
 def test_mnist_reaches_its_known_accuracy(consistency: str, network: Network, mnist: Mnist) -> None:
-    reached, _, _ = trained(network, consistency, mnist, SEED)
-    assert reached >= network.expected, (
+    accuracy, _, _ = train_and_evaluate(network, consistency, mnist, SEED)
+    assert accuracy >= network.expected, (
         f"{consistency}, units {network.units}, lr {network.lr}, seed {SEED}: "
-        f"{reached:.2%} of the test images right, expected {network.expected:.2%}"
+        f"{accuracy:.2%} test accuracy, expected {network.expected:.2%}"
     )
 
 
-def test_one_bit_both_ways_learns_as_well_and_sends_the_bytes_of_its_layout(mnist: Mnist) -> None:
+def test_onebit_keeps_accuracy_and_sends_expected_bytes(mnist: Mnist) -> None:
     network = MLP._replace(epochs=3)
-    reached, pushed, pulled = trained(network, "bsp", mnist, SEED, "onebit")
-    assert reached >= 0.965, f"{reached:.2%} of the test images right"
+    accuracy, pushed, pulled = train_and_evaluate(network, "bsp", mnist, SEED, "onebit")
+    assert accuracy >= 0.965, f"{accuracy:.2%} test accuracy"
     frames = sum(16 + -(-n // 512) * (8 + 4 * 16) for n in (784 * 128, 128 * 10))
     raw, dense = 4 * (128 + 10), 4 * (784 * 128 + 128 * 10)
     clocks = network.epochs * len(mnist.train[0]) // (4 * network.batch)
     assert pushed == clocks * (frames + raw)
-    assert pulled == dense + (clocks - 1) * frames + (clocks + 1) * raw  # the values come whole with `register`
+    assert pulled == dense + (clocks - 1) * frames + (clocks + 1) * raw  # `register` pulls uncompressed
     assert (dense + raw) / (frames + raw) > 25

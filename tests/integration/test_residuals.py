@@ -1,4 +1,4 @@
-"""What codecs leave out survives a restart with the worker's own state; without it, the rest starts at zero."""
+"""Compression residuals are restored with the worker state, and start at zero without it."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def gradient(clock: int) -> np.ndarray[Any, Any]:
     return np.random.default_rng(clock).standard_normal(N).astype(np.float32)
 
 
-def trained(clocks: range, start: np.ndarray[Any, Any], state: dict[str, Any] | None) -> tuple[Any, dict[str, Any]]:
-    """Values and worker state after these clocks of one worker."""
+def run_clocks(clocks: range, start: np.ndarray[Any, Any], state: dict[str, Any] | None) -> tuple[Any, dict[str, Any]]:
+    """Train one worker for the given clocks and return the final values and worker state."""
 
     def train(client: ps.Client) -> dict[str, Any]:
         client.register({"w": start})
@@ -36,29 +36,29 @@ def trained(clocks: range, start: np.ndarray[Any, Any], state: dict[str, Any] | 
         return cluster.pull()["w"], after
 
 
-def test_a_run_in_two_parts_is_the_run_in_one_part() -> None:
+def test_resumed_run_matches_uninterrupted_run() -> None:
     zeros = np.zeros(N, np.float32)
-    whole, _ = trained(range(8), zeros, None)
-    half, state = trained(range(4), zeros, None)
+    whole, _ = run_clocks(range(8), zeros, None)
+    half, state = run_clocks(range(4), zeros, None)
     assert list(state) == ["ps.compression"] and np.any(state["ps.compression"]["'w'"]["arrays"]["residual"])
-    rest, _ = trained(range(4, 8), half, state)
-    assert rest.tobytes() == whole.tobytes()
-    forgetful, _ = trained(range(4, 8), half, None)
-    assert forgetful.tobytes() != whole.tobytes()
+    resumed, _ = run_clocks(range(4, 8), half, state)
+    assert resumed.tobytes() == whole.tobytes()
+    without_state, _ = run_clocks(range(4, 8), half, None)
+    assert without_state.tobytes() != whole.tobytes()
 
 
 @pytest.mark.parametrize(
-    ("change", "words"),
+    ("change", "message"),
     [
         (
             {"'w'": {"seed": 0, "encoded": 3, "lr": 0.5, "arrays": {"residual": np.ones(3)}}},
             r"'w'\.residual: expected shape \(64,\), got \(3,\)",
         ),
-        ({"'w'": {"arrays": {}, "owed": False, "encoded": 3}}, "expected 'seed', as state"),
+        ({"'w'": {"arrays": {}, "owed": False, "encoded": 3}}, "Missing key 'seed'"),
         ({"'v'": {}}, r"unknown slice 'v'\. Registered slices: 'w'\."),
-        ([], "expected what state\\(\\) gives, got a state that fails with AttributeError"),
+        ([], "Restoring failed with AttributeError"),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused(change: Any, words: str) -> None:
-    with pytest.raises(ps.ConfigError, match=rf"^load_state: 'ps\.compression': {words}"):
-        trained(range(2), np.zeros(N, np.float32), {"ps.compression": change})
+def test_invalid_residual_state_is_rejected(change: Any, message: str) -> None:
+    with pytest.raises(ps.ConfigError, match=rf"^load_state: 'ps\.compression': {message}"):
+        run_clocks(range(2), np.zeros(N, np.float32), {"ps.compression": change})

@@ -1,4 +1,4 @@
-"""Who holds a buffer, and when its memory is used again."""
+"""Reference counting and reuse of pooled buffers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 from ps.buffers import Buffer, Pool
 
 
-def test_a_buffer_comes_back_when_its_last_holder_lets_go() -> None:
+def test_buffer_is_reused_after_last_release() -> None:
     pool = Pool()
     first = pool.take("float32", 8)
     reply = first.hold()
@@ -31,7 +31,7 @@ def test_pools_keep_dtypes_and_sizes_apart() -> None:
     assert pool.take("float32", 8).array is free.array
 
 
-def test_the_memory_that_came_back_last_is_used_first() -> None:
+def test_most_recently_released_buffer_is_reused_first() -> None:
     pool = Pool()
     cold, warm = pool.take("float32", 8), pool.take("float32", 8)
     cold.release()
@@ -39,38 +39,38 @@ def test_the_memory_that_came_back_last_is_used_first() -> None:
     assert pool.take("float32", 8).array is warm.array
 
 
-def test_a_lent_array_never_enters_the_pool() -> None:
+def test_borrowed_array_never_enters_pool() -> None:
     pool = Pool()
-    mine = np.zeros(8, np.float32)
-    Buffer(pool, mine, lent=True).release()
-    assert pool.take("float32", 8).array is not mine
+    borrowed = np.zeros(8, np.float32)
+    Buffer(pool, borrowed, lent=True).release()
+    assert pool.take("float32", 8).array is not borrowed
 
 
-def test_a_buffer_may_end_amid_a_call_on_others() -> None:
-    """As when the garbage collector comes by."""
+def test_release_is_reentrant() -> None:
+    """Garbage collection can release a buffer during another pool operation."""
     pool = Pool()
-    one, other = pool.take("float32", 8), pool.take("float32", 8)
+    first, second = pool.take("float32", 8), pool.take("float32", 8)
 
     def both() -> Iterator[Buffer]:
-        other.release()
-        yield one
+        second.release()
+        yield first
 
     thread = threading.Thread(target=lambda: pool.release(both()), daemon=True)
     thread.start()
     thread.join(10)
     assert not thread.is_alive()
-    assert {id(pool.take("float32", 8).array) for _ in range(2)} == {id(one.array), id(other.array)}
+    assert {id(pool.take("float32", 8).array) for _ in range(2)} == {id(first.array), id(second.array)}
 
 
 def test_holders_are_counted_across_threads() -> None:
     pool = Pool()
     buffer = pool.take("float32", 8)
 
-    def hold_and_let_go() -> None:
+    def hold_and_release() -> None:
         for _ in range(500):
             buffer.hold().release()
 
-    threads = [threading.Thread(target=hold_and_let_go) for _ in range(4)]
+    threads = [threading.Thread(target=hold_and_release) for _ in range(4)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -78,4 +78,4 @@ def test_holders_are_counted_across_threads() -> None:
     assert buffer.holders == 1
     buffer.release()
     assert pool.take("float32", 8).array is buffer.array
-    assert pool.take("float32", 8).array is not buffer.array, "it came back once"
+    assert pool.take("float32", 8).array is not buffer.array, "the buffer must enter the pool only once"

@@ -1,4 +1,4 @@
-"""Files are read as people, Windows and spreadsheets save them, or refused with the place and what to do."""
+"""Reading text files in common encodings, and IDX files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXT = 'name = "Zürich"\nn = 1\n'
 
 
 @pytest.mark.parametrize(
-    "saved",
+    "content",
     [
         TEXT.encode(),
         TEXT.encode("utf-8-sig"),
@@ -27,30 +27,30 @@ TEXT = 'name = "Zürich"\nn = 1\n'
         TEXT.replace("\n", "\r").encode(),
     ],
 )
-def test_text_is_the_same_however_it_was_saved(tmp_path: Path, saved: bytes) -> None:
+def test_encodings_and_line_endings_are_normalized(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "a.txt"
-    path.write_bytes(saved)
+    path.write_bytes(content)
     assert read_text(path) == TEXT
 
 
 @pytest.mark.parametrize(
-    ("saved", "words"),
+    ("content", "message"),
     [
         (TEXT.encode("cp1252"), ":1:10: expected text in UTF-8, got the byte 0xfc"),
-        (b"a = 1\n" + "b = 1".encode("utf-16-le"), ":2:2: expected text in UTF-8, got a zero; save it as UTF-8"),
+        (b"a = 1\n" + "b = 1".encode("utf-16-le"), ":2:2: expected text in UTF-8, got a NUL byte; save it as UTF-8"),
         (TEXT.encode("utf-16")[:-1], "expected text in UTF-16, got "),
     ],
 )
-def test_what_is_no_text_is_named_with_its_place(tmp_path: Path, saved: bytes, words: str) -> None:
+def test_decoding_error_includes_position(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "a.txt"
-    path.write_bytes(saved)
+    path.write_bytes(content)
     with pytest.raises(ConfigError) as raised:
         read_text(path)
-    assert str(raised.value).startswith(str(path)) and words in str(raised.value)
+    assert str(raised.value).startswith(str(path)) and message in str(raised.value)
 
 
-def test_a_folder_is_no_text(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="expected a text file that can be read, got Is a directory"):
+def test_directory_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="Cannot read the text file: Is a directory"):
         read_text(tmp_path)
 
 
@@ -58,33 +58,33 @@ IMAGES = bytes([0, 0, 8, 3, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 3]) + bytes(range(6
 
 
 @pytest.mark.parametrize(
-    ("name", "saved"), [("images", IMAGES), ("images.gz", gzip.compress(IMAGES, mtime=0)), ("images.gz", IMAGES)]
+    ("name", "content"), [("images", IMAGES), ("images.gz", gzip.compress(IMAGES, mtime=0)), ("images.gz", IMAGES)]
 )
-def test_an_idx_file_has_its_own_shape_gzipped_or_not(tmp_path: Path, name: str, saved: bytes) -> None:
-    (tmp_path / name).write_bytes(saved)
-    got = read_idx(tmp_path / "images")
-    assert got.tolist() == [[[0, 1, 2]], [[3, 4, 5]]] and got.dtype == np.uint8
+def test_read_idx_accepts_plain_and_gzipped_files(tmp_path: Path, name: str, content: bytes) -> None:
+    (tmp_path / name).write_bytes(content)
+    array = read_idx(tmp_path / "images")
+    assert array.tolist() == [[[0, 1, 2]], [[3, 4, 5]]] and array.dtype == np.uint8
 
 
-def test_wide_elements_come_in_this_machines_byte_order(tmp_path: Path) -> None:
+def test_read_idx_returns_native_byte_order(tmp_path: Path) -> None:
     path = tmp_path / "numbers"
     path.write_bytes(bytes([0, 0, 12, 1, 0, 0, 0, 2, 0, 0, 1, 0, 255, 255, 255, 255]))
-    got = read_idx(path)
-    assert got.tolist() == [256, -1] and got.dtype == np.int32 and got.dtype.isnative
+    array = read_idx(path)
+    assert array.tolist() == [256, -1] and array.dtype == np.int32 and array.dtype.isnative
 
 
 @pytest.mark.parametrize(
-    ("saved", "words"),
+    ("content", "message"),
     [
         (b"", "expected an IDX file, which begins with 00 00, got nothing"),
         (b"PK\x03\x04 a zip", "got 50 4b 03 04"),
         (IMAGES[:-1], r"expected 6 bytes for the shape \(2, 1, 3\), got 5"),
         (IMAGES + b"\n", r"expected 6 bytes for the shape \(2, 1, 3\), got 7"),
-        (gzip.compress(IMAGES, mtime=0)[:-9], "expected an IDX file, gzipped or not, got "),
+        (gzip.compress(IMAGES, mtime=0)[:-9], "Cannot read the IDX file: "),
     ],
 )
-def test_what_is_no_idx_file_is_refused(tmp_path: Path, saved: bytes, words: str) -> None:
+def test_malformed_idx_file_is_rejected(tmp_path: Path, content: bytes, message: str) -> None:
     path = tmp_path / "images"
-    path.write_bytes(saved)
-    with pytest.raises(ConfigError, match=words):
+    path.write_bytes(content)
+    with pytest.raises(ConfigError, match=message):
         read_idx(path)

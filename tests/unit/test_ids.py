@@ -1,4 +1,4 @@
-"""`ps.ids` takes a column as scripts have it; the hashing itself is tested in tests/unit/tables."""
+"""Input handling of `ps.ids`. The hash function is tested in tests/unit/tables."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 import ps
 
 
-def test_integers_have_the_same_ids_whatever_holds_them() -> None:
+def test_integer_ids_do_not_depend_on_container() -> None:
     expected = ps.ids(np.array([7, -5]), field="user").tolist()
     assert ps.ids([7, -5], field="user").tolist() == expected
     assert ps.ids(np.array([7, -5], object), field="user").tolist() == expected
@@ -20,19 +20,19 @@ def test_integers_have_the_same_ids_whatever_holds_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("column", "wrong"),
+    ("column", "message"),
     [
-        (["a", None], "got None at place 1; give what is missing a value"),
-        (["a", float("nan")], "got nan at place 1"),
-        (np.array([1, None], object), "got None at place 1"),
-        (["1", 1], "got 1 at place 1"),
-        ([True], "got True at place 0"),
+        (["a", None], "got None at index 1; replace missing values"),
+        (["a", float("nan")], "got nan at index 1"),
+        (np.array([1, None], object), "got None at index 1"),
+        (["1", 1], "got 1 at index 1"),
+        ([True], "got True at index 0"),
         (np.array([1.0, np.nan]), "got float64; NumPy and pandas make floats of integers beside a missing value"),
         (np.ma.masked_array([1, 2], [0, 1]), "without masked values"),
         ([["a"], ["b", "c"]], "lists of several lengths"),
         ([2**63, -1], "integers from"),
     ],
 )
-def test_what_would_silently_get_another_id_is_refused(column: Any, wrong: str) -> None:
-    with pytest.raises(ps.ConfigError, match=wrong):
+def test_ambiguous_columns_are_rejected(column: Any, message: str) -> None:
+    with pytest.raises(ps.ConfigError, match=message):
         ps.ids(column)

@@ -1,4 +1,4 @@
-"""Sets of numbers as spans."""
+"""Interval set operations, compared with Python sets."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ def is_minimal(spans: Spans) -> bool:
 
 
 @given(SPANS)
-def test_united_has_the_same_numbers_in_as_few_spans_as_can_be(spans: list[Span]) -> None:
+def test_union_is_correct_and_minimal(spans: list[Span]) -> None:
     assert numbers(united(spans)) == numbers(spans) and is_minimal(united(spans))
 
 
 @given(SPANS, SPANS)
-def test_without_is_the_difference(mine: list[Span], taken: list[Span]) -> None:
-    left = without(united(mine), united(taken))
-    assert numbers(left) == numbers(mine) - numbers(taken) and is_minimal(left)
+def test_difference_is_correct_and_minimal(spans: list[Span], removed: list[Span]) -> None:
+    remaining = without(united(spans), united(removed))
+    assert numbers(remaining) == numbers(spans) - numbers(removed) and is_minimal(remaining)

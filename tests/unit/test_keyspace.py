@@ -1,4 +1,4 @@
-"""Slices and their places: every element exactly once, from the shapes alone, whatever the number of shards."""
+"""Slicing and placement: slices cover each element once and do not depend on the shard count."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ batches = st.lists(st.lists(one_parameter, min_size=1, max_size=12), min_size=1,
 BatchDraw = list[list[tuple[tuple[int, ...], str, Options]]]
 
 
-def named(drawn: BatchDraw) -> list[list[Parameter]]:
-    """Drawn batches with a name for each parameter."""
+def make_parameters(drawn: BatchDraw) -> list[list[Parameter]]:
+    """Turn generated registrations into uniquely named parameters."""
     return [
         [Parameter(f"b{b}p{i}", shape, dtype, options) for i, (shape, dtype, options) in enumerate(batch)]
         for b, batch in enumerate(drawn)
     ]
 
 
-def filled(batches: Sequence[Sequence[Parameter]]) -> Keyspace:
+def make_keyspace(batches: Sequence[Sequence[Parameter]]) -> Keyspace:
     keyspace = Keyspace()
     for batch in batches:
         keyspace.extend(batch)
@@ -57,7 +57,7 @@ def filled(batches: Sequence[Sequence[Parameter]]) -> Keyspace:
 
 
 def slices_of_bytes(*kilobytes: int) -> list[Slice]:
-    """Slices of these sizes."""
+    """Return slices with the given sizes in KiB."""
     return [Slice((), kib * 256, "float32", Options(), True, kib * 256, kib * 256) for kib in kilobytes]
 
 
@@ -74,12 +74,12 @@ def test_smaller_slices_spread_one_parameter_over_servers() -> None:
 
 @given(batches)
 def test_slices_hold_every_element_of_every_parameter_once(drawn: BatchDraw) -> None:
-    keyspace = filled(named(drawn))
+    keyspace = make_keyspace(make_parameters(drawn))
     runs: dict[int, list[tuple[int, int]]] = {index: [] for index in range(len(keyspace.parameters))}
     for item in keyspace.slices:
         end = 0
         for piece in item.pieces:
-            assert piece.offset == end, "pieces lie one behind the other in their slice"
+            assert piece.offset == end, "pieces must be contiguous within their slice"
             end += piece.stop - piece.start
             runs[piece.parameter].append((piece.start, piece.stop))
         assert end == item.size
@@ -92,8 +92,8 @@ def test_slices_hold_every_element_of_every_parameter_once(drawn: BatchDraw) -> 
 
 
 @given(batches)
-def test_slices_are_bounded_cut_on_rows_and_bundle_only_what_is_small_and_alike(drawn: BatchDraw) -> None:
-    keyspace = filled(named(drawn))
+def test_slices_are_bounded_row_aligned_and_bundle_only_small_parameters(drawn: BatchDraw) -> None:
+    keyspace = make_keyspace(make_parameters(drawn))
     for item in keyspace.slices:
         members = [keyspace.parameters[piece.parameter] for piece in item.pieces]
         assert item.size <= SLICE_ELEMENTS_MAX
@@ -108,18 +108,18 @@ def test_slices_are_bounded_cut_on_rows_and_bundle_only_what_is_small_and_alike(
 
 
 @given(batches)
-def test_a_later_batch_changes_nothing_before_it_and_the_same_input_gives_the_same_list(drawn: BatchDraw) -> None:
-    parts = named(drawn)
-    whole, before = filled(parts), filled(parts[:-1])
+def test_slicing_is_append_only_and_deterministic(drawn: BatchDraw) -> None:
+    registrations = make_parameters(drawn)
+    whole, before = make_keyspace(registrations), make_keyspace(registrations[:-1])
     assert whole.slices[: len(before.slices)] == before.slices
     assert whole.parameters[: len(before.parameters)] == before.parameters
     assert all(whole.slices_of[name] == before.slices_of[name] for name in before.slices_of)
-    assert asdict(filled(parts)) == asdict(whole)
+    assert asdict(make_keyspace(registrations)) == asdict(whole)
 
 
 @given(batches)
-def test_a_name_leads_to_the_slices_that_hold_it(drawn: BatchDraw) -> None:
-    keyspace = filled(named(drawn))
+def test_slice_ids_finds_all_slices_of_a_parameter(drawn: BatchDraw) -> None:
+    keyspace = make_keyspace(make_parameters(drawn))
     for index, parameter in enumerate(keyspace.parameters):
         holding = [i for i, s in enumerate(keyspace.slices) if any(p.parameter == index for p in s.pieces)]
         assert (
@@ -127,7 +127,7 @@ def test_a_name_leads_to_the_slices_that_hold_it(drawn: BatchDraw) -> None:
         )
 
 
-def test_a_matrix_is_cut_between_rows_and_a_wide_row_inside() -> None:
+def test_matrix_is_split_between_rows_unless_rows_are_too_wide() -> None:
     keyspace = Keyspace()
     keyspace.extend([Parameter("tall", (5, SLICE_ELEMENTS_MAX // 2 - 1), "float32")])
     keyspace.extend([Parameter("wide", (2, SLICE_ELEMENTS_MAX + 10), "float32")])
@@ -142,7 +142,7 @@ def test_small_parameters_share_a_slice_until_it_is_a_quarter_full() -> None:
     assert len(ids) == 2 and keyspace.slices[0].size == 263 * 1000
 
 
-def test_a_refused_batch_leaves_no_trace() -> None:
+def test_rejected_registration_changes_nothing() -> None:
     keyspace = Keyspace()
     keyspace.extend([Parameter("a", (2,), "float32")])
     for batch in ("ba", "bb"):
@@ -154,7 +154,7 @@ def test_a_refused_batch_leaves_no_trace() -> None:
     assert len(keyspace.slices) == 1
 
 
-def test_an_unknown_name_is_refused_with_the_known_ones() -> None:
+def test_unknown_name_error_lists_registered_names() -> None:
     keyspace = Keyspace()
     with pytest.raises(ConfigError, match="expected a registered name \\(none yet: call register first\\)"):
         keyspace.slice_ids(["w"])
@@ -163,7 +163,7 @@ def test_an_unknown_name_is_refused_with_the_known_ones() -> None:
         keyspace.slice_ids(["w1", "w"])
 
 
-def test_messages_name_slices_in_words() -> None:
+def test_describe_returns_readable_slice_names() -> None:
     keyspace = Keyspace()
     large = SLICE_ELEMENTS_MAX
     keyspace.extend(
@@ -188,7 +188,7 @@ def test_messages_name_slices_in_words() -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_an_array_of_every_known_dtype_describes_a_parameter(dtype: str) -> None:
+def test_parameter_from_array_of_each_supported_dtype(dtype: str) -> None:
     parameter = Parameter.of("w", np.zeros((2, 3), numpy_dtype(dtype)))
     assert (parameter.name, parameter.shape, parameter.dtype) == ("w", (2, 3), dtype)
     assert parameter.master == {"float16": "float32", "bfloat16": "float32"}.get(dtype, dtype)
@@ -199,7 +199,7 @@ def test_an_array_of_every_known_dtype_describes_a_parameter(dtype: str) -> None
 @pytest.mark.parametrize(
     "dtype", ["complex64", "bool", "object", "str32", "datetime64[s]", "longdouble", "float8_e4m3"]
 )
-def test_a_dtype_that_we_cannot_hold_is_refused_by_name(dtype: str) -> None:
+def test_unsupported_dtype_is_rejected(dtype: str) -> None:
     text = f"parameter 'w': expected dtype float16, bfloat16, float32, float64 or an integer, got {dtype}; cast it"
     with pytest.raises(ConfigError, match=re.escape(text)):
         Parameter("w", (2,), dtype)
@@ -215,13 +215,13 @@ def test_a_dtype_that_we_cannot_hold_is_refused_by_name(dtype: str) -> None:
         ("w", (1 << 30, 1 << 30), "parameter 'w': expected at most 1099511627776 elements, got shape"),
     ],
 )
-def test_a_parameter_that_we_cannot_hold_is_refused_by_name(name: str, shape: tuple[int, ...], text: str) -> None:
+def test_invalid_name_or_shape_is_rejected(name: str, shape: tuple[int, ...], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         Parameter(name, shape, "float32")
 
 
 @pytest.mark.parametrize("value", [-1.0, float("nan"), float("inf")])
-def test_options_out_of_range_are_refused_by_name(value: float) -> None:
+def test_out_of_range_options_are_rejected(value: float) -> None:
     with pytest.raises(ConfigError, match=f"options.lr_scale: expected a finite number >= 0, got {value}"):
         Options(lr_scale=value)
     with pytest.raises(ConfigError, match=f"options.weight_decay: expected a finite number >= 0 or None, got {value}"):
@@ -234,7 +234,7 @@ byte_sizes = st.lists(st.integers(0, 4096), min_size=1, max_size=60)
 
 
 @given(byte_sizes, st.integers(1, 9))
-def test_the_first_batch_is_balanced(kilobytes: list[int], shards: int) -> None:
+def test_first_registration_is_balanced(kilobytes: list[int], shards: int) -> None:
     slices = slices_of_bytes(*kilobytes)
     placed = place(slices, empty_map(shards))
     assert (placed.epoch, placed.shards, len(placed.shard_S)) == (1, shards, len(slices))
@@ -245,13 +245,13 @@ def test_the_first_batch_is_balanced(kilobytes: list[int], shards: int) -> None:
     assert np.array_equal(place(slices, empty_map(shards)).shard_S, placed.shard_S)
 
 
-def test_neighbours_of_one_size_go_to_different_shards() -> None:
-    """Their gradients leave at the same moment, from all workers: in runs, each server would be waited for in turn."""
+def test_adjacent_equal_slices_go_to_different_shards() -> None:
+    """All workers send adjacent gradients at the same time, so contiguous placement would load one server at a time."""
     assert place(slices_of_bytes(*[4] * 7), empty_map(3)).shard_S.tolist() == [0, 1, 2, 0, 1, 2, 0]
 
 
 @given(byte_sizes, byte_sizes, st.integers(1, 9))
-def test_later_slices_go_to_the_least_loaded_and_earlier_ones_stay(first: list[int], more: list[int], n: int) -> None:
+def test_new_slices_go_to_least_loaded_shard_without_moving_others(first: list[int], more: list[int], n: int) -> None:
     slices = slices_of_bytes(*first, *more)
     before = place(slices[: len(first)], empty_map(n))
     after = place(slices, before)
@@ -264,16 +264,15 @@ def test_later_slices_go_to_the_least_loaded_and_earlier_ones_stay(first: list[i
 
 
 @given(batches, st.integers(1, 5))
-def test_slicing_knows_nothing_of_shards(drawn: BatchDraw, shards: int) -> None:
-    """The list that a cluster of any size places is the list of the shapes."""
+def test_slicing_is_independent_of_shard_count(drawn: BatchDraw, shards: int) -> None:
     keyspace, placed = Keyspace(), empty_map(shards)
-    for batch in named(drawn):
+    for batch in make_parameters(drawn):
         keyspace.extend(batch)
         placed = place(keyspace.slices, placed)
-    assert keyspace.slices == filled(named(drawn)).slices
+    assert keyspace.slices == make_keyspace(make_parameters(drawn)).slices
     assert placed.epoch == len(drawn)
-    every = np.concatenate([placed.of_shard(shard) for shard in range(shards)])
-    assert sorted(every.tolist()) == list(range(len(keyspace.slices)))
+    placed_ids = np.concatenate([placed.of_shard(shard) for shard in range(shards)])
+    assert sorted(placed_ids.tolist()) == list(range(len(keyspace.slices)))
 
 
 def test_more_shards_than_slices_leaves_some_empty() -> None:

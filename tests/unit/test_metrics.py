@@ -1,4 +1,4 @@
-"""Histograms against numpy, merging against the sum of its parts, snapshots through JSON and MessagePack."""
+"""Metric updates, histogram accuracy, and merging and serialization of snapshots."""
 
 from __future__ import annotations
 
@@ -69,30 +69,30 @@ def test_percentile_of_small_integers_is_exact(values: list[int], p: int) -> Non
 
 
 @given(st.floats(1e-9, 1e18))
-def test_a_bucket_stands_for_its_values_within_5_percent(value: float) -> None:
+def test_bucket_value_is_within_5_percent(value: float) -> None:
     assert value_of(bucket_of(value)) == pytest.approx(value, rel=0.05, abs=0.0)
 
 
 @given(st.floats(0, allow_infinity=False))
-def test_percentile_stays_between_min_and_max_whatever_the_size(value: float) -> None:
+def test_percentile_stays_between_min_and_max(value: float) -> None:
     assert histogram_of([value, value]).percentile(10) == value
 
 
-def test_buckets_are_bounded_in_number_and_integers_below_64_have_their_own() -> None:
+def test_bucket_count_is_bounded_and_small_integers_are_exact() -> None:
     assert [bucket_of(value) for value in range(64)] == list(range(64))
     assert bucket_of(0.5) >= 64
     assert bucket_of(5e-324) == 64
     assert bucket_of(1e308) == 64 + 652
 
 
-def test_a_histogram_keeps_n_sum_min_and_max() -> None:
+def test_histogram_tracks_count_sum_min_and_max() -> None:
     histogram = histogram_of([0.25, 3.0, 3.0, 100.0])
     assert (histogram.n, histogram.sum, histogram.min, histogram.max) == (4, 106.25, 0.25, 100.0)
     assert dict(histogram.buckets)[3] == 2
 
 
 @pytest.mark.parametrize("value", [-1.0, math.inf, math.nan])
-def test_a_histogram_takes_only_finite_values_from_0(value: float) -> None:
+def test_histogram_rejects_negative_and_nonfinite_values(value: float) -> None:
     with pytest.raises(AssertionError, match="finite number >= 0"):
         histogram_of([value])
 
@@ -119,7 +119,7 @@ def test_counters_add_and_gauges_keep_the_last_by_label() -> None:
     assert snapshot.total("resends") == 0
 
 
-def test_numpy_scalars_neither_wrap_nor_stay() -> None:
+def test_numpy_scalars_are_converted_to_builtins() -> None:
     metrics = Metrics()
     for _ in range(3):
         metrics.count("applies", np.uint8(200))  # type: ignore[arg-type]
@@ -141,12 +141,12 @@ def test_numpy_scalars_neither_wrap_nor_stay() -> None:
         (lambda metrics: metrics.span("step", 0.0, 1.0, color=1), r"step: expected labels among \('worker',\)"),
     ],
 )
-def test_what_is_not_declared_is_an_assertion(update: Callable[[Metrics], None], message: str) -> None:
+def test_undeclared_metric_or_label_fails_assertion(update: Callable[[Metrics], None], message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         update(Metrics())
 
 
-def test_an_observer_may_be_read_at_any_moment() -> None:
+def test_snapshot_during_observer_updates_loses_nothing() -> None:
     metrics, read = Metrics(), []
     observe = metrics.observer("staleness")
     thread = Thread(target=lambda: read.extend(metrics.snapshot() for _ in range(3_000)))
@@ -155,8 +155,8 @@ def test_an_observer_may_be_read_at_any_moment() -> None:
         observe([1] * FRESH_MAX)
     thread.join()
     assert len(read) == 3_000
-    found = metrics.snapshot().histograms[series("staleness")]
-    assert (found.n, found.sum, repr(found.max)) == (3_000 * FRESH_MAX, 3_000 * FRESH_MAX, "1.0")
+    histogram = metrics.snapshot().histograms[series("staleness")]
+    assert (histogram.n, histogram.sum, repr(histogram.max)) == (3_000 * FRESH_MAX, 3_000 * FRESH_MAX, "1.0")
 
 
 def test_labels_beyond_the_bound_fold_into_other() -> None:
@@ -164,7 +164,7 @@ def test_labels_beyond_the_bound_fold_into_other() -> None:
     for number in range(1000):
         metrics.count("refused_pushes", reason=f"reason {number}")
     metrics.count("refused_pushes", 5, reason="reason 1")
-    metrics.count("push_bytes", direction="sent")  # a bound of its own
+    metrics.count("push_bytes", direction="sent")  # the limit is per metric
     assert metrics.snapshot().counters == {
         series("refused_pushes", reason="reason 0"): 1,
         series("refused_pushes", reason="reason 1"): 6,
@@ -173,7 +173,7 @@ def test_labels_beyond_the_bound_fold_into_other() -> None:
     }
 
 
-def test_the_ring_of_spans_drops_the_oldest_and_counts_them() -> None:
+def test_span_buffer_drops_and_counts_oldest() -> None:
     metrics = Metrics(spans_max=2)
     for start in range(5):
         metrics.span("step", start, start + 0.5, worker=1)
@@ -182,7 +182,7 @@ def test_the_ring_of_spans_drops_the_oldest_and_counts_them() -> None:
     assert snapshot.spans_dropped == 3
 
 
-def test_a_snapshot_does_not_change_with_later_updates() -> None:
+def test_snapshot_is_unaffected_by_later_updates() -> None:
     metrics = Metrics()
     metrics.observe("staleness", 1)
     metrics.count("applies")
@@ -193,7 +193,7 @@ def test_a_snapshot_does_not_change_with_later_updates() -> None:
     assert before.to_dict() == plain
 
 
-def test_no_update_of_any_thread_is_lost_while_another_reads() -> None:
+def test_concurrent_updates_are_not_lost() -> None:
     metrics = Metrics()
     threads, updates = 4, 3000
 
@@ -208,7 +208,7 @@ def test_no_update_of_any_thread_is_lost_while_another_reads() -> None:
     while any(writer.is_alive() for writer in writers):
         for histogram in metrics.snapshot().histograms.values():
             assert histogram.n == sum(count for _, count in histogram.buckets)
-            assert histogram.sum == histogram.n * (histogram.n - 1) / 2  # 0, 1, 2, ...: never half an update
+            assert histogram.sum == histogram.n * (histogram.n - 1) / 2  # 0 + 1 + 2 + ...: updates are atomic
     for writer in writers:
         writer.join()
     snapshot = metrics.snapshot()
@@ -220,42 +220,44 @@ def test_no_update_of_any_thread_is_lost_while_another_reads() -> None:
 
 
 @given(snapshots())
-def test_a_snapshot_survives_json_and_msgpack(snapshot: Snapshot) -> None:
+def test_snapshot_round_trips_through_json_and_msgpack(snapshot: Snapshot) -> None:
     plain = snapshot.to_dict()
     assert Snapshot.from_dict(json.loads(json.dumps(plain))) == snapshot
     assert Snapshot.from_dict(msgpack.unpackb(msgpack.packb(plain))) == snapshot
 
 
 @given(snapshots(), snapshots(), snapshots())
-def test_merge_is_the_same_in_any_grouping_and_order(a: Snapshot, b: Snapshot, c: Snapshot) -> None:
+def test_merge_is_associative_and_commutative(a: Snapshot, b: Snapshot, c: Snapshot) -> None:
     assert merge([merge([a, b]), c]) == merge([a, merge([b, c])]) == merge([a, b, c]) == merge([c, a, b])
     assert merge([a, Snapshot()]) == merge([a])
 
 
 @given(st.lists(st.lists(DYADIC, min_size=1), min_size=1, max_size=4))
-def test_merged_histograms_equal_one_that_saw_all(parts: list[list[float]]) -> None:
-    separate = [Snapshot(histograms={series("staleness"): histogram_of(part)}) for part in parts]
-    together = histogram_of([value for part in parts for value in part])
+def test_merged_histogram_equals_histogram_of_all_values(sources: list[list[float]]) -> None:
+    separate = [Snapshot(histograms={series("staleness"): histogram_of(source)}) for source in sources]
+    together = histogram_of([value for source in sources for value in source])
     assert merge(separate).histograms[series("staleness")] == together
 
 
 @given(st.lists(snapshots(), max_size=4))
-def test_merge_adds_counters_keeps_the_largest_gauge_and_all_spans(parts: list[Snapshot]) -> None:
-    merged = merge(parts)
-    assert merged.counters == dict(sum((Counter(part.counters) for part in parts), Counter())) | {
+def test_merge_adds_counters_keeps_the_largest_gauge_and_all_spans(sources: list[Snapshot]) -> None:
+    merged = merge(sources)
+    assert merged.counters == dict(sum((Counter(source.counters) for source in sources), Counter())) | {
         key: 0 for key, n in merged.counters.items() if n == 0
     }
     assert merged.gauges == {
-        key: max(part.gauges[key] for part in parts if key in part.gauges) for part in parts for key in part.gauges
+        key: max(source.gauges[key] for source in sources if key in source.gauges)
+        for source in sources
+        for key in source.gauges
     }
-    assert Counter(merged.spans) == Counter(span for part in parts for span in part.spans)
+    assert Counter(merged.spans) == Counter(span for source in sources for span in source.spans)
     assert [span.start for span in merged.spans] == sorted(span.start for span in merged.spans)
-    assert merged.spans_dropped == sum(part.spans_dropped for part in parts)
+    assert merged.spans_dropped == sum(source.spans_dropped for source in sources)
 
 
-def test_a_gauge_that_is_nan_shows_in_the_merged_view() -> None:
-    parts = [Snapshot(gauges={series("clock"): value}) for value in (1.0, math.nan, 2.0)]
-    for order in (parts, parts[::-1]):
+def test_merge_propagates_nan_gauge() -> None:
+    sources = [Snapshot(gauges={series("clock"): value}) for value in (1.0, math.nan, 2.0)]
+    for order in (sources, sources[::-1]):
         assert math.isnan(merge(order).gauges[series("clock")])
 
 
@@ -278,12 +280,12 @@ def test_a_gauge_that_is_nan_shows_in_the_merged_view() -> None:
     ],
     ids=str,
 )
-def test_a_malformed_snapshot_is_a_frame_error(change: dict[str, object]) -> None:
-    with pytest.raises(FrameError, match="metrics: expected a snapshot"):
+def test_malformed_snapshot_raises_frame_error(change: dict[str, object]) -> None:
+    with pytest.raises(FrameError, match="metrics: Received a malformed snapshot"):
         Snapshot.from_dict(Snapshot().to_dict() | change)
 
 
-def test_every_metric_says_what_it_is() -> None:
+def test_every_metric_has_unit_and_help() -> None:
     for name, metric in METRICS.items():
         assert name.isidentifier(), name
         assert metric.unit, name

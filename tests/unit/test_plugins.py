@@ -1,4 +1,4 @@
-"""One spelling of plug-ins with options: what it means, and what it says to a wrong one."""
+"""Parsing and validation of plug-in spec strings."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ps.plugins import build, own_class, parse_spec, split_chain
 
 @dataclass(frozen=True)
 class Decay:
-    """A plug-in as an author writes it."""
+    """A typical plug-in with validated options."""
 
     lr: Annotated[float, Field(gt=0)]
     every: Annotated[int, Field(ge=1)] = 10
@@ -34,14 +34,14 @@ class NoDataclass:
 
 
 TABLE: dict[str, type] = {"decay": Decay, "plain": Plain}
-HERE = __name__
+MODULE = __name__
 
 
-def built(spec: str) -> object:
+def build_plugin(spec: str) -> object:
     return build("speed", TABLE, spec)
 
 
-# ---- spelling -------------------------------------------------------------------------------------------------------
+# ---- parsing --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -55,21 +55,23 @@ def built(spec: str) -> object:
         ("a:x=y=z", "a", {"x": "y=z"}),
     ],
 )
-def test_a_spelling_has_a_name_and_options(spec: str, name: str, options: dict[str, str]) -> None:
+def test_parse_spec_returns_name_and_options(spec: str, name: str, options: dict[str, str]) -> None:
     assert parse_spec(spec) == (name, options)
 
 
-words = st.from_regex(r"[a-z][a-z0-9_.]*", fullmatch=True)
+identifiers = st.from_regex(r"[a-z][a-z0-9_.]*", fullmatch=True)
 values = st.from_regex(r"[A-Za-z0-9+.=-]+", fullmatch=True)
 
 
-@given(words | st.builds("{}:{}".format, words, words), st.dictionaries(words, values, max_size=4))
-def test_spelling_and_parsing_are_inverse(name: str, options: dict[str, str]) -> None:
-    spelled = ",".join(f"{key}={value}" for key, value in options.items())
-    assert parse_spec(f"{name}:{spelled}" if spelled else name) == (name, options)
+@given(
+    identifiers | st.builds("{}:{}".format, identifiers, identifiers), st.dictionaries(identifiers, values, max_size=4)
+)
+def test_spec_round_trips(name: str, options: dict[str, str]) -> None:
+    option_text = ",".join(f"{key}={value}" for key, value in options.items())
+    assert parse_spec(f"{name}:{option_text}" if option_text else name) == (name, options)
 
 
-def test_a_chain_is_cut_at_plus_signs_that_join_names() -> None:
+def test_split_chain_ignores_plus_signs_in_numbers() -> None:
     assert split_chain("staleness:kind=sqrt+momentum:lr=1e+3,decay=+0.9") == [
         "staleness:kind=sqrt",
         "momentum:lr=1e+3,decay=+0.9",
@@ -77,19 +79,19 @@ def test_a_chain_is_cut_at_plus_signs_that_join_names() -> None:
     assert split_chain("sgd:lr=0.1") == ["sgd:lr=0.1"]
 
 
-def test_options_become_what_the_annotations_say() -> None:
-    assert built("decay:lr=1e-3,every=5") == Decay(lr=0.001, every=5)
-    assert built("plain") == Plain()
+def test_options_are_converted_to_annotated_types() -> None:
+    assert build_plugin("decay:lr=1e-3,every=5") == Decay(lr=0.001, every=5)
+    assert build_plugin("plain") == Plain()
     assert build("speed", TABLE, "decay:lr=1", {"kind": "mine"}) == Decay(lr=1.0, kind="mine")
 
 
-def test_ones_own_class_needs_no_table() -> None:
-    plugin = built(f"{HERE}:Decay:lr=2")
-    assert type(plugin).__name__ == "Decay" and plugin == own_class(f"{HERE}:Decay")(lr=2.0)  # type: ignore[misc]
+def test_custom_class_needs_no_registration() -> None:
+    plugin = build_plugin(f"{MODULE}:Decay:lr=2")
+    assert type(plugin).__name__ == "Decay" and plugin == own_class(f"{MODULE}:Decay")(lr=2.0)  # type: ignore[misc]
     assert own_class("decay") is None
 
 
-# ---- refusals -------------------------------------------------------------------------------------------------------
+# ---- errors ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -105,7 +107,7 @@ def test_ones_own_class_needs_no_table() -> None:
         ("decay:lr=1,every=1.5", "speed: decay: every: expected a valid integer, unable to parse string as an integer"),
         ("decay", "speed: decay: lr: expected a value, got none"),
         ("decay:lr=0,every=x", "speed: decay: lr: expected greater than 0, got '0'; every: expected a valid integer"),
-        ("decay:lr=1,lr=2", "'decay:lr=1,lr=2': option 'lr' stands twice; keep one"),
+        ("decay:lr=1,lr=2", "'decay:lr=1,lr=2': Option 'lr' is set twice. Remove one."),
         ("decay:lr=1,every", "'decay:lr=1,every': expected options as key=value, got 'every'"),
         ("decay:lr=1,", "'decay:lr=1,': expected options as key=value, got ''"),
         ("decay:lr=", "'decay:lr=': expected options as key=value, got 'lr='"),
@@ -116,9 +118,9 @@ def test_ones_own_class_needs_no_table() -> None:
         ),
     ],
 )
-def test_a_wrong_spelling_is_refused_in_words(spec: str, text: str) -> None:
+def test_invalid_spec_is_rejected(spec: str, text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
-        built(spec)
+        build_plugin(spec)
 
 
 @pytest.mark.parametrize(
@@ -128,19 +130,19 @@ def test_a_wrong_spelling_is_refused_in_words(spec: str, text: str) -> None:
             "no_such_module:Class",
             "'no_such_module:Class': expected an importable package.module:Class, got No module named",
         ),
-        (f"{HERE}:NoSuchClass", "expected an importable package.module:Class, got module"),
-        (f"{HERE}:NoDataclass", "expected a dataclass, got <class"),
-        (f"{HERE}:HERE", "expected a dataclass, got 'tests.unit.test_plugins'; plug-ins are frozen dataclasses"),
+        (f"{MODULE}:NoSuchClass", "expected an importable package.module:Class, got module"),
+        (f"{MODULE}:NoDataclass", "expected a dataclass, got <class"),
+        (f"{MODULE}:HERE", "expected a dataclass, got 'tests.unit.test_plugins'; plug-ins are frozen dataclasses"),
         (":Class", "':Class': expected an importable package.module:Class, got Empty module name"),
         (".relative:Class", "'.relative:Class': expected an importable package.module:Class, got"),
         ("decay:", "'decay:': expected an importable package.module:Class"),
     ],
 )
-def test_ones_own_class_that_is_none_is_refused_in_words(spec: str, text: str) -> None:
+def test_invalid_custom_class_is_rejected(spec: str, text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
-        built(spec)
+        build_plugin(spec)
 
 
-def test_a_known_name_with_a_bare_value_is_told_about_options() -> None:
+def test_bare_value_error_explains_option_syntax() -> None:
     with pytest.raises(ConfigError, match=r"expected options as key=value, got '3'"):
-        built("decay:3")
+        build_plugin("decay:3")

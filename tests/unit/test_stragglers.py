@@ -1,4 +1,4 @@
-"""Slow workers by formula: how slow, how often, and the same from the same seed."""
+"""Straggler models: distributions, reproducibility and their effect on step times."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ def sample(spec: str, seed: int = 7, rank: int = 0, size: int = 4, clocks: int =
     return [slow.of(rank, size, clock) for clock in range(clocks)]
 
 
-def test_nobody_is_slow_unless_said() -> None:
+def test_no_slowdown_by_default() -> None:
     assert set(sample("transient:chance=0", clocks=100)) == {1.0}
     assert set(sample("none", clocks=100)) == {1.0}
     assert slowdowns(None).of(3, 4, 0) == 1.0
 
 
-def test_transient_slowness_comes_by_its_chance() -> None:
-    found = sample("transient:chance=0.05,factor=8")
-    assert set(found) == {1.0, 8.0}
-    deviation = (0.05 * 0.95 / len(found)) ** 0.5
-    assert abs(found.count(8.0) / len(found) - 0.05) < 4 * deviation
+def test_transient_frequency_matches_probability() -> None:
+    samples = sample("transient:chance=0.05,factor=8")
+    assert set(samples) == {1.0, 8.0}
+    deviation = (0.05 * 0.95 / len(samples)) ** 0.5
+    assert abs(samples.count(8.0) / len(samples) - 0.05) < 4 * deviation
 
 
-def test_persistent_slowness_is_the_last_workers() -> None:
+def test_persistent_slows_highest_ranks() -> None:
     assert [sample("persistent:workers=2,factor=4", rank=rank, clocks=3) for rank in range(4)] == [
         [1.0] * 3,
         [1.0] * 3,
@@ -43,7 +43,7 @@ def test_persistent_slowness_is_the_last_workers() -> None:
     ]
 
 
-def test_speeds_are_those_of_each_worker() -> None:
+def test_speeds_are_assigned_by_rank() -> None:
     assert [sample("speeds:of=1/1/2/4", rank=rank, clocks=1)[0] for rank in range(5)] == [4.0, 4.0, 2.0, 1.0, 4.0]
 
 
@@ -51,24 +51,24 @@ def test_speeds_are_those_of_each_worker() -> None:
     ("spec", "deviation"),
     [("exponential", 1.0), ("exponential:floor=0.5", 0.5), ("pareto:alpha=4", (4 * 2) ** -0.5)],
 )
-def test_random_times_have_their_mean_and_spread(spec: str, deviation: float) -> None:
-    found = np.array(sample(spec))
-    assert found.mean() == pytest.approx(1.0, abs=4 * deviation / len(found) ** 0.5)
-    assert found.std() == pytest.approx(deviation, rel=0.2)
+def test_random_models_have_expected_mean_and_deviation(spec: str, deviation: float) -> None:
+    samples = np.array(sample(spec))
+    assert samples.mean() == pytest.approx(1.0, abs=4 * deviation / len(samples) ** 0.5)
+    assert samples.std() == pytest.approx(deviation, rel=0.2)
 
 
-def test_joined_ones_multiply() -> None:
+def test_chained_models_multiply() -> None:
     assert sample("persistent:workers=4,factor=3+speeds:of=1/2", clocks=1) == [6.0]
 
 
-def test_the_same_seed_worker_and_clock_are_as_slow_again_and_others_are_not() -> None:
+def test_slowdown_is_determined_by_seed_rank_and_clock() -> None:
     assert sample("exponential", clocks=50) == sample("exponential", clocks=50)
     assert sample("exponential", clocks=50) != sample("exponential", seed=8, clocks=50)
     assert sample("exponential", clocks=50) != sample("exponential", rank=1, clocks=50)
 
 
 @pytest.mark.parametrize(
-    ("spec", "words"),
+    ("spec", "message"),
     [
         ("sometimes", "stragglers: expected one of exponential, none, pareto, persistent, speeds, transient"),
         ("transient:chance=2", "stragglers: transient: chance: "),
@@ -77,17 +77,17 @@ def test_the_same_seed_worker_and_clock_are_as_slow_again_and_others_are_not() -
         ("speeds", "stragglers: speeds: of: expected a value, got none"),
     ],
 )
-def test_wrong_spellings_are_named(spec: str, words: str) -> None:
-    with pytest.raises(ConfigError, match=f"^{words}"):
+def test_invalid_spec_is_rejected(spec: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"^{message}"):
         ps.LocalCluster(stragglers=spec)
 
 
-HASTENING = ["exponential", "exponential:floor=0.9", "pareto", "transient:factor=0.5", "persistent:factor=0"]
+SHORTENING = ["exponential", "exponential:floor=0.9", "pareto", "transient:factor=0.5", "persistent:factor=0"]
 SLOWING = ["exponential:floor=1", "transient", "persistent", "speeds:of=1/0.5/4", "transient:factor=1"]
 
 
-@pytest.mark.parametrize("spec", HASTENING + [f"speeds:of=1/2+{spec}" for spec in HASTENING])
-def test_a_law_that_makes_steps_shorter_needs_a_time_to_make_shorter(spec: str) -> None:
+@pytest.mark.parametrize("spec", SHORTENING + [f"speeds:of=1/2+{spec}" for spec in SHORTENING])
+def test_model_that_shortens_steps_requires_compute_s(spec: str) -> None:
     RunConfig.check({"stragglers": spec, "compute_s": 0.1})
     with pytest.raises(ConfigError, match=r"^stragglers: .* Set a simulated step time with --compute-s\.$") as raised:
         RunConfig.check({"stragglers": spec})
@@ -95,58 +95,58 @@ def test_a_law_that_makes_steps_shorter_needs_a_time_to_make_shorter(spec: str) 
 
 
 @pytest.mark.parametrize("spec", SLOWING)
-def test_a_law_that_only_slows_does_not(spec: str) -> None:
+def test_model_that_only_slows_needs_no_compute_s(spec: str) -> None:
     RunConfig.check({"stragglers": spec})
     assert min(sample(spec, clocks=200)) >= 1.0
 
 
-def test_the_flag_that_is_wrong_is_named_beside_such_a_law() -> None:
+def test_unrelated_error_is_not_blamed_on_stragglers() -> None:
     with pytest.raises(ConfigError, match=r"^--consistency: "):
         checked_config({"stragglers": "pareto", "compute_s": 0.1, "consistency": "spp"})
 
 
-def steps(consistency: str, clocks: int, **options: Any) -> list[tuple[float, float]]:
-    """Of each worker: virtual seconds of its steps, and what it counted as compute."""
+def measure_steps(consistency: str, clocks: int, **options: Any) -> list[tuple[float, float]]:
+    """Run a job and return each worker's busy time and reported compute time, in virtual seconds."""
 
     def train(client: ps.Client) -> tuple[float, float]:
         client.register({"w": np.zeros(4, np.float32)})
         client.barrier()
-        began = client.busy_s
+        start_s = client.busy_s
         for _ in range(clocks):
             client.pull()
             client.push({"w": np.ones(4, np.float32)})
             client.tick()
         [compute] = [h for (name, _), h in client.metrics.snapshot().histograms.items() if name == "compute"]
         assert compute.n == clocks
-        return client.busy_s - began, compute.sum
+        return client.busy_s - start_s, compute.sum
 
     with ps.LocalCluster(workers=2, seed=3, consistency=consistency, **options) as cluster:
         return cluster.run(train)
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "local:every=5,local_lr=0.1"])
-def test_a_step_computes_as_long_as_the_run_says(model: str) -> None:
+def test_step_time_is_compute_s_times_slowdown(model: str) -> None:
     slow = slowdowns("transient:chance=0.3,factor=8", 3)
-    found = steps(model, 40, compute_s=COMPUTE_S, stragglers="transient:chance=0.3,factor=8")
-    for rank, (seconds, compute) in enumerate(found):
+    samples = measure_steps(model, 40, compute_s=COMPUTE_S, stragglers="transient:chance=0.3,factor=8")
+    for rank, (seconds, compute) in enumerate(samples):
         expected = COMPUTE_S * sum(slow.of(rank, 2, clock) for clock in range(40))
         assert seconds == pytest.approx(expected, rel=1e-9)
         assert compute == pytest.approx(expected, rel=1e-9)
 
 
-def test_without_a_time_of_its_own_what_a_step_took_is_stretched() -> None:
+def test_measured_step_time_is_scaled_without_compute_s() -> None:
     def train(client: ps.Client) -> float:
         client.register({"w": np.zeros(4, np.float32)})
-        client.spend(100.0)  # before the loop: no part of a step
+        client.spend(100.0)  # setup time does not count toward a step
         client.barrier()
-        began = client.busy_s
+        start_s = client.busy_s
         for _ in range(10):
             client.pull()
             client.spend(0.5)
-            for part in range(3):  # several pushes are one step
-                client.push({"w": np.full(4, part, np.float32)})
+            for push_index in range(3):  # several pushes are one step
+                client.push({"w": np.full(4, push_index, np.float32)})
             client.tick()
-        return client.busy_s - began
+        return client.busy_s - start_s
 
     with ps.LocalCluster(workers=2, seed=3, consistency="async", stragglers="persistent:factor=3") as cluster:
         assert cluster.run(train) == pytest.approx([5.0, 15.0])

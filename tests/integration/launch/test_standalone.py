@@ -20,7 +20,7 @@ from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 60.0
-CONTROLLER_LOST = "(is gone.*; training goes on without it)"
+CONTROLLER_LOST = "(is gone.* Training continues)"
 
 TRAIN = """
 import os, sys, time

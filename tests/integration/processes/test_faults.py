@@ -172,7 +172,7 @@ def test_training_finishes_after_controller_is_killed(harness: Stage) -> None:
     for rank, worker in enumerate(workers):
         code, _, err = worker.wait(END_S)
         assert code == 0, err
-        assert f"controller at {address}" in err and "training goes on without it" in err, err
+        assert f"controller at {address}" in err and "Training continues" in err, err
         assert_bytes_equal(harness.result(f"sum-{rank}"), total({0: CLOCKS, 1: CLOCKS}))
     for server in servers:
         assert server.wait(END_S).code == 0

@@ -95,7 +95,7 @@ def test_failover_result_is_bitwise_identical(optimizer: str, compression: str) 
 
 
 def test_local_cluster_replication_requires_seed_and_at_most_two_replicas() -> None:
-    with pytest.raises(ps.ConfigError, match="replicas: expected it with a seed"):
+    with pytest.raises(ps.ConfigError, match="replicas: LocalCluster supports this option only in the simulator"):
         ps.LocalCluster(replicas=2)
     with pytest.raises(ps.ConfigError, match=r"replicas: .*2, got 3"):
         ps.LocalCluster(replicas=3, seed=1)

@@ -120,13 +120,13 @@ def test_staleness_is_consistent_across_servers_and_reproducible() -> None:
         (dict(staleness="often"), "expected constant:COMMITS, geometric:mean=COMMITS or trace:FILE, got 'often'"),
         (dict(staleness="constant:-1"), "got 'constant:-1'"),
         (dict(staleness="geometric:mean=nan"), "with a finite mean >= 0, got 'geometric:mean=nan'"),
-        (dict(staleness="trace:/no/such/file"), "trace: /no/such/file: expected a text file that can be read"),
+        (dict(staleness="trace:/no/such/file"), "trace: /no/such/file: Cannot read the text file"),
         (dict(staleness="constant:1", workers=2), "expected workers=1 and consistency=async, got 2 and async"),
         (dict(staleness="constant:1", consistency="ssp:staleness=1"), "got 1 and ssp:staleness=1"),
         (dict(staleness="constant:1", consistency="bsp"), "got 1 and bsp"),
         (dict(staleness="constant:1", compression="fp16"), "requires pull_compression=none"),
         (dict(staleness="constant:1", optimizer="dcasgd:lam=0.04+sgd:lr=1"), "without delay compensation"),
-        (dict(staleness="constant:1", seed=None), "staleness: expected it with a seed"),
+        (dict(staleness="constant:1", seed=None), "staleness: .* only in the simulator. Also pass seed"),
     ],
 )
 def test_invalid_staleness_options_are_rejected(options: dict[str, object], message: str) -> None:

@@ -94,7 +94,7 @@ def test_controller_flags_override_file(
         ("bogus = 1", ":1: bogus: expected one of checkpoint_dir, "),
         ("\nservers = 0", ":2: servers: expected greater than or equal to 1, got 0\n"),
         ('\noptimizer = "sdg"', ":2: optimizer: expected one of adagrad, "),
-        ('optimizer = "sgd:lr=0.1,lr=2"', ":1: optimizer: 'sgd:lr=0.1,lr=2': option 'lr' stands twice; keep one\n"),
+        ('optimizer = "sgd:lr=0.1,lr=2"', ":1: optimizer: 'sgd:lr=0.1,lr=2': Option 'lr' is set twice. Remove one.\n"),
         ('stop_after = "5"', ":1: stop_after: expected 10epochs, 5000clocks or 600s, got '5'\n"),
         ("servers = ", ":1:11: Invalid TOML: Invalid value\n"),
         ("servers = \u201c1\u201d", ":1:11: Invalid TOML: Invalid value at '\u201c', U+201C\n"),
@@ -146,7 +146,7 @@ def test_invalid_flag_is_not_attributed_to_file(capsys: pytest.CaptureFixture[st
 def test_missing_file_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     for name, script in (("run", [__file__]), ("controller", [])):
         code, _, err = psctl(capsys, name, "--config", "no.toml", *script)
-        message = "no.toml: expected a TOML file that can be read, got No such file or directory"
+        message = "no.toml: Cannot read the TOML file: No such file or directory"
         assert (code, err) == (2, f"psctl {name}: {message}\n")
 
 

@@ -1,4 +1,4 @@
-"""`servers="colocated"` is as many shards as workers, wherever options of a run are given."""
+"""Resolution of `servers="colocated"` and of elastic ranges."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from ps.launch.config_file import RunFile, read_file
 from ps.launch.options import RunOptions
 
 
-def test_it_is_a_number_for_everybody_else() -> None:
+def test_colocated_resolves_to_worker_count() -> None:
     assert counted({"servers": "colocated", "workers": "4"}) == {"servers": "4", "workers": "4"}
     assert counted({"servers": "colocated"}) == {"servers": 1}
     assert counted({"servers": "2", "workers": 4}) == {"servers": "2", "workers": 4}
 
 
-def test_a_flag_a_key_a_variable_and_a_keyword(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_colocated_works_as_flag_toml_key_keyword_and_variable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     options = RunOptions(__file__, config={"servers": "colocated", "workers": "3"})
     assert options.check()[0].servers == 3 and options.is_colocated
     (tmp_path / "run.toml").write_text('servers = "colocated"\n')
@@ -31,7 +31,7 @@ def test_a_flag_a_key_a_variable_and_a_keyword(tmp_path: Path, monkeypatch: pyte
         assert client.size == 1
 
 
-def test_another_word_is_a_mistake(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_server_value_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match=r"^--servers: expected a number >= 1, or colocated, got 'collocated'$"):
         RunOptions(__file__, config={"servers": "collocated"}).check()
     monkeypatch.setenv("PS_SERVERS", "beside")
@@ -39,7 +39,7 @@ def test_another_word_is_a_mistake(monkeypatch: pytest.MonkeyPatch) -> None:
         ps.connect()
 
 
-def test_a_range_is_for_clusters_whose_machines_come_and_go() -> None:
+def test_ranges_are_accepted_only_for_elastic_clusters() -> None:
     assert counted({"servers": "2:4", "workers": "2:6"}, ranges=True) == {
         "servers": 12, "server_machines": 2, "workers": 2, "workers_max": 6,
     }  # fmt: skip

@@ -1,4 +1,4 @@
-"""The run's knobs: refused by name when wrong, the same after a trip to the workers."""
+"""Validation and serialization of `RunConfig`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.optim.sgd import Sgd
 
-positive = st.floats(min_value=1e-9, allow_nan=False)  # infinity too
+positive = st.floats(min_value=1e-9, allow_nan=False)  # includes infinity
 
 configs = st.builds(
     RunConfig,
@@ -42,23 +42,23 @@ configs = st.builds(
 
 
 @given(configs)
-def test_a_config_is_the_same_after_its_trip_as_json(config: RunConfig) -> None:
+def test_config_round_trips_through_json(config: RunConfig) -> None:
     sent = config.model_dump_json()
     assert RunConfig.model_validate_json(sent) == config
     assert json.loads(sent)["timeout_s"] in (config.timeout_s, "Infinity")
 
 
-def test_an_infinite_lease_survives_the_trip() -> None:
-    back = RunConfig.model_validate_json(RunConfig().model_dump_json())
-    assert back.lease_s == math.inf and back == RunConfig()
+def test_infinite_lease_round_trips() -> None:
+    restored = RunConfig.model_validate_json(RunConfig().model_dump_json())
+    assert restored.lease_s == math.inf and restored == RunConfig()
 
 
-def test_a_config_cannot_be_changed() -> None:
+def test_config_is_immutable() -> None:
     with pytest.raises(pydantic.ValidationError):
         RunConfig().workers = 5  # type: ignore[misc]
 
 
-def test_it_builds_what_it_names() -> None:
+def test_config_builds_plugins_from_specs() -> None:
     config = RunConfig.check({"consistency": "ssp:staleness=3", "optimizer": "sgd:lr=0.5", "on_worker_loss": "wait"})
     assert config.model() == StaleSynchronous(staleness=3)
     assert config.rule() == Sgd(lr=0.5)
@@ -78,7 +78,7 @@ def test_it_builds_what_it_names() -> None:
         ({"optimizer": "onebit_adam:lr=1,warmup=7", "compression": "none"}, "none", "none"),
     ],
 )
-def test_the_codecs_of_both_directions(options: dict[str, Any], push: str, pull: str) -> None:
+def test_codec_selection_for_both_directions(options: dict[str, Any], push: str, pull: str) -> None:
     assert RunConfig.check(options).codecs() == Codecs(push, pull)
 
 
@@ -141,31 +141,31 @@ def test_the_codecs_of_both_directions(options: dict[str, Any], push: str, pull:
         ({"schedule": "cosine"}, "schedule: cosine: clocks: expected a value, got none"),
     ],
 )
-def test_a_wrong_option_is_refused_by_name(options: dict[str, Any], text: str) -> None:
+def test_invalid_option_is_rejected(options: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         RunConfig.check(options)
 
 
-def test_an_unknown_field_in_the_json_of_another_release_is_refused() -> None:
+def test_unknown_json_field_is_rejected() -> None:
     sent = json.loads(RunConfig().model_dump_json()) | {"new_knob": 1}
     with pytest.raises(pydantic.ValidationError, match="new_knob"):
         RunConfig.model_validate_json(json.dumps(sent))
 
 
-def test_an_abstract_consistency_model_is_refused_by_name() -> None:
+def test_abstract_consistency_model_is_rejected() -> None:
     with pytest.raises(ConfigError, match="expected a class that defines commit, gate"):
         RunConfig.check({"consistency": "ps.consistency.base:Consistency"})
 
 
-def test_the_run_says_what_holds_for_parameters_by_name() -> None:
+def test_parameter_rules_override_script_options() -> None:
     rules = [
         {"match": "*", "push_compression": "int8", "lr_scale": 0.5},
         {"match": "*.bias", "push_compression": "none", "weight_decay": 0.0},
     ]
     config = RunConfig.check({"parameters": rules, "compression": "onebit"})
-    given = Options(lr_scale=3.0, weight_decay=0.1)
-    assert config.options_of("l1.weight", given) == Options(0.5, 0.1, "int8")
-    assert config.options_of("l1.bias", given) == Options(0.5, 0.0, "none")
+    requested = Options(lr_scale=3.0, weight_decay=0.1)
+    assert config.options_of("l1.weight", requested) == Options(0.5, 0.1, "int8")
+    assert config.options_of("l1.bias", requested) == Options(0.5, 0.0, "none")
     assert RunConfig.model_validate_json(config.model_dump_json()) == config
 
 
@@ -181,16 +181,16 @@ def test_the_run_says_what_holds_for_parameters_by_name() -> None:
         ),
     ],
 )
-def test_a_wrong_rule_for_parameters_is_refused(rule: dict[str, Any], text: str) -> None:
+def test_invalid_parameter_rule_is_rejected(rule: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(text)):
         RunConfig.check({"parameters": [rule]})
 
 
-def test_a_pattern_that_matches_no_parameter_is_told() -> None:
+def test_unmatched_pattern_produces_warning() -> None:
     rules = ({"match": "*.bais"}, {"match": "a*"}, {"match": "layers[0].w"})
-    said = RunConfig.check({"parameters": rules}).without_effect(["a.bias", "b.w", "layers[0].w"])
-    assert said.startswith("parameters: match: expected patterns of registered names, such as a.bias, ")
-    assert said.endswith("got '*.bais', 'layers[0].w': without effect so far")
+    warning = RunConfig.check({"parameters": rules}).without_effect(["a.bias", "b.w", "layers[0].w"])
+    assert warning.startswith("parameters: No parameter registered so far matches '*.bais', 'layers[0].w'. ")
+    assert "Registered names include a.bias, " in warning
     assert RunConfig.check({"parameters": rules[1:2]}).without_effect(["a.bias"]) == ""
 
 
@@ -199,12 +199,12 @@ def test_a_pattern_that_matches_no_parameter_is_told() -> None:
     [
         ("bsp", "sgd:lr=0.1"),
         ("downpour", "sgd:lr=0.1"),
-        ("local", "sgd:lr=1"),  # a round moves by what its steps have moved
+        ("local", "sgd:lr=1"),  # applies the whole pseudo-gradient
         ("async_local", "sgd:lr=1"),
         ("easgd:alpha=0.2", "add"),
     ],
 )
-def test_servers_step_as_the_model_means_it_where_no_optimizer_is_named(consistency: str, optimizer: str) -> None:
+def test_default_optimizer_depends_on_consistency_model(consistency: str, optimizer: str) -> None:
     config = RunConfig.check({"consistency": consistency})
     assert config.rule() == RunConfig.check({"consistency": consistency, "optimizer": optimizer}).rule()
     assert config.optimizer_in_words.startswith(optimizer)
@@ -222,7 +222,7 @@ def test_servers_step_as_the_model_means_it_where_no_optimizer_is_named(consiste
         ({"clip_norm": 1.0}, "gradient norm clipping (--clip-norm 1.0)"),
     ],
 )
-def test_what_does_not_go_with_factors_between_workers_is_refused(options: dict[str, Any], text: str) -> None:
+def test_factor_broadcast_conflicts_are_rejected(options: dict[str, Any], text: str) -> None:
     RunConfig.check(options)
     with pytest.raises(ConfigError, match=f"^factors: .* cannot be combined with {re.escape(text)}"):
         RunConfig.check({**options, "factors": "workers"})

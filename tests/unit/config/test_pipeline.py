@@ -1,4 +1,4 @@
-"""Which options go with a model that is cut into parts."""
+"""Run options for pipeline parallelism."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ps.errors import ConfigError
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=3", "async", "downpour:push_every=2", "local:every=4"])
-def test_parts_go_with_models_whose_workers_go_through_the_same_clocks(consistency: str) -> None:
+def test_pipeline_accepts_clock_aligned_consistency_models(consistency: str) -> None:
     assert RunConfig.check({"workers": 6, "parts": 3, "consistency": consistency}).parts == 3
 
 
@@ -25,7 +25,7 @@ def test_parts_go_with_models_whose_workers_go_through_the_same_clocks(consisten
         ({"epoch_share": 0.5}, r"ending epochs early \(--epoch-share 0.5\)"),
     ],
 )
-def test_what_would_part_a_replica_is_refused(options: dict[str, Any], text: str) -> None:
+def test_pipeline_conflicts_are_rejected(options: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=rf"^pipeline_stages: .*-stages 2\) cannot be combined with {text}"):
         RunConfig.check({"workers": 4, "parts": 2, **options})
 

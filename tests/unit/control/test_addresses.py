@@ -46,8 +46,8 @@ def test_of_a_names_addresses_the_one_that_is_listened_at_is_dialled(address: st
 def test_a_server_that_cannot_be_dialled_is_said_with_the_remedy(host: str, caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         place = f"tcp://{host}:{gone.getsockname()[1]}"
-    assert processes._reached(3, place) == place
-    assert f"server 3: expected an answer at {place}, got none; " in caplog.text and "--advertise" in caplog.text
+    assert processes._resolve_endpoint(3, place) == place
+    assert f"Server 3 does not respond at {place}. " in caplog.text and "--advertise" in caplog.text
 
 
 def test_a_worker_reaches_a_server_that_is_advertised_by_a_name_of_two_networks() -> None:

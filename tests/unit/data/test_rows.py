@@ -1,4 +1,4 @@
-"""Rows of what people keep examples in: the right ones in the order that is asked for, or one line."""
+"""Row indexing for the supported containers, and errors for unsupported ones."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ps.data.rows import rows_of
 from ps.errors import ConfigError
 
 X = np.arange(30, dtype=np.float32).reshape(10, 3)
-PLACES = np.array([7, 2, 9])
+INDICES = np.array([7, 2, 9])
 
 
 class Table:
-    """As a DataFrame of pandas: [] takes columns, and these are called 0, 1, 2."""
+    """A stand-in for a pandas DataFrame, where [] selects the columns 0, 1 and 2."""
 
     shape = X.shape
 
@@ -30,14 +30,14 @@ class Table:
 
 
 class InOrder:
-    """As a data set of HDF5: places must increase."""
+    """A stand-in for an HDF5 dataset, which requires increasing indices."""
 
     shape = X.shape
 
-    def __getitem__(self, places: Any) -> Any:
-        if (np.diff(places) <= 0).any():
+    def __getitem__(self, indices: Any) -> Any:
+        if (np.diff(indices) <= 0).any():
             raise TypeError("Indexing elements must be in increasing order")
-        return X[places]
+        return X[indices]
 
 
 def dense(rows: Any) -> Any:
@@ -57,32 +57,32 @@ def dense(rows: Any) -> Any:
     ],
     ids=lambda array: type(array).__name__,
 )
-def test_rows_are_those_at_the_places(array: Any) -> None:
+def test_rows_are_returned_in_requested_order(array: Any) -> None:
     for arrays in ((array, X), [array, X], iter((array, X)), {"x": array, "y": X}.values()):
         examples, (first, second) = rows_of("shard", arrays)
         assert examples == 10
-        assert (dense(first(PLACES)) == X[PLACES]).all() and (second(PLACES) == X[PLACES]).all()
+        assert (dense(first(INDICES)) == X[INDICES]).all() and (second(INDICES) == X[INDICES]).all()
 
 
 class Dataset:
-    """As those of PyTorch."""
+    """A stand-in for a PyTorch Dataset."""
 
     def __len__(self) -> int:
         return 10
 
-    def __getitem__(self, place: int) -> Any:
-        return X[place]
+    def __getitem__(self, index: int) -> Any:
+        return X[index]
 
 
 class Loader:
-    """Makes batches."""
+    """A stand-in for a PyTorch DataLoader."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(X)
 
 
 class NoRows:
-    """As a Table of Arrow."""
+    """A stand-in for an Arrow Table."""
 
     shape = X.shape
 
@@ -96,26 +96,26 @@ def batches() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(
-    ("arrays", "words"),
+    ("arrays", "message"),
     [
         (X, r"a tuple of arrays, got one array; write \(array,\)"),
         ({"x": X}, r"a tuple of arrays, got a dict; write tuple\(arrays.values\(\)\)"),
         (Dataset(), "a tuple of arrays, got Dataset; .* the number of examples and a loader"),
         (Loader(), "a tuple of arrays, got Loader"),
         (None, "a tuple of arrays, got NoneType"),
-        ((X, X[:, 0].tolist()), "arrays with examples as rows, got list; make it a NumPy array"),
+        ((X, X[:, 0].tolist()), "arrays with examples as rows, got list; convert it to a NumPy array"),
         ((Dataset(),), "arrays with examples as rows, got Dataset"),
         (((x, 1) for x in X), "arrays with examples as rows, got tuple"),
         (batches(), "at most 1000 arrays, got more"),
-        ((X, X[:5]), r"one or more, equally long, got lengths \[10, 5\]"),
-        ((scipy.sparse.csr_array(X), X[:5]), r"one or more, equally long, got lengths \[10, 5\]"),
-        ((), r"one or more, equally long, got lengths \[\]"),
+        ((X, X[:5]), r"one or more arrays of equal length, got lengths \[10, 5\]"),
+        ((scipy.sparse.csr_array(X), X[:5]), r"one or more arrays of equal length, got lengths \[10, 5\]"),
+        ((), r"one or more arrays of equal length, got lengths \[\]"),
         (
             (NoRows(),),
-            "arrays whose rows .* by their places, got NoRows, which says TypeError: Index must either be",
+            "arrays that support row indexing, got NoRows, which raised TypeError: Index must either be",
         ),
     ],
 )
-def test_what_gives_no_rows_is_named_at_once(arrays: Any, words: str) -> None:
-    with pytest.raises(ConfigError, match=f"data.shard: arrays: expected {words}"):
+def test_unsupported_containers_are_rejected_eagerly(arrays: Any, message: str) -> None:
+    with pytest.raises(ConfigError, match=f"data.shard: arrays: expected {message}"):
         rows_of("shard", arrays)

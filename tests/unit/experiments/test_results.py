@@ -177,7 +177,7 @@ def test_corrupt_file_gives_one_line_error_with_path(
 
 def test_malformed_snapshot_raises_on_access(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, lambda cell: Ended(logged([0.5]), outcome={"peers": {"worker:0": {"counters": 3}}}))
-    with pytest.raises(ConfigError, match=r"outcome.json: peers: metrics: expected a snapshot made by to_dict"):
+    with pytest.raises(ConfigError, match=r"outcome.json: peers: metrics: Received a malformed snapshot"):
         _ = read_results(tmp_path / "sweep").runs[0].peers
 
 

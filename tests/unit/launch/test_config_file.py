@@ -99,4 +99,4 @@ def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     for path, message in ((tmp_path / "none.toml", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(ConfigError) as raised:
             read_file(str(path), RunFile)
-        assert str(raised.value) == f"{path}: expected a TOML file that can be read, got {message}"
+        assert str(raised.value) == f"{path}: Cannot read the TOML file: {message}"

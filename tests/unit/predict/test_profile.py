@@ -128,7 +128,7 @@ def test_config_adopts_script_optimizer() -> None:
     original = profile(optimizer="adam:lr=0.001")
     assert original.completed(RunConfig()).optimizer == "adam:lr=0.001"
     assert original.completed(RunConfig(consistency="local:every=4")).optimizer is None
-    with pytest.raises(ConfigError, match=r"optimizer: expected adam:lr=0\.001 as the script brings it"):
+    with pytest.raises(ConfigError, match=r"optimizer: The script uses adam:lr=0\.001, but the run sets"):
         original.completed(RunConfig(optimizer="sgd:lr=0.1"))
     assert profile().completed(RunConfig()).optimizer is None
 

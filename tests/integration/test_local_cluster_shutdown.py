@@ -1,4 +1,4 @@
-"""LocalCluster when something ends: workers and servers that are killed, deadlines, interrupts, its close."""
+"""`LocalCluster` shutdown: killed workers and servers, timeouts, interrupts and `close`."""
 
 from __future__ import annotations
 
@@ -29,30 +29,33 @@ MODELS = ["bsp", "ssp:staleness=1", "async"]
 def test_killed_worker_is_dropped_and_the_rest_finishes(seed: int | None, model_name: str) -> None:
     def crash(client: ps.Client, _: Any) -> None:
         if client.rank == 1 and client.clock == 4:
-            one.kill("worker:1")
+            local.kill("worker:1")
 
-    with cluster(seed, workers=3, servers=2, consistency=model_name) as one:
-        first, killed, third = one.run(steps(10, crash), timeout=DEADLINE_S)
+    with cluster(seed, workers=3, servers=2, consistency=model_name) as local:
+        first, killed, third = local.run(steps(10, crash), timeout=DEADLINE_S)
         assert killed is None
         if not model_name.startswith("ssp"):  # under ssp each may read its own cache
             assert_equal(first, third)
-        states = [(worker["state"], worker["clock"]) for worker in one.status()["workers"]]
+        states = [(worker["state"], worker["clock"]) for worker in local.status()["workers"]]
         assert states[0] == states[2] == ("done", 10) and states[1][0] == "lost" and states[1][1] <= 4
 
 
 @pytest.mark.parametrize("model_name", ["bsp", "ssp:staleness=1"])
-def test_lost_worker_that_must_come_back_is_named_by_the_deadline(seed: int | None, model_name: str) -> None:
+def test_job_fails_if_lost_worker_does_not_restart(seed: int | None, model_name: str) -> None:
     def crash(client: ps.Client, _: Any) -> None:
         if client.rank == 1 and client.clock == 4:
-            one.kill("worker:1")
+            local.kill("worker:1")
 
     options = {"on_worker_loss": "wait", "restart_s": 0.2}
     text = r"worker 1 was lost at clock \d and not back in 0.2 s"
-    with cluster(seed, workers=3, consistency=model_name, **options) as one, pytest.raises(ps.StoppedError, match=text):
-        one.run(steps(10, crash), timeout=DEADLINE_S)
+    with (
+        cluster(seed, workers=3, consistency=model_name, **options) as local,
+        pytest.raises(ps.StoppedError, match=text),
+    ):
+        local.run(steps(10, crash), timeout=DEADLINE_S)
 
 
-def test_async_workers_do_not_wait_for_a_lost_one_even_when_it_may_come_back(seed: int | None) -> None:
+def test_async_workers_do_not_wait_for_restart(seed: int | None) -> None:
     def train(client: ps.Client) -> int:
         client.register({"w": np.zeros(3, np.float32)})
         for _ in range(10):
@@ -60,20 +63,20 @@ def test_async_workers_do_not_wait_for_a_lost_one_even_when_it_may_come_back(see
             client.push({"w": np.ones(3, np.float32)})
             client.tick()
             if client.rank == 1 and client.clock == 4:
-                one.kill("worker:1")
+                local.kill("worker:1")
         return client.clock
 
-    with cluster(seed, workers=3, consistency="async", on_worker_loss="wait") as one:
-        assert one.run(train, timeout=DEADLINE_S) == [10, None, 10]
+    with cluster(seed, workers=3, consistency="async", on_worker_loss="wait") as local:
+        assert local.run(train, timeout=DEADLINE_S) == [10, None, 10]
 
 
 @pytest.mark.parametrize("model_name", MODELS)
-def test_killed_server_ends_everybody_and_is_named_with_what_it_held(seed: int | None, model_name: str) -> None:
+def test_killed_server_fails_job_and_reports_lost_slices(seed: int | None, model_name: str) -> None:
     ended: list[type[BaseException]] = []
 
     def crash(client: ps.Client, _: Any) -> None:
         if client.rank == 1 and client.clock == 4:
-            one.kill("server:0")
+            local.kill("server:0")
 
     def train(client: ps.Client) -> None:
         try:
@@ -82,18 +85,18 @@ def test_killed_server_ends_everybody_and_is_named_with_what_it_held(seed: int |
             ended.append(type(error))
             raise
 
-    with cluster(seed, workers=3, servers=2, consistency=model_name) as one:
-        held = r"server 0 was lost \(it was killed\|its process was killed\) with the only copy of"
-        with pytest.raises(ps.StoppedError, match=held.replace(r"\|", "|")) as raised:
-            one.run(train, timeout=DEADLINE_S)
+    with cluster(seed, workers=3, servers=2, consistency=model_name) as local:
+        pattern = r"server 0 was lost \(it was killed\|its process was killed\) with the only copy of"
+        with pytest.raises(ps.StoppedError, match=pattern.replace(r"\|", "|")) as raised:
+            local.run(train, timeout=DEADLINE_S)
         assert "bundle of 2 ('w' ...)" in str(raised.value) and "start the run again" in str(raised.value)
         assert ended == [ps.StoppedError] * 3
         with pytest.raises((ps.StoppedError, ps.DeadlineError), match="server 0"):
-            one.pull(timeout=5.0)
-        one.kill("server:0")  # dead already
+            local.pull(timeout=5.0)
+        local.kill("server:0")  # killing twice is harmless
 
 
-def test_owner_kills_while_it_runs(seed: int | None) -> None:
+def test_kill_from_main_thread_during_run(seed: int | None) -> None:
     started = threading.Event()
 
     def train(client: ps.Client) -> int:
@@ -103,70 +106,70 @@ def test_owner_kills_while_it_runs(seed: int | None) -> None:
             started.set()
         return client.clock
 
-    with cluster(seed, workers=3) as one:
-        one.start(train)
+    with cluster(seed, workers=3) as local:
+        local.start(train)
         assert started.wait(DEADLINE_S)
-        one.kill("worker:2")
-        one.kill("worker:2")
-        one.stop("enough")
-        assert one.results(timeout=DEADLINE_S)[2] is None
+        local.kill("worker:2")
+        local.kill("worker:2")
+        local.stop("enough")
+        assert local.results(timeout=DEADLINE_S)[2] is None
 
 
 @pytest.mark.parametrize(
     "peer", ["worker:2", "server:1", "worker", "worker:x", "worker:-1", "worker:²", "controller", ""]
 )
-def test_kill_of_nobody_lists_who_is_there(seed: int | None, peer: str) -> None:
-    with cluster(seed) as one:
-        one.run(lambda client: None, timeout=DEADLINE_S)
+def test_kill_of_unknown_peer_lists_valid_peers(seed: int | None, peer: str) -> None:
+    with cluster(seed) as local:
+        local.run(lambda client: None, timeout=DEADLINE_S)
         with pytest.raises(ps.ConfigError, match="kill: expected one of worker:0 to worker:1, server:0 to server:0"):
-            one.kill(peer)
+            local.kill(peer)
 
 
-# ---- deadlines and the end ------------------------------------------------------------------------------------------
+# ---- deadlines and shutdown -----------------------------------------------------------------------------------------
 
 
-def test_deadline_of_a_run_names_the_workers_that_still_train(seed: int | None) -> None:
+def test_results_timeout_names_running_workers(seed: int | None) -> None:
     release = threading.Event()
 
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3, np.float32)})
         client.push_pull({"w": np.ones(3, np.float32)})
         if client.rank == 1:
-            release.wait(DEADLINE_S)  # in virtual time this holds everybody
+            release.wait(DEADLINE_S)  # in the simulator this blocks all workers
 
-    with cluster(seed, timeout_s=2.0) as one:
-        one.start(train)
-        with pytest.raises(ps.DeadlineError, match=r"after 0.5 s train has not returned in .*worker 1 \(at clock 1\)"):
-            one.results(timeout=0.5)
+    with cluster(seed, timeout_s=2.0) as local:
+        local.start(train)
+        with pytest.raises(ps.DeadlineError, match=r"After 0.5 s, train has not returned in .*worker 1 \(at clock 1\)"):
+            local.results(timeout=0.5)
         release.set()
-        assert one.results(timeout=DEADLINE_S) == [None, None]
+        assert local.results(timeout=DEADLINE_S) == [None, None]
 
 
-def test_virtual_time_that_stands_still_is_explained() -> None:
+def test_blocked_simulation_raises_with_explanation() -> None:
     inside, release = threading.Event(), threading.Event()
 
     def train(client: ps.Client) -> None:
         inside.set()
         release.wait(DEADLINE_S)
 
-    with cluster(1, timeout_s=0.2) as one:
-        one.start(train)
+    with cluster(1, timeout_s=0.2) as local:
+        local.start(train)
         assert inside.wait(DEADLINE_S)
         with pytest.raises(ps.DeadlineError, match=r"Virtual time has not advanced .*only one worker runs at a time"):
-            one.status()
+            local.status()
         release.set()
-        one.results(timeout=DEADLINE_S)
+        local.results(timeout=DEADLINE_S)
 
 
-def test_virtual_time_without_an_end_to_any_wait_is_told() -> None:
+def test_simulation_without_events_raises() -> None:
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3, np.float32)})
         client.spend(float("inf"))
 
-    with cluster(1) as one:
-        one.start(train)
-        with pytest.raises(ps.DeadlineError, match="nothing can happen any more"):
-            one.results()
+    with cluster(1) as local:
+        local.start(train)
+        with pytest.raises(ps.DeadlineError, match="The simulation has no events left"):
+            local.results()
 
 
 def test_close_ends_workers_that_still_run(seed: int | None) -> None:
@@ -185,40 +188,40 @@ def test_close_ends_workers_that_still_run(seed: int | None) -> None:
             client.spend(0.001)
             client.log(at=client.clock)
 
-    with cluster(seed) as one:
-        one.start(train)
+    with cluster(seed) as local:
+        local.start(train)
         assert running.wait(DEADLINE_S)
     assert our_threads() == []
-    with pytest.raises(ps.StoppedError, match=r"closed while workers \[0, 1\] ran"):
-        one.results()
+    with pytest.raises(ps.StoppedError, match=r"closed while workers \[0, 1\] were running"):
+        local.results()
 
 
-def test_calls_before_and_after_the_run_say_what_is_wrong(seed: int | None) -> None:
-    with cluster(seed) as one:
-        with pytest.raises(ps.ConfigError, match="pull: nothing runs yet"):
-            one.pull()
-        with pytest.raises(ps.ConfigError, match="kill: nothing runs yet"):
-            one.kill("worker:0")
-        with pytest.raises(ps.ConfigError, match="results: nothing runs yet"):
-            one.results()
+def test_calls_before_start_and_after_close_raise(seed: int | None) -> None:
+    with cluster(seed) as local:
+        with pytest.raises(ps.ConfigError, match="pull: No job has started"):
+            local.pull()
+        with pytest.raises(ps.ConfigError, match="kill: No job has started"):
+            local.kill("worker:0")
+        with pytest.raises(ps.ConfigError, match="results: No job has started"):
+            local.results()
         with pytest.raises(ps.ConfigError, match="run: timeout: expected seconds > 0, or None for no limit, got 0"):
-            one.run(until_stopped, timeout=0)
+            local.run(until_stopped, timeout=0)
         with pytest.raises(ps.ConfigError, match="expected a function that takes a client, got 3"):
-            one.run(3)  # type: ignore[arg-type]
-        assert one.run(lambda client: 1, timeout=DEADLINE_S) == [1, 1]
-    one.close()
-    for call in (one.pull, lambda: one.kill("worker:0"), one.stop, lambda: one.start(until_stopped)):
-        with pytest.raises(ps.ConfigError, match="this cluster is closed"):
+            local.run(3)  # type: ignore[arg-type]
+        assert local.run(lambda client: 1, timeout=DEADLINE_S) == [1, 1]
+    local.close()
+    for call in (local.pull, lambda: local.kill("worker:0"), local.stop, lambda: local.start(until_stopped)):
+        with pytest.raises(ps.ConfigError, match="This cluster is closed"):
             call()
-    assert one.status()["stopped"] == "all workers are done" and one.results() == [1, 1] and one.checksum()
+    assert local.status()["stopped"] == "all workers are done" and local.results() == [1, 1] and local.checksum()
 
 
 def test_train_may_close_its_own_cluster(seed: int | None) -> None:
-    one = cluster(seed)
-    one.start(lambda client: one.close())
+    local = cluster(seed)
+    local.start(lambda client: local.close())
     with pytest.raises(ps.StoppedError, match="closed while workers"):
-        one.results(timeout=DEADLINE_S)
-    one.close()
+        local.results(timeout=DEADLINE_S)
+    local.close()
 
 
 INTERRUPTED = """
@@ -226,7 +229,7 @@ import signal, sys, threading
 import numpy as np
 import ps
 
-signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell has what it starts with & ignore it
+signal.signal(signal.SIGINT, signal.default_int_handler)  # background jobs of a shell ignore SIGINT
 
 def train(client):
     client.register({"w": np.zeros(3, np.float32)})
@@ -243,7 +246,7 @@ except KeyboardInterrupt:
 """
 
 
-def test_interrupt_by_the_user_ends_the_run_and_its_threads(seed: int | None) -> None:
+def test_keyboard_interrupt_stops_run_and_threads(seed: int | None) -> None:
     command = [sys.executable, "-c", INTERRUPTED, str(seed)]
     environment = {**os.environ, "PYTHONPATH": str(CHECKOUT)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
@@ -256,18 +259,18 @@ def test_interrupt_by_the_user_ends_the_run_and_its_threads(seed: int | None) ->
     assert process.returncode == 0
 
 
-def test_no_thread_is_left_and_repeated_clusters_do_not_pile_up(seed: int | None, tmp_path: Path) -> None:
+def test_repeated_clusters_leak_no_threads(seed: int | None, tmp_path: Path) -> None:
     before = threading.active_count()
     for attempt in range(8):
-        with cluster(seed, servers=2, workers=3, checkpoint_dir=str(tmp_path), checkpoint_every="1clocks") as one:
+        with cluster(seed, servers=2, workers=3, checkpoint_dir=str(tmp_path), checkpoint_every="1clocks") as local:
             if attempt % 4 == 0:
-                one.run(partial(steps(2)), timeout=DEADLINE_S)
-                one.pull()
+                local.run(partial(steps(2)), timeout=DEADLINE_S)
+                local.pull()
             elif attempt % 4 == 1:
                 with pytest.raises(ZeroDivisionError):
-                    one.run(lambda client: 1 // 0, timeout=DEADLINE_S)
+                    local.run(lambda client: 1 // 0, timeout=DEADLINE_S)
             elif attempt % 4 == 2:
-                one.start(until_stopped)
+                local.start(until_stopped)
         assert our_threads() == [] and threading.active_count() == before
 
 
@@ -291,29 +294,27 @@ def test_no_thread_is_left_and_repeated_clusters_do_not_pile_up(seed: int | None
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_wrong_options_name_field_expected_and_got(options: dict[str, Any], text: str) -> None:
+def test_invalid_options_are_rejected(options: dict[str, Any], text: str) -> None:
     with pytest.raises(ps.ConfigError, match=text):
         ps.LocalCluster(**options)
     assert our_threads() == []
 
 
-def test_who_waits_for_others_to_register_hears_that_the_job_is_over(
-    seed: int | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_interrupts_pending_registration(seed: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(registration, "LAST_S", 0.01)
 
     def train(client: ps.Client) -> str:
         if client.rank == 1:
             client.stop("enough")
-            while not told:  # once this one has left, nobody waits for it
+            while not notified:  # stay in the job so that worker 0 keeps waiting
                 client.spend(0.01)
             return "left"
         with pytest.raises(ps.StoppedError, match="register: the job has stopped: worker 1: enough"):
             client.register({"w": np.zeros(3, np.float32)})
-        told.append(True)
-        return "told"
+        notified.append(True)
+        return "notified"
 
-    told: list[bool] = []
+    notified: list[bool] = []
 
-    with cluster(seed) as one:
-        assert one.run(train, timeout=DEADLINE_S) == ["told", "left"]
+    with cluster(seed) as local:
+        assert local.run(train, timeout=DEADLINE_S) == ["notified", "left"]

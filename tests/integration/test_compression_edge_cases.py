@@ -1,4 +1,4 @@
-"""Compression where things go wrong, or are about to: divergence, lost probes, late pulls, states of other codecs."""
+"""Compression edge cases: warmup, overflow, lost probes, codec changes and convergence."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ N = 64
 ONEBIT = "onebit:min_elements=0,group=16"
 
 
-def sent(client: ps.Client) -> int:
+def pushed_bytes(client: ps.Client) -> int:
     return int(client.metrics.snapshot().counters["push_bytes", (("direction", "sent"),)])
 
 
-@pytest.mark.parametrize("at_once", [False, True])
-def test_the_warm_up_is_as_long_by_push_pull_as_by_push(at_once: bool) -> None:
+@pytest.mark.parametrize("use_push_pull", [False, True])
+def test_warmup_length_is_the_same_for_push_and_push_pull(use_push_pull: bool) -> None:
     def train(client: ps.Client) -> list[int]:
         client.register({"w": np.zeros(N, np.float32)})
         sizes, grads = [0], {"w": np.ones(N, np.float32)}
         client.pull()
         for _ in range(4):
-            if at_once:
+            if use_push_pull:
                 client.push_pull(grads)
             else:
                 client.push(grads)
                 client.tick()
                 client.pull()
-            sizes.append(sent(client))
+            sizes.append(pushed_bytes(client))
         return np.diff(sizes).tolist()
 
     with ps.LocalCluster(workers=1, push_compression=f"{ONEBIT},warmup=2", seed=1) as cluster:
@@ -47,7 +47,7 @@ def test_the_warm_up_is_as_long_by_push_pull_as_by_push(at_once: bool) -> None:
 
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
 @pytest.mark.parametrize("codec", [ONEBIT, "fp16:min_elements=0", "topk:min_elements=0", "int8:min_elements=0"])
-def test_values_that_overflow_arrive_as_they_are(consistency: str, codec: str) -> None:
+def test_compressed_pulls_preserve_overflow(consistency: str, codec: str) -> None:
     def train(client: ps.Client) -> list[bool]:
         client.register({"w": np.zeros(N, np.float32)})
         seen = []
@@ -63,7 +63,7 @@ def test_values_that_overflow_arrive_as_they_are(consistency: str, codec: str) -
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_lost_probe_is_sent_again(seed: int) -> None:
+def test_lost_probe_is_retransmitted(seed: int) -> None:
     config = RunConfig.check({"workers": 2, "compression": "auto", "resend_s": 0.05})
     sim = Simulator(config, LinkFaults(drop=0.2), seed=seed)
     scripts = [sim.run_worker(rank, lambda client: client.register({"w": np.zeros(N, np.float32)})) for rank in (0, 1)]
@@ -71,7 +71,7 @@ def test_a_lost_probe_is_sent_again(seed: int) -> None:
     assert [script.error for script in scripts] == [None, None]
 
 
-def test_a_link_without_speed_is_refused() -> None:
+def test_zero_bandwidth_is_rejected() -> None:
     controller = build_controller(RunConfig.check({"compression": "auto"}))
     controller.handle(PeerId("worker:0"), Enroll(WorkerId(0), False, 1), 0.0)
     spec = Spec.of(Parameter("w", (N,), "float32"))
@@ -83,7 +83,7 @@ def test_a_link_without_speed_is_refused() -> None:
     "before", ["dgc:min_elements=0", "powersgd:min_elements=0", "threshold:min_elements=0", "none"]
 )
 @pytest.mark.parametrize("after", [ONEBIT, "dgc:min_elements=0", "topk:min_elements=0", "none:error_feedback=true"])
-def test_the_state_of_another_codec_starts_afresh_where_it_does_not_fit(before: str, after: str) -> None:
+def test_incompatible_codec_state_is_reset(before: str, after: str) -> None:
     def train(client: ps.Client) -> dict[str, Any]:
         client.register({"w": np.zeros((8, 8), np.float32)})
         client.load_state(state)

@@ -1,4 +1,4 @@
-"""What a training loop may rely on beside values: barriers, stops, learning rates, state, data."""
+"""Client guarantees for barriers, stopping, learning rates, worker state and data sharding."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.integration.helpers import DEADLINE_S, cluster, run, vector
 BSP, ASYNC = "bsp", "async"
 
 
-# ---- clocks, barriers, ends -----------------------------------------------------------------------------------------
+# ---- clocks, barriers, stopping -------------------------------------------------------------------------------------
 
 
-def test_push_pull_is_a_whole_clock(seed: int | None) -> None:
+def test_push_pull_advances_the_clock(seed: int | None) -> None:
     def train(client: ps.Client) -> list[float]:
         client.register(vector())
         return [float(client.push_pull(vector(1.0))["w"][0]) for _ in range(3)] + [client.clock]
@@ -55,14 +55,14 @@ def test_barrier_opens_when_a_worker_leaves_early(seed: int | None) -> None:
     assert run(seed, train, workers=3, optimizer="sgd:lr=2") == [-2, -2, 0]
 
 
-def test_barrier_that_nobody_joins_ends_with_its_deadline(seed: int | None) -> None:
-    free = threading.Event()
+def test_barrier_times_out_and_can_be_retried(seed: int | None) -> None:
+    release = threading.Event()
     passed: list[int] = []
 
     def train(client: ps.Client) -> str:
         if client.rank == 1:
             if seed is None:
-                assert free.wait(DEADLINE_S)
+                assert release.wait(DEADLINE_S)
             else:
                 client.spend(10.0)
             client.barrier()
@@ -71,8 +71,8 @@ def test_barrier_that_nobody_joins_ends_with_its_deadline(seed: int | None) -> N
             return ""
         with pytest.raises(ps.DeadlineError) as raised:
             client.barrier(timeout=1.0)
-        free.set()
-        client.barrier()  # caught: still the same barrier
+        release.set()
+        client.barrier()  # retries the same barrier
         client.barrier()
         assert passed == [1]
         return str(raised.value)
@@ -92,18 +92,18 @@ def test_stop_by_a_worker_reaches_all(seed: int | None) -> None:
                 client.stop("loss < 0.1")
         return client.clock
 
-    with cluster(seed, workers=3) as one:
-        clocks = one.run(train, timeout=DEADLINE_S)
+    with cluster(seed, workers=3) as local:
+        clocks = local.run(train, timeout=DEADLINE_S)
         assert min(clocks) >= 3
-        assert one.status()["stopped"] == "worker 1: loss < 0.1"
+        assert local.status()["stopped"] == "worker 1: loss < 0.1"
 
 
-def test_a_loop_that_only_looks_does_not_take_a_failure_for_the_end(seed: int | None) -> None:
+def test_should_stop_raises_when_another_worker_fails(seed: int | None) -> None:
     seen: list[BaseException] = []
 
     def train(client: ps.Client) -> None:
         try:
-            client.barrier()  # who fails before the others have joined ends their joining, not their loop
+            client.barrier()  # let all workers join first, so that the failure reaches the loop
             if client.rank == 1:
                 raise ZeroDivisionError("mine")
             while not client.should_stop:
@@ -112,12 +112,12 @@ def test_a_loop_that_only_looks_does_not_take_a_failure_for_the_end(seed: int | 
             seen.append(error)
             raise
 
-    with cluster(seed, workers=2) as one, pytest.raises(ZeroDivisionError, match="mine"):
-        one.run(train, timeout=DEADLINE_S)
+    with cluster(seed, workers=2) as local, pytest.raises(ZeroDivisionError, match="mine"):
+        local.run(train, timeout=DEADLINE_S)
     assert len(seen) == 1 and "worker 1 failed" in str(seen[0])
 
 
-def test_leaving_after_a_stop_does_not_hold_up_those_who_have_not_seen_it(seed: int | None) -> None:
+def test_worker_leaving_after_stop_does_not_block_others(seed: int | None) -> None:
     def train(client: ps.Client) -> int:
         client.register(vector())
         for _ in range(5 if client.rank else 2):
@@ -135,29 +135,27 @@ def test_log_shows_in_status(seed: int | None) -> None:
         client.log(loss=np.float32(0.5), accuracy=1)
         client.log(loss=0.25 + client.rank, diverged=float("nan"))
 
-    with cluster(seed) as one:
-        one.run(train, timeout=DEADLINE_S)
-        logged = [worker["logged"] for worker in one.status()["workers"]]
+    with cluster(seed) as local:
+        local.run(train, timeout=DEADLINE_S)
+        logged = [worker["logged"] for worker in local.status()["workers"]]
         assert logged == [{"loss": 0.25, "accuracy": 1.0}, {"loss": 1.25, "accuracy": 1.0}]
 
 
-def test_any_number_of_metrics_is_logged_but_a_name_that_is_too_long(
-    seed: int | None, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_log_accepts_many_metrics_and_drops_overlong_names(seed: int | None, caplog: pytest.LogCaptureFixture) -> None:
     many = {f"norm/{layer}": float(layer) for layer in range(600)}
 
     def train(client: ps.Client) -> None:
         for _ in range(2):
             client.log(loss=0.5, **{"n" * 10_000: 1.0}, **many)
 
-    with cluster(seed, workers=1) as one:
-        one.run(train, timeout=DEADLINE_S)
-        assert one.status()["workers"][0]["logged"] == {"loss": 0.5, **many}
-    (said,) = (record.message for record in caplog.records if record.message.startswith("log: "))
-    assert said.endswith("has 10000. This metric is not logged.")
+    with cluster(seed, workers=1) as local:
+        local.run(train, timeout=DEADLINE_S)
+        assert local.status()["workers"][0]["logged"] == {"loss": 0.5, **many}
+    (warning,) = (record.message for record in caplog.records if record.message.startswith("log: "))
+    assert warning.endswith("has 10000. This metric is not logged.")
 
 
-def test_it_is_measured_which_metrics_end_in_values_that_are_left_out(seed: int | None) -> None:
+def test_nonfinite_log_gauge_tracks_latest_value(seed: int | None) -> None:
     def train(client: ps.Client) -> dict[str, float]:
         client.log(spike=float("inf"), loss=1.0, fine=1.0)
         client.log(spike=2.0, loss=float("nan"))
@@ -187,7 +185,7 @@ def test_set_lr_at_a_clock(seed: int | None) -> None:
     assert run(seed, train, optimizer="sgd:lr=0.25") == [[-0.25, -0.5, -1.5, -2.5]] * 2
 
 
-def test_registered_state_goes_round(seed: int | None) -> None:
+def test_registered_state_round_trips(seed: int | None) -> None:
     def train(client: ps.Client) -> None:
         rng = np.random.default_rng(client.rank)
         position = [3]
@@ -199,19 +197,18 @@ def test_registered_state_goes_round(seed: int | None) -> None:
         position[0] = 8
         client.load_state(saved)
         assert (rng.random(3) == drawn).all() and position == [3]
-        with pytest.raises(ps.ConfigError, match="'rng' is registered already"):
+        with pytest.raises(ps.ConfigError, match="'rng' is already registered"):
             client.register_state("rng", dict, lambda _: None)
         with pytest.raises(
             ps.ConfigError, match=r"'momentum' is not registered; known: ps\.compression, rng, position"
         ):
             client.load_state({"position": 5, "momentum": 0})
-        assert position == [3], "nothing is loaded of a state that names what is not there"
+        assert position == [3], "an unknown name must prevent all loading"
 
     run(seed, train)
 
 
-def test_a_state_that_does_not_fit_is_named(seed: int | None) -> None:
-    """By the state, and by the field where the setter has said it, or missed it."""
+def test_load_state_error_names_state_and_missing_key(seed: int | None) -> None:
 
     def train(client: ps.Client) -> None:
         moment = np.zeros(3)
@@ -221,39 +218,39 @@ def test_a_state_that_does_not_fit_is_named(seed: int | None) -> None:
 
         client.register_state("mine", lambda: {"moment": moment.copy()}, load)
         ps.data.leased(8, client, batch=2, epochs=1)
-        for state, words in (
-            ({"mine": {"moments": 1}}, "'mine': expected 'moment', as state() gives it, got none"),
+        for state, message in (
+            ({"mine": {"moments": 1}}, "'mine': Missing key 'moment'. Pass a value returned by state()."),
             (
                 {"mine": {"moment": np.ones(4)}},
-                "'mine': expected what state() gives, got a state that fails with Value",
+                "'mine': Restoring failed with Value",
             ),
-            ({"mine": None}, "'mine': expected what state() gives, got a state that fails with TypeError: "),
-            ({"ps.data.data": {"done": []}}, "'ps.data.data': expected 'floor', as state() gives it, got none"),
+            ({"mine": None}, "'mine': Restoring failed with TypeError: "),
+            ({"ps.data.data": {"done": []}}, "'ps.data.data': Missing key 'floor'. Pass a value returned by state()."),
         ):
             with pytest.raises(ps.ConfigError) as caught:
                 client.load_state(state)
-            assert str(caught.value).startswith(f"load_state: {words}")
+            assert str(caught.value).startswith(f"load_state: {message}")
         client.load_state({"mine": {"moment": np.full(3, 2.0)}})
         assert client.state()["mine"]["moment"].tolist() == [2.0] * 3
 
     run(seed, train)
 
 
-def test_elastic_averaging_gives_workers_their_own_values_and_readers_those_of_the_servers(seed: int | None) -> None:
+def test_easgd_workers_see_local_values_and_readers_see_center(seed: int | None) -> None:
     def train(client: ps.Client) -> list[float]:
         client.register(vector(1.0))
         read = []
         for _ in range(4):
             read.append(float(client.pull()["w"][0]))
-            client.push(vector(-8.0), weight=5.0)  # at local_lr 0.5: four up
+            client.push(vector(-8.0), weight=5.0)  # adds 4 at local_lr=0.5
             client.tick()
         return [*read, float(client.pull()["w"][0])]
 
-    with cluster(seed, workers=1, consistency="easgd:alpha=0.25,every=2,local_lr=0.5", optimizer="add") as one:
-        read = one.run(train)
-        # After two steps 9, the servers' 1: two of the eight go there. Then 15 and 3: three of the twelve.
+    with cluster(seed, workers=1, consistency="easgd:alpha=0.25,every=2,local_lr=0.5", optimizer="add") as local:
+        read = local.run(train)
+        # First exchange: worker 9, center 1, so 8 / 4 = 2 moves. Second: 15 and 3, so 12 / 4 = 3 moves.
         assert read == [[1.0, 5.0, 7.0, 11.0, 12.0]]
-        assert one.pull()["w"][0] == 6.0
+        assert local.pull()["w"][0] == 6.0
 
 
 def test_reader_sees_each_slice_in_one_version(seed: int | None) -> None:
@@ -267,18 +264,18 @@ def test_reader_sees_each_slice_in_one_version(seed: int | None) -> None:
             client.pull()
             pulls.release()
 
-    with cluster(seed, servers=2, consistency=ASYNC, optimizer="sgd:lr=2") as one:
-        one.start(train)
+    with cluster(seed, servers=2, consistency=ASYNC, optimizer="sgd:lr=2") as local:
+        local.start(train)
         last = 0.0
         for _ in range(5):
             assert pulls.acquire(timeout=DEADLINE_S)
-            for value in one.pull().values():
+            for value in local.pull().values():
                 assert (value == value[0]).all() and value[0] == round(float(value[0]))
-            least = float(one.pull(["a"])["a"][0])
-            assert least <= last
-            last = least
-        one.stop("seen enough")
-        one.results(timeout=DEADLINE_S)
+            current = float(local.pull(["a"])["a"][0])
+            assert current <= last
+            last = current
+        local.stop("seen enough")
+        local.results(timeout=DEADLINE_S)
 
 
 # ---- data -----------------------------------------------------------------------------------------------------------
@@ -296,18 +293,18 @@ def test_shard_gives_every_example_once_per_epoch(seed: int | None) -> None:
             client.push_pull(vector(1.0), weight=len(rows))
         return batches
 
-    parts = run(seed, train, workers=3)
-    per_epoch = len(parts[0]) // 3
-    assert {len(part) for part in parts} == {3 * per_epoch}
+    per_worker = run(seed, train, workers=3)
+    per_epoch = len(per_worker[0]) // 3
+    assert {len(worker_batches) for worker_batches in per_worker} == {3 * per_epoch}
     orders = []
     for epoch in range(3):
-        epoch_batches = [part[epoch * per_epoch : (epoch + 1) * per_epoch] for part in parts]
-        orders.append([row for part in epoch_batches for batch in part for row in batch])
+        epoch_batches = [worker_batches[epoch * per_epoch : (epoch + 1) * per_epoch] for worker_batches in per_worker]
+        orders.append([row for worker_batches in epoch_batches for batch in worker_batches for row in batch])
         assert sorted(orders[-1]) == x.tolist()
     assert orders[0] != orders[1] != orders[2]
 
 
-def test_epoch_share_ends_an_epoch_early_and_counts_what_is_left_out(seed: int | None) -> None:
+def test_epoch_share_ends_epoch_early_and_counts_skipped_examples(seed: int | None) -> None:
     finished = threading.Semaphore(0)  # epochs that worker 0 has finished
     epochs, x = 3, np.arange(40)
 
@@ -316,25 +313,25 @@ def test_epoch_share_ends_an_epoch_early_and_counts_what_is_left_out(seed: int |
         seen = 0
         for step, (rows,) in enumerate(ps.data.shard((x,), client, batch=5, epochs=epochs)):
             seen += len(rows)
-            if client.rank == 1:  # slower by far
+            if client.rank == 1:  # the straggler
                 if seed is not None:
                     client.spend(100.0)
                 else:
                     assert finished.acquire(timeout=DEADLINE_S)
                     client.barrier()
             elif seed is None and step % 4 == 3:
-                client.epoch_done(step // 4)  # told before the other goes on; told again by shard
+                client.epoch_done(step // 4)  # report before the straggler continues; `shard` reports it again
                 finished.release()
                 client.barrier()
             client.push(vector(1.0), weight=len(rows))
             client.tick()
         return seen
 
-    with cluster(seed, consistency=ASYNC, epoch_share=0.5) as one:
-        all_of_mine, some = one.run(train, timeout=DEADLINE_S)
-        skipped = one.status()["skipped_examples"]
-        assert all_of_mine == epochs * len(x) // 2
-        assert some + sum(skipped.values()) == all_of_mine and some < all_of_mine
+    with cluster(seed, consistency=ASYNC, epoch_share=0.5) as local:
+        fast_count, slow_count = local.run(train, timeout=DEADLINE_S)
+        skipped = local.status()["skipped_examples"]
+        assert fast_count == epochs * len(x) // 2
+        assert slow_count + sum(skipped.values()) == fast_count and slow_count < fast_count
         assert set(skipped) <= set(range(epochs))
 
 
@@ -353,7 +350,7 @@ def test_shard_ends_when_the_job_is_stopped(seed: int | None) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=3", "async", "downpour:push_every=2,pull_every=4"])
-def test_a_pull_behind_a_barrier_has_all_that_was_pushed(seed: int | None, consistency: str) -> None:
+def test_pull_after_barrier_includes_all_pushes(seed: int | None, consistency: str) -> None:
     def train(client: ps.Client) -> list[float]:
         client.register(vector())
         for _ in range(8):
@@ -363,22 +360,22 @@ def test_a_pull_behind_a_barrier_has_all_that_was_pushed(seed: int | None, consi
         client.barrier()
         return client.pull()["w"].tolist()
 
-    with cluster(seed, workers=2, consistency=consistency, optimizer="add") as one:
-        last = one.run(train, timeout=DEADLINE_S)
-        assert last == [one.pull()["w"].tolist()] * 2 == [[16.0] * len(vector()["w"])] * 2
+    with cluster(seed, workers=2, consistency=consistency, optimizer="add") as local:
+        last = local.run(train, timeout=DEADLINE_S)
+        assert last == [local.pull()["w"].tolist()] * 2 == [[16.0] * len(vector()["w"])] * 2
 
 
-def test_epochs_that_are_asked_for_one_by_one_are_named(caplog: pytest.LogCaptureFixture) -> None:
+def test_requesting_epochs_one_by_one_warns(caplog: pytest.LogCaptureFixture) -> None:
     def train(client: ps.Client) -> list[int]:
         client.register({"w": np.zeros(1)})
         steps = []
         for _ in range(2):
-            begun = client.clock
+            start_clock = client.clock
             for _ in ps.data.shard((np.arange(12),), client, batch=4, epochs=1):
                 client.tick()
-            steps.append(client.clock - begun)
+            steps.append(client.clock - start_clock)
         return steps
 
     with ps.LocalCluster(seed=1) as cluster:
         assert cluster.run(train) == [[3, 0]]
-    assert "they count from clock 0, so give all of them in one call" in caplog.text
+    assert "Epochs count from clock 0, so request all of them in one call" in caplog.text
