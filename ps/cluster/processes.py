@@ -32,7 +32,7 @@ from ps.control.handshake import HELLO_S, Hello, LinkEnd, Welcome
 from ps.control.link import ControlLink
 from ps.errors import ConfigError, OutboxFull
 from ps.messages import Stop
-from ps.metrics import Metrics
+from ps.metrics import Metrics, Snapshot
 from ps.transport.base import Message, Transport, Unreachable
 from ps.transport.key import Key, key_of_environment
 from ps.transport.link_rates import Cards
@@ -146,10 +146,18 @@ class ClusterPort(TransportPort):
             super().send_nowait(to, message)
 
     def measured(self, metrics: Metrics) -> None:
+        self.update_process_gauges(metrics)
+        self.send_metrics(metrics.snapshot())
+
+    def update_process_gauges(self, metrics: Metrics) -> None:
+        """Record this process's CPU time and number of shared-memory peers."""
         metrics.gauge("cpu", time.process_time())
         metrics.gauge("neighbours", self.transport.neighbours)
+
+    def send_metrics(self, snapshot: Snapshot) -> None:
+        """Send a metrics snapshot to the controller, dropping it if the connection is down or full."""
         with suppress(Unreachable, OutboxFull):
-            self.link.metrics(json.dumps(metrics.snapshot().to_dict()))
+            self.link.metrics(json.dumps(snapshot.to_dict()))
 
     def close(self) -> None:
         """Deliver pending control messages, then close all connections."""

@@ -161,7 +161,7 @@ class Threads:
             return status(self.controller.core, self._servers)
 
     def metrics(self) -> list[tuple[str, Snapshot]]:
-        servers = [(server_peer(shard), server.metrics.snapshot()) for shard, server in self._live_servers()]
+        servers = [(server_peer(shard), server.snapshot_metrics()) for shard, server in self._live_servers()]
         clients = sorted(dict(self._clients).items())
         return [*servers, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import runpy
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -137,9 +137,9 @@ class VirtualRun:
     def measured(self, peer: str) -> dict[str, Any]:
         """Return a worker's or server's metrics snapshot. Raise KeyError if the peer does not exist."""
         kind, number = _split_peer_id(peer)
-        peers: Mapping[int, Any] = self.simulator.servers if kind == "server" else self.clients
-        snapshot: dict[str, Any] = peers[number].metrics.snapshot().to_dict()
-        return snapshot
+        if kind == "server":
+            return self.simulator.servers[number].snapshot_metrics().to_dict()
+        return self.clients[number].metrics.snapshot().to_dict()
 
     def _on_log(self, log: Log, now: float) -> None:
         self.logs.put(

@@ -16,7 +16,7 @@ from ps.config.features import RECORDING, TABLES
 from ps.errors import Error, FrameError, PeerError
 from ps.messages import Copied, Follow, Followed, Had, Init, Probe, Pull, Push, Read, RecordedSpec, Rejected
 from ps.messages.codec_ids import NOTES, WRITTEN
-from ps.metrics import Metrics
+from ps.metrics import Metrics, Snapshot
 from ps.server.checkpoint.restore import Source
 from ps.server.checkpoint.save import Parts
 from ps.server.core.actions import (
@@ -503,16 +503,17 @@ class Server:
             frames, releases = [Frame(RAW, buffer.array) for buffer in buffers], [buffer.release for buffer in buffers]
         recorder.add(record, self._now, frames, releases)
 
-    def measure_tables(self) -> None:
-        """How large they are by now."""
+    def snapshot_metrics(self) -> Snapshot:
+        """Refresh the table size gauges and return all of this server's metrics. Safe to call from any thread."""
         sizes: dict[str, list[tuple[int, int, int]]] = {}
-        for bucket in self.values.tables.values():
-            sizes.setdefault(bucket.table, []).append((len(bucket), bucket.nbytes, bucket.life.gone))
-        for name, of_buckets in sizes.items():
-            rows, nbytes, gone = map(sum, zip(*of_buckets, strict=True))
+        for bucket in self.values.tables.copy().values():  # the server thread may be adding buckets
+            sizes.setdefault(bucket.table, []).append(bucket.usage())
+        for name, bucket_sizes in sizes.items():
+            rows, nbytes, evictions = map(sum, zip(*bucket_sizes, strict=True))
             self.metrics.gauge("table_rows", rows, table=name)
             self.metrics.gauge("table_memory", nbytes, table=name)
-            self.metrics.gauge("table_evictions", gone, table=name)
+            self.metrics.gauge("table_evictions", evictions, table=name)
+        return self.metrics.snapshot()
 
     # ---- sending ----------------------------------------------------------------------------------------------------
 

@@ -98,7 +98,7 @@ class Virtual:
         def metrics() -> list[tuple[str, Snapshot]]:
             servers = sorted(self.simulator.servers.items())
             clients = sorted(self._clients.items())
-            snapshots = [(server_peer(shard), server.metrics.snapshot()) for shard, server in servers]
+            snapshots = [(server_peer(shard), server.snapshot_metrics()) for shard, server in servers]
             return [*snapshots, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]
 
         return self._call_in_loop(metrics)

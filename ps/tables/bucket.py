@@ -65,6 +65,11 @@ class Bucket:
         """The bucket's memory use, including optimizer state and the hash index."""
         return self._rows.nbytes
 
+    def usage(self) -> tuple[int, int, int]:
+        """Return the row count, memory in bytes and number of evicted rows. Safe to call from any thread."""
+        with self._lock:  # the native index grows without holding the GIL
+            return len(self), self.nbytes, self.life.gone
+
     def read(self, key_U: UInt64, values: Float32) -> None:
         """Copy the rows for `key_U` into the flat array `values`.
 
@@ -167,7 +172,8 @@ class Bucket:
         """Load user-supplied initial rows before the first commit."""
         key_U, rows = decode(frame, self._columns)
         number_U = np.zeros(len(key_U), np.uint32)
-        self._rows.restore(key_U, np.zeros(len(key_U), np.uint32), number_U)
+        with self._lock:
+            self._rows.restore(key_U, np.zeros(len(key_U), np.uint32), number_U)
         self._rows.scatter(0, number_U, rows)
 
     def rows(self) -> UInt8:
@@ -194,11 +200,13 @@ class Bucket:
         """Restore an empty bucket from the results of `to_arrays` and `metadata`."""
         key_R = arrays["keys"]
         number_R, never_R = np.zeros((2, len(key_R)), np.uint32)  # older checkpoints have no stamps
-        self._rows.restore(key_R, arrays.get("stamps", never_R), number_R)
+        with self._lock:
+            self._rows.restore(key_R, arrays.get("stamps", never_R), number_R)
         for array in range(len(self._widths)):
             self._rows.scatter(array, number_R, arrays[name_of(array)].reshape(-1))
         if "waiting/keys" in arrays:
-            self._rows.restore(arrays["waiting/keys"], arrays["waiting/stamps"], arrays["waiting/counts"].copy())
+            with self._lock:
+                self._rows.restore(arrays["waiting/keys"], arrays["waiting/stamps"], arrays["waiting/counts"].copy())
         self.salt = metadata["salt"]
         self.life.put(metadata)
 

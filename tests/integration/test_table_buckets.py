@@ -74,8 +74,7 @@ def test_servers_report_row_counts() -> None:
     sim.run(lambda: all(script.is_over for script in scripts), 1_000_000)
     metrics = {}
     for shard, server in sim.servers.items():
-        server.measure_tables()
-        metrics[f"server:{shard}"] = server.metrics.snapshot().to_dict()
+        metrics[f"server:{shard}"] = server.snapshot_metrics().to_dict()
     [(name, rows, nbytes, evicted)] = tables({"metrics": metrics})
     assert (name, rows, evicted) == ("t", 2, 0) and nbytes >= 2 * (4 + 8)
 

@@ -129,8 +129,8 @@ def _serve_loop(port: ClusterPort, server: Server, config: RunConfig, signals: A
             server.receive(*item, now)
         if now - reported_at >= metrics_s:
             reported_at = now
-            server.measure_tables()
-            port.measured(server.metrics)
+            port.update_process_gauges(server.metrics)
+            port.send_metrics(server.snapshot_metrics())
 
 
 def _has_workers(port: ClusterPort, server: Server) -> bool:

@@ -32,13 +32,13 @@ def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: p
         has_unsent=False,
         retry_unsent=lambda: None,
         receive=lambda sender, message, now: message.release(),
-        measure_tables=lambda: None,
+        snapshot_metrics=Metrics().snapshot,
         metrics=Metrics(),
     )
     port = ClusterPort(SERVER)
     port.end = LinkEnd("the controller is gone", failed=True, gone=True)
     port.link = SimpleNamespace(is_at_work=lambda: None)  # type: ignore[assignment]
-    port.measured = lambda metrics: None  # type: ignore[method-assign]
+    port.send_metrics = lambda snapshot: None  # type: ignore[method-assign]
     endpoint = port.transport.listen("tcp://127.0.0.1:0")
     with closing(port.transport), ThreadPoolExecutor(1) as pool:
         with closing(ZmqTransport(WORKER, b"", {SERVER: endpoint}.get)) as worker:
