@@ -1,4 +1,8 @@
-"""Codecs, one per file: gradient -> frame -> sum. `none` sends slices raw."""
+"""Compression of pushes and pulls: the codecs, one per file, and the other frame formats of the data plane.
+
+In codec docstrings, c is the gradient plus the error-feedback residual, and n is the number of elements in the slice.
+Frame layouts follow the header described in `ps.compression.frame`.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +39,15 @@ __all__ = ["COMPRESSORS", "Codec", "Identity", "Memory", "compressor"]
 
 
 def compressor(spec: str) -> Codec | Identity:
-    """The codec that `spec` spells. Raises: ConfigError naming what is known, or an id that no codec may have."""
+    """Build a codec from a spec string.
+
+    Args:
+        spec: The codec's name and options, such as `topk:ratio=0.01`, or `none` for no compression.
+
+    Raises:
+        ConfigError: The name or an option is invalid, or the codec's `ID` is reserved or does not fit in a byte.
+    """
     codec = build("compression", COMPRESSORS, spec)
-    if isinstance(codec, Codec) and (wrong := wrong_id(codec)):
-        raise ConfigError(f"compression: {type(codec).__name__}: {wrong}")
+    if isinstance(codec, Codec) and (problem := wrong_id(codec)):
+        raise ConfigError(f"compression: {type(codec).__name__}: {problem}")
     return codec

@@ -1,8 +1,10 @@
-"""Some members of a bundle: small parameters share a slice, and a push may bring any of them.
+"""Partial pushes to a bundle, which is a slice shared by several small parameters, its members.
 
-What came is named by *places*, ascending indices into `Slice.pieces`. Only that travels: the values, in order, and
-the weight of each member, in the slice's master dtype, then one bit per member of the whole bundle, the first one in
-the highest bit of the first byte.
+A push may include any subset of the members, identified by `positions`: ascending indices into `Slice.pieces`. The
+frame holds their values in order, then their weights, both in the slice's master dtype, and then a presence bitmap over
+all members, most significant bit first.
+
+Shape suffixes: `_M` members, `_K` pushed members, `_C` contributions, `_P` distinct weight patterns, `_N` elements.
 """
 
 from __future__ import annotations
@@ -21,23 +23,23 @@ from ps.types import Float, Int64, UInt8
 
 
 def incomplete(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
-    """The bundles of which these names are some members and not all: slice id -> places."""
+    """Find the bundles that `names` covers only partly, and return slice id -> positions of the named members."""
     names = list(names)
-    named = Counter(keyspace.slices_of[name].start for name in names)
-    some = {slice_id for slice_id, count in named.items() if count < len(keyspace.slices[slice_id].pieces)}
-    if not some:
+    counts = Counter(keyspace.slices_of[name].start for name in names)
+    partial_ids = {slice_id for slice_id, count in counts.items() if count < len(keyspace.slices[slice_id].pieces)}
+    if not partial_ids:
         return {}
-    members: dict[int, list[int]] = {slice_id: [] for slice_id in some}
+    members: dict[int, list[int]] = {slice_id: [] for slice_id in partial_ids}
     for name in names:
-        if (slice_id := keyspace.slices_of[name].start) in some:
+        if (slice_id := keyspace.slices_of[name].start) in partial_ids:
             members[slice_id].append(keyspace.index_of[name])
-    parameter_M = {i: np.array([piece.parameter for piece in keyspace.slices[i].pieces]) for i in some}
-    return {i: np.searchsorted(parameter_M[i], np.sort(members[i])) for i in some}
+    parameter_M = {i: np.array([piece.parameter for piece in keyspace.slices[i].pieces]) for i in partial_ids}
+    return {i: np.searchsorted(parameter_M[i], np.sort(members[i])) for i in partial_ids}
 
 
-def elements(item: Slice, places: Int64) -> Int64:
-    """Where in the slice the elements of these members are, in order."""
-    pieces = [item.pieces[place] for place in places.tolist()]
+def elements(item: Slice, positions: Int64) -> Int64:
+    """Return the indices within the slice of the given members' elements, in order."""
+    pieces = [item.pieces[position] for position in positions.tolist()]
     offset_K, size_K = np.array([(piece.offset, piece.stop) for piece in pieces], np.int64).reshape(-1, 2).T
     last_K = np.cumsum(size_K)
     element_N: Int64 = np.arange(int(size_K.sum())) + np.repeat(offset_K - last_K + size_K, size_K)
@@ -47,66 +49,74 @@ def elements(item: Slice, places: Int64) -> Int64:
 # ---- frames -------------------------------------------------------------------------------------------------------
 
 
-def encode(item: Slice, places: Int64, values: Float, weights: Float) -> UInt8:
-    """The frame of the values of these members. weights: examples behind each."""
+def encode(item: Slice, positions: Int64, values: Float, weights: Float) -> UInt8:
+    """Encode the values of the given members, with each member's weight (its number of examples)."""
     bits_M = np.zeros(len(item.pieces), np.bool_)
-    bits_M[places] = True
+    bits_M[positions] = True
     return np.concatenate((values.view(np.uint8), weights.astype(item.dtype).view(np.uint8), np.packbits(bits_M)))
 
 
 def decode(item: Slice, frame: UInt8) -> tuple[Int64, Float, Float]:
-    """Places, values and weights of a frame that has passed `check`."""
-    bits = -(-len(item.pieces) // 8)
-    places = np.flatnonzero(np.unpackbits(frame[-bits:], count=len(item.pieces)))
-    numbers = frame[:-bits].view(item.dtype)
-    size = len(numbers) - len(places)
-    return places, numbers[:size], numbers[size:]
+    """Return the member positions, values and weights of a frame that has passed `check`."""
+    bitmap_bytes = -(-len(item.pieces) // 8)
+    positions = np.flatnonzero(np.unpackbits(frame[-bitmap_bytes:], count=len(item.pieces)))
+    numbers = frame[:-bitmap_bytes].view(item.dtype)
+    size = len(numbers) - len(positions)
+    return positions, numbers[:size], numbers[size:]
 
 
 def check(item: Slice, frame: UInt8) -> None:
-    """Raises: FrameError unless `decode` can take this frame of the slice."""
+    """Raise FrameError unless `frame` is a valid partial push to this bundle."""
     members = len(item.pieces)
     if members < 2:
-        _refuse("members", "a slice of several parameters", members)
-    if frame.nbytes < (bits := -(-members // 8)):
-        _refuse("length", f"at least {bits}", frame.nbytes)
-    came = np.unpackbits(frame[-bits:])
-    if came[members:].any():
-        _refuse("members", f"bits of the first {members} alone", "others, too")
-    numbers = sum(item.pieces[place].stop + 1 for place in np.flatnonzero(came).tolist())
-    if frame.nbytes != (expected := numbers * np.dtype(item.dtype).itemsize + bits):
-        _refuse("length", expected, frame.nbytes)
+        _reject("members", "a slice of several parameters", members)
+    if frame.nbytes < (bitmap_bytes := -(-members // 8)):
+        _reject("length", f"at least {bitmap_bytes}", frame.nbytes)
+    present = np.unpackbits(frame[-bitmap_bytes:])
+    if present[members:].any():
+        _reject("members", f"bits for only {members} members", "nonzero padding")
+    numbers = sum(item.pieces[position].stop + 1 for position in np.flatnonzero(present).tolist())
+    if frame.nbytes != (expected := numbers * np.dtype(item.dtype).itemsize + bitmap_bytes):
+        _reject("length", expected, frame.nbytes)
     _, values, weights = decode(item, frame)
     if not kernels.all_finite(values):
-        _refuse("values", "finite numbers", "NaN or Inf")
+        _reject("values", "finite numbers", "NaN or Inf")
     if not ((weights > 0) & np.isfinite(weights)).all():
-        _refuse("weights", "finite numbers > 0", "others, too")
+        _reject("weights", "finite numbers > 0", "a zero, negative or non-finite weight")
 
 
-def _refuse(field: str, expected: object, got: object) -> NoReturn:
-    raise FrameError(f"some of a bundle: {field}: expected {expected}, got {got}")
+def _reject(field: str, expected: object, got: object) -> NoReturn:
+    raise FrameError(f"partial bundle frame: {field}: expected {expected}, got {got}")
 
 
-# ---- one gradient of several ----------------------------------------------------------------------------------------
+# ---- aggregation ----
 
 
 def mean(item: Slice, weight_CM: Float, grads: Sequence[Float], adds: bool, out_N: Float) -> Int64 | None:
-    """For each member (sum in the given order of weight * g) / sum of weights, over those that brought it: bit for bit
-    what it would be in a slice of its own. The sum alone where it `adds`. Zero where nobody brought anything.
+    """Compute each member's weighted mean gradient over the pushes that include it.
 
-    weight_CM: of each gradient and member, 0: it did not come. grads: as long as the slice, arbitrary where nothing
-    came. Returns the members that came at all; None: all of them.
+    The result is bitwise what the member would get in a slice of its own, or zero if no push includes it.
+
+    Args:
+        item: The bundle.
+        weight_CM: Weight of each member in each push; 0 if the push omits the member.
+        grads: One slice-sized gradient per push, in summation order. Elements of omitted members are ignored.
+        adds: Compute the weighted sum instead of the mean.
+        out_N: Receives the result.
+
+    Returns:
+        The positions of the members that any push includes, or None if all are included.
     """
-    alike_CP, which_M = np.unique(weight_CM, axis=1, return_inverse=True)
-    for number, weight_C in enumerate(alike_CP.T):
-        part = elements(item, np.flatnonzero(which_M.reshape(-1) == number))
+    patterns_CP, pattern_M = np.unique(weight_CM, axis=1, return_inverse=True)
+    for number, weight_C in enumerate(patterns_CP.T):
+        indices = elements(item, np.flatnonzero(pattern_M.reshape(-1) == number))
         rows = np.flatnonzero(weight_C).tolist()
         if not rows:
-            out_N[part] = 0
+            out_N[indices] = 0
             continue
         total = 1.0 if adds else math.fsum(weight_C)
-        combined = np.empty(len(part), item.dtype)
-        kernels.weighted_sum([grads[row][part] for row in rows], weight_C[rows].tolist(), total, combined)
-        out_N[part] = combined
-    came_M = weight_CM.any(axis=0)
-    return None if came_M.all() else np.flatnonzero(came_M)
+        combined = np.empty(len(indices), item.dtype)
+        kernels.weighted_sum([grads[row][indices] for row in rows], weight_C[rows].tolist(), total, combined)
+        out_N[indices] = combined
+    present_M = weight_CM.any(axis=0)
+    return None if present_M.all() else np.flatnonzero(present_M)

@@ -1,4 +1,7 @@
-"""Which codec a slice travels with: the run's, or its parameter's own; raw where a codec could not help."""
+"""Per-slice codec selection, and validation and aggregation of received frames.
+
+A parameter's own codec overrides the run's. Slices that are small, not trainable or not float32 are sent raw.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,13 @@ __all__ = ["FACTORS", "RAW", "SAME", "SOME", "Codecs", "Frame", "checked"]
 
 
 class Frame(NamedTuple):
-    """What travels of one slice. data: of its master dtype where it is raw, else bytes. shared: with other frames."""
+    """The payload of one slice in a message.
+
+    Attributes:
+        codec: The codec id.
+        data: Values in the slice's master dtype if the codec is RAW, and otherwise encoded bytes.
+        shared: A buffer shared with other frames: the factor V of a factored gradient.
+    """
 
     codec: int
     data: Array
@@ -29,46 +38,46 @@ class Frame(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """As it travels."""
+        """The payload size in bytes, including the shared buffer."""
         return int(self.data.nbytes + (0 if self.shared is None else self.shared.nbytes))
 
     def copied(self) -> Frame:
-        """The same, in memory of its own."""
+        """Return a deep copy of the frame."""
         return Frame(self.codec, self.data.copy(), None if self.shared is None else self.shared.copy())
 
 
-_built = cache(compressor)
+_cached_codec = cache(compressor)
 
 
 @dataclass(frozen=True)
 class Codecs:
-    """The codecs of a run, both ways."""
+    """A run's default codec specs for pushes and pulls, resolved per slice."""
 
     push: str = "none"
     pull: str = "none"
 
     def of_push(self, item: Slice) -> Codec | None:
-        """What gradients of this slice are encoded with; None: they travel raw."""
-        return _fitting(self._push(item), item)
+        """Return the codec for pushes to a slice, or None if they are uncompressed."""
+        return _if_applicable(self._configured_push_codec(item), item)
 
     def of_pull(self, item: Slice) -> Codec | None:
-        """What values of this slice are encoded with; None: they travel raw."""
-        return _fitting(_built(item.options.pull_compression or self.pull), item)
+        """Return the codec for pulls of a slice, or None if they are uncompressed."""
+        return _if_applicable(_cached_codec(item.options.pull_compression or self.pull), item)
 
     def push_bytes(self, item: Slice) -> int:
-        """Bytes of payload that a push of this slice takes at most."""
+        """Return the maximum payload size of a push to a slice, in bytes."""
         return _bytes_max(self.of_push(item), item)
 
     def pull_bytes(self, item: Slice) -> int:
-        """Bytes of payload that a pull of this slice takes at most."""
+        """Return the maximum payload size of a pull of a slice, in bytes."""
         return _bytes_max(self.of_pull(item), item)
 
     def feeds_back(self, item: Slice) -> bool:
-        """What a push of this slice loses, by its codec or by a refusal, travels with the next one."""
-        return self._push(item).error_feedback
+        """Return whether a slice's compression errors and rejected pushes are added to its next push."""
+        return self._configured_push_codec(item).error_feedback
 
     def check_push(self, item: Slice, frame: Frame) -> None:
-        """Raises: FrameError unless this frame, which is not raw, can be one of a push of the slice."""
+        """Raise FrameError unless an encoded (not raw) frame is a valid push to the slice."""
         if frame.codec == SOME and frame.shared is None:
             bundles.check(item, frame.data)
         elif frame.codec == ROWS and item.table is not None and frame.shared is None:
@@ -81,24 +90,25 @@ class Codecs:
             factors.check(frame.data, frame.shared, item.rows, item.columns)
 
     def decode_add(self, item: Slice, frame: Frame, out_N: Float32, weight: float) -> None:
-        """out += float32(weight) * decoded; the frame has passed `check_push`."""
+        """Decode a frame that has passed `check_push` and accumulate it: out += float32(weight) * decoded."""
         if frame.codec == FACTORS:
             assert frame.shared is not None
             factors.decode_add(frame.data, frame.shared, out_N, weight)
         else:
-            self._of_frame(item).decode_add(frame.data, out_N, weight)
+            self._required_push_codec(item).decode_add(frame.data, out_N, weight)
 
     def mean(self, item: Slice, frames: Sequence[Frame], weights: Sequence[float], total: float, out_N: Float) -> None:
-        """out = (sum in the given order of its dtype(weight) * decoded) / its dtype(total); total 1: the sum alone.
+        """Aggregate frames in the given order and in the slice's dtype: out = sum(weight * decoded) / total.
 
-        Frames that are not raw have passed `check_push`. Where there is one the sum starts from zeros.
+        Encoded frames must have passed `check_push`. If any frame is encoded, the sum starts from zeros rather than
+        from the first term.
         """
         codecs, data = {frame.codec for frame in frames}, [frame.data for frame in frames]
         if codecs == {RAW}:
             kernels.weighted_sum(data, weights, total, out_N)
         elif codecs.isdisjoint((RAW, FACTORS)):
-            self._of_frame(item).mean(data, weights, total, out_N)
-        else:  # some with a codec, some as they are
+            self._required_push_codec(item).mean(data, weights, total, out_N)
+        else:  # factored gradients or mixed formats
             out_N.fill(0.0)
             for frame, weight in zip(frames, weights, strict=True):
                 if frame.codec == RAW:
@@ -108,24 +118,25 @@ class Codecs:
             if total != 1.0:
                 kernels.divide(out_N, total, out_N)
 
-    def _of_frame(self, item: Slice) -> Codec:
+    def _required_push_codec(self, item: Slice) -> Codec:
         codec = self.of_push(item)
-        assert codec is not None  # frames are checked as they come
+        assert codec is not None  # frames are validated on arrival
         return codec
 
     @property
     def of_anything(self) -> bool:
-        """The run compresses at least one direction; single parameters may differ."""
-        return not all(isinstance(_built(spec), Identity) for spec in (self.push, self.pull))
+        """Whether the run compresses pushes or pulls by default, ignoring per-parameter settings."""
+        return not all(isinstance(_cached_codec(spec), Identity) for spec in (self.push, self.pull))
 
-    def _push(self, item: Slice) -> Codec | Identity:
-        return _built(item.options.push_compression or self.push)
+    def _configured_push_codec(self, item: Slice) -> Codec | Identity:
+        return _cached_codec(item.options.push_compression or self.push)
 
 
 def checked(codec: Codec | None, frame: Frame, item: Slice) -> Codec:
-    """The codec that can decode this frame of the slice, as it came over the wire.
+    """Validate a received frame against the slice's codec, and return that codec.
 
-    Raises: FrameError when it was encoded with another one, or is broken.
+    Raises:
+        FrameError: The frame is malformed or was encoded with another codec.
     """
     if codec is None or frame.codec != codec.ID:
         raise FrameError(f"codec: expected {RAW if codec is None else codec.ID}, got {frame.codec}")
@@ -139,7 +150,7 @@ def _bytes_max(codec: Codec | None, item: Slice) -> int:
     return item.nbytes if codec is None else min(codec.bytes_max(item.rows, item.columns), item.nbytes)
 
 
-def _fitting(codec: Codec | Identity, item: Slice) -> Codec | None:
+def _if_applicable(codec: Codec | Identity, item: Slice) -> Codec | None:
     if isinstance(codec, Identity) or item.dtype != "float32" or not item.trainable:
         return None
     return codec if item.smallest >= codec.min_elements else None

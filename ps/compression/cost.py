@@ -1,7 +1,8 @@
-"""What travels and how long it takes, dense, as factors or encoded: pure formulas, and the choice that follows.
+"""Analytic cost model for choosing between dense, factored and compressed communication.
 
-M x N is the layer's matrix, K the rows of its factors, P1 the workers, P2 the servers. Source of what is said of
-factors: Project Adam (Chilimbi et al., OSDI 2014) and Poseidon (Zhang et al., USENIX ATC 2017, table 1).
+The layer's weight matrix is M x N, and its factors have K rows. There are P workers and S servers; BW is the link
+bandwidth and F a server's FLOP/s. The factor formulas follow Project Adam (Chilimbi et al., OSDI 2014) and Poseidon
+(Zhang et al., USENIX ATC 2017, table 1).
 """
 
 from __future__ import annotations
@@ -14,16 +15,17 @@ SCHEMES: tuple[Scheme, ...] = ("dense", "factors", "workers")
 FRAME_HEADER_BYTES = 16
 FLOAT_BYTES = 4
 
-# What one core does of `kernels.factors_add`; measured: 70 to 130 G with AVX2 or AVX-512, 6 to 16 G as NumPy twin.
-SERVER_FLOPS = {True: 6e10, False: 6e9}  # with native kernels; without
+# Single-core rate of `kernels.factors_add`. Measured: 70 to 130 GFLOP/s with AVX2 or AVX-512, 6 to 16 with NumPy.
+SERVER_FLOPS = {True: 6e10, False: 6e9}  # keyed by whether native kernels are in use
 
 
 @dataclass(frozen=True)
 class Machine:
-    """What the choice of a scheme reckons with; defaults stand for whatever is not measured (see ps.worker.ops.bandwidth_probe).
+    """Hardware parameters of the cost model. `ps.worker.ops.bandwidth_probe` can measure the bandwidth.
 
-    `link_bytes_per_s`: of one worker to a server, while all others use theirs. `server_flops`: of one server, a
-    multiplication and an addition counted as two.
+    Attributes:
+        link_bytes_per_s: Bandwidth from one worker to a server while all other workers are also sending.
+        server_flops: Floating-point operations per second on one server, counting a multiply-add as two.
     """
 
     link_bytes_per_s: float = 1e9 / 8  # 1 Gbit/s
@@ -31,7 +33,7 @@ class Machine:
 
 
 def link_s(nbytes: int, link_bytes_per_s: float) -> float:
-    """Seconds of one direction of a link: bytes / bandwidth."""
+    """Return the seconds needed to send `nbytes` one way over a link."""
     return nbytes / link_bytes_per_s
 
 
@@ -39,21 +41,20 @@ def link_s(nbytes: int, link_bytes_per_s: float) -> float:
 
 
 def factor_bytes(k: int, m: int, n: int, shards: int, slices: int) -> int:
-    """Buffers of one push as factors: 4 K (M + P2 N), and a header per slice.
+    """Return the size in bytes of a factored push: 4 K (M + S N), plus one header per slice.
 
-    The rows are cut over `shards` servers into `slices` runs: each takes its columns of U (K x M) and, once per shard,
-    all of V (K x N).
+    Each slice receives its own columns of U (K x M), and each of the S shards receives all of V (K x N) once.
     """
     return FRAME_HEADER_BYTES * slices + FLOAT_BYTES * k * (m + shards * n)
 
 
 def multiply_s(k: int, m: int, n: int, shards: int, machine: Machine) -> float:
-    """Seconds of the servers' multiplication, 2 K M N / F: each of the `shards` multiplies its rows, all at once."""
+    """Return the seconds that the servers need to multiply one push's factors in parallel: 2 K M N / (S F)."""
     return 2 * k * m * n / (shards * machine.server_flops)
 
 
 class Choice(NamedTuple):
-    """Both costs of one push, and the cheaper scheme; dense where they are equal."""
+    """The dense and factored costs of one push, and the faster scheme. A tie selects dense."""
 
     scheme: Scheme
     dense_bytes: int
@@ -65,10 +66,10 @@ class Choice(NamedTuple):
 def best_scheme(
     k: int, m: int, n: int, *, shards: int, slices: int, dense_bytes: int, machine: Machine = Machine()
 ) -> Choice:
-    """Factors to the server where transfer and multiplication together take less time than the dense frames.
+    """Choose a factored push if sending and multiplying the factors is faster than sending the dense gradient.
 
-    With raw dense frames and one shard that is 4 (M N - K (M + N)) / BW > 2 K M N / F. dense_bytes: of the frames that
-    would travel instead, as encoded.
+    `dense_bytes` is the size of the dense push after compression. With no compression and one shard, factors win if 4
+    (M N - K (M + N)) / BW > 2 K M N / F.
     """
     nbytes = factor_bytes(k, m, n, shards, slices)
     dense_s = link_s(dense_bytes, machine.link_bytes_per_s)
@@ -80,10 +81,12 @@ def best_scheme(
 
 
 class Step(NamedTuple):
-    """Seconds from a gradient to the next values, by what travels, and the fastest way; at equal cost the first.
+    """Estimated seconds from computing a gradient to having the updated parameters, for each scheme.
 
-    `dense` and `factors` go to the servers, which answer with all values. `workers`: factors go to the other workers,
-    too, and all make the values themselves.
+    Attributes:
+        dense: Workers push dense gradients and pull the parameters.
+        factors: Workers push factors and pull the parameters.
+        workers: Workers also broadcast their factors to each other and compute the new parameters locally.
     """
 
     dense: float
@@ -92,38 +95,44 @@ class Step(NamedTuple):
 
     @property
     def scheme(self) -> Scheme:
-        """The fastest."""
+        """The fastest scheme; a tie selects the earlier field."""
         return SCHEMES[self.index(min(self))]
 
 
 def step_s(
     k: int, m: int, n: int, *, workers: int, shards: int, slices: int, dense_bytes: int, machine: Machine = Machine()
 ) -> Step:
-    """One way after the other, and a worker's card carries what is for servers and for workers.
+    """Estimate the duration of one step under each communication scheme.
 
-    With P workers and as many servers, and but for headers and multiplications, the workers make the step if
-    K (P - 1) (M + N) < M N: that is what it costs that values need not come back. Poseidon's rule is
-    K P (M + N) <= 2 M N, for machines that are worker and server at once, and factors of which no server hears.
+    Pushes and pulls do not overlap, and a worker's NIC carries its traffic to both servers and workers. With P = S, and
+    ignoring headers and multiplication, broadcasting costs less than the pull that it replaces if K (P - 1) (M + N) < M
+    N. Poseidon's rule, K P (M + N) <= 2 M N, differs because it co-locates workers with servers and sends no factors to
+    the servers.
     """
-    thin, others = factor_bytes(k, m, n, shards, slices), (workers - 1) * factor_bytes(k, m, n, 1, slices)
+    push_bytes, broadcast_bytes = (
+        factor_bytes(k, m, n, shards, slices),
+        (workers - 1) * factor_bytes(k, m, n, 1, slices),
+    )
     link = machine.link_bytes_per_s
-    card = link * max(1.0, workers / shards)  # of which a link to a server is a part where many share that one's
-    thin_s, values_s = link_s(thin, link), link_s(FLOAT_BYTES * m * n, link)
-    on_servers_s, on_worker_s = (workers * multiply_s(k, m, n, among, machine) for among in (shards, 1))
+    nic_bytes_per_s = link * max(
+        1.0, workers / shards
+    )  # when workers outnumber servers, each gets only a share of a server's NIC
+    push_s, pull_s = link_s(push_bytes, link), link_s(FLOAT_BYTES * m * n, link)
+    on_servers_s, on_worker_s = (workers * multiply_s(k, m, n, parallelism, machine) for parallelism in (shards, 1))
     return Step(
-        dense=link_s(dense_bytes, link) + values_s,
-        factors=thin_s + on_servers_s + values_s,
-        workers=max(thin_s, link_s(thin + others, card)) + on_servers_s + on_worker_s,
+        dense=link_s(dense_bytes, link) + pull_s,
+        factors=push_s + on_servers_s + pull_s,
+        workers=max(push_s, link_s(push_bytes + broadcast_bytes, nic_bytes_per_s)) + on_servers_s + on_worker_s,
     )
 
 
 # ---- compression --------------------------------------------------------------------------------------------------
 
-# Bytes of float32 per second that one core encodes, with what the residual costs, and decodes: onebit, out of cache.
-CODEC_BYTES_PER_S = {True: (8e9, 15e9), False: (0.7e9, 1.0e9)}  # with native kernels; as NumPy twins
+# Single-core (encode, decode) rates of `onebit` in float32 bytes per second, with error feedback and a cold cache.
+CODEC_BYTES_PER_S = {True: (8e9, 15e9), False: (0.7e9, 1.0e9)}  # keyed by whether native kernels are in use
 
 
 def encoded_s(dense_bytes: int, encoded_bytes: int, link_bytes_per_s: float, native: bool) -> float:
-    """Seconds of one clock both ways, encoded: 2 (encoded / bandwidth + dense / encoder + dense / decoder)."""
+    """Return the seconds for one compressed push and pull, including encoding and decoding."""
     encoder, decoder = CODEC_BYTES_PER_S[native]
     return 2 * (link_s(encoded_bytes, link_bytes_per_s) + dense_bytes / encoder + dense_bytes / decoder)

@@ -1,9 +1,11 @@
-"""How a commit has made the values of a slice: what a server tells a worker that has all its factors, in place of them.
+"""Step descriptors, which let a worker that has all factors of a commit repeat it instead of pulling the result.
 
-The frame: u8 FACTORS | u8 version = 1 | u16 bytes of the spec | u32 pushes | u64 number of the step | f64 by what the
-weighted sum is divided | f64 learning rate | f64 weight decay | for each push, in the order of the sum: u32 worker |
-u32 sent | u64 number of the push | f64 weight | spec of the optimizer, where a script steps the parameter by one of its
-own. Bytes: 40 + 24 for each push + spec.
+Frame layout, 40 + 24 * pushes + len(spec) bytes:
+
+    u8 FACTORS | u8 version = 1 | u16 spec length | u32 pushes | u64 step number
+    f64 divisor of the weighted sum | f64 learning rate | f64 weight decay
+    per push, in summation order: u32 worker | u32 broadcast tag | u64 push sequence number | f64 weight
+    optimizer spec, if the script overrides the parameter's optimizer
 """
 
 from __future__ import annotations
@@ -24,18 +26,18 @@ HEAD, PUSH = struct.Struct("<BBHIQddd"), struct.Struct("<IIQd")
 
 
 class Summand(NamedTuple):
-    """A push of factors."""
+    """Identifies one factored push within a commit, together with its weight."""
 
     worker: int
-    sent: int  # see ps.compression.factors
+    sent: int  # see `ps.compression.factors`
     seq: int
     weight: float
 
 
 class Told(NamedTuple):
-    """One commit: the weighted sum of the products, divided by `total`, is what the optimizer has taken.
+    """The inputs of one commit, whose gradient was the weighted sum of the `summands` divided by `total`.
 
-    spec: of an optimizer of the script's; empty: it is the run's.
+    `spec` names the script's optimizer override, or is empty if the run's optimizer applies.
     """
 
     summands: Sequence[Summand]
@@ -45,29 +47,29 @@ class Told(NamedTuple):
 
 
 def told_bytes(pushes: int, spec: int = 0) -> int:
-    """Of a frame. spec: its bytes."""
+    """Return the size in bytes of a step descriptor with `pushes` summands and an optimizer spec of `spec` bytes."""
     return HEAD.size + PUSH.size * pushes + spec
 
 
-def encode(told: Told) -> UInt8:
-    """The frame."""
-    summands, total, step, spec = *told[:3], told.spec.encode()
+def encode(descriptor: Told) -> UInt8:
+    """Serialize a step descriptor into a frame."""
+    summands, total, step, spec = *descriptor[:3], descriptor.spec.encode()
     head = HEAD.pack(FACTORS, VERSION, len(spec), len(summands), step.number, total, step.lr, step.weight_decay)
-    return np.frombuffer(b"".join([head, *(PUSH.pack(*one) for one in summands), spec]), np.uint8)
+    return np.frombuffer(b"".join([head, *(PUSH.pack(*summand) for summand in summands), spec]), np.uint8)
 
 
 def decode(frame: UInt8) -> Told:
-    """Raises: FrameError."""
+    """Parse a step descriptor, or raise FrameError if the frame is malformed."""
     if frame.nbytes < HEAD.size:
-        raise FrameError(f"told frame: length: expected at least {HEAD.size}, got {frame.nbytes}")
-    number, version, spec, pushes, step, total, lr, decay = HEAD.unpack_from(frame.data)
+        raise FrameError(f"step descriptor: length: expected at least {HEAD.size}, got {frame.nbytes}")
+    codec_id, version, spec_bytes, pushes, step, total, lr, decay = HEAD.unpack_from(frame.data)
     for field, expected, got in (
-        ("codec", FACTORS, number),
+        ("codec", FACTORS, codec_id),
         ("version", VERSION, version),
-        ("length", told_bytes(pushes, spec), frame.nbytes),
+        ("length", told_bytes(pushes, spec_bytes), frame.nbytes),
     ):
         if expected != got:
-            raise FrameError(f"told frame: {field}: expected {expected}, got {got}")
-    end = frame.nbytes - spec
-    summands = [Summand(*one) for one in PUSH.iter_unpack(frame.data[HEAD.size : end])]
+            raise FrameError(f"step descriptor: {field}: expected {expected}, got {got}")
+    end = frame.nbytes - spec_bytes
+    summands = [Summand(*summand) for summand in PUSH.iter_unpack(frame.data[HEAD.size : end])]
     return Told(summands, total, Step(lr, decay, step), bytes(frame[end:]).decode())

@@ -1,14 +1,16 @@
-"""Sufficient factors: the gradient of a linear layer as two thin matrices, multiplied where the values are.
+"""Sufficient factors: sending a linear layer's gradient as two low-rank factors for the receiver to multiply.
 
-For y = W x the gradient is U^T V, U the errors of the outputs and V the inputs, a row per example: K (M + N) numbers
-instead of M N (Chilimbi et al., OSDI 2014, section 3.3.2; Xie et al., UAI 2016). A server multiplies its rows only, in
-the fixed order of `kernels.factors_add`.
+For y = W x, the gradient is U^T V, where U holds the output gradients and V the inputs, one row per example. That is K
+(M + N) numbers instead of M N (Chilimbi et al., OSDI 2014, section 3.3.2; Xie et al., UAI 2016). Each server computes
+only its own rows of the product, in the fixed order of `kernels.factors_add`.
 
-The frame of a slice, rows r0 to r1 of its parameter: u8 FACTORS | u8 version = 1 | u16 sent | u32 K | u64 n elements
-of the slice | f32 U[:, r0:r1], row by row. Bytes: 16 + 4 K (r1 - r0). V travels once per message, f32 row by row, in a
-buffer behind those of the slices that all frames of the parameter share. Bytes: 4 K N.
+The frame for rows r0 to r1 of a parameter has 16 + 4 K (r1 - r0) bytes:
 
-sent: the other workers get this frame, too, from this incarnation of its sender; 0: only servers get it.
+    u8 FACTORS | u8 version = 1 | u16 broadcast tag | u32 K | u64 slice elements | f32 U[:, r0:r1], row-major
+
+V (4 K N bytes, row-major float32) is sent once per message, after the slice buffers, and is shared by the parameter's
+frames. The broadcast tag is 0 if only servers receive the frame. Otherwise, the other workers receive it too, and the
+tag identifies the sender's incarnation.
 """
 
 from __future__ import annotations
@@ -25,16 +27,20 @@ from ps.keyspace import Parameter
 from ps.messages import FACTORS
 from ps.types import Array, Float, Float32, UInt8
 
-SHARED_BYTES_MAX = 32 << 20  # of a V that is sent: transports cut off a peer whose buffer passes 64 MiB
+SHARED_BYTES_MAX = 32 << 20  # maximum size of V; transports disconnect a peer that sends a buffer over 64 MiB
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
 
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Factors:
-    """Stands for the gradient u^T v of a parameter of shape (M, N), in place of an array in `push` and `push_pull`.
+    """A factored gradient u^T v for a parameter of shape (M, N), accepted by `push` and `push_pull`.
 
-    u: (K, M), the errors at the layer's outputs; v: (K, N), its inputs; arrays of real numbers, a row per example. The
-    1 / K of a mean belongs into `u`: `ps.Factors(delta / len(x), x)`. K = 0 is a gradient of zeros.
+    For a mean gradient, include the factor 1 / K in `u`: `ps.Factors(delta / len(x), x)`. K = 0 represents a zero
+    gradient.
+
+    Attributes:
+        u: Gradients with respect to the layer's outputs, shape (K, M), with one row per example.
+        v: The layer's inputs, shape (K, N).
     """
 
     u: Array
@@ -46,40 +52,48 @@ class Factors:
 
     @property
     def k(self) -> int:
-        """Rows of both factors."""
+        """The number of rows in each factor, usually the batch size."""
         return len(self.u)
 
     def fitted(self, parameter: Parameter) -> Factors:
-        """The same in the parameter's master dtype. Raises: ConfigError naming parameter, expected shapes, got."""
-        what, shape = f"push of {parameter.name!r}", parameter.shape
+        """Validate the factors against a parameter and return them converted to its master dtype.
+
+        Raises:
+            ConfigError: The parameter is not a matrix, the shapes do not match, or a factor is not real-valued.
+        """
+        prefix, shape = f"push of {parameter.name!r}", parameter.shape
         if len(shape) != 2:
-            raise ConfigError(f"{what}: expected an array, not factors: its shape is {shape}, without two axes")
+            raise ConfigError(
+                f"{prefix}: expected an array, not factors: its shape is {shape}, and only matrices can be factored"
+            )
         u, v = self.u, self.v
         fits = u.ndim == v.ndim == 2 and len(u) == len(v) and (u.shape[1], v.shape[1]) == shape
         if not fits:
             raise ConfigError(
-                f"{what}: expected factors of shapes (K, {shape[0]}) and (K, {shape[1]}), got {u.shape} and {v.shape}"
+                f"{prefix}: expected factors of shapes (K, {shape[0]}) and (K, {shape[1]}), got {u.shape} and {v.shape}"
             )
         for factor in (u, v):
             if factor.dtype.kind not in "fiu" and factor.dtype.name != "bfloat16":
-                raise ConfigError(f"{what}: expected factors of real numbers, got dtype {factor.dtype}")
-        with np.errstate(over="ignore"):  # what overflows is found as Inf
+                raise ConfigError(f"{prefix}: expected factors of real numbers, got dtype {factor.dtype}")
+        with np.errstate(over="ignore"):  # an overflow gives Inf, which is detected later
             return Factors(np.ascontiguousarray(u, parameter.master), np.ascontiguousarray(v, parameter.master))
 
     def product(self) -> Float:
-        """u^T v, by BLAS: the bytes depend on the machine."""
+        """Return the dense gradient u^T v. It is computed with BLAS, so its rounding depends on the machine."""
         with np.errstate(all="ignore"):
             product: Float = self.u.T @ self.v
         return product
 
     @property
     def is_safe(self) -> bool:
-        """No element of the product can overflow, which NaN and Inf cannot promise; a server is less strict."""
+        """Whether the factors are finite and their product cannot overflow float32, with more margin than servers
+        need.
+        """
         return bound(self.u, self.v) <= _FLOAT32_MAX / 2
 
 
 def bound(u_KM: Array, v_KN: Array) -> float:
-    """No element of u^T v is larger in magnitude, rounding included; NaN or Inf in a factor give no finite bound."""
+    """Return an upper bound on the magnitudes in u^T v, including rounding. Not finite if a factor is not."""
     u_K, v_K = (np.abs(factor).max(axis=1, initial=0).astype(np.float64) for factor in (u_KM, v_KN))
     with np.errstate(all="ignore"):
         return float(u_K @ v_K) * (1 + len(u_K) * 2**-22)
@@ -89,22 +103,22 @@ def bound(u_KM: Array, v_KN: Array) -> float:
 
 
 def shared(factors: Factors) -> Float32:
-    """A copy of V as it travels."""
+    """Return a flat float32 copy of V, the buffer that a parameter's frames share."""
     return np.array(factors.v, np.float32).reshape(-1)
 
 
 def sent_by(incarnation: int) -> int:
-    """What frames say of this incarnation: never 0, and another one for the next."""
+    """Return the broadcast tag of a worker incarnation. It is nonzero, and consecutive incarnations differ."""
     return 1 + incarnation % 0xFFFF
 
 
 def sent(frame: UInt8) -> int:
-    """By which incarnation to the other workers, too; 0: by none."""
+    """Return a frame's broadcast tag, which is 0 if the frame was sent only to servers."""
     return int(HEADER.unpack_from(frame.data)[2])
 
 
 def encode(factors: Factors, first: int, last: int, sent: int = 0) -> UInt8:
-    """The frame of rows `first` to `last`."""
+    """Encode the frame for parameter rows `first` up to but excluding `last`."""
     k, rows, columns = factors.k, last - first, factors.v.shape[1]
     frame = np.empty(HEADER_BYTES + 4 * k * rows, np.uint8)
     frame[:HEADER_BYTES] = np.frombuffer(HEADER.pack(FACTORS, VERSION, sent, k, rows * columns), np.uint8)
@@ -113,42 +127,42 @@ def encode(factors: Factors, first: int, last: int, sent: int = 0) -> UInt8:
 
 
 def check(frame: UInt8, v: Array | None, rows: int, columns: int) -> None:
-    """Raises: FrameError unless `decode_add` can take this frame of a slice of so many rows and columns."""
+    """Raise FrameError unless `frame` and the shared factor `v` are valid for a slice of the given shape."""
     if v is None:
-        _refuse("shared buffer", "one", "none")
+        _reject("shared buffer", "one", "none")
     if frame.nbytes < HEADER_BYTES:
-        _refuse("length", f"at least {HEADER_BYTES}", frame.nbytes)
-    number, version, _, k, n = HEADER.unpack_from(frame.data)
+        _reject("length", f"at least {HEADER_BYTES}", frame.nbytes)
+    codec_id, version, _, k, n = HEADER.unpack_from(frame.data)
     for field, expected, got in (
-        ("codec", FACTORS, number),
+        ("codec", FACTORS, codec_id),
         ("version", VERSION, version),
         ("n", rows * columns, n),
     ):
         if expected != got:
-            _refuse(field, expected, got)
-    if k > columns:  # dense is shorter then; and each k costs time, however little arrives with it
-        _refuse("K", f"at most {columns}", k)
+            _reject(field, expected, got)
+    if k > columns:  # a dense push would be smaller, and a huge K would make a small frame expensive to decode
+        _reject("K", f"at most {columns}", k)
     for field, expected, got in (
         ("length", HEADER_BYTES + 4 * k * rows, frame.nbytes),
         ("length of V", 4 * k * columns, v.nbytes),
     ):
         if expected != got:
-            _refuse(field, expected, got)
-    u_KM, v_KN = _factors(frame, v)
-    if not (most := bound(u_KM, v_KN)) <= _FLOAT32_MAX:
-        _refuse("U^T V", "finite", f"up to {most:g}")
+            _reject(field, expected, got)
+    u_KM, v_KN = _unpack_factors(frame, v)
+    if not (largest := bound(u_KM, v_KN)) <= _FLOAT32_MAX:
+        _reject("U^T V", "finite", f"up to {largest:g}")
 
 
 def decode_add(frame: UInt8, v: Array, out_N: Float32, weight: float) -> None:
-    """out += float32(weight) * U^T V of this slice; the frame has passed `check`."""
-    kernels.factors_add(*_factors(frame, v), out_N, weight)
+    """Multiply out a frame that has passed `check` and accumulate it: out += float32(weight) * U^T V."""
+    kernels.factors_add(*_unpack_factors(frame, v), out_N, weight)
 
 
-def _factors(frame: UInt8, v: Array) -> tuple[Float32, Float32]:
+def _unpack_factors(frame: UInt8, v: Array) -> tuple[Float32, Float32]:
     k = int(HEADER.unpack_from(frame.data)[3])
     u, flat = frame[HEADER_BYTES:].view(np.float32), v.view(np.float32)
     return u.reshape(k, u.size // max(k, 1)), flat.reshape(k, flat.size // max(k, 1))
 
 
-def _refuse(field: str, expected: Any, got: Any) -> NoReturn:
+def _reject(field: str, expected: Any, got: Any) -> NoReturn:
     raise FrameError(f"factors frame: {field}: expected {expected}, got {got}")

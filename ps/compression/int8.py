@@ -1,4 +1,4 @@
-"""One byte per element, one scale per block."""
+"""The `int8` codec."""
 
 from __future__ import annotations
 
@@ -16,11 +16,15 @@ from ps.types import Float32, UInt8
 
 @dataclass(frozen=True)
 class Int8(Codec):
-    """Each element becomes q * scale, q = rint(c / scale) in [-127, 127], scale = max|c| / 127 of its block.
+    """Linear 8-bit quantization with one scale per block.
 
-    `block` in elements. |error| <= max|c| / 254 in normal numbers. Source: Dettmers, Lewis, Shleifer & Zettlemoyer,
-    ICLR 2022, section 2 (blockwise, here with linear levels). Frame: option = block; then f32 scales, then int8 q.
-    Bytes: 16 + 4 * ceil(n / block) + n.
+    An element decodes to q * scale, with scale = max|c| / 127 over its block and q = rint(c / scale) in [-127, 127].
+    For normal numbers, |error| <= max|c| / 254.
+
+    Frame: option = block; float32 scales, then int8 q. Size: 16 + 4 * ceil(n / block) + n bytes.
+
+    Reference: the blockwise scheme of Dettmers, Lewis, Shleifer & Zettlemoyer, ICLR 2022, section 2, with linear
+    levels.
     """
 
     block: Annotated[int, Field(ge=1, lt=2**31)] = 512  # elements that share a scale
@@ -28,11 +32,9 @@ class Int8(Codec):
     ID: ClassVar[int] = 4
 
     def bytes_max(self, rows: int, columns: int) -> int:
-        """Exact."""
         return HEADER_BYTES + 4 * -(-rows * columns // self.block) + rows * columns
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
-        """See `Codec`."""
         length = self.bytes_max(memory.rows, memory.columns)
         body = put_header(self, frame[:length], memory.size, 0, self.block)
         kernels.int8_encode(grad_N, memory.residual_N, self.block, body)
@@ -40,7 +42,6 @@ class Int8(Codec):
         return length
 
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
-        """See `Codec`."""
         n = rows * columns
         body = check_header(self, frame, n, self.bytes_max(rows, columns), 0, self.block)
         scales = 4 * -(-n // self.block)
@@ -49,5 +50,4 @@ class Int8(Codec):
             refuse(self, "codes", "-127 to 127", -128)
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
-        """See `Codec`."""
         kernels.int8_decode_add(frame[HEADER_BYTES:], self.block, out_N, weight)

@@ -1,4 +1,4 @@
-"""No compression: a frame is the slice itself, in its master dtype."""
+"""The `none` codec, which disables compression."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Identity:
-    """Frames are raw arrays. Nothing is lost; with error feedback the residual holds refused pushes."""
+    """Sends each slice uncompressed, in its master dtype."""
 
-    error_feedback: bool = False  # a refused push is added to the next
+    error_feedback: bool = False  # add a push that the server rejected as late to the next push

@@ -1,7 +1,7 @@
-"""What a worker tells the servers of parameters beside gradients: how to step them, and what its script has written.
+"""Frames for parameter overrides: per-parameter optimizer settings, and values written by the training script.
 
-Both travel as pushes of weight 0: so they come exactly once, in order with the gradients, to every server, follower and
-recording, and whatever is lost is sent again.
+Both are sent as pushes with weight 0. They are therefore retransmitted if lost, and reach every server, follower and
+recording exactly once and in order with the gradients.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from ps.optim.base import Optimizer
 from ps.types import Array, Float, Int64, UInt8
 
 SPEC_BYTES_MAX = 4 << 10
-HEAD = struct.Struct("<dqI")  # of a rule in a frame: lr, owner, bytes of its spec, which follows
+HEAD = struct.Struct("<dqI")  # precedes each optimizer spec: learning rate, owner, spec length
 
 
 def check(item: Slice, codec: int, frame: UInt8) -> None:
-    """Raises: FrameError unless it is a note of this kind, for this slice."""
+    """Raise FrameError unless `frame` is a valid override of the kind `codec` for this slice."""
     if codec == RULE:
         rules_of(item, frame)
     else:
@@ -34,7 +34,10 @@ def check(item: Slice, codec: int, frame: UInt8) -> None:
 
 
 class Rule(NamedTuple):
-    """How parameters are stepped. owner: which optimizer of the script steps them, see `client.step_by`."""
+    """An optimizer spec and learning rate that replace the run's for some parameters.
+
+    `owner` identifies which of the script's optimizers manages the parameters; see `Client.step_by`.
+    """
 
     spec: str
     lr: float
@@ -42,102 +45,113 @@ class Rule(NamedTuple):
 
     @property
     def optimizer(self) -> Optimizer:
-        return _built(self.spec)
+        return _build_optimizer(self.spec)
 
 
 @lru_cache(4096)
-def _built(spec: str) -> Optimizer:
-    """Raises: ConfigError for a spelling that is none, or for what cannot be told of single parameters."""
-    made = optimizer(spec)
-    if made.needs_base or made.PER_CLOCK or made.TAKES != "mean":
+def _build_optimizer(spec: str) -> Optimizer:
+    """Build an optimizer. Raises ConfigError if the spec is invalid or cannot apply to individual parameters."""
+    instance = optimizer(spec)
+    if instance.needs_base or instance.PER_CLOCK or instance.TAKES != "mean":
         raise ConfigError(
-            f"optimizer: expected one that steps by the mean gradient alone, got {spec!r}; that one is for the whole "
-            f"run: --optimizer"
+            f"optimizer: {spec!r} cannot be set per parameter, because its update is not based on the mean gradient "
+            "alone. Set it for the whole run with --optimizer."
         )
-    return made
+    return instance
 
 
-# ---- rules ----------------------------------------------------------------------------------------------------------
+# ---- optimizer overrides ----
 
 
-def rules_frame(rule_M: Sequence[Rule | None]) -> UInt8:
-    """rule_M: for each member of the slice; None: nothing new. For each the number of its rule, 0 for none, then all
-    rules from number 1 on."""
-    rules = [rule for rule in dict.fromkeys(rule_M) if rule is not None]
-    number_of = {None: 0} | {rule: number for number, rule in enumerate(rules, 1)}
-    parts = [np.array([number_of[rule] for rule in rule_M], "<u4").tobytes()]
-    for rule in rules:
-        spec = rule.spec.encode()
-        parts += HEAD.pack(rule.lr, rule.owner, len(spec)), spec
+def rules_frame(override_M: Sequence[Rule | None]) -> UInt8:
+    """Encode an optimizer override, or None for no change, for each parameter in a slice.
+
+    The frame holds a u32 per parameter, followed by the distinct overrides. Each u32 is a 1-based index into them, or 0
+    for None.
+    """
+    overrides = [override for override in dict.fromkeys(override_M) if override is not None]
+    number_of = {None: 0} | {override: number for number, override in enumerate(overrides, 1)}
+    parts = [np.array([number_of[override] for override in override_M], "<u4").tobytes()]
+    for override in overrides:
+        spec = override.spec.encode()
+        parts += HEAD.pack(override.lr, override.owner, len(spec)), spec
     return np.frombuffer(b"".join(parts), np.uint8)
 
 
 def rules_of(item: Slice, frame: UInt8) -> list[tuple[Int64, Rule]]:
-    """Each rule, and the members that it is for. Raises: FrameError unless it is what `rules_frame` makes."""
+    """Decode a frame into (parameter positions in the slice, override) pairs, or raise FrameError."""
     members = len(item.pieces)
     if frame.nbytes < (begin := 4 * members):
-        _refuse("rules", f"at least {begin} bytes", frame.nbytes)
-    number_M, rest, rules = frame[:begin].view("<u4"), memoryview(frame[begin:].tobytes()), list[Rule]()
-    while rest and len(rules) < members:
-        rule, rest = _next_rule(rest)
-        rules.append(rule)
-    if rest or number_M.max(initial=0) != len(rules):
-        _refuse("rules", f"those of {members} members at most, each of use", f"{len(rules)} and {len(rest)} bytes")
-    return [(np.flatnonzero(number_M == number), rule) for number, rule in enumerate(rules, 1)]
+        _reject("optimizer overrides", f"at least {begin} bytes", frame.nbytes)
+    number_M, rest, overrides = frame[:begin].view("<u4"), memoryview(frame[begin:].tobytes()), list[Rule]()
+    while rest and len(overrides) < members:
+        override, rest = _parse_override(rest)
+        overrides.append(override)
+    if rest or number_M.max(initial=0) != len(overrides):
+        _reject(
+            "optimizer overrides",
+            f"at most {members}, all referenced",
+            f"{len(overrides)} and {len(rest)} trailing bytes",
+        )
+    return [(np.flatnonzero(number_M == number), override) for number, override in enumerate(overrides, 1)]
 
 
-def _next_rule(rest: memoryview) -> tuple[Rule, memoryview]:
-    """The first rule of these bytes, and what is behind it."""
+def _parse_override(rest: memoryview) -> tuple[Rule, memoryview]:
+    """Parse one optimizer override and return it with the remaining bytes."""
     if len(rest) < HEAD.size:
-        _refuse("rule", f"at least {HEAD.size} bytes", len(rest))
+        _reject("optimizer override", f"at least {HEAD.size} bytes", len(rest))
     lr, owner, size = HEAD.unpack_from(rest)
     if not size <= min(SPEC_BYTES_MAX, len(rest) - HEAD.size):
-        _refuse("rule", f"at most {SPEC_BYTES_MAX} bytes of text, and all of them", size)
+        _reject("optimizer override", f"a complete spec of at most {SPEC_BYTES_MAX} bytes", size)
     if not (math.isfinite(lr) and min(lr, owner) >= 0):
-        _refuse("rule", "a finite rate and an owner >= 0", f"{lr} and {owner}")
+        _reject("optimizer override", "a finite learning rate >= 0 and an owner >= 0", f"{lr} and {owner}")
     end = HEAD.size + size
     try:
-        rule = Rule(str(rest[HEAD.size : end], "utf-8"), lr, owner)
-        rule.optimizer  # noqa: B018
+        override = Rule(str(rest[HEAD.size : end], "utf-8"), lr, owner)
+        override.optimizer  # noqa: B018
     except (ConfigError, UnicodeDecodeError) as error:
-        raise FrameError(f"rule: {error}") from None
-    return rule, rest[end:]
+        raise FrameError(f"optimizer override: {error}") from None
+    return override, rest[end:]
 
 
 # ---- written values -------------------------------------------------------------------------------------------------
 
 
 def check_written(item: Slice, frame: Array) -> None:
-    """Raises: FrameError unless these are values of the slice, NaN where nothing was written."""
+    """Raise FrameError unless `frame` has the slice's size and contains no Inf. NaN marks an unwritten element."""
     if frame.nbytes != item.nbytes:
-        _refuse("written values", f"{item.nbytes} bytes", frame.nbytes)
+        _reject("written values", f"{item.nbytes} bytes", frame.nbytes)
     if np.isinf(frame.view(item.dtype)).any():
-        _refuse("written values", "finite numbers, and NaN where nothing was written", "Inf")
+        _reject("written values", "finite numbers, and NaN where nothing was written", "Inf")
 
 
 def write(written_N: Float, out_N: Float) -> None:
-    """What was written takes the place of what was there."""
+    """Copy the written (non-NaN) elements into `out_N`."""
     np.copyto(out_N, written_N, where=~np.isnan(written_N))
 
 
 def clash(written: Sequence[tuple[int, Float]]) -> tuple[tuple[int, float], tuple[int, float]] | None:
-    """Two workers that have given one element different values, each with its own; None where none have.
+    """Find two workers that wrote different values to the same element.
 
-    written: worker, and what it has written into one slice.
+    Args:
+        written: (rank, values written to one slice) pairs, with NaN for unwritten elements.
+
+    Returns:
+        The (rank, value) of both workers for the first conflict, or None if there is no conflict.
     """
     if len(written) < 2:
         return None
-    all_N, by_N = np.full_like(written[0][1], np.nan), np.full(len(written[0][1]), -1)
+    merged_N, writer_N = np.full_like(written[0][1], np.nan), np.full(len(written[0][1]), -1)
     for worker, written_N in written:
         is_written_N = ~np.isnan(written_N)
-        differs_N = is_written_N & (all_N != written_N) & (by_N != worker) & (by_N >= 0)
+        differs_N = is_written_N & (merged_N != written_N) & (writer_N != worker) & (writer_N >= 0)
         if differs_N.any():
-            place = int(np.argmax(differs_N))
-            return (int(by_N[place]), float(all_N[place])), (worker, float(written_N[place]))
-        write(written_N, all_N)
-        by_N[is_written_N] = worker
+            index = int(np.argmax(differs_N))
+            return (int(writer_N[index]), float(merged_N[index])), (worker, float(written_N[index]))
+        write(written_N, merged_N)
+        writer_N[is_written_N] = worker
     return None
 
 
-def _refuse(field: str, expected: object, got: object) -> NoReturn:
+def _reject(field: str, expected: object, got: object) -> NoReturn:
     raise FrameError(f"{field}: expected {expected}, got {got}")

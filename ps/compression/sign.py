@@ -1,4 +1,4 @@
-"""One bit per element, one scale per group."""
+"""The `sign` codec: scaled signSGD with error feedback."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ from ps.types import Float32, UInt8
 
 @dataclass(frozen=True)
 class Sign(Codec):
-    """Each element becomes +-(mean magnitude of its group), + where it is >= 0.
+    """Biased 1-bit quantization: each element decodes to its sign times the mean magnitude of its group.
 
-    `group` in elements. Biased. Source: Karimireddy, Rebjock, Stich & Jaggi, ICML 2019, algorithm 1 (EF-signSGD), per
-    group. Frame: option = group; then per group f32 scale | ceil(group / 32) u32 words as in `onebit`.
-    Bytes: 16 + ceil(n / group) * (4 + 4 * ceil(group / 32)).
+    Zero counts as positive.
+
+    Frame: option = group; per group, f32 scale | ceil(group / 32) u32 words, packed as in `onebit`. Size: 16 + ceil(n /
+    group) * (4 + 4 * ceil(group / 32)) bytes.
+
+    Reference: Karimireddy, Rebjock, Stich & Jaggi, ICML 2019, algorithm 1 (EF-signSGD), applied per group.
     """
 
     group: Annotated[int, Field(ge=1, lt=2**31)] = 512  # elements that share a magnitude
@@ -28,11 +31,9 @@ class Sign(Codec):
     ID: ClassVar[int] = 2
 
     def bytes_max(self, rows: int, columns: int) -> int:
-        """Exact."""
         return HEADER_BYTES + -(-rows * columns // self.group) * (4 + 4 * kernels.words(self.group))
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
-        """See `Codec`."""
         length = self.bytes_max(memory.rows, memory.columns)
         records = put_header(self, frame[:length], memory.size, 0, self.group)
         kernels.sign_encode(grad_N, memory.residual_N, self.group, records)
@@ -40,11 +41,9 @@ class Sign(Codec):
         return length
 
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
-        """See `Codec`."""
         body = check_header(self, frame, rows * columns, self.bytes_max(rows, columns), 0, self.group)
         record_C = body.reshape(-1, 4 + 4 * kernels.words(self.group))
         check_units(self, "scale", np.ascontiguousarray(record_C[:, :4]).view(np.float32), kernels.FLOAT32_MAX)
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
-        """See `Codec`."""
         kernels.sign_decode_add(frame[HEADER_BYTES:], self.group, out_N, weight)

@@ -1,8 +1,13 @@
-"""The frame of chosen elements that `topk` and `dgc` share.
+"""The sparse frame format of the `topk` and `dgc` codecs.
 
-Header: flags = layout (0 pairs, 1 bitmap, 2 varint) + 4 for float16 values; option = k. Then the indices, ascending:
-pairs 4k bytes of u32, bitmap ceil(n / 8) bytes, varint LEB128 of the gaps; the shortest is taken, of equals the first.
-Then the values: 4k bytes of f32, or the body of an fp16 frame of k elements: 4 * ceil(k / 2048) + 2k bytes.
+In the header, flags = index layout (+ 4 for float16 values) and option = k. The body starts with the ascending indices
+in the shortest of these layouts, with ties going to the first:
+
+- 0 (pairs): plain u32, 4k bytes.
+- 1 (bitmap): ceil(n / 8) bytes.
+- 2 (varint): the gaps between indices in LEB128.
+
+The values follow, as 4k bytes of float32 or as an `fp16` frame body of 4 * ceil(k / 2048) + 2k bytes.
 """
 
 from __future__ import annotations
@@ -19,22 +24,22 @@ from ps.types import Array, Float32, UInt8
 
 Values = Literal["fp32", "fp16"]
 PAIRS, BITMAP, VARINT = 0, 1, 2
-HALVES = 4  # flag
+HALVES = 4  # header flag: the values are float16
 _BLOCK = kernels.HALF_BLOCK
 
 
 def value_bytes(k: int, halves: bool) -> int:
-    """Of k values."""
+    """Return the encoded size of k values in bytes, as scaled float16 if `halves` is set and otherwise as float32."""
     return 4 * -(-k // _BLOCK) + 2 * k if halves else 4 * k
 
 
 def frame_bytes_max(n: int, k: int, halves: bool) -> int:
-    """Varints are taken only where they are shorter than both others."""
+    """Return the maximum size of a frame with k of n elements. The varint layout can only make it smaller."""
     return HEADER_BYTES + min(4 * k, -(-n // 8)) + value_bytes(k, halves)
 
 
 def put_largest(codec: Codec, value_N: Float32, k: int, halves: bool, frame: UInt8) -> tuple[int, Array, Float32]:
-    """Writes the frame of the k largest |value|. Returns its length, the indices, and the values as decoded."""
+    """Encode the k elements of largest magnitude, and return (frame length, indices, values as they will decode)."""
     index_K, value_K = np.empty(k, np.uint32), np.empty(k, np.float32)
     kernels.largest(value_N, index_K)
     kernels.gather(value_N, index_K, value_K)
@@ -57,7 +62,7 @@ def put_largest(codec: Codec, value_N: Float32, k: int, halves: bool, frame: UIn
 
 
 def check_sparse(codec: Codec, frame: UInt8, n: int, k_min: int, k_max: int, halves: bool) -> None:
-    """Raises: FrameError unless `add_sparse` can take this frame."""
+    """Raise FrameError unless `frame` is a valid sparse frame with `k_min` to `k_max` of n elements."""
     flags, k = check_prefix(codec, frame, n)
     layout = flags - HALVES * halves
     if layout not in (PAIRS, BITMAP, VARINT):
@@ -66,7 +71,7 @@ def check_sparse(codec: Codec, frame: UInt8, n: int, k_min: int, k_max: int, hal
         refuse(codec, "k", k_min if k_min == k_max else f"{k_min} to {k_max}", k)
     values = value_bytes(k, halves)
     index = frame[HEADER_BYTES : max(HEADER_BYTES, frame.size - values)]
-    if layout == VARINT:  # its length follows from the frame's
+    if layout == VARINT:  # the index length is implied by the frame length
         if frame.size < HEADER_BYTES + values:
             refuse(codec, "length", f"at least {HEADER_BYTES + values}", frame.size)
         if fault := kernels.varint_fault(index, k, n):
@@ -79,10 +84,10 @@ def check_sparse(codec: Codec, frame: UInt8, n: int, k_min: int, k_max: int, hal
 
 
 def add_sparse(frame: UInt8, out_N: Float32, weight: float) -> Array:
-    """out += float32(weight) * value at the indices, which it returns."""
+    """Decode a sparse frame, add float32(weight) * value to `out_N` at its indices, and return the indices."""
     flags, k, _ = read_header(frame)
-    at, index_K = frame.size - value_bytes(k, bool(flags & HALVES)), np.empty(k, np.uint32)
-    index, body, layout = frame[HEADER_BYTES:at], frame[at:], flags & 3
+    values_offset, index_K = frame.size - value_bytes(k, bool(flags & HALVES)), np.empty(k, np.uint32)
+    index, body, layout = frame[HEADER_BYTES:values_offset], frame[values_offset:], flags & 3
     if layout == PAIRS:
         index_K[:] = index.view(np.uint32)
     elif layout == BITMAP:
@@ -104,12 +109,12 @@ def _index_bytes(index_K: Array, n: int) -> tuple[int, int, int]:
 
 def _check_pairs(codec: Codec, index_K: Array, n: int) -> None:
     if not (index_K[1:] > index_K[:-1]).all():
-        refuse(codec, "indices", "strictly ascending", "a step that is not")
+        refuse(codec, "indices", "strictly ascending", "a repeated or decreasing index")
     if index_K.size and index_K[-1] >= n:
         refuse(codec, "indices", f"below {n}", index_K[-1])
 
 
 def _check_bitmap(codec: Codec, bitmap: UInt8, n: int, k: int) -> None:
     if n % 8 and bitmap[-1] >> (n % 8):
-        refuse(codec, "bitmap", f"bits for {n} elements", "bits behind the last")
+        refuse(codec, "bitmap", f"bits for {n} elements", "nonzero padding bits")
     expect(codec, "bitmap", k, kernels.bitmap_count(bitmap))

@@ -1,4 +1,4 @@
-"""The largest elements, the rest later."""
+"""The `topk` codec."""
 
 from __future__ import annotations
 
@@ -16,25 +16,26 @@ from ps.types import Float32, UInt8
 
 @dataclass(frozen=True)
 class TopK(Codec):
-    """Sends the k = max(1, ceil(ratio * n)) largest magnitudes; of equal ones, those of the lower indices.
+    """Biased sparsification that sends the k = max(1, ceil(ratio * n)) elements of largest magnitude.
 
-    `values` as float32, exact, or as scaled float16. Biased. Source: Aji & Heafield, EMNLP 2017, section 3; Stich,
-    Cordonnier & Jaggi, NeurIPS 2018. Frame: `ps.compression.sparse`.
-    Bytes: 16 + min(4k, ceil(n / 8), varints) + 4k, or + 4 * ceil(k / 2048) + 2k for float16.
+    Lower indices win ties. Values are sent exactly as float32, or as scaled float16.
+
+    Frame: see `ps.compression.sparse`. Size: 16 + min(4k, ceil(n / 8), varint length) bytes, plus 4k for float32 values
+    or 4 * ceil(k / 2048) + 2k for float16.
+
+    References: Aji & Heafield, EMNLP 2017, section 3; Stich, Cordonnier & Jaggi, NeurIPS 2018.
     """
 
-    ratio: Annotated[float, Field(gt=0, le=1)] = 0.01  # share of the elements that is sent
-    values: Values = "fp32"  # the type in which they travel
+    ratio: Annotated[float, Field(gt=0, le=1)] = 0.01  # fraction of the elements to send
+    values: Values = "fp32"  # precision of the transmitted values
 
     ID: ClassVar[int] = 7
 
     def bytes_max(self, rows: int, columns: int) -> int:
-        """An upper bound: varints may be shorter."""
         n = rows * columns
         return frame_bytes_max(n, count(self.ratio, n), self.values == "fp16")
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
-        """See `Codec`."""
         c_N, halves = grad_N, self.values == "fp16"
         if memory.residual_N is not None:
             kernels.accumulate(grad_N, memory.residual_N)
@@ -46,16 +47,14 @@ class TopK(Codec):
         return length
 
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
-        """See `Codec`."""
         n = rows * columns
         k = count(self.ratio, n)
         check_sparse(self, frame, n, k, k, self.values == "fp16")
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
-        """See `Codec`."""
         add_sparse(frame, out_N, weight)
 
 
 def count(ratio: float, n: int) -> int:
-    """Elements to send of n: at least one, where there is one."""
+    """Return how many of n elements to send: ceil(ratio * n), and at least one unless n is 0."""
     return min(n, max(1, math.ceil(ratio * n)))

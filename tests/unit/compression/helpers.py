@@ -1,4 +1,4 @@
-"""What the tests of codecs share: one encode, one decode, and gradients that need no random generator."""
+"""Codec specs, test gradients and encode/decode helpers shared by the codec tests."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ SPECS = (
     "powersgd",
     "powersgd:rank=4",
 )
-WITH_PIECES = (floats, groups, lowrank, quantize, sparse, threshold)  # modules that know PIECE
+TILED_MODULES = (floats, groups, lowrank, quantize, sparse, threshold)  # modules that use the tile size constant
 
 
-def codec_of(spec: str) -> Codec:
+def make_codec(spec: str) -> Codec:
     codec = compressor(spec)
     assert isinstance(codec, Codec)
     return codec
@@ -43,24 +43,24 @@ def normal(n: int, seed: int = 0, scale: float = 1.0) -> Float32:
 
 
 def sawtooth(n: int) -> Float32:
-    """Exact in every format, the same for every generator: steps of 1/16 in [-50/16, 50/16]."""
+    """Return a fixed gradient of multiples of 1/16 in [-50/16, 50/16], which every float format stores exactly."""
     return ((np.arange(n) * 37 % 101 - 50) / 16).astype(np.float32)
 
 
 def encode(codec: Codec, grad_N: Float32, memory: Memory) -> UInt8:
-    """One frame; the gradient must stay as it is, the frame as long as promised, and pass its own check."""
-    before, space = grad_N.tobytes(), np.full(codec.bytes_max(memory.rows, memory.columns), 0xA5, np.uint8)
+    """Encode one frame, asserting that the gradient is unchanged and the frame is valid and within `bytes_max`."""
+    before, buffer = grad_N.tobytes(), np.full(codec.bytes_max(memory.rows, memory.columns), 0xA5, np.uint8)
     grad_N.setflags(write=False)
-    length = codec.encode(grad_N, memory, space)
-    assert grad_N.tobytes() == before and 16 <= length <= space.size
-    frame = space[:length].copy()
+    length = codec.encode(grad_N, memory, buffer)
+    assert grad_N.tobytes() == before and 16 <= length <= buffer.size
+    frame = buffer[:length].copy()
     frame.setflags(write=False)
     codec.check(frame, memory.rows, memory.columns)
     return frame
 
 
-def fresh(codec: Codec, grad_N: Float32, rows: int = 0) -> tuple[UInt8, Memory]:
-    """The first frame of a slice of `rows` (0: one column), and what it leaves."""
+def encode_first(codec: Codec, grad_N: Float32, rows: int = 0) -> tuple[UInt8, Memory]:
+    """Encode a gradient with new codec state and return (frame, state). With rows=0, the slice is one column."""
     rows = rows or grad_N.size
     memory = codec.memory(rows, grad_N.size // rows if rows else 1, seed=7)
     return encode(codec, grad_N, memory), memory

@@ -1,6 +1,6 @@
-"""Decoders in plain Python, one element at a time, written from the layouts in the docstrings of the codecs.
+"""Independent element-by-element decoders, written from the frame layouts in the codec docstrings.
 
-They share no code with `ps`: `struct` reads the bytes, `Single` rounds each product and sum to float32.
+They share no code with `ps`. `struct` parses the bytes, and `Single` rounds each product and sum to float32.
 """
 
 from __future__ import annotations
@@ -15,84 +15,84 @@ Single = np.float32
 
 
 def decode(frame: bytes) -> list[float]:
-    """The elements that a frame stands for."""
-    number, version, flags, option, n = struct.unpack("<BBHIQ", frame[:16])
+    """Decode a frame of any built-in codec."""
+    codec_id, version, flags, option, n = struct.unpack("<BBHIQ", frame[:16])
     assert version == 1
-    rest = frame[16:]
-    match number:
+    body = frame[16:]
+    match codec_id:
         case 1:
-            return _levels(rest, n, option, 2)
+            return _levels(body, n, option, 2)
         case 2:
-            return _levels(rest, n, option, 1)
+            return _levels(body, n, option, 1)
         case 3:
-            return _qsgd(rest, n, flags % 256, option)
+            return _qsgd(body, n, flags % 256, option)
         case 4:
-            return _int8(rest, n, option)
+            return _int8(body, n, option)
         case 5:
-            return _halves(rest, n)
+            return _halves(body, n)
         case 6:
-            return [_single(rest[2 * i : 2 * i + 2], shift=True) for i in range(n)]
+            return [_read_float(body[2 * i : 2 * i + 2], shift=True) for i in range(n)]
         case 7 | 9:
-            return _sparse(rest, n, flags, option)
+            return _sparse(body, n, flags, option)
         case 8:
-            return _threshold(rest, n, flags, _single(frame[4:8]))
+            return _threshold(body, n, flags, _read_float(frame[4:8]))
         case 10:
-            return _product(rest, n, flags, option)
-    raise AssertionError(number)
+            return _product(body, n, flags, option)
+    raise AssertionError(codec_id)
 
 
-def _single(four: bytes, shift: bool = False) -> float:
-    value: float = struct.unpack("<f", b"\0\0" + four if shift else four)[0]
+def _read_float(raw: bytes, shift: bool = False) -> float:
+    value: float = struct.unpack("<f", b"\0\0" + raw if shift else raw)[0]
     return value
 
 
-def _times(a: float, b: float) -> float:
+def _multiply(a: float, b: float) -> float:
     return float(Single(a) * Single(b))
 
 
-def _levels(rest: bytes, n: int, group: int, levels: int) -> list[float]:
+def _levels(body: bytes, n: int, group: int, levels: int) -> list[float]:
     record, out = 4 * levels + 4 * math.ceil(group / 32), []
-    assert len(rest) == math.ceil(n / group) * record
+    assert len(body) == math.ceil(n / group) * record
     for i in range(n):
-        here = rest[i // group * record :]
-        first, last = _single(here[:4]), _single(here[4 * levels - 4 : 4 * levels])
-        word = struct.unpack_from("<I", here, 4 * levels + i % group // 32 * 4)[0]
+        group_bytes = body[i // group * record :]
+        first, last = _read_float(group_bytes[:4]), _read_float(group_bytes[4 * levels - 4 : 4 * levels])
+        word = struct.unpack_from("<I", group_bytes, 4 * levels + i % group // 32 * 4)[0]
         low = first if levels == 2 else -first
         out.append(last if word >> (i % group % 32) & 1 else low)
     return out
 
 
-def _qsgd(rest: bytes, n: int, levels: int, bucket: int) -> list[float]:
+def _qsgd(body: bytes, n: int, levels: int, bucket: int) -> list[float]:
     bits, units = 1 + math.ceil(math.log2(levels + 1)), math.ceil(n / bucket)
-    string = int.from_bytes(rest[4 * units :], "little")
-    assert len(rest) == 4 * units + math.ceil(n * bits / 8) and string >> (n * bits) == 0
+    bit_string = int.from_bytes(body[4 * units :], "little")
+    assert len(body) == 4 * units + math.ceil(n * bits / 8) and bit_string >> (n * bits) == 0
     out = []
     for i in range(n):
-        code = string >> (i * bits) & (1 << bits) - 1
-        unit = _single(rest[i // bucket * 4 : i // bucket * 4 + 4])
-        out.append(_times(code - levels, unit))
+        code = bit_string >> (i * bits) & (1 << bits) - 1
+        unit = _read_float(body[i // bucket * 4 : i // bucket * 4 + 4])
+        out.append(_multiply(code - levels, unit))
     return out
 
 
-def _int8(rest: bytes, n: int, block: int) -> list[float]:
+def _int8(body: bytes, n: int, block: int) -> list[float]:
     scales = 4 * math.ceil(n / block)
-    codes = struct.unpack(f"<{n}b", rest[scales:])
-    return [_times(q, _single(rest[i // block * 4 : i // block * 4 + 4])) for i, q in enumerate(codes)]
+    codes = struct.unpack(f"<{n}b", body[scales:])
+    return [_multiply(q, _read_float(body[i // block * 4 : i // block * 4 + 4])) for i, q in enumerate(codes)]
 
 
-def _halves(rest: bytes, n: int) -> list[float]:
+def _halves(body: bytes, n: int) -> list[float]:
     scales = 4 * math.ceil(n / 2048)
-    halves = struct.unpack(f"<{n}e", rest[scales:])
-    return [_times(h, _single(rest[i // 2048 * 4 : i // 2048 * 4 + 4])) for i, h in enumerate(halves)]
+    halves = struct.unpack(f"<{n}e", body[scales:])
+    return [_multiply(h, _read_float(body[i // 2048 * 4 : i // 2048 * 4 + 4])) for i, h in enumerate(halves)]
 
 
-def _sparse(rest: bytes, n: int, flags: int, k: int) -> list[float]:
+def _sparse(body: bytes, n: int, flags: int, k: int) -> list[float]:
     size = 4 * math.ceil(k / 2048) + 2 * k if flags & 4 else 4 * k
-    index, values = rest[: len(rest) - size], rest[len(rest) - size :]
+    index, values = body[: len(body) - size], body[len(body) - size :]
     out = [0.0] * n
-    found = {0: _pairs, 1: _bitmap, 2: _varints}[flags % 4](index)
-    assert len(found) == k
-    for i, value in zip(found, _halves(values, k) if flags & 4 else struct.unpack(f"<{k}f", values), strict=True):
+    indices = {0: _pairs, 1: _bitmap, 2: _varints}[flags % 4](index)
+    assert len(indices) == k
+    for i, value in zip(indices, _halves(values, k) if flags & 4 else struct.unpack(f"<{k}f", values), strict=True):
         out[i] = value
     return out
 
@@ -115,17 +115,17 @@ def _varints(index: bytes) -> list[int]:
     return [total - 1 for total in accumulate(gaps)]
 
 
-def _threshold(rest: bytes, n: int, flags: int, t: float) -> list[float]:
+def _threshold(body: bytes, n: int, flags: int, t: float) -> list[float]:
     if flags:
-        return [(0.0, t, -t)[rest[i // 4] >> (2 * (i % 4)) & 3] for i in range(n)]
+        return [(0.0, t, -t)[body[i // 4] >> (2 * (i % 4)) & 3] for i in range(n)]
     out = [0.0] * n
-    for signed in struct.unpack(f"<{len(rest) // 4}i", rest):
+    for signed in struct.unpack(f"<{len(body) // 4}i", body):
         out[abs(signed) - 1] = t if signed > 0 else -t
     return out
 
 
-def _product(rest: bytes, n: int, flags: int, rows: int) -> list[float]:
-    values = struct.unpack(f"<{len(rest) // 4}f", rest)
+def _product(body: bytes, n: int, flags: int, rows: int) -> list[float]:
+    values = struct.unpack(f"<{len(body) // 4}f", body)
     if not flags:
         return list(values)
     rank, columns, out = flags // 256, n // rows, []

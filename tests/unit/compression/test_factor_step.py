@@ -1,4 +1,4 @@
-"""What a server tells of a commit comes back as it was; what cannot be one is refused by field."""
+"""Serialization and validation of step descriptors."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ SUMMANDS = st.lists(st.builds(Summand, NUMBER, NUMBER, st.integers(0, 2**64 - 1)
 
 
 @given(summands=SUMMANDS, total=REAL, lr=REAL, decay=REAL, number=NUMBER, spec=st.text(max_size=20))
-def test_it_comes_back_as_it_was(
+def test_descriptor_round_trips(
     summands: list[Summand], total: float, lr: float, decay: float, number: int, spec: str
 ) -> None:
-    told = Told(summands, total, Step(lr, decay, number), spec)
-    frame = encode(told)
-    assert decode(frame) == told
+    descriptor = Told(summands, total, Step(lr, decay, number), spec)
+    frame = encode(descriptor)
+    assert decode(frame) == descriptor
     assert frame.nbytes == told_bytes(len(summands), len(spec.encode())) == 40 + 24 * len(summands) + len(spec.encode())
 
 
 @pytest.mark.parametrize(
-    ("at", "bytes_", "text"),
+    ("offset", "patch", "text"),
     [
         (0, b"\x01", "codec: expected 11, got 1"),
         (1, b"\x02", "version: expected 1, got 2"),
@@ -37,13 +37,13 @@ def test_it_comes_back_as_it_was(
         (4, struct.pack("<I", 2**32 - 1), "length: expected 103079215120, got 88"),
     ],
 )
-def test_what_cannot_be_one_is_named(at: int, bytes_: bytes, text: str) -> None:
+def test_invalid_header_field_is_named_in_error(offset: int, patch: bytes, text: str) -> None:
     frame = encode(Told([Summand(0, 1, 1, 1.0), Summand(1, 1, 1, 1.0)], 2.0, Step(0.1))).copy()
-    frame[at : at + len(bytes_)] = np.frombuffer(bytes_, np.uint8)
+    frame[offset : offset + len(patch)] = np.frombuffer(patch, np.uint8)
     with pytest.raises(FrameError, match=text):
         decode(frame)
 
 
-def test_a_short_one_is_named() -> None:
+def test_truncated_descriptor_is_rejected() -> None:
     with pytest.raises(FrameError, match="length: expected at least 40, got 3"):
         decode(np.zeros(3, np.uint8))

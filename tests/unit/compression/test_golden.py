@@ -1,7 +1,7 @@
-"""One frame per wire layout, kept as bytes: a change to any of them breaks peers of another version.
+"""Golden frames for every wire layout. Changing any of them breaks compatibility with other versions.
 
-The vectors in tests/golden were written by these codecs after the plain-Python decoder in oracle.py had agreed. Where
-floating sums by BLAS come in (powersgd), only decoding is pinned.
+The vectors in tests/golden are output of these codecs, cross-checked by the decoder in oracle.py. PowerSGD encodes with
+BLAS, so only its decoding is pinned.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from ps.types import UInt8
 from tests.unit.compression import oracle
-from tests.unit.compression.helpers import codec_of, decoded, fresh, sawtooth
+from tests.unit.compression.helpers import decoded, encode_first, make_codec, sawtooth
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 ROWS, COLUMNS = 10, 14
@@ -36,7 +36,7 @@ VECTORS = {  # file -> spec; the gradient is sawtooth(140), the seed 7
     "powersgd_raw": "powersgd:rank=3",
     "powersgd_factors": "powersgd:rank=1",
 }
-DECODE_ONLY = ("topk_pairs", "powersgd_factors")  # pairs win only where a gap takes four bytes: below, by hand
+DECODE_ONLY = ("topk_pairs", "powersgd_factors")  # the encoder picks pairs only if a gap needs four varint bytes
 
 
 def golden(name: str) -> UInt8:
@@ -44,22 +44,22 @@ def golden(name: str) -> UInt8:
 
 
 @pytest.mark.parametrize("name", VECTORS)
-def test_golden_frames_pass_and_decode_as_the_layout_says(name: str) -> None:
-    codec, frame, n = codec_of(VECTORS[name]), golden(name), ROWS * COLUMNS
+def test_golden_frames_validate_and_match_independent_decoder(name: str) -> None:
+    codec, frame, n = make_codec(VECTORS[name]), golden(name), ROWS * COLUMNS
     codec.check(frame, ROWS, COLUMNS)
     assert np.array_equal(decoded(codec, frame, n), np.array(oracle.decode(frame.tobytes()), np.float32))
 
 
 @pytest.mark.parametrize("name", [name for name in VECTORS if name not in DECODE_ONLY])
-def test_golden_gradients_give_golden_frames(name: str) -> None:
-    frame, _ = fresh(codec_of(VECTORS[name]), sawtooth(ROWS * COLUMNS), ROWS)
+def test_encoder_reproduces_golden_frames(name: str) -> None:
+    frame, _ = encode_first(make_codec(VECTORS[name]), sawtooth(ROWS * COLUMNS), ROWS)
     assert frame.tobytes().hex() == golden(name).tobytes().hex()
 
 
-def test_the_vector_of_the_reference() -> None:
-    codec = codec_of("onebit:group=5")
+def test_onebit_matches_worked_example() -> None:
+    codec = make_codec("onebit:group=5")
     grad_N = np.array([1, -2, 3, 0, -4, 0.5, 0.5, -0.0], np.float32)
-    frame, memory = fresh(codec, grad_N)
+    frame, memory = encode_first(codec, grad_N)
     assert frame.tobytes() == bytes.fromhex(
         "01010000 05000000 0800000000000000 000040c0 abaaaa3f 0d000000 00000000 abaaaa3e 07000000"
     )

@@ -1,4 +1,4 @@
-"""topk, dgc and threshold: the invariants of the reference, 2.5."""
+"""Selection, residuals and adaptation of the `topk`, `dgc` and `threshold` codecs."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from ps.compression import Memory
 from ps.compression.dgc import Dgc
 from ps.optim import OPTIMIZERS
 from ps.types import Float32
-from tests.unit.compression.helpers import codec_of, decoded, encode, fresh, normal, residual
+from tests.unit.compression.helpers import decoded, encode, encode_first, make_codec, normal, residual
 
 
 @pytest.mark.parametrize("ratio", [0.001, 0.01, 0.2, 1.0])
 def test_topk_sends_the_largest_exactly_and_keeps_the_rest(ratio: float) -> None:
-    codec, c_N = codec_of(f"topk:ratio={ratio}"), normal(5000)
-    frame, memory = fresh(codec, c_N)
+    codec, c_N = make_codec(f"topk:ratio={ratio}"), normal(5000)
+    frame, memory = encode_first(codec, c_N)
     got_N, k = decoded(codec, frame, 5000), math.ceil(ratio * 5000)
     sent_N = got_N != 0
     assert sent_N.sum() == k and np.array_equal(got_N[sent_N], c_N[sent_N])
@@ -25,16 +25,16 @@ def test_topk_sends_the_largest_exactly_and_keeps_the_rest(ratio: float) -> None
     assert not residual(memory)[sent_N].any() and np.array_equal(residual(memory)[~sent_N], c_N[~sent_N])
 
 
-def test_topk_takes_the_lower_index_of_equals() -> None:
-    codec = codec_of("topk:ratio=0.5")
-    frame, _ = fresh(codec, np.array([1, 2, -2, 1, 2, -1, 2, 0], np.float32))
+def test_topk_breaks_ties_by_lower_index() -> None:
+    codec = make_codec("topk:ratio=0.5")
+    frame, _ = encode_first(codec, np.array([1, 2, -2, 1, 2, -1, 2, 0], np.float32))
     assert decoded(codec, frame, 8).tolist() == [0, 2, -2, 0, 2, 0, 2, 0]
-    frame, _ = fresh(codec, np.array([1, -1, 1, 0, -1, 1, 1, 1], np.float32))
+    frame, _ = encode_first(codec, np.array([1, -1, 1, 0, -1, 1, 1, 1], np.float32))
     assert decoded(codec, frame, 8).tolist() == [1, -1, 1, 0, -1, 0, 0, 0]
 
 
 def test_topk_serves_equal_gradients_round_robin() -> None:
-    codec, n = codec_of("topk:ratio=0.07"), 100
+    codec, n = make_codec("topk:ratio=0.07"), 100
     memory, sent_N = codec.memory(n, 1), np.zeros(n, int)
     for _ in range(math.ceil(n / 7)):
         sent_N += decoded(codec, encode(codec, np.ones(n, np.float32), memory), n) != 0
@@ -42,26 +42,26 @@ def test_topk_serves_equal_gradients_round_robin() -> None:
 
 
 def test_topk_refund_is_exact() -> None:
-    codec, c_N = codec_of("topk:ratio=0.1"), normal(1000)
-    frame, memory = fresh(codec, c_N)
+    codec, c_N = make_codec("topk:ratio=0.1"), normal(1000)
+    frame, memory = encode_first(codec, c_N)
     codec.refund(frame, memory)
     assert np.array_equal(residual(memory), c_N)
 
 
-def test_topk_takes_the_shortest_layout() -> None:
-    far_N = np.zeros(3_000_000, np.float32)
-    far_N[2_999_999] = 1
-    frame, _ = fresh(codec_of("topk:ratio=1e-9"), far_N)
-    assert (frame.size, frame[2]) == (16 + 4 + 4, 0)  # pairs: the varint has four bytes, too
-    frame, _ = fresh(codec_of("topk:ratio=0.01"), normal(10_000))
+def test_topk_selects_shortest_index_layout() -> None:
+    last_only_N = np.zeros(3_000_000, np.float32)
+    last_only_N[2_999_999] = 1
+    frame, _ = encode_first(make_codec("topk:ratio=1e-9"), last_only_N)
+    assert (frame.size, frame[2]) == (16 + 4 + 4, 0)  # pairs win the tie with a four-byte varint
+    frame, _ = encode_first(make_codec("topk:ratio=0.01"), normal(10_000))
     assert frame[2] == 2 and 100 <= frame.size - 16 - 400 <= 200  # varints: gaps of about 100
-    frame, _ = fresh(codec_of("topk:ratio=0.2"), normal(10_000))
+    frame, _ = encode_first(make_codec("topk:ratio=0.2"), normal(10_000))
     assert (frame.size, frame[2]) == (16 + 1250 + 8000, 1)  # bitmap
 
 
-def test_topk_halves_leave_their_rounding_in_the_residual() -> None:
-    codec, c_N = codec_of("topk:ratio=0.3,values=fp16"), normal(10_000, scale=1e-9)
-    frame, memory = fresh(codec, c_N)
+def test_topk_fp16_rounding_error_stays_in_residual() -> None:
+    codec, c_N = make_codec("topk:ratio=0.3,values=fp16"), normal(10_000, scale=1e-9)
+    frame, memory = encode_first(codec, c_N)
     got_N = decoded(codec, frame, 10_000)
     assert frame.size == 16 + 1250 + 4 * 2 + 2 * 3000
     assert np.array_equal(got_N + residual(memory), c_N)
@@ -81,7 +81,7 @@ def test_dgc_at_density_one_is_sgd_with_or_without_momentum(masking: bool) -> No
         assert not residual(memory).any()
 
 
-def test_dgc_masks_and_keeps_what_it_has_not_sent() -> None:
+def test_dgc_masks_sent_elements_and_accumulates_the_rest() -> None:
     codec = Dgc(ratio=0.1, stage=0)
     memory, u_N, v_N = codec.memory(100, 1), np.zeros(100, np.float32), np.zeros(100, np.float32)
     for step in range(10):
@@ -95,32 +95,32 @@ def test_dgc_masks_and_keeps_what_it_has_not_sent() -> None:
         assert np.array_equal(residual(memory), v_N) and np.array_equal(memory.arrays["velocity"], u_N)
 
 
-def test_dgc_refund_goes_back_into_v() -> None:
+def test_dgc_refund_restores_residual() -> None:
     codec, grad_N = Dgc(ratio=0.1), normal(1000)
-    frame, memory = fresh(codec, grad_N)
+    frame, memory = encode_first(codec, grad_N)
     codec.refund(frame, memory)
     assert np.array_equal(residual(memory), grad_N)
 
 
 def test_dgc_warms_up_in_five_stages() -> None:
     codec = Dgc(stage=3)
-    memory, kept = codec.memory(10_000, 1), []
+    memory, counts = codec.memory(10_000, 1), []
     for step in range(15):
         frame = encode(codec, normal(10_000, step), memory)
-        kept.append(int(frame[4:8].view(np.uint32)[0]))
-    assert kept == [k for k in (2500, 625, 157, 40, 10) for _ in range(3)]  # 75, 93.75, 98.4, 99.6, 99.9 %
+        counts.append(int(frame[4:8].view(np.uint32)[0]))
+    assert counts == [k for k in (2500, 625, 157, 40, 10) for _ in range(3)]  # 75, 93.75, 98.4, 99.6, 99.9 %
     assert Dgc(stage=0).share(0) == 0.001
 
 
-def test_dgc_refuses_a_second_momentum() -> None:
+def test_dgc_rejects_server_optimizers_with_momentum() -> None:
     assert set(Dgc.REFUSES) == {"momentum", "nesterov", "delayed_nesterov", "adam", "adamw"} <= set(OPTIMIZERS)
     assert all("worker" in reason for reason in Dgc.REFUSES.values())
 
 
 @pytest.mark.parametrize(("t", "dense"), [(0.5, True), (3.0, False)])
-def test_threshold_sends_t_where_it_is_reached(t: float, dense: bool) -> None:
-    codec, c_N = codec_of(f"threshold:t={t},clip_every=0"), normal(1000)
-    frame, memory = fresh(codec, c_N)
+def test_threshold_sends_t_for_elements_that_reach_it(t: float, dense: bool) -> None:
+    codec, c_N = make_codec(f"threshold:t={t},clip_every=0"), normal(1000)
+    frame, memory = encode_first(codec, c_N)
     got_N = decoded(codec, frame, 1000)
     expected_N = np.where(np.abs(c_N) >= t, np.copysign(np.float32(t), c_N), 0)
     assert np.array_equal(got_N, expected_N) and np.array_equal(residual(memory), c_N - expected_N.astype(np.float32))
@@ -131,28 +131,28 @@ def test_threshold_sends_t_where_it_is_reached(t: float, dense: bool) -> None:
 
 @pytest.mark.parametrize(("sent", "flag", "size"), [(0, 0, 16), (10, 0, 56), (11, 1, 56)])
 def test_threshold_is_sparse_up_to_one_in_sixteen(sent: int, flag: int, size: int) -> None:
-    frame, _ = fresh(codec_of("threshold:t=1"), np.repeat([-2.0, 0.5], [sent, 160 - sent]).astype(np.float32))
+    frame, _ = encode_first(make_codec("threshold:t=1"), np.repeat([-2.0, 0.5], [sent, 160 - sent]).astype(np.float32))
     assert (frame[2], frame.size) == (flag, size)
 
 
 def run_threshold(spec: str, grads: list[Float32]) -> tuple[Memory, list[float]]:
-    codec, seen = codec_of(spec), []
+    codec, thresholds = make_codec(spec), []
     memory = codec.memory(grads[0].size, 1)
     for grad_N in grads:
-        seen.append(float(memory.arrays["threshold"][0]))
+        thresholds.append(float(memory.arrays["threshold"][0]))
         encode(codec, grad_N, memory)
-    return memory, seen
+    return memory, thresholds
 
 
-def test_threshold_adapts_to_what_was_sent() -> None:
+def test_threshold_adapts_to_sent_fraction() -> None:
     n, factor = 20_000, 0.5 ** (1 / 20)
     _, rising = run_threshold("threshold:t=0.001", [normal(n)] * 3)
     assert rising == pytest.approx([0.001, 0.001 / factor, 0.001 / factor**2])
     _, falling = run_threshold("threshold:t=100", [normal(n)] * 3)
     assert falling == pytest.approx([100, 100 * factor, 100 * factor**2])
-    fair_N = np.zeros(n, np.float32)
-    fair_N[:20] = 5.0  # 0.1 %
-    assert run_threshold("threshold:t=5", [fair_N] * 3)[1] == [5, 5, 5]
+    on_target_N = np.zeros(n, np.float32)
+    on_target_N[:20] = 5.0  # 0.1 %
+    assert run_threshold("threshold:t=5", [on_target_N] * 3)[1] == [5, 5, 5]
     assert run_threshold("threshold:t=5,adaptive=false", [normal(n)] * 3)[1] == [5, 5, 5]
 
 
@@ -161,18 +161,18 @@ def test_threshold_does_not_fall_below_its_floor() -> None:
     assert memory.arrays["threshold"][0] == 1e-8
 
 
-def test_threshold_clips_every_fifth_frame_and_counts_it() -> None:
+def test_threshold_clips_every_fifth_frame_and_tracks_clipped_total() -> None:
     grads = [np.full(40, 3.0, np.float32)] * 5
     unclipped, _ = run_threshold("threshold:t=0.5,adaptive=false,clip_every=0", grads)
     memory, _ = run_threshold("threshold:t=0.5,adaptive=false", grads)
     assert (residual(unclipped) == 12.5).all() and unclipped.arrays["clipped"][0] == 0  # 5 * (3.0 - 0.5)
     assert (residual(memory) == 2.5).all() and memory.arrays["clipped"][0] == 40 * 10.0
-    four, _ = run_threshold("threshold:t=0.5,adaptive=false", grads[:4])
-    assert four.arrays["clipped"][0] == 0
+    before_clip, _ = run_threshold("threshold:t=0.5,adaptive=false", grads[:4])
+    assert before_clip.arrays["clipped"][0] == 0
 
 
 def biased_gradients(x: Float32) -> list[Float32]:
-    """Of f_k(x) = (a_k . x)^2 + |x|^2 / 4 (Beznosikov et al., 2020, example 1)."""
+    """Return the gradients of f_k(x) = (a_k . x)^2 + |x|^2 / 4 (Beznosikov et al., 2020, example 1)."""
     rows = np.array([[-3, 2, 2], [2, -3, 2], [2, 2, -3]], np.float32)
     return [2 * (a @ x) * a + x / 2 for a in rows]
 
@@ -180,7 +180,7 @@ def biased_gradients(x: Float32) -> list[Float32]:
 @pytest.mark.parametrize("lr", [0.01, 0.03])
 @pytest.mark.parametrize("feedback", [False, True])
 def test_top_1_diverges_without_error_feedback_and_converges_with_it(lr: float, feedback: bool) -> None:
-    codec = codec_of(f"topk:ratio=0.3333,error_feedback={feedback}")
+    codec = make_codec(f"topk:ratio=0.3333,error_feedback={feedback}")
     memories, x = [codec.memory(3, 1) for _ in range(3)], np.ones(3, np.float32)
     steps = 1500 if feedback else 60
     for _ in range(steps):

@@ -1,4 +1,4 @@
-"""What a run says of its codecs before it begins."""
+"""The compression summary that is logged at registration."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ def slices(size: int, **options: bool) -> list[Slice]:
     return keyspace.slices
 
 
-def test_a_codec_that_encodes_nothing_is_no_secret() -> None:
-    said = summary(slices(1000), Codecs("onebit"), workers=2, shared=True)
-    assert said.startswith("onebit encodes none of these parameters") and "min_elements" in said
+def test_unused_codec_is_reported() -> None:
+    text = summary(slices(1000), Codecs("onebit"), workers=2, shared=True)
+    assert text.startswith("onebit encodes none of these parameters") and "min_elements" in text
 
 
-def test_nothing_is_said_where_nothing_was_to_be_encoded() -> None:
+def test_summary_is_empty_without_codec_or_trainable_parameters() -> None:
     assert summary(slices(1000), Codecs(), workers=2, shared=True) == ""
     assert summary(slices(1000, frozen=True), Codecs("onebit"), workers=2, shared=True) == ""
 
 
-def test_what_travels_is_told_in_bytes() -> None:
+def test_summary_reports_push_codec_and_size() -> None:
     assert "pushes onebit, at most" in summary(slices(4096), Codecs("onebit"), workers=2, shared=True)

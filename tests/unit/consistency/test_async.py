@@ -1,4 +1,4 @@
-"""Asynchronous: nobody waits, every push is a commit; and Downpour's cadence and warm start."""
+"""The `async` model, and Downpour's communication schedule and warm start."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ def is_answered(lines: list[str], worker: int) -> bool:
     return any(line.startswith(f"worker:{worker} <- values") for line in lines)
 
 
-def test_the_three_answers() -> None:
+def test_cadence_commit_policy_and_gate() -> None:
     model = consistency("async")
     assert model.cadence == Cadence() and model.commit(4) == OnArrival(rate=0.25)
     assert model.gate(np.array([99]), np.array([0]), np.array([0]), False).tolist() == [True]
 
 
-def test_nobody_waits_for_anybody() -> None:
+def test_reads_never_block() -> None:
     shard = Drive("async", workers=3)
     for _ in range(10):
         shard.step(0)
         assert is_answered(shard.pull(0), 0)
 
 
-def test_commits_come_in_the_order_of_arrival_with_their_staleness() -> None:
+def test_pushes_commit_in_arrival_order_with_their_staleness() -> None:
     shard = Drive("async", workers=3)
     lines = shard.push(2) + shard.push(0) + shard.push(1) + shard.settle()
     assert [line for line in lines if line.startswith("apply")] == [
@@ -43,7 +43,7 @@ def test_downpour_is_async_with_a_cadence() -> None:
     assert consistency("downpour").gate(np.array([9]), np.array([0]), np.array([0]), False).tolist() == [True]
 
 
-def test_a_warm_start_lets_the_first_worker_go_alone() -> None:
+def test_warm_start_blocks_all_but_first_worker() -> None:
     shard = Drive("downpour:warm_start=2", workers=3)
     assert is_answered(shard.pull(0), 0)
     assert shard.pull(1) == [] and shard.pull(2) == []
@@ -52,7 +52,7 @@ def test_a_warm_start_lets_the_first_worker_go_alone() -> None:
     assert is_answered(shard.pull(2), 2)
 
 
-def test_when_the_first_worker_leaves_a_warm_start_the_next_is_first() -> None:
+def test_next_rank_continues_warm_start_when_first_worker_leaves() -> None:
     shard = Drive("downpour:warm_start=2", workers=3)
     shard.pull(1)
     shard.pull(2)
@@ -61,6 +61,6 @@ def test_when_the_first_worker_leaves_a_warm_start_the_next_is_first() -> None:
 
 
 @pytest.mark.parametrize("option", ["push_every=0", "pull_every=0", "local_lr=-1", "warm_start=-1"])
-def test_options_out_of_range_are_refused(option: str) -> None:
+def test_out_of_range_options_are_rejected(option: str) -> None:
     with pytest.raises(ConfigError, match=r"consistency: downpour: .*expected greater than or equal to"):
         consistency(f"downpour:{option}")

@@ -1,4 +1,4 @@
-"""Quorum: the first n of a round are committed, who comes later is refused and goes on from the new version."""
+"""The `quorum` model commits the first n pushes of a round; late workers continue from the new version."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from ps.server.core.log_records import Commit
 from tests.scenarios.drive import Drive
 
 
-def test_the_three_answers() -> None:
+def test_cadence_commit_policy_and_gate() -> None:
     model = consistency("quorum:n=3")
     assert [model.commit(live) for live in (2, 3, 5)] == [Gather(min(live, 3), by="version") for live in (2, 3, 5)]
     assert not model.cadence.lazy and model.cadence.local_lr is None
     assert model.gate(np.array([1, 1]), np.array([0, 0]), np.array([0, 1]), False).tolist() == [False, True]
 
 
-def test_a_round_is_committed_with_the_first_n_and_later_ones_are_refused() -> None:
+def test_first_n_pushes_commit_and_later_ones_are_rejected() -> None:
     shard = Drive("quorum:n=2", workers=3)
     shard.step(2)
     assert "apply 0 -> v1: worker 0#1, worker 2#1; lr 0.1" in shard.step(0)
     assert "worker:1 <- verdicts 0#1 late v1" in shard.push(1)
 
 
-def test_who_has_not_finished_the_clock_is_not_among_the_first() -> None:
-    """A push without its tick may be a part of what the worker wants to add: the commit refuses it."""
+def test_push_without_tick_does_not_count_toward_quorum() -> None:
+    """Until a worker ticks, its contribution may be incomplete, so the commit rejects it."""
     shard = Drive("quorum:n=2", workers=3)
     shard.push(1)
     shard.step(0)
@@ -38,7 +38,7 @@ def test_who_has_not_finished_the_clock_is_not_among_the_first() -> None:
     assert "drop worker 1: 0#1" in lines
 
 
-def test_a_late_worker_jumps_to_the_newest_version() -> None:
+def test_late_worker_skips_to_newest_version() -> None:
     shard = Drive("quorum:n=2", workers=3)
     for _ in range(4):
         for worker in (0, 2):
@@ -51,19 +51,19 @@ def test_a_late_worker_jumps_to_the_newest_version() -> None:
     assert "apply 0 -> v5: worker 0#5, worker 1#2; lr 0.1" in shard.step(0)
 
 
-def test_a_push_that_comes_during_the_commit_of_its_round_is_refused_after_it() -> None:
+def test_push_during_commit_is_rejected_after_commit_finishes() -> None:
     shard = Drive("quorum:n=1", workers=2)
     shard.push(0)
     shard.tick(0)
-    assert shard.push(1) == ["keep worker 1: 0#1"], "no verdict while the apply of its round is in flight"
+    assert shard.push(1) == ["keep worker 1: 0#1"], "no push result may be sent until the commit finishes"
     assert shard.tick(1) == ["worker:1 <- ticked 0 late"]
     lines = shard.applied()
     assert "log refused worker 1: 0#1 v1" in lines and "worker:1 <- verdicts 0#1 late v1" in lines
     assert "drop worker 1: 0#1" in lines
 
 
-def test_a_pull_after_a_late_tick_opens_on_every_shard() -> None:
-    """Else two workers could wait for each other's push on different slices."""
+def test_pull_after_late_tick_bypasses_gate() -> None:
+    """Otherwise, two workers could deadlock by waiting for each other's pushes on different slices."""
     shard = Drive("quorum:n=2", workers=2)
     shard.step(0)
     assert shard.pull(0, id=1) == [], "worker 1 is missing in this round"
@@ -71,7 +71,7 @@ def test_a_pull_after_a_late_tick_opens_on_every_shard() -> None:
     assert lines[-1] == "worker:0 <- values for pull 1: 0 v0; min clock 0; lr 0.1 x 1"
 
 
-def test_with_fewer_live_workers_the_quorum_is_all_of_them() -> None:
+def test_quorum_shrinks_to_number_of_live_workers() -> None:
     shard = Drive("quorum:n=2", workers=2)
     shard.step(0)
     assert "apply 0 -> v1: worker 0#1; lr 0.1" in shard.leave(1)
@@ -84,7 +84,7 @@ def test_two_clocks_in_one_open_round_add_up_and_count_as_one_worker() -> None:
     assert "apply 0 -> v1: worker 0#1, worker 0#2, worker 1#1; lr 0.1" in shard.step(1)
 
 
-def test_slices_advance_apart() -> None:
+def test_slices_advance_independently() -> None:
     shard = Drive("quorum:n=1", workers=2, slices=2)
     shard.push(0)
     shard.tick(0, number=[1, 2])
@@ -94,23 +94,23 @@ def test_slices_advance_apart() -> None:
 
 @settings(max_examples=20)
 @given(n=st.integers(1, 4), seed=st.integers(0, 10**6))
-def test_every_commit_has_n_distinct_workers_on_its_own_version(n: int, seed: int) -> None:
+def test_every_commit_has_n_distinct_workers_and_no_staleness(n: int, seed: int) -> None:
     random = Random(seed)
     shard = Drive(f"quorum:n={n}", workers=4)
-    stage = dict.fromkeys(range(4), "read")
+    phase = dict.fromkeys(range(4), "read")
     for _ in range(120):
         worker = random.randrange(4)
         if shard.applies and random.random() < 0.4:
             lines = shard.applied()
-        elif stage[worker] == "read":
-            lines, stage[worker] = shard.pull(worker), "reading"
-        elif stage[worker] == "has values":
-            lines, stage[worker] = shard.push(worker) + shard.tick(worker), "read"
+        elif phase[worker] == "read":
+            lines, phase[worker] = shard.pull(worker), "reading"
+        elif phase[worker] == "has values":
+            lines, phase[worker] = shard.push(worker) + shard.tick(worker), "read"
         else:
             continue
-        for reader in stage:
+        for reader in phase:
             if any(line.startswith(f"worker:{reader} <- values") for line in lines):
-                stage[reader] = "has values"
+                phase[reader] = "has values"
     commits = [record for record in shard.records if isinstance(record, Commit)]
     assert len(commits) > 5
     for commit in commits:

@@ -1,4 +1,4 @@
-"""Sums, scalings and the finite test, against plain NumPy and exact arithmetic."""
+"""Sums, scaling and finiteness checks, compared with plain NumPy and exact arithmetic."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_weighted_sum_is_the_left_fold_and_one_division_in_the_dtype(n: int, dty
 
 
 @pytest.mark.parametrize("n", SIZES)
-def test_dots_are_those_of_exact_arithmetic_to_rounding(n: int) -> None:
+def test_dots_match_exact_sums_within_rounding(n: int) -> None:
     x, y, z = (normal(n, np.float64, seed) for seed in range(3))
     expected = [math.fsum((a * b).tolist()) for a, b in ((x, x), (x, z), (y, x))]
     assert kernels.dots([x, x, y], [x, z, x]) == pytest.approx(expected, rel=1e-12, abs=1e-9)
@@ -46,10 +46,10 @@ def test_dots_are_those_of_exact_arithmetic_to_rounding(n: int) -> None:
 
 def test_weighted_sum_may_write_into_its_first_gradient() -> None:
     a, b = normal(40, np.float32, 1), normal(40, np.float32, 2)
-    apart = np.empty_like(a)
-    kernels.weighted_sum([a, b], [2.0, 3.0], 5.0, apart)
+    separate = np.empty_like(a)
+    kernels.weighted_sum([a, b], [2.0, 3.0], 5.0, separate)
     kernels.weighted_sum([a, b], [2.0, 3.0], 5.0, a)
-    assert a.tobytes() == apart.tobytes()
+    assert a.tobytes() == separate.tobytes()
 
 
 def test_weighted_sum_keeps_the_sign_of_zero_of_a_single_gradient() -> None:
@@ -72,11 +72,11 @@ def test_scale_and_divide_round_once(n: int, dtype: Any) -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-@pytest.mark.parametrize("at", [0, 32768, 70_000])
-def test_all_finite_finds_one_bad_element_anywhere(dtype: Any, bad: float, at: int) -> None:
+@pytest.mark.parametrize("index", [0, 32768, 70_000])
+def test_all_finite_finds_one_bad_element_anywhere(dtype: Any, bad: float, index: int) -> None:
     x = normal(70_001, dtype)
     assert kernels.all_finite(x) is True
-    x[at] = bad
+    x[index] = bad
     assert kernels.all_finite(x) is False
 
 
@@ -104,21 +104,21 @@ def test_blocks_give_views_and_scratch_of_the_same_length() -> None:
     assert lengths == [blockwise.BLOCK, blockwise.BLOCK, 3]
 
 
-def test_nested_walks_hold_scratch_of_their_own() -> None:
+def test_nested_block_iterations_have_separate_scratch() -> None:
     x = np.zeros(4)
     for _, outer_B in kernels.blocks(x, scratch=1):
         for _, inner_B in kernels.blocks(x, scratch=1):
             assert not np.shares_memory(outer_B, inner_B)
 
 
-def test_scratch_is_reused_by_later_walks() -> None:
+def test_scratch_is_reused_across_iterations() -> None:
     x = np.zeros(4)
     [(_, first_B)] = kernels.blocks(x, scratch=1)
-    [(_, again_B)] = kernels.blocks(x, scratch=1)
-    assert np.shares_memory(first_B, again_B)
+    [(_, second_B)] = kernels.blocks(x, scratch=1)
+    assert np.shares_memory(first_B, second_B)
 
 
-def test_arrays_must_agree() -> None:
+def test_blocks_rejects_mismatched_length_or_dtype() -> None:
     with pytest.raises(AssertionError):
         list(kernels.blocks(np.zeros(3), np.zeros(4)))
     with pytest.raises(AssertionError):

@@ -1,4 +1,4 @@
-"""Every native kernel gives the bytes of its NumPy twin, on every dispatch target that this machine runs."""
+"""Native element-wise kernels match the NumPy reference bitwise on every target that this machine supports."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ LENGTHS = st.one_of(st.integers(0, 70), st.sampled_from([4095, 4096, 4097, 33000
 DTYPES = st.sampled_from([np.float32, np.float64])
 DECAY = st.sampled_from([0.0, 0.01])
 REAL = st.floats(1e-6, 10.0)
-PART = st.floats(0.0, 0.999)
+FRACTION = st.floats(0.0, 0.999)
 
 
 @pytest.fixture(params=native.available() if native is not None else [])
 def target(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Each dispatch target in turn; afterwards the one that was in use."""
+    """Select each native target in turn, and restore the original afterward."""
     before = native.in_use()
     native.use(request.param)
     yield request.param
     native.use(before)
 
 
-def numbers(n: int, dtype: type[np.floating[Any]], seed: int) -> Float:
-    """Normal numbers of all magnitudes, some zeros of both signs, subnormals and huge ones among them."""
+def random_values(n: int, dtype: type[np.floating[Any]], seed: int) -> Float:
+    """Return random values of many magnitudes, mixed with signed zeros, subnormals and extreme values."""
     rng = np.random.default_rng(seed)
     info = np.finfo(dtype)
     x = (rng.standard_normal(n) * 10.0 ** rng.integers(-6, 4, n)).astype(dtype)
@@ -45,77 +45,79 @@ def numbers(n: int, dtype: type[np.floating[Any]], seed: int) -> Float:
     return x
 
 
-def same(twin: Callable[..., Any], *args: Any) -> None:
-    """Calls twin and native on copies; results and all arrays are equal, byte for byte (a NaN is a NaN)."""
-    theirs, ours = copy.deepcopy(args), copy.deepcopy(args)
-    expected, got = twin(*theirs), getattr(native, twin.__name__)(*ours)
+def assert_matches_reference(reference: Callable[..., Any], *args: Any) -> None:
+    """Run both implementations on copies and assert bitwise equal results and arrays, treating all NaNs as equal."""
+    reference_args, native_args = copy.deepcopy(args), copy.deepcopy(args)
+    expected, got = reference(*reference_args), getattr(native, reference.__name__)(*native_args)
     assert expected == got
-    for want, have in zip(theirs, ours, strict=True):
-        if isinstance(want, np.ndarray):
-            nan = np.isnan(want)
-            assert np.array_equal(nan, np.isnan(have))
-            assert want[~nan].tobytes() == have[~nan].tobytes(), twin.__name__
+    for expected_array, actual_array in zip(reference_args, native_args, strict=True):
+        if isinstance(expected_array, np.ndarray):
+            nan = np.isnan(expected_array)
+            assert np.array_equal(nan, np.isnan(actual_array))
+            assert expected_array[~nan].tobytes() == actual_array[~nan].tobytes(), reference.__name__
 
 
 @settings(max_examples=60, deadline=None)
-@given(n=LENGTHS, dtype=DTYPES, seed=st.integers(0, 1 << 30), lr=REAL, wd=DECAY, keep=PART, eps=st.just(1e-8))
+@given(n=LENGTHS, dtype=DTYPES, seed=st.integers(0, 1 << 30), lr=REAL, wd=DECAY, decay=FRACTION, eps=st.just(1e-8))
 def check_updates(
-    n: int, dtype: type[np.floating[Any]], seed: int, lr: float, wd: float, keep: float, eps: float
+    n: int, dtype: type[np.floating[Any]], seed: int, lr: float, wd: float, decay: float, eps: float
 ) -> None:
-    w, g, a = (numbers(n, dtype, seed + i) for i in range(3))
-    square, out = np.abs(numbers(n, dtype, seed + 3)), np.zeros(n, dtype)
-    same(updates.add, w, g, out)
-    same(updates.sgd, w, g, out, lr, wd)
-    same(updates.momentum, w, g, a, out, lr, wd, keep)
-    same(updates.nesterov, w, g, a, out, lr, wd, keep)
-    same(updates.adagrad, w, g, square, out, lr, wd, eps)
-    same(updates.rmsprop, w, g, square, out, lr, wd, keep, eps)
+    w, g, a = (random_values(n, dtype, seed + i) for i in range(3))
+    square, out = np.abs(random_values(n, dtype, seed + 3)), np.zeros(n, dtype)
+    assert_matches_reference(updates.add, w, g, out)
+    assert_matches_reference(updates.sgd, w, g, out, lr, wd)
+    assert_matches_reference(updates.momentum, w, g, a, out, lr, wd, decay)
+    assert_matches_reference(updates.nesterov, w, g, a, out, lr, wd, decay)
+    assert_matches_reference(updates.adagrad, w, g, square, out, lr, wd, eps)
+    assert_matches_reference(updates.rmsprop, w, g, square, out, lr, wd, decay, eps)
     for decoupled in (False, True):
-        same(updates.adam, w, g, a, square, out, lr, wd, decoupled, keep, 0.999, eps, 1.0 - keep, 0.001)
-    same(updates.ftrl_start, w, a, keep, lr)
-    same(updates.ftrl, w, g, a, square, out, lr, wd, keep, lr)
-    same(compensation.compensate, w, g, a, out, lr)
-    same(compensation.compensate_adaptive, w, g, a, square, out, lr, keep, 1e-3)
+        assert_matches_reference(
+            updates.adam, w, g, a, square, out, lr, wd, decoupled, decay, 0.999, eps, 1.0 - decay, 0.001
+        )
+    assert_matches_reference(updates.ftrl_start, w, a, decay, lr)
+    assert_matches_reference(updates.ftrl, w, g, a, square, out, lr, wd, decay, lr)
+    assert_matches_reference(compensation.compensate, w, g, a, out, lr)
+    assert_matches_reference(compensation.compensate_adaptive, w, g, a, square, out, lr, decay, 1e-3)
 
 
 @settings(max_examples=60, deadline=None)
 @given(n=LENGTHS, dtype=DTYPES, seed=st.integers(0, 1 << 30), count=st.integers(1, 5), bad=st.integers(-1, 1 << 20))
 def check_basic(n: int, dtype: type[np.floating[Any]], seed: int, count: int, bad: int) -> None:
-    grads = [numbers(n, dtype, seed + i) for i in range(count)]
+    grads = [random_values(n, dtype, seed + i) for i in range(count)]
     out = np.zeros(n, dtype)
     for total in (1.0, 3.7):
-        same(basic.weighted_sum, grads, [1.0 + 0.3 * i for i in range(count)], total, out)
-    same(basic.scale_into, grads[0], 0.3, out)
-    same(basic.divide, grads[0], 3.0, out)
+        assert_matches_reference(basic.weighted_sum, grads, [1.0 + 0.3 * i for i in range(count)], total, out)
+    assert_matches_reference(basic.scale_into, grads[0], 0.3, out)
+    assert_matches_reference(basic.divide, grads[0], 3.0, out)
     if bad >= 0 and n:
         grads[0][bad % n] = (np.nan, np.inf, -np.inf)[bad % 3]
-    same(basic.all_finite, grads[0])
+    assert_matches_reference(basic.all_finite, grads[0])
 
 
-def test_updates_give_the_bytes_of_their_twins(target: str) -> None:
+def test_optimizer_kernels_match_reference(target: str) -> None:
     check_updates()
 
 
-def test_sums_and_tests_give_the_bytes_of_their_twins(target: str) -> None:
+def test_basic_kernels_match_reference(target: str) -> None:
     check_basic()
 
 
-def test_out_may_be_w(target: str) -> None:
-    w, g = numbers(5000, np.float32, 1), numbers(5000, np.float32, 2)
+def test_output_may_alias_weights(target: str) -> None:
+    w, g = random_values(5000, np.float32, 1), random_values(5000, np.float32, 2)
     expected = np.empty_like(w)
     updates.sgd(w, g, expected, 0.1, 0.01)
     native.sgd(w, g, w, 0.1, 0.01)
     assert w.tobytes() == expected.tobytes()
 
 
-def test_arrays_of_different_length_are_refused(target: str) -> None:
+def test_mismatched_length_or_dtype_is_rejected(target: str) -> None:
     with pytest.raises(ValueError, match="one length"):
         native.sgd(np.ones(3), np.ones(4), np.ones(3), 0.1, 0.0)
     with pytest.raises(TypeError):
         native.sgd(np.ones(3, np.float32), np.ones(3), np.ones(3), 0.1, 0.0)
 
 
-def test_an_unknown_target_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_backend_error_lists_choices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PS_KERNELS", "avx1024")
     with pytest.raises(ConfigError, match=r"PS_KERNELS: expected one of .*numpy.*, got 'avx1024'"):
         dispatch._choose()

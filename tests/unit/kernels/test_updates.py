@@ -1,4 +1,4 @@
-"""Block length, scalar types, memory: what holds for every update whatever its formula (those: tests/unit/optim)."""
+"""Determinism and memory use of all optimizer kernels. Their formulas are tested in tests/unit/optim."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ SPECS = (
 
 
 def run(spec: str, dtype: Any, n: int = 100, steps: int = 3) -> bytes:
-    rule, rng = optimizer(spec), np.random.default_rng(7)
+    opt, rng = optimizer(spec), np.random.default_rng(7)
     w_N = rng.standard_normal(n).astype(dtype)
-    state = [np.zeros(n, dtype) for _ in rule.state]
+    state = [np.zeros(n, dtype) for _ in opt.state]
     for number in range(1, steps + 1):
         grad_N, base_N = rng.standard_normal(n).astype(dtype), rng.standard_normal(n).astype(dtype)
-        rule.update(w_N, grad_N, state, w_N, Step(rule.lr, 0.01, number, 0, base_N))
+        opt.update(w_N, grad_N, state, w_N, Step(opt.lr, 0.01, number, 0, base_N))
     return b"".join(x.tobytes() for x in (w_N, *state))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("spec", SPECS)
-def test_block_length_never_changes_a_bit(spec: str, dtype: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_size_does_not_change_update(spec: str, dtype: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = run(spec, dtype)
     for block in (1, 3, 64, 99, 100):
         monkeypatch.setattr(blockwise, "BLOCK", block)
@@ -51,7 +51,7 @@ def test_block_length_never_changes_a_bit(spec: str, dtype: Any, monkeypatch: py
 
 
 @pytest.mark.parametrize("n", [0, 1, 40, 97])
-def test_block_length_never_changes_a_weighted_sum(n: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_block_size_does_not_change_weighted_sum(n: int, monkeypatch: pytest.MonkeyPatch) -> None:
     grads = [np.random.default_rng(k).standard_normal(n).astype(np.float32) for k in range(3)]
 
     def total() -> bytes:
@@ -64,29 +64,29 @@ def test_block_length_never_changes_a_weighted_sum(n: int, monkeypatch: pytest.M
     assert total() == expected
 
 
-def test_a_numpy_float64_scalar_does_not_lift_the_arithmetic() -> None:
+def test_float64_scalar_does_not_promote_float32_arithmetic() -> None:
     w_N, grad_N = np.array([1.0, 2.0], np.float32), np.array([0.3, 0.7], np.float32)
-    plain, lifted = np.empty_like(w_N), np.empty_like(w_N)
+    plain, with_float64 = np.empty_like(w_N), np.empty_like(w_N)
     kernels.sgd(w_N, grad_N, plain, 0.1, 0.01)
-    kernels.sgd(w_N, grad_N, lifted, np.float64(0.1), np.float64(0.01))
-    assert plain.tobytes() == lifted.tobytes()
+    kernels.sgd(w_N, grad_N, with_float64, np.float64(0.1), np.float64(0.01))
+    assert plain.tobytes() == with_float64.tobytes()
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_no_temporary_is_as_long_as_the_slice(spec: str) -> None:
+def test_update_allocates_no_slice_sized_temporary(spec: str) -> None:
     n = 1 << 20
-    rule = optimizer(spec)
-    arrays: list[Float] = [np.zeros(n, np.float32) for _ in range(2 + len(rule.state))]
+    opt = optimizer(spec)
+    arrays: list[Float] = [np.zeros(n, np.float32) for _ in range(2 + len(opt.state))]
     w_N, grad_N, *state = arrays
-    rule.update(w_N, grad_N, state, w_N, Step(rule.lr, 0.01, 1, 0, grad_N))
+    opt.update(w_N, grad_N, state, w_N, Step(opt.lr, 0.01, 1, 0, grad_N))
     tracemalloc.start()
-    rule.update(w_N, grad_N, state, w_N, Step(rule.lr, 0.01, 2, 0, grad_N))
+    opt.update(w_N, grad_N, state, w_N, Step(opt.lr, 0.01, 2, 0, grad_N))
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak_bytes < 64 * 1024
 
 
-def test_no_decay_keeps_the_sign_of_a_zero_gradient() -> None:
+def test_zero_weight_decay_preserves_negative_zero() -> None:
     w_N, grad_N = np.array([1.0], np.float32), np.array([-0.0], np.float32)
     velocity_N = np.array([-0.0], np.float32)
     kernels.momentum(w_N, grad_N, velocity_N, w_N, 0.1, 0.0, 0.9)

@@ -1,4 +1,4 @@
-"""The spelling of optimizers: tables, chains, one's own classes, and what errors say."""
+"""Parsing of optimizer spec strings: built-in names, wrapper chains, custom classes and error messages."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from ps.types import Float
 
 @dataclass(frozen=True)
 class MySgd(Optimizer):
-    twist: float = 2.0
+    gain: float = 2.0
 
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
-        np.subtract(w_N, self.twist * step.lr * grad_N, out=out_N)
+        np.subtract(w_N, self.gain * step.lr * grad_N, out=out_N)
 
 
 @dataclass(frozen=True)
@@ -43,8 +43,8 @@ class Unfinished(Optimizer):
 
 
 @pytest.fixture
-def mine(monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of an importable module with the three classes above."""
+def custom_module(monkeypatch: pytest.MonkeyPatch) -> str:
+    """Register a module with the custom classes above and return its name."""
     module = ModuleType("my_optim")
     for cls in (MySgd, Negated, Unfinished):
         setattr(module, cls.__name__, cls)
@@ -52,7 +52,7 @@ def mine(monkeypatch: pytest.MonkeyPatch) -> str:
     return "my_optim"
 
 
-def test_specs_become_instances() -> None:
+def test_spec_builds_expected_optimizer() -> None:
     assert optimizer("add") == Add()
     assert optimizer("sgd:lr=0.1") == Sgd(lr=0.1)
     assert optimizer("momentum:lr=0.1,decay=-0.3,weight_decay=0.01") == Momentum(0.1, 0.01, -0.3)
@@ -65,16 +65,16 @@ def test_add_takes_the_sum_and_all_others_the_mean() -> None:
     assert {name for name, cls in (OPTIMIZERS | WRAPPERS).items() if cls.TAKES == "sum"} == {"add"}
 
 
-def test_own_classes_work_anywhere_in_the_chain(mine: str) -> None:
-    rule = optimizer(f"staleness+{mine}:Negated+{mine}:MySgd:lr=0.5,twist=4")
-    assert rule == Staleness(Negated(MySgd(lr=0.5, twist=4.0)))
+def test_custom_classes_work_anywhere_in_chain(custom_module: str) -> None:
+    opt = optimizer(f"staleness+{custom_module}:Negated+{custom_module}:MySgd:lr=0.5,gain=4")
+    assert opt == Staleness(Negated(MySgd(lr=0.5, gain=4.0)))
     w_N = np.zeros(1)
-    rule.update(w_N, np.ones(1), [], w_N, Step(0.5, staleness=2))
+    opt.update(w_N, np.ones(1), [], w_N, Step(0.5, staleness=2))
     assert w_N[0] == 4 * 0.25
 
 
 @pytest.mark.parametrize(
-    ("spec", "says"),
+    ("spec", "message"),
     [
         ("sdg:lr=0.1", r"optimizer: expected one of adagrad, .*sgd or package.module:Class, got 'sdg'"),
         ("sgd", "lr: expected a value, got none"),
@@ -101,27 +101,27 @@ def test_own_classes_work_anywhere_in_the_chain(mine: str) -> None:
         ("", "expected one of adagrad"),
     ],
 )
-def test_a_misspelled_optimizer_says_what_to_write(spec: str, says: str, mine: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_spec_raises_descriptive_error(spec: str, message: str, custom_module: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         optimizer(spec)
 
 
-def test_a_wrapper_around_add_is_refused_in_python_too() -> None:
+def test_wrapper_constructor_rejects_add() -> None:
     with pytest.raises(ConfigError, match="Staleness cannot wrap Add"):
         Staleness(Add())
 
 
-def test_only_who_has_steps_for_rows_of_its_own_trains_tables() -> None:
+def test_table_support_requires_matching_update_rows() -> None:
     class Other(Sgd):
         def update(self, *args: Any) -> None:
-            """Another rule, of which `Sgd.update_rows` knows nothing."""
+            """Override the dense update without overriding `update_rows`."""
 
     class Renamed(Sgd):
         pass
 
     class Both(Other):
         def update_rows(self, *args: Any) -> None:
-            """As `update`."""
+            """Override the row update to match `update`."""
 
-    found = {one.__name__: one.takes_rows() for one in (Sgd, Other, Renamed, Both, Adam)}
-    assert found == {"Sgd": True, "Other": False, "Renamed": True, "Both": True, "Adam": False}
+    supported = {cls.__name__: cls.takes_rows() for cls in (Sgd, Other, Renamed, Both, Adam)}
+    assert supported == {"Sgd": True, "Other": False, "Renamed": True, "Both": True, "Adam": False}

@@ -1,4 +1,4 @@
-"""Bytes from anyone: `check` refuses with FrameError and nothing else, and what it lets through decodes to numbers."""
+"""For arbitrary bytes, `check` either raises FrameError or accepts a frame that decodes to finite values."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ps.compression import Codec
 from ps.errors import FrameError
 from ps.kernels import sparse as kernels
 from ps.types import UInt8
-from tests.unit.compression.helpers import SPECS, codec_of, decoded, encode, fresh, normal
+from tests.unit.compression.helpers import SPECS, decoded, encode, encode_first, make_codec, normal
 
 ROWS, COLUMNS = 13, 17
 N = ROWS * COLUMNS
@@ -22,14 +22,14 @@ EDITS = st.lists(st.tuples(st.integers(0, 3000), BYTES), max_size=6)
 
 
 def check_then_decode(spec: str, frame: UInt8, rows: int = ROWS, columns: int = COLUMNS) -> None:
-    codec = codec_of(spec)
-    if text := refusal(codec, frame, rows, columns):
+    codec = make_codec(spec)
+    if text := validation_error(codec, frame, rows, columns):
         assert "expected" in text and "got" in text
     else:
         assert np.isfinite(decoded(codec, frame, rows * columns)).all()
 
 
-def refusal(codec: Codec, frame: UInt8, rows: int, columns: int) -> str:
+def validation_error(codec: Codec, frame: UInt8, rows: int, columns: int) -> str:
     try:
         codec.check(frame, rows, columns)
     except FrameError as error:
@@ -38,26 +38,28 @@ def refusal(codec: Codec, frame: UInt8, rows: int, columns: int) -> str:
 
 
 @pytest.mark.parametrize("spec", SPECS)
-@given(edits=EDITS, cut=st.integers(-40, 9), step=st.integers(0, 1), header=st.booleans())
-def test_mutated_frames(spec: str, edits: list[tuple[int, int]], cut: int, step: int, header: bool) -> None:
-    codec = codec_of(spec)
+@given(edits=EDITS, size_change=st.integers(-40, 9), step=st.integers(0, 1), header=st.booleans())
+def test_mutated_frames_are_rejected_or_decode_to_finite_values(
+    spec: str, edits: list[tuple[int, int]], size_change: int, step: int, header: bool
+) -> None:
+    codec = make_codec(spec)
     memory = codec.memory(ROWS, COLUMNS)
     for number in range(step + 1):
         frame = encode(codec, normal(N, number), memory).copy()
-    for at, byte in edits:
-        low = 0 if header or frame.size == 16 else 16  # most edits of the header are refused at once
-        frame[low + at % (frame.size - low)] = byte
-    if cut < 0 and len(edits) % 2:
-        frame = frame[:cut]
-    elif cut > 0 and len(edits) % 2:
-        frame = np.concatenate([frame, np.full(cut, edits[0][1], np.uint8)])
+    for offset, byte in edits:
+        low = 0 if header or frame.size == 16 else 16  # most header edits are rejected before the body is checked
+        frame[low + offset % (frame.size - low)] = byte
+    if size_change < 0 and len(edits) % 2:
+        frame = frame[:size_change]
+    elif size_change > 0 and len(edits) % 2:
+        frame = np.concatenate([frame, np.full(size_change, edits[0][1], np.uint8)])
     check_then_decode(spec, frame)
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_random_bodies_behind_a_valid_header(spec: str) -> None:
+def test_random_bodies_are_rejected_or_decode_to_finite_values(spec: str) -> None:
     random = np.random.default_rng(11)
-    frame, _ = fresh(codec_of(spec), normal(N), ROWS)
+    frame, _ = encode_first(make_codec(spec), normal(N), ROWS)
     for number in range(200):
         body = random.integers(0, 256, frame.size - 16, np.uint8)
         body[random.random(body.size) < number / 250] = random.choice([0, 1, 0x80, 0xFF])
@@ -67,32 +69,37 @@ def test_random_bodies_behind_a_valid_header(spec: str) -> None:
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_short_bytes_and_empty_slices(spec: str) -> None:
-    codec = codec_of(spec)
+def test_truncated_header_and_trailing_bytes_are_rejected(spec: str) -> None:
+    codec = make_codec(spec)
     for length in range(16):
         with pytest.raises(FrameError, match="length: expected at least 16"):
             codec.check(np.zeros(length, np.uint8), ROWS, COLUMNS)
-    frame, _ = fresh(codec, normal(0))
+    frame, _ = encode_first(codec, normal(0))
     check_then_decode(spec, frame, 0, 1)
     with pytest.raises(FrameError, match=r"length|indices|varint"):
         codec.check(np.concatenate([frame, np.zeros(4, np.uint8)]), 0, 1)
 
 
 @pytest.mark.parametrize("spec", SPECS)
-def test_frames_of_another_codec_version_or_size(spec: str) -> None:
-    codec = codec_of(spec)
-    frame, _ = fresh(codec, normal(N), ROWS)
-    for at, text in ((0, "codec: expected"), (1, "version: expected 1"), (8, f"n: expected {N}"), (2, "flags|length")):
-        wrong = frame.copy()
-        wrong[at] ^= 0x5A
+def test_wrong_codec_version_or_size_is_rejected(spec: str) -> None:
+    codec = make_codec(spec)
+    frame, _ = encode_first(codec, normal(N), ROWS)
+    for offset, text in (
+        (0, "codec: expected"),
+        (1, "version: expected 1"),
+        (8, f"n: expected {N}"),
+        (2, "flags|length"),
+    ):
+        corrupted = frame.copy()
+        corrupted[offset] ^= 0x5A
         with pytest.raises(FrameError, match=text):
-            codec.check(wrong, ROWS, COLUMNS)
+            codec.check(corrupted, ROWS, COLUMNS)
     with pytest.raises(FrameError, match="n: expected"):
         codec.check(frame, ROWS, COLUMNS + 1)
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours", "text"),
+    ("sender_spec", "receiver_spec", "text"),
     [
         ("onebit:group=64", "onebit:group=32", "option: expected 32, got 64"),
         ("onebit:threshold=mean", "onebit", "flags: expected 0, got 1"),
@@ -106,14 +113,14 @@ def test_frames_of_another_codec_version_or_size(spec: str) -> None:
         ("powersgd:rank=1", "powersgd:rank=2", "flags: expected 513, got 257"),
     ],
 )
-def test_frames_of_other_options_name_the_difference(theirs: str, ours: str, text: str) -> None:
-    frame, _ = fresh(codec_of(theirs), normal(N), ROWS)
+def test_option_mismatch_is_named_in_error(sender_spec: str, receiver_spec: str, text: str) -> None:
+    frame, _ = encode_first(make_codec(sender_spec), normal(N), ROWS)
     with pytest.raises(FrameError, match=text):
-        codec_of(ours).check(frame, ROWS, COLUMNS)
+        make_codec(receiver_spec).check(frame, ROWS, COLUMNS)
 
 
 @pytest.mark.parametrize(
-    ("spec", "at", "four", "text"),
+    ("spec", "offset", "patch_hex", "text"),
     [
         ("onebit", 20, "0000807f", "v0, v1: expected finite, got NaN or Inf"),
         ("sign", 16, "0000c07f", "scale: expected 0 to"),
@@ -131,10 +138,10 @@ def test_frames_of_other_options_name_the_difference(theirs: str, ours: str, tex
         ("threshold:t=1", 68, "00000040", "codes: expected 0, 1, 2, got bits behind the last"),
     ],
 )
-def test_poisoned_fields_are_named(spec: str, at: int, four: str, text: str) -> None:
-    codec = codec_of(spec)
-    frame = fresh(codec, normal(N), ROWS)[0].copy()
-    frame[at : at + 4] = np.frombuffer(bytes.fromhex(four), np.uint8)
+def test_invalid_field_is_named_in_error(spec: str, offset: int, patch_hex: str, text: str) -> None:
+    codec = make_codec(spec)
+    frame = encode_first(codec, normal(N), ROWS)[0].copy()
+    frame[offset : offset + 4] = np.frombuffer(bytes.fromhex(patch_hex), np.uint8)
     with pytest.raises(FrameError, match=text):
         codec.check(frame, ROWS, COLUMNS)
 
@@ -151,7 +158,7 @@ def sparse_frame(flags: int, k: int, index: bytes, n: int = 100, number: int = 7
         (0, struct.pack("<3I", 5, 1, 7), "indices: expected strictly ascending"),
         (0, struct.pack("<3I", 1, 5, 100), "indices: expected below 100, got 100"),
         (0, struct.pack("<2I", 1, 5), "length: expected 40, got 36"),
-        (1, bytes([7]) + bytes(11) + b"\x10", "bits behind the last"),
+        (1, bytes([7]) + bytes(11) + b"\x10", "nonzero padding bits"),
         (1, bytes([3]) + bytes(12), "bitmap: expected 3, got 2"),
         (1, bytes([7]) + bytes(11), "length"),
         (2, bytes([1, 2]), "got 2 varints"),
@@ -165,17 +172,17 @@ def sparse_frame(flags: int, k: int, index: bytes, n: int = 100, number: int = 7
         (4, b"", "flags: expected 0 to 2, got 4"),
     ],
 )
-def test_hostile_indices(flags: int, index: bytes, text: str) -> None:
-    codec = codec_of("topk:ratio=0.03")
+def test_invalid_sparse_indices_are_rejected(flags: int, index: bytes, text: str) -> None:
+    codec = make_codec("topk:ratio=0.03")
     for good in (sparse_frame(0, 3, struct.pack("<3I", 1, 5, 99)), sparse_frame(2, 3, bytes([1, 2, 94]))):
         codec.check(good, 100, 1)
     with pytest.raises(FrameError, match=text):
         codec.check(sparse_frame(flags, 3, index), 100, 1)
 
 
-def test_powersgd_factors_whose_product_overflows() -> None:
-    codec = codec_of("powersgd:rank=1")
-    frame = fresh(codec, normal(N), ROWS)[0].copy()
+def test_overflowing_powersgd_factors_are_rejected() -> None:
+    codec = make_codec("powersgd:rank=1")
+    frame = encode_first(codec, normal(N), ROWS)[0].copy()
     frame[16:].view(np.float32)[:] = 1e20
     with pytest.raises(FrameError, match=r"P Q\^T: expected finite"):
         codec.check(frame, ROWS, COLUMNS)
@@ -184,8 +191,8 @@ def test_powersgd_factors_whose_product_overflows() -> None:
 @pytest.mark.parametrize(
     "signed", [(1, -1), (0,), (-(2**31),), (2, 1), (161,), (-161,), tuple(range(1, 12))], ids=lambda s: str(s[:2])
 )
-def test_hostile_threshold_indices(signed: tuple[int, ...]) -> None:
-    codec = codec_of("threshold:t=1")
+def test_invalid_threshold_indices_are_rejected(signed: tuple[int, ...]) -> None:
+    codec = make_codec("threshold:t=1")
     header = struct.pack("<BBHIf", 8, 1, 0, 0, 1.0)[:4] + struct.pack("<fQ", 1.0, 160)
     good = np.frombuffer(header + struct.pack("<3i", 1, -2, 160), np.uint8)
     codec.check(good, 160, 1)
@@ -199,7 +206,7 @@ def test_varints_round_trip_at_every_length() -> None:
     index_K = np.array(edges, np.uint32)
     code = np.empty(kernels.varint_bytes(index_K), np.uint8)
     kernels.varint_encode(index_K, code)
-    back_K = np.empty_like(index_K)
+    decoded_K = np.empty_like(index_K)
     assert kernels.varint_fault(code, len(edges), 2**32) == ""
-    kernels.varint_decode(code, back_K)
-    assert back_K.tolist() == edges
+    kernels.varint_decode(code, decoded_K)
+    assert decoded_K.tolist() == edges
