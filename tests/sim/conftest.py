@@ -1,4 +1,4 @@
-"""Simulations keep to one core."""
+"""Fixtures that pin simulation tests to one CPU core."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture(scope="module", autouse=True)
 def on_one_core(worker_id: str) -> Iterator[None]:
-    """Of all threads of a simulation one runs at a time: on one core a handover takes half as long as between two."""
+    """Pin the process to one core. Simulation threads run one at a time, and switch twice as fast on a single core."""
     if not hasattr(os, "sched_setaffinity"):
         yield
         return

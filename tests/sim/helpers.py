@@ -1,8 +1,7 @@
-"""Runs a cluster in virtual time and holds every schedule to what all of them must keep.
+"""Helpers that run a cluster in virtual time and check the invariants shared by all consistency models.
 
-`simulate(...)` starts the workers, runs to the end and checks what no model may break: scripts end without an error,
-followers hold the bytes of their primaries, versions and clocks never go back, each push has one verdict, no buffer is
-held for ever. Every message of a failed check names the seed.
+`simulate` verifies that scripts finish without errors, followers are bitwise identical to their primaries, versions and
+clocks are monotonic, no push has two results, and no buffer leaks. Every failure message includes the seed.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ from ps.sim.loop import Simulator
 from ps.sim.script_threads import Script
 from ps.types import Array, PeerId, worker_peer
 
-FAULTS = LinkFaults(drop=0.1, repeat=0.1, reorder=0.2)  # what data links do in most tests here
-ROUGH = LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1)  # everything twice, a fifth lost
-APPLY_S = 3e-3  # an apply takes up to this long, about as long as a message
+FAULTS = LinkFaults(drop=0.1, repeat=0.1, reorder=0.2)  # default faults on data links
+ROUGH = LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1)  # duplicate all messages and drop 20%
+APPLY_S = 3e-3  # maximum duration of an optimizer step, comparable to the message latency
 MODELS = (
     "bsp",
     "ssp:staleness=0",
@@ -45,7 +44,7 @@ Plan = Callable[[Simulator], object]
 
 @dataclass
 class Run:
-    """A simulation that is over. Log: per shard all records in order."""
+    """A finished simulation. `log` holds each shard's records in order."""
 
     sim: Simulator
     log: list[list[Record]] = field(default_factory=list)
@@ -56,30 +55,31 @@ class Run:
 
     @property
     def results(self) -> list[Any]:
-        """What `train` returned, in rank order."""
+        """The return values of `train`, in rank order."""
         return [script.result for _, script in sorted(self.scripts.items())]
 
     @property
     def scripts(self) -> dict[int, Script]:
-        """The last script of each rank."""
+        """The latest incarnation of each rank's script."""
         return {int(to[7:]): script for to, script in self.sim.scripts.items() if to.startswith("worker:")}
 
     @property
     def servers(self) -> list[Server]:
         return [server for _, server in sorted(self.sim.servers.items())]
 
-    def say(self, what: str) -> str:
-        """The message of a failed check: what was wrong, and how to see it again."""
-        c = self.sim.config
-        return f"seed {self.seed}, {c.workers} workers, {c.servers} servers, {c.consistency}, {c.optimizer}: {what}"
+    def say(self, label: str) -> str:
+        """Prefix a failure message with the seed and configuration that reproduce it."""
+        config = self.sim.config
+        size = f"{config.workers} workers, {config.servers} servers"
+        return f"seed {self.seed}, {size}, {config.consistency}, {config.optimizer}: {label}"
 
     def commits(self, slice_id: int) -> list[Commit]:
-        """All commits of one slice of the cluster, in order."""
+        """Return all commits of a slice in order, given its cluster-wide id."""
         for shard, server in self.sim.servers.items():
             if slice_id in server.shard.ledger.ids_S:
-                here = server.shard.ledger.ids_S.index(slice_id)
-                return [r for r in self.log[shard] if isinstance(r, Commit) and r.slice == here]
-        raise AssertionError(self.say(f"slice {slice_id} lives nowhere"))
+                local_index = server.shard.ledger.ids_S.index(slice_id)
+                return [r for r in self.log[shard] if isinstance(r, Commit) and r.slice == local_index]
+        raise AssertionError(self.say(f"slice {slice_id} is not on any server"))
 
     @property
     def all_commits(self) -> list[Commit]:
@@ -90,24 +90,24 @@ class Run:
         return len(self.sim.controller.core.batches.keyspace.slices)
 
     def final(self) -> dict[str, Array]:
-        """The servers' values by parameter name, in the master dtype."""
+        """Return the servers' final values by parameter name, in the master dtype."""
         return values_of(self.sim)
 
     def counted(self, name: str) -> int:
-        """A counter of the servers, summed."""
+        """Return the sum of a counter over all servers."""
         return sum(server.metrics.snapshot().total(name) for server in self.servers)
 
 
 def values_of(sim: Simulator) -> dict[str, Array]:
-    """The servers' current values by parameter name, in the master dtype."""
+    """Return the servers' current values by parameter name, in the master dtype."""
     keyspace = sim.controller.core.batches.keyspace
     flat = {p.name: np.zeros(p.size, p.master) for p in keyspace.parameters}
     for server in sim.servers.values():
         ids = server.shard.ledger.ids_S
         for slice_id, buffer in zip(ids, server.values.current, strict=True):
             for piece in keyspace.slices[slice_id].pieces:
-                part = buffer.array[piece.offset : piece.offset + piece.stop - piece.start]
-                flat[keyspace.parameters[piece.parameter].name][piece.start : piece.stop] = part
+                values = buffer.array[piece.offset : piece.offset + piece.stop - piece.start]
+                flat[keyspace.parameters[piece.parameter].name][piece.start : piece.stop] = values
     return {p.name: flat[p.name].reshape(p.shape) for p in keyspace.parameters}
 
 
@@ -126,16 +126,19 @@ def simulate(
     until: Callable[[Simulator], bool] | None = None,
     **options: Any,
 ) -> Run:
-    """Runs `train` (one for all, or one per rank) on every rank below `workers`, or those that the mapping names.
+    """Run a simulated job to completion and check the common invariants.
 
-    optimizer: `easgd` knows only `add`, and has it.
-    plan: called before the start, to schedule deaths and joins with `sim.at`. fails: scripts may end in an error.
-    options: more fields of RunConfig.
+    Args:
+        train: One training function for all ranks, or a mapping from the ranks to start to their functions.
+        optimizer: The server optimizer. It is ignored for `easgd`, which requires `add`.
+        plan: Called before the run starts, to schedule failures and joins with `sim.at`.
+        fails: Allow scripts to end with an error.
+        options: Additional `RunConfig` fields.
     """
     optimizer = "add" if consistency.startswith("easgd") else optimizer
-    known: dict[str, Any] = dict(timeout_s=60.0, resend_s=0.05)
-    spelled = dict(servers=servers, workers=workers, consistency=consistency, optimizer=optimizer)
-    config = RunConfig.check({**known, **spelled, **options})
+    defaults: dict[str, Any] = dict(timeout_s=60.0, resend_s=0.05)
+    explicit = dict(servers=servers, workers=workers, consistency=consistency, optimizer=optimizer)
+    config = RunConfig.check({**defaults, **explicit, **options})
     log = Log(seed, config)
     sim = Simulator(config, faults, seed=seed, apply_s=apply_s, followers=True, watch=log.see)
     run = Run(sim, log.records)
@@ -154,13 +157,13 @@ def simulate(
 
 
 def end_scripts(sim: Simulator) -> None:
-    """Ends the threads of scripts that still wait, so that a failed run leaves none behind."""
+    """Kill the scripts that are still blocked, so that a failed run leaks no threads."""
     for script in sim.scripts.values():
         script.kill()
 
 
 def restart(sim: Simulator, rank: int, train: Train, at: float, after: float = 0.0) -> None:
-    """Kills the worker at a virtual time (if it still runs) and starts it again `after` seconds later."""
+    """Kill a worker in `at` virtual seconds if it is still running, and restart it `after` seconds later."""
 
     def body(script: Script) -> None:
         script.spend(at)
@@ -169,11 +172,11 @@ def restart(sim: Simulator, rank: int, train: Train, at: float, after: float = 0
         if sim.scripts[worker_peer(rank)].is_killed:
             sim.run_worker(rank, train)
 
-    sim.spawn(PeerId(f"restart:{len(sim.scripts)}"), body)  # a script: the run is not over before
+    sim.spawn(PeerId(f"restart:{len(sim.scripts)}"), body)  # as a script, it keeps the simulation running
 
 
 class Log:
-    """Takes in the records of all shards, replays each into a ledger of its own and checks that nothing goes back."""
+    """A checker that replays each shard's records into a separate ledger and asserts that progress is monotonic."""
 
     def __init__(self, seed: int, config: RunConfig) -> None:
         self.seed = seed
@@ -182,74 +185,77 @@ class Log:
         self.settled: set[tuple[int, int, int, int]] = set()  # (shard, slice, worker, push number)
 
     def see(self, shard: int, record: Record) -> None:
-        """One record."""
+        """Apply and check one record."""
         self.records[shard].append(record)
         ledger = self.ledgers[shard]
         version_S, clock_S = ledger.version_S.copy(), ledger.min_clock_S()
         ledger.apply(record)
-        self._no_lower(version_S, ledger.version_S, f"shard {shard}: versions after {record}")
-        self._no_lower(clock_S, ledger.min_clock_S(), f"shard {shard}: min_clock after {record}")
+        self._assert_monotonic(version_S, ledger.version_S, f"shard {shard}: versions after {record}")
+        self._assert_monotonic(clock_S, ledger.min_clock_S(), f"shard {shard}: min_clock after {record}")
         if isinstance(record, Commit):
             index = record.slice
             assert record.version == version_S[index] + 1, f"seed {self.seed}: shard {shard}: version gap: {record}"
-            verdicts = [(push.worker, push.seq) for push in record.contributions] + list(record.late)
+            results = [(push.worker, push.seq) for push in record.contributions] + list(record.late)
         elif isinstance(record, Refused):
-            index, verdicts = record.slice, [(record.worker, record.seq)]
+            index, results = record.slice, [(record.worker, record.seq)]
         else:
             return
-        for worker, seq in verdicts:
+        for worker, seq in results:
             key = (shard, index, worker, seq)
-            assert key not in self.settled, f"seed {self.seed}: shard {shard}: a second verdict: {record}"
+            assert key not in self.settled, f"seed {self.seed}: shard {shard}: duplicate push result: {record}"
             self.settled.add(key)
 
-    def _no_lower(self, before: list[int], after: list[int], what: str) -> None:
+    def _assert_monotonic(self, before: list[int], after: list[int], label: str) -> None:
         assert len(before) <= len(after) and all(map(int.__le__, before, after)), (
-            f"seed {self.seed}: {what} went back from {before} to {after}"
+            f"seed {self.seed}: {label} decreased from {before} to {after}"
         )
 
 
 def check_shards(run: Run, at_rest: bool) -> None:
-    """Followers equal their primaries, byte for byte, and nobody holds what nobody needs. at_rest: all have left."""
+    """Assert that followers match their primaries and no buffer has leaked.
+
+    `at_rest` means that all workers have left.
+    """
     for shard, server in run.sim.servers.items():
         follower = server.follower
         assert follower is not None
         ledger = server.shard.ledger
-        assert server.values.contents() == follower.values.contents(), run.say(f"follower {shard}: other values")
-        assert ledger.state() == follower.ledger.state(), run.say(f"follower {shard}: other numbers")
-        assert not server._replica_payloads and not server._outbox, run.say(f"server {shard}: payloads left")
-        assert not (at_rest and server._frames), run.say(f"server {shard}: frames left: {list(server._frames)}")
+        assert server.values.contents() == follower.values.contents(), run.say(f"follower {shard}: values differ")
+        assert ledger.state() == follower.ledger.state(), run.say(f"follower {shard}: ledger differs")
+        assert not server._replica_payloads and not server._outbox, run.say(f"server {shard}: leaked payloads")
+        assert not (at_rest and server._frames), run.say(f"server {shard}: leaked frames: {list(server._frames)}")
         bases: dict[int, int] = {}
         for buffer in server.values.base.values():
             bases[id(buffer)] = bases.get(id(buffer), 0) + 1
         for index, buffer in enumerate(server.values.current):
             held = buffer.holders - 1 - bases.get(id(buffer), 0)
-            held -= sum(kept is buffer for kept in server.values.kept[index].values())
-            assert held == 0, run.say(f"server {shard}, slice {index}: {held} holders that are over")
+            held -= sum(retained is buffer for retained in server.values.kept[index].values())
+            assert held == 0, run.say(f"server {shard}, slice {index}: {held} leaked buffer references")
 
 
 def _check_ends(run: Run, fails: bool) -> None:
     for address, script in run.sim.scripts.items():
         if script.error is not None and not fails:
             raise AssertionError(run.say(f"{address}: {type(script.error).__name__}: {script.error}")) from script.error
-        assert script.is_over, run.say(f"{address} waits for ever, at {run.sim.now:.3f} s")
+        assert script.is_over, run.say(f"{address} is still blocked at {run.sim.now:.3f} s")
 
 
-def same_bytes(run: Run, got: Mapping[str, Array], expected: Mapping[str, Array], what: str) -> None:
-    """Asserts equal names, dtypes, shapes and bytes, and says where they part."""
-    assert sorted(got) == sorted(expected), run.say(f"{what}: names {sorted(got)}")
+def same_bytes(run: Run, got: Mapping[str, Array], expected: Mapping[str, Array], label: str) -> None:
+    """Assert that two sets of named arrays are bitwise identical, and report where they differ."""
+    assert sorted(got) == sorted(expected), run.say(f"{label}: names {sorted(got)}")
     for name, want in expected.items():
-        have = got[name]
-        kind = run.say(f"{what}: {name}: expected {want.dtype} {want.shape}, got {have.dtype} {have.shape}")
-        assert (have.dtype, have.shape) == (want.dtype, want.shape), kind
-        if have.tobytes() != want.tobytes():
-            apart = np.flatnonzero(have.reshape(-1) != want.reshape(-1))
-            worst = float(np.abs(have.astype(np.float64) - want.astype(np.float64)).max(initial=0.0))
-            many = f"{len(apart)} of {have.size} elements differ, by up to {worst:g}, at {apart[:5]}"
-            raise AssertionError(run.say(f"{what}: {name}: {many}"))
+        actual = got[name]
+        kind = run.say(f"{label}: {name}: expected {want.dtype} {want.shape}, got {actual.dtype} {actual.shape}")
+        assert (actual.dtype, actual.shape) == (want.dtype, want.shape), kind
+        if actual.tobytes() != want.tobytes():
+            mismatches = np.flatnonzero(actual.reshape(-1) != want.reshape(-1))
+            worst = float(np.abs(actual.astype(np.float64) - want.astype(np.float64)).max(initial=0.0))
+            summary = f"{len(mismatches)} of {actual.size} elements differ, by up to {worst:g}, at {mismatches[:5]}"
+            raise AssertionError(run.say(f"{label}: {name}: {summary}"))
 
 
 def record_key(record: Record) -> tuple[Any, ...]:
-    """A record as something that compares by value."""
+    """Convert a log record to a tuple that compares by value."""
     values = (getattr(record, f.name) for f in fields(record))
     return (type(record).__name__, *map(_by_value, values))
 
@@ -261,6 +267,6 @@ def _by_value(value: Any) -> Any:
 
 
 def relative(got: Array, expected: Array) -> float:
-    """2-norm of the difference over that of what was expected."""
+    """Return the relative L2 error of `got` against `expected`."""
     a, b = got.astype(np.float64).reshape(-1), expected.astype(np.float64).reshape(-1)
     return float(np.linalg.norm(a - b)) / max(float(np.linalg.norm(b)), 1e-300)

@@ -1,4 +1,4 @@
-"""Every message there is: it has its own code, and comes back from the wire as it was."""
+"""Tests that every message type has a unique, stable code and survives a serialization round trip."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ JOB = bytes(16)
 MESSAGES = sorted(wire.CODES.values(), key=lambda cls: cls.__name__)
 
 
-def values_of(expected: str, length: int) -> st.SearchStrategy[Any]:
-    """Values of a kind, from its own words; packed arrays have this length."""
+def field_values(expected: str, length: int) -> st.SearchStrategy[Any]:
+    """Build a value strategy from a field type's description. Packed arrays get `length` entries."""
     number = {name: int(text) for name, text in re.findall(r"(at most|in \[) ?(-?\d+)", expected)}
     if expected.startswith("none or "):
-        return st.none() | values_of(expected.removeprefix("none or "), length)
+        return st.none() | field_values(expected.removeprefix("none or "), length)
     if match := re.fullmatch(r"a list of at most \d+: (.*)", expected):
-        return st.lists(values_of(match[1], length), max_size=3).map(tuple)
+        return st.lists(field_values(match[1], length), max_size=3).map(tuple)
     if match := re.fullmatch(r"a (?:list|table) of at most \d+ (\w+)", expected):
         return st.lists(instances(getattr(messages, match[1])), max_size=3).map(tuple)
     if match := re.fullmatch(r"an integer in \[(-?\d+), (\d+)\]", expected):
@@ -44,54 +44,56 @@ def values_of(expected: str, length: int) -> st.SearchStrategy[Any]:
 
 @st.composite
 def instances(draw: st.DrawFn, cls: type[Any]) -> Any:
-    """Any instance of a message class."""
-    length = draw(st.integers(0, 4))  # all arrays of one message run over the same slices
-    return cls(*(draw(values_of(kind.expected, length)) for kind in wire_fields._layout(cls).kinds))
+    """Draw an arbitrary instance of a message class."""
+    length = draw(st.integers(0, 4))  # parallel arrays must have the same length
+    return cls(*(draw(field_values(kind.expected, length)) for kind in wire_fields._layout(cls).kinds))
 
 
-def same(mine: Any, theirs: Any) -> bool:
-    """Equal in type and value, arrays to the element."""
-    if isinstance(mine, np.ndarray):
-        return mine.dtype == theirs.dtype and np.array_equal(mine, theirs)
-    if dataclasses.is_dataclass(mine):
-        fields = dataclasses.fields(mine)
-        return type(mine) is type(theirs) and all(same(getattr(mine, f.name), getattr(theirs, f.name)) for f in fields)
-    if isinstance(mine, tuple):
-        return len(mine) == len(theirs) and all(map(same, mine, theirs))
-    return type(mine) is type(theirs) and bool(mine == theirs)
+def deep_equal(left: Any, right: Any) -> bool:
+    """Compare two values recursively by type and content."""
+    if isinstance(left, np.ndarray):
+        return left.dtype == right.dtype and np.array_equal(left, right)
+    if dataclasses.is_dataclass(left):
+        fields = dataclasses.fields(left)
+        return type(left) is type(right) and all(
+            deep_equal(getattr(left, f.name), getattr(right, f.name)) for f in fields
+        )
+    if isinstance(left, tuple):
+        return len(left) == len(right) and all(map(deep_equal, left, right))
+    return type(left) is type(right) and bool(left == right)
 
 
 @pytest.mark.parametrize("cls", MESSAGES, ids=lambda cls: cls.__name__)
 @settings(max_examples=15)
 @given(data=st.data())
-def test_every_message_comes_back_as_it_was(cls: type[Any], data: st.DataObject) -> None:
+def test_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
     message = data.draw(instances(cls))
-    (came,) = wire.decode(wire.encode(JOB, message), JOB)
-    assert same(message, came)
+    (decoded,) = wire.decode(wire.encode(JOB, message), JOB)
+    assert deep_equal(message, decoded)
 
 
-def test_every_class_of_the_page_has_a_code_of_its_own() -> None:
-    """Specs and terms travel inside other messages, Code is a number."""
+def test_every_message_class_has_unique_code() -> None:
+    """Specs, terms and push statuses are nested in other messages, so they have no code."""
     classes = {cls for _, cls in inspect.getmembers(messages, inspect.isclass)}
-    on_page = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
+    exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
         messages.RecordedSpec,
         messages.Code,
         messages.Term,
     }
-    assert on_page == set(MESSAGES)
-    assert len(wire.CODES) == len(wire.CODE_OF) == len(on_page)
+    assert exported == set(MESSAGES)
+    assert len(wire.CODES) == len(wire.CODE_OF) == len(exported)
     assert all(wire.CODES[code] is cls for cls, code in wire.CODE_OF.items())
 
 
-def test_messages_hold_nothing_but_their_fields() -> None:
-    """That nobody sets them is for the type checker to see: `ps.types.frozen`."""
+def test_messages_use_slots() -> None:
+    """Immutability is enforced by the type checker; see `ps.types.frozen`."""
     for cls in MESSAGES:
         assert cls.__slots__ == tuple(field.name for field in dataclasses.fields(cls)), cls
 
 
-def test_codes_stay_what_they_are() -> None:
-    """A change here is a new wire version."""
+def test_message_codes_are_stable() -> None:
+    """Changing the meaning of a code requires a new wire version."""
     assert " ".join(f"{code}:{cls.__name__}" for code, cls in sorted(wire.CODES.items())) == (
         "1:Join 2:Init 3:Push 4:Tick 5:Pull 6:Read 7:Leave 8:Ask "
         "20:Welcome 21:InitDone 22:Verdicts 23:Gap 24:Ticked 25:Values 26:Waiting 27:LeaveDone 28:Rejected "
@@ -106,7 +108,7 @@ def test_codes_stay_what_they_are() -> None:
     )
 
 
-def test_a_spec_is_the_parameter_it_was_made_of() -> None:
+def test_spec_round_trips_parameter() -> None:
     parameter = Parameter("w1", (3, 4), "bfloat16", Options(0.5, 0.01, "topk:ratio=0.1", "int8", True))
     assert Spec.of(parameter).parameter() == parameter
 
@@ -136,7 +138,7 @@ def test_a_spec_is_the_parameter_it_was_made_of() -> None:
         ),
     ],
 )
-def test_a_spec_that_is_no_parameter_is_refused_by_name(spec: Spec, text: str) -> None:
-    (sent,) = wire.decode(wire.encode(JOB, messages.Register(WorkerId(0), 1, 0, (spec,))), JOB)
+def test_invalid_spec_raises_descriptive_error(spec: Spec, text: str) -> None:
+    (received,) = wire.decode(wire.encode(JOB, messages.Register(WorkerId(0), 1, 0, (spec,))), JOB)
     with pytest.raises(ConfigError, match=re.escape(text)):
-        sent.specs[0].parameter()
+        received.specs[0].parameter()

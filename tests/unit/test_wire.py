@@ -1,4 +1,4 @@
-"""Headers: what goes in comes out; whatever else comes in is refused in words, without taking memory for it."""
+"""Tests for header serialization: round trips, descriptive errors and bounded memory on invalid input."""
 
 from __future__ import annotations
 
@@ -35,38 +35,38 @@ JOIN = Join(WorkerId(3), 7)
 PUSH = Push(WorkerId(3), 7, Clock(5), 0.5, ids(1, 2), ids(8, 9), ids(4, 4))
 
 
-def specs(form: list[Any], places: tuple[int, ...] = (0,)) -> bytes:
-    """One parameter as it is packed in a table."""
-    return msgpack.packb([["w"] * len(places), [form], np.array(places, "<i4").tobytes()])
+def specs(variant: list[Any], indices: tuple[int, ...] = (0,)) -> bytes:
+    """Pack a spec table from one raw variant and the variant index of each parameter."""
+    return msgpack.packb([["w"] * len(indices), [variant], np.array(indices, "<i4").tobytes()])
 
 
 NO_TABLE = [0, "", 1, 0, 0, False]
-FORM = [[2, 3], "float32", 1.0, None, None, None, False, 4096, *NO_TABLE]
+VARIANT = [[2, 3], "float32", 1.0, None, None, None, False, 4096, *NO_TABLE]
 SPEC = Spec("w", (2, 3), "float32", 1.0, None, None, None, False, 1 << 20)
 
 
 def packed(*values: Any) -> bytes:
-    """A header of one message of these raw values: (code, field, field, ...)."""
+    """Build a header with one message from the raw values (code, field, ...)."""
     header: bytes = msgpack.packb([wire.WIRE_VERSION, JOB, values])
     return header
 
 
-def read(message: Any) -> Any:
-    """What comes out where this message goes in."""
-    (came,) = wire.decode(wire.encode(JOB, message), JOB)
-    return came
+def round_trip(message: Any) -> Any:
+    """Encode and decode a message."""
+    (decoded,) = wire.decode(wire.encode(JOB, message), JOB)
+    return decoded
 
 
-def altered(message: Any, field: str, value: Any) -> bytes:
-    """The header of `message` with one field's packed value replaced."""
+def with_field(message: Any, field: str, value: Any) -> bytes:
+    """Return the header of `message` with one packed field replaced."""
     values = msgpack.unpackb(wire.encode(JOB, message))
     values[2][1 + wire_fields._layout(type(message)).names.index(field)] = value
     header: bytes = msgpack.packb(values)
     return header
 
 
-def refusal(header: bytes) -> str:
-    """What decode says to these bytes."""
+def decode_error(header: bytes) -> str:
+    """Return the text of the FrameError that decoding `header` raises."""
     with pytest.raises(FrameError) as caught:
         wire.decode(header, JOB)
     return str(caught.value)
@@ -74,7 +74,7 @@ def refusal(header: bytes) -> str:
 
 @contextmanager
 def bytes_at_most(bound: int) -> Iterator[None]:
-    """Fails when Python takes more memory than this inside."""
+    """Assert that the block's peak Python memory use is at most `bound` bytes."""
     tracemalloc.start()
     try:
         yield
@@ -84,43 +84,43 @@ def bytes_at_most(bound: int) -> Iterator[None]:
     assert peak <= bound, f"took {peak} bytes, expected at most {bound}"
 
 
-# ---- what goes in comes out -----------------------------------------------------------------------------------------
+# ---- round trips ---------- -----------------------------------------------------------------------------------------
 
 
-def test_a_message_comes_back_with_its_types() -> None:
-    assert read(JOIN) == JOIN
-    push = read(PUSH)
+def test_round_trip_preserves_types() -> None:
+    assert round_trip(JOIN) == JOIN
+    push = round_trip(PUSH)
     assert isinstance(push, Push) and push.weight == 0.5
     assert push.slice_E == [1, 2]
 
 
-def test_numpy_scalars_and_arrays_travel_like_plain_ones() -> None:
+def test_numpy_values_encode_like_builtins() -> None:
     seven, strided, swapped = np.int64(7), np.array([1, 0, 2, 0])[::2], np.array([8, 9], ">i8")
-    odd: Any = Push(WorkerId(3), seven, Clock(5), np.float64(0.5), strided, swapped, ids(4, 4))  # type: ignore[arg-type]
-    assert wire.encode(JOB, odd) == wire.encode(JOB, PUSH)
+    numpy_push: Any = Push(WorkerId(3), seven, Clock(5), np.float64(0.5), strided, swapped, ids(4, 4))  # type: ignore[arg-type]
+    assert wire.encode(JOB, numpy_push) == wire.encode(JOB, PUSH)
 
 
-def test_messages_under_one_header_come_back_in_order() -> None:
+def test_batched_messages_keep_order() -> None:
     join, push, again = wire.decode(wire.encode(JOB, JOIN, PUSH, JOIN), JOB)
     assert join == again == JOIN and push.slice_E == [1, 2]
 
 
-def test_one_bad_message_refuses_all_under_its_header() -> None:
+def test_one_invalid_message_rejects_entire_header() -> None:
     values = msgpack.unpackb(wire.encode(JOB, JOIN, JOIN))
     values[3][2] = -1
-    assert refusal(msgpack.packb(values)) == f"Join.incarnation: expected an integer in [0, {2**62}], got -1"
+    assert decode_error(msgpack.packb(values)) == f"Join.incarnation: expected an integer in [0, {2**62}], got -1"
 
 
-def test_empty_and_largest_values_travel() -> None:
+def test_boundary_values_round_trip() -> None:
     empty = Gap(0, ids(), ids())
-    assert read(empty).slice_E == []
+    assert round_trip(empty).slice_E == []
     large = Join(WorkerId(2**31 - 1), 2**62)
-    assert read(large) == large
+    assert round_trip(large) == large
     long = Stop("x" * (16 << 10), True)
-    assert read(long) == long
+    assert round_trip(long) == long
 
 
-# ---- one refusal per way to be wrong: each text names field, expected, got ------------------------------------------
+# ---- invalid input: errors name the field, the expectation and the value - ------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -149,7 +149,7 @@ def test_empty_and_largest_values_travel() -> None:
         pytest.param(
             msgpack.packb([wire.WIRE_VERSION, JOB, bytes((wire.CODE_OF[BarrierOpen], 5))]),
             "message: expected a tuple (code, field, ...), got bytes of length 2",
-            id="bytes that look like one",
+            id="bytes instead of a tuple",
         ),
         pytest.param(
             msgpack.packb([wire.WIRE_VERSION, JOB, 7]), "message: expected a tuple (code, field, ...), got 7", id="flat"
@@ -172,8 +172,8 @@ def test_empty_and_largest_values_travel() -> None:
         pytest.param(packed(1, 3, {"a": {"b": 1}}), "got dict of length 1", id="map for integer"),
     ],
 )
-def test_a_wrong_header_is_refused_by_name(header: bytes, text: str) -> None:
-    assert text in refusal(header)
+def test_invalid_header_raises_descriptive_error(header: bytes, text: str) -> None:
+    assert text in decode_error(header)
 
 
 @pytest.mark.parametrize(
@@ -232,17 +232,17 @@ def test_a_wrong_header_is_refused_by_name(header: bytes, text: str) -> None:
                 b"\xc1",
                 msgpack.packb([[], []]),
                 msgpack.packb([["w"], [], b""]),
-                specs(FORM, (1,)),
-                specs(FORM, (-1,)),
-                specs(FORM)[:-1],
-                specs(FORM) + b"\x00",
-                msgpack.packb([["w"], [FORM], "1234"]),
+                specs(VARIANT, (1,)),
+                specs(VARIANT, (-1,)),
+                specs(VARIANT)[:-1],
+                specs(VARIANT) + b"\x00",
+                msgpack.packb([["w"], [VARIANT], "1234"]),
             )
         ),
         (
             Register(WorkerId(0), 1, 0, (SPEC,)),
             "specs",
-            msgpack.packb([[5], [FORM], bytes(4)]),
+            msgpack.packb([[5], [VARIANT], bytes(4)]),
             "Spec.name: expected text",
         ),
         (
@@ -254,38 +254,38 @@ def test_a_wrong_header_is_refused_by_name(header: bytes, text: str) -> None:
         (Rate(1, 0.1, Clock(0)), "lr", None, "Rate.lr: expected a finite float, got None"),
     ],
 )
-def test_a_wrong_field_is_refused_by_name(message: Any, field: str, value: Any, text: str) -> None:
-    assert text in refusal(altered(message, field, value))
+def test_invalid_field_is_named_in_error(message: Any, field: str, value: Any, text: str) -> None:
+    assert text in decode_error(with_field(message, field, value))
 
 
-def test_a_refusal_stays_short_whatever_came() -> None:
+def test_error_text_stays_short_for_large_values() -> None:
     deep: Any = None
     for _ in range(1000):
         deep = {"a": deep}
     for value in ("\x00" * 1_000_000, deep, 2**64 - 1, ["x"] * 10_000, msgpack.ExtType(5, bytes(100_000))):
         with bytes_at_most(8 << 20):
-            assert len(refusal(altered(JOIN, "incarnation", value))) < 200
+            assert len(decode_error(with_field(JOIN, "incarnation", value))) < 200
 
 
-def test_a_longer_header_than_allowed_is_refused_before_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_header_is_rejected_before_parsing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wire, "HEADER_BYTES_MAX", 10)
-    assert refusal(wire.encode(JOB, JOIN)) == "header: expected at most 10 bytes, got 24"
+    assert decode_error(wire.encode(JOB, JOIN)) == "header: expected at most 10 bytes, got 24"
 
 
-def test_a_table_is_as_long_as_its_names_and_read_once_however_many_send_it() -> None:
+def test_spec_table_is_deduplicated_and_decoding_is_cached() -> None:
     kind = wire_fields.table(Spec, 1000)
     many = tuple(
         Spec(f"{i:03d}", (3, 1 + i % 2), "float32", 1.0, None, None, None, False, 1 << 20) for i in range(1000)
     )
     packed = kind.pack(many)
-    assert len(packed) < 1000 * (4 + 4) + 100, "names, and the number of their form"
-    came = kind.unpack(packed)
-    assert came == many and kind.unpack(bytes(bytearray(packed))) is came
+    assert len(packed) < 1000 * (4 + 4) + 100, "each entry should cost only its name and variant index"
+    decoded = kind.unpack(packed)
+    assert decoded == many and kind.unpack(bytes(bytearray(packed))) is decoded
     with pytest.raises(ValueError):
         kind.unpack(kind.pack(many + many[:1]))
 
 
-# ---- any bytes at all -----------------------------------------------------------------------------------------------
+# ---- fuzzing -------- -----------------------------------------------------------------------------------------------
 
 VALID = [
     wire.encode(JOB, message)
@@ -301,24 +301,24 @@ VALID = [
 ]
 
 
-def decodes_or_refuses(header: bytes) -> None:
-    """Nothing but a message or a FrameError comes out, in memory that grows with what came in."""
-    assert all(wire_fields.LAYOUTS[cls] for cls in wire.CODES.values())  # what is made once is not counted
+def assert_decodes_safely(header: bytes) -> None:
+    """Assert that decoding succeeds or raises FrameError, using memory proportional to the input."""
+    assert all(wire_fields.LAYOUTS[cls] for cls in wire.CODES.values())  # build the layouts outside the measurement
     with bytes_at_most(64 * len(header) + (64 << 10)), suppress(FrameError):
         wire.decode(header, JOB)
 
 
 @given(st.binary(max_size=200))
-def test_random_bytes_are_refused(header: bytes) -> None:
-    decodes_or_refuses(header)
-    decodes_or_refuses(VALID[0][:-2] + header)  # behind a valid version, job and code
+def test_random_bytes_fail_safely(header: bytes) -> None:
+    assert_decodes_safely(header)
+    assert_decodes_safely(VALID[0][:-2] + header)  # after a valid version, job id and code
 
 
 @given(st.sampled_from(VALID), st.data())
-def test_a_damaged_header_is_refused_or_read(header: bytes, data: st.DataObject) -> None:
+def test_corrupt_header_fails_safely(header: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(header) - 1))
     cut = data.draw(st.integers(0, 4))
-    decodes_or_refuses(header[:at] + data.draw(st.binary(max_size=4)) + header[at + cut :])
+    assert_decodes_safely(header[:at] + data.draw(st.binary(max_size=4)) + header[at + cut :])
 
 
 ANYTHING: st.SearchStrategy[Any] = st.recursive(
@@ -334,56 +334,57 @@ ANYTHING: st.SearchStrategy[Any] = st.recursive(
 
 
 @given(st.sampled_from(sorted(wire.CODES)), st.lists(ANYTHING, max_size=9))
-def test_any_tuple_behind_a_known_code_is_refused_or_read(code: int, fields: list[Any]) -> None:
-    decodes_or_refuses(packed(code, *fields))
+def test_arbitrary_fields_fail_safely(code: int, fields: list[Any]) -> None:
+    assert_decodes_safely(packed(code, *fields))
 
 
 @pytest.mark.parametrize("claim", [b"\xdd", b"\xdf", b"\xdb", b"\xc6"], ids=["array", "map", "text", "bytes"])
-def test_a_count_that_is_not_there_takes_no_memory(claim: bytes) -> None:
-    """Five bytes may claim four billion entries."""
-    decodes_or_refuses(claim + b"\xff\xff\xff\xff")
-    decodes_or_refuses(claim + b"\x00\x00\x01\x00" + bytes(255))
+def test_forged_length_allocates_no_memory(claim: bytes) -> None:
+    """A five-byte prefix can claim four billion entries."""
+    assert_decodes_safely(claim + b"\xff\xff\xff\xff")
+    assert_decodes_safely(claim + b"\x00\x00\x01\x00" + bytes(255))
 
 
-def test_a_long_header_of_a_stranger_takes_no_memory() -> None:
-    """Empty lists cost a byte to send and sixty to make."""
+def test_long_header_without_job_id_is_not_parsed() -> None:
+    """An empty list takes one byte on the wire but about 60 in memory."""
     many = b"\xdd" + (1 << 20).to_bytes(4, "big") + bytes([0x90]) * (1 << 20)
     nested = b"\x92" + many
     with bytes_at_most(64 << 10):
         assert (
-            refusal(many) == "job id: expected this job's id at the start of the header, got 1048581 bytes without it"
+            decode_error(many)
+            == "job id: expected this job's id at the start of the header, got 1048581 bytes without it"
         )
-        assert refusal(nested).startswith("job id: expected this job's id at the start of the header")
+        assert decode_error(nested).startswith("job id: expected this job's id at the start of the header")
         assert wire.claimed_job(many) == bytes(16)
 
 
-def test_the_job_of_any_header_is_found() -> None:
+def test_job_id_is_found_for_every_tuple_length_encoding() -> None:
     for messages in (0, 1, 14, 20, 70_000):
         header = msgpack.packb([wire.WIRE_VERSION, OTHER_JOB[:15] + b"x", *[[]] * messages])
         assert wire.claimed_job(header) == OTHER_JOB[:15] + b"x"
         assert wire.claimed_job(header[:15]) == bytes(16)
 
 
-def test_nested_counts_that_are_not_there_take_no_memory() -> None:
+def test_nested_forged_lengths_allocate_no_memory() -> None:
     entries = 20_000
     bomb = (b"\xdd" + entries.to_bytes(4, "big")) * 1000
-    decodes_or_refuses(bomb + b"\xc0" * (entries - len(bomb)))
+    assert_decodes_safely(bomb + b"\xc0" * (entries - len(bomb)))
 
 
 # ---- declaring messages ---------------------------------------------------------------------------------------------
 
 
-def test_a_second_thread_can_read_a_class_at_any_line_of_its_first_reading() -> None:
-    """Threads of one process share what is known of a class: none may see half of it."""
+def test_layout_cache_is_safe_under_interleaved_first_use() -> None:
+    """Decode again at every line of the first decode, as another thread could. No partial layout may be visible."""
     header, tracer = wire.encode(JOB, PUSH), sys.gettrace()
-    place, reached = 0, True
+    line_index, reached = 0, True
     while reached:
         reached = False
         lines = count()
 
         def trace(frame: FrameType, event: str, _: Any) -> Any:
             nonlocal reached
-            if frame.f_code.co_filename in FILES and event == "line" and next(lines) == place:  # noqa: B023
+            if frame.f_code.co_filename in FILES and event == "line" and next(lines) == line_index:  # noqa: B023
                 reached = True
                 assert type(wire.decode(header, JOB)[0]) is Push
             return trace
@@ -394,23 +395,23 @@ def test_a_second_thread_can_read_a_class_at_any_line_of_its_first_reading() -> 
             wire.decode(header, JOB)
         finally:
             sys.settrace(tracer)
-        place += 1
-    assert place > 100
+        line_index += 1
+    assert line_index > 100
 
 
-def test_two_messages_cannot_have_one_code() -> None:
+def test_duplicate_message_code_is_rejected() -> None:
     with pytest.raises(AssertionError):
 
         @wire.message(1)
         @dataclass(frozen=True)
-        class Twin:
+        class Duplicate:
             worker: Annotated[int, wire_fields.RANK]
 
 
-def test_a_field_without_a_kind_is_found_at_once() -> None:
+def test_field_without_wire_type_is_rejected() -> None:
     @dataclass(frozen=True)
-    class Careless:
+    class Untyped:
         worker: Annotated[int, "a rank"]
 
     with pytest.raises((AssertionError, NameError)):
-        wire_fields._layout(Careless)
+        wire_fields._layout(Untyped)

@@ -1,6 +1,6 @@
-"""Server optimizers once more, as formulas on whole parameters, every operation rounded in the parameter's dtype.
+"""Reference formulas for the server optimizers, applied to entire parameters and rounded in their dtype.
 
-`memory` is the state by name, empty at first. The order of operations is the one that the kernels promise.
+`memory` holds the optimizer state by name and starts empty. The order of operations matches the kernels.
 """
 
 from __future__ import annotations
@@ -15,30 +15,33 @@ from ps import kernels
 from ps.types import Array
 
 Memory = dict[str, Array]
-Formula = Callable[[Array, Array, Memory, float, int, Any], Array]  # w, g, memory, lr, number of the step, options -> w
+Formula = Callable[[Array, Array, Memory, float, int, Any], Array]  # (w, g, memory, lr, step number, options) -> new w
 
 
 def sgd(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """w - lr * g."""
+    """Apply SGD: w - lr * g."""
     return np.asarray(w - g * w.dtype.type(lr))
 
 
 def momentum(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """v = decay * v + g; w - lr * v."""
+    """Apply momentum: v = decay * v + g; w - lr * v."""
     t = w.dtype.type
     memory["v"] = memory.get("v", np.zeros_like(w)) * t(options.decay) + g
     return np.asarray(w - memory["v"] * t(lr))
 
 
 def nesterov(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """v = decay * v + g; w - lr * (g + decay * v)."""
+    """Apply Nesterov momentum: v = decay * v + g; w - lr * (g + decay * v)."""
     t = w.dtype.type
     memory["v"] = memory.get("v", np.zeros_like(w)) * t(options.decay) + g
     return np.asarray(w - (memory["v"] * t(options.decay) + g) * t(lr))
 
 
 def delayed_nesterov(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """b = b + g; w - lr * g - (lr * share * period * decay) * v; at a period's end v = decay * v + b / period first."""
+    """Apply delayed Nesterov momentum: b = b + g; w - lr * g - (lr * share * period * decay) * v.
+
+    At the end of a period, v = decay * v + b / period is computed first.
+    """
     t, zeros = w.dtype.type, np.zeros_like(w)
     b, v = memory.get("b", zeros) + g, memory.get("v", zeros)
     share, out = options.c, w - g * t(lr)
@@ -49,14 +52,17 @@ def delayed_nesterov(w: Array, g: Array, memory: Memory, lr: float, number: int,
 
 
 def adagrad(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """G = G + g * g; w - lr * g / (sqrt(G) + eps)."""
+    """Apply AdaGrad: G = G + g * g; w - lr * g / (sqrt(G) + eps)."""
     t = w.dtype.type
     memory["G"] = memory.get("G", np.zeros_like(w)) + g * g
     return np.asarray(w - (g * t(lr)) / (np.sqrt(memory["G"]) + t(options.eps)))
 
 
 def adam(w: Array, g: Array, memory: Memory, lr: float, number: int, options: Any) -> Array:
-    """m, v as means of g and g * g; w - lr / c1 * m / (sqrt(v) / sqrt(c2) + eps), with cX = 1 - betaX ** number."""
+    """Apply Adam: w - lr / c1 * m / (sqrt(v) / sqrt(c2) + eps).
+
+    m and v are moving averages of g and g * g, and cX = 1 - betaX ** number.
+    """
     t = w.dtype.type
     b1, b2 = options.beta1, options.beta2
     m = memory.get("m", np.zeros_like(w)) * t(b1) + g * t(1.0 - b1)

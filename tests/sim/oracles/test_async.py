@@ -1,4 +1,4 @@
-"""Asynchronous SGD: one worker is sequential training to the bit; equal workers are P - 1 commits late."""
+"""Asynchronous SGD: one worker matches sequential training bitwise, and P equal workers have staleness P - 1."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ps.sim.links import LinkFaults
 from tests.sim.helpers import APPLY_S, FAULTS, same_bytes, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 
-RULES = (
+OPTIMIZERS = (
     "add",
     "sgd:lr=0.1",
     "momentum:lr=0.1,decay=0.8",
@@ -31,18 +31,18 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "SLICE_ELEMENTS_MAX", SLICE_ELEMENTS)
 
 
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize("rule", OPTIMIZERS)
 @pytest.mark.parametrize(("seed", "model"), list(enumerate(MODELS)))
-def test_one_worker_alone_is_sequential_training_to_the_bit(seed: int, model: str, rule: str) -> None:
-    draw = np.random.default_rng([seed, RULES.index(rule)])
+def test_single_worker_matches_sequential_training_bitwise(seed: int, model: str, rule: str) -> None:
+    rng = np.random.default_rng([seed, OPTIMIZERS.index(rule)])
     problem = Problem(
-        seed, workers=1, clocks=6, sparse=draw.random() < 0.5, repeated=draw.random() < 0.5,
+        seed, workers=1, clocks=6, sparse=rng.random() < 0.5, repeated=rng.random() < 0.5,
         options={"cut": Options(lr_scale=0.5), "wide": Options(weight_decay=0.03)} if rule != "add" else {},
     )  # fmt: skip
     run = simulate(
-        problem.train, seed=seed, workers=1, servers=1 + int(draw.integers(3)), consistency=model, optimizer=rule,
-        faults=FAULTS if draw.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if draw.random() < 0.8 else 0.0,
-        schedule="inverse_sqrt" if draw.random() < 0.3 and model == "async" else "constant",
+        problem.train, seed=seed, workers=1, servers=1 + int(rng.integers(3)), consistency=model, optimizer=rule,
+        faults=FAULTS if rng.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if rng.random() < 0.8 else 0.0,
+        schedule="inverse_sqrt" if rng.random() < 0.3 and model == "async" else "constant",
     )  # fmt: skip
     expected = problem.sequential(rule, run.sim.config.schedule)
     for clock, got in enumerate(run.results[0]):
@@ -52,15 +52,15 @@ def test_one_worker_alone_is_sequential_training_to_the_bit(seed: int, model: st
 
 @pytest.mark.parametrize("rule", ["dcasgd:lam=0.5+sgd:lr=0.1", "staleness+momentum:lr=0.1,decay=0.8"])
 @pytest.mark.parametrize("seed", range(3))
-def test_wrappers_leave_a_worker_alone_as_it_is(seed: int, rule: str) -> None:
-    """One push per clock, on what was just read: nothing is late and nothing has drifted."""
+def test_staleness_wrappers_do_not_affect_single_worker(seed: int, rule: str) -> None:
+    """With one push per clock on fresh values, there is no staleness or drift to correct."""
     problem = Problem(seed, workers=1, clocks=6)
     run = simulate(problem.train, seed=seed, workers=1, consistency="async", optimizer=rule)
     same_bytes(run, run.final(), problem.sequential(rule.partition("+")[2])[-1], "servers")
 
 
-def staleness_of(seed: int, workers: int) -> list[int]:
-    """Of all commits of one slice, where every worker computes for the same time and they start evenly apart."""
+def measure_staleness(seed: int, workers: int) -> list[int]:
+    """Return the staleness of every commit when equally fast workers start at evenly staggered times."""
 
     def train(client: Client) -> None:
         client.register({"w": np.zeros(3, np.float32)})
@@ -80,14 +80,14 @@ def staleness_of(seed: int, workers: int) -> list[int]:
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 8])
-def test_equal_workers_are_one_less_than_their_number_late(workers: int) -> None:
-    late = staleness_of(1, workers)
-    assert late[:workers] == list(range(workers)), f"seed 1, {workers} workers: the first are {late[:workers]} late"
-    assert set(late[workers:]) == {workers - 1}, f"seed 1, {workers} workers: {Counter(late)}"
+def test_equal_workers_have_staleness_of_worker_count_minus_one(workers: int) -> None:
+    staleness = measure_staleness(1, workers)
+    assert staleness[:workers] == list(range(workers)), f"seed 1, {workers} workers: {staleness[:workers]}"
+    assert set(staleness[workers:]) == {workers - 1}, f"seed 1, {workers} workers: {Counter(staleness)}"
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_nobody_waits_for_a_stalled_worker(seed: int) -> None:
+def test_stalled_worker_does_not_block_others(seed: int) -> None:
     def train(client: Client) -> float:
         client.register({"w": np.zeros(3, np.float32)})
         for clock in range(5):
@@ -98,5 +98,5 @@ def test_nobody_waits_for_a_stalled_worker(seed: int) -> None:
         return client._worker.port.now()
 
     run = simulate(train, seed=seed, consistency="async")
-    assert max(run.results[0], run.results[2]) < 10, run.say(f"ends at {run.results}")
+    assert max(run.results[0], run.results[2]) < 10, run.say(f"finish times: {run.results}")
     assert len(run.commits(0)) == 15, run.say(f"{len(run.commits(0))} commits")

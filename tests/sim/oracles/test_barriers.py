@@ -1,4 +1,4 @@
-"""A worker that starts again is not held up at barriers that it has been through; at its last one it waits as ever."""
+"""A restarted worker skips the startup barriers that it already passed, and waits at later ones."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from ps.sim.loop import Simulator
 from tests.sim.helpers import restart, simulate
 
 CLOCKS, STEP_S = 5, 0.1
-CALM = LinkFaults()
+NO_FAULTS = LinkFaults()
 
 
 @pytest.mark.parametrize("model", ["bsp", "ssp:staleness=1", "async"])
 @pytest.mark.parametrize("at", [0.01, 0.05, 0.18, 0.35, 0.53, 0.58])
-def test_a_script_with_barriers_before_and_after_its_loop_may_be_restarted(model: str, at: float) -> None:
-    """Killed before, in and after its loop: each clock of each worker counts once, and all is there at the end."""
+def test_restart_with_barriers_around_training_loop(model: str, at: float) -> None:
+    """Every clock counts exactly once, whether the worker is killed before, during or after the loop."""
     seen = {}
 
     def train(client: Client) -> None:
@@ -37,7 +37,7 @@ def test_a_script_with_barriers_before_and_after_its_loop_may_be_restarted(model
         restart(sim, 1, train, at=at, after=0.02)
 
     simulate(
-        train, seed=2, workers=2, servers=1, consistency=model, optimizer="add", faults=CALM, plan=plan,
+        train, seed=2, workers=2, servers=1, consistency=model, optimizer="add", faults=NO_FAULTS, plan=plan,
         on_worker_loss="wait", timeout_s=5.0,
     )  # fmt: skip
     assert seen == {0: [2.0 * CLOCKS] * 4, 1: [2.0 * CLOCKS] * 4}

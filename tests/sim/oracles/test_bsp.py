@@ -1,4 +1,4 @@
-"""BSP is one process that computes the same P gradients and combines them in rank order, bit for bit."""
+"""BSP is bitwise identical to a single process that combines the same gradients in rank order."""
 
 from __future__ import annotations
 
@@ -17,8 +17,7 @@ from tests.cases import spread
 from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, same_bytes, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 
-# Spelling of the cluster's optimizer, and of the one that the single process uses: wrappers change nothing here, as
-# under BSP no gradient is late and no value drifts.
+# Cluster optimizer spec -> reference optimizer spec. Wrappers have no effect, because BSP has no staleness or drift.
 RULES = {
     "add": "add",
     "sgd:lr=0.1": "sgd:lr=0.1",
@@ -44,44 +43,44 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "SLICE_ELEMENTS_MAX", SLICE_ELEMENTS)
 
 
-def check(run: Run, problem: Problem, spec: str, rates: str = "constant") -> None:
-    """Every read of every worker at clock c, and the servers at the end, are the single process's bytes."""
-    expected = problem.one_process(spec, rates)
-    for rank, read in enumerate(run.results):
-        for clock, got in enumerate(read):
+def check(run: Run, problem: Problem, spec: str, schedule: str = "constant") -> None:
+    """Assert that every pull and the final server values match the reference bitwise."""
+    expected = problem.one_process(spec, schedule)
+    for rank, reads in enumerate(run.results):
+        for clock, got in enumerate(reads):
             names = problem.pulls(rank, clock) if clock < problem.clocks else list(expected[-1])
             wanted = {name: expected[clock][name] for name in names}
             same_bytes(run, got, wanted, f"worker {rank} at clock {clock}")
     same_bytes(run, run.final(), expected[-1], "servers")
 
 
-def test_every_optimizer_and_wrapper_is_among_the_cases() -> None:
+def test_cases_cover_every_optimizer_and_wrapper() -> None:
     names = {part.partition(":")[0] for rule in RULES for part in rule.split("+")}
     assert names == {*OPTIMIZERS, *WRAPPERS}
 
 
-@pytest.mark.parametrize(("again", "rule", "workers"), spread(5, range(2), RULES, WORKERS))
-def test_bsp_is_one_process_to_the_bit(again: int, rule: str, workers: int) -> None:
-    seed = (again * len(RULES) + list(RULES).index(rule)) * len(WORKERS) + WORKERS.index(workers)
-    draw = np.random.default_rng(seed)
-    wraps = "dcasgd" in rule  # what it knows of a worker's values is what it last sent: so all is pulled at each clock
+@pytest.mark.parametrize(("repeat", "rule", "workers"), spread(5, range(2), RULES, WORKERS))
+def test_bsp_matches_single_process_bitwise(repeat: int, rule: str, workers: int) -> None:
+    seed = (repeat * len(RULES) + list(RULES).index(rule)) * len(WORKERS) + WORKERS.index(workers)
+    rng = np.random.default_rng(seed)
+    uses_dcasgd = "dcasgd" in rule  # dcasgd assumes that workers compute on the values last sent, so pull everything
     problem = Problem(
-        seed, workers, clocks=5, uneven=draw.random() < 0.7, sparse=draw.random() < 0.4, repeated=draw.random() < 0.4,
-        lazy=draw.random() < 0.3 and not wraps,
+        seed, workers, clocks=5, uneven=rng.random() < 0.7, sparse=rng.random() < 0.4, repeated=rng.random() < 0.4,
+        lazy=rng.random() < 0.3 and not uses_dcasgd,
         options={"cut": Options(lr_scale=0.5), "wide": Options(weight_decay=0.03)} if rule != "add" else {},
     )  # fmt: skip
-    rates = "cosine:clocks=6,warmup=2" if draw.random() < 0.3 else "constant"
+    schedule = "cosine:clocks=6,warmup=2" if rng.random() < 0.3 else "constant"
     run = simulate(
-        problem.train, seed=seed, workers=workers, servers=1 + seed % 4, optimizer=rule, schedule=rates,
+        problem.train, seed=seed, workers=workers, servers=1 + seed % 4, optimizer=rule, schedule=schedule,
         compression="none",
-        faults=FAULTS if draw.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if draw.random() < 0.8 else 0.0,
+        faults=FAULTS if rng.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if rng.random() < 0.8 else 0.0,
     )  # fmt: skip
-    check(run, problem, RULES[rule], rates)
+    check(run, problem, RULES[rule], schedule)
     assert run.slices >= 9, run.say("expected the large parameters in several slices")
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_one_commit_per_clock_and_never_one_per_push(seed: int) -> None:
+def test_bsp_commits_once_per_clock(seed: int) -> None:
     problem = Problem(seed, workers=3, clocks=6, repeated=True)
     run = simulate(problem.train, seed=seed, optimizer="momentum:lr=0.1,decay=0.8")
     for slice_id in range(run.slices):
@@ -94,15 +93,15 @@ def test_one_commit_per_clock_and_never_one_per_push(seed: int) -> None:
             assert commit.staleness == 0 and not commit.late, run.say(f"slice {slice_id}, clock {clock}: {commit}")
 
 
-def whole_batch_gradient(w: Array, x: Array, y: Array) -> Array:
-    """Of the mean logistic loss."""
+def logistic_gradient(w: Array, x: Array, y: Array) -> Array:
+    """Return the gradient of the mean logistic loss."""
     margin = x.astype(np.float64) @ w.astype(np.float64)
     return np.asarray(x.astype(np.float64).T @ (1 / (1 + np.exp(-margin)) - y) / len(y))
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_committed_gradient_is_the_whole_batchs_to_rounding(seed: int) -> None:
-    """Logistic regression; every worker has a batch of another size and pushes its mean gradient, weighted with it."""
+def test_committed_gradient_matches_full_batch_gradient(seed: int) -> None:
+    """Each worker pushes the mean gradient of a differently sized batch, weighted by its size."""
     rng = np.random.default_rng(seed)
     workers = int(rng.integers(2, 6))
     sizes = rng.integers(1, 40, workers)
@@ -112,17 +111,17 @@ def test_the_committed_gradient_is_the_whole_batchs_to_rounding(seed: int) -> No
 
     def train(client: Client) -> list[Array]:
         client.register({"w": np.zeros(50, np.float32)})
-        mine = slice(starts[client.rank], starts[client.rank] + sizes[client.rank])
-        read = []
+        rows = slice(starts[client.rank], starts[client.rank] + sizes[client.rank])
+        reads = []
         for _ in range(6):
             w = client.pull()["w"]
-            read.append(w)
-            client.push({"w": whole_batch_gradient(w, x[mine], y[mine])}, weight=float(sizes[client.rank]))
+            reads.append(w)
+            client.push({"w": logistic_gradient(w, x[rows], y[rows])}, weight=float(sizes[client.rank]))
             client.tick()
-        return [*read, client.pull()["w"]]
+        return [*reads, client.pull()["w"]]
 
     run = simulate(train, seed=seed, workers=workers, optimizer="sgd:lr=1")
-    read = run.results[0]
-    for clock, (before, after) in enumerate(itertools.pairwise(read)):
-        want = before.astype(np.float64) - whole_batch_gradient(before, x, y)
+    reads = run.results[0]
+    for clock, (before, after) in enumerate(itertools.pairwise(reads)):
+        want = before.astype(np.float64) - logistic_gradient(before, x, y)
         assert relative(after, want) < 1e-6, run.say(f"clock {clock}: off by {relative(after, want):g} of its norm")

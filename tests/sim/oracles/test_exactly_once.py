@@ -1,4 +1,4 @@
-"""What every model must keep: each push counts once, order is free where sums are, nothing goes back, seeds repeat."""
+"""Guarantees of every consistency model: exactly-once pushes, monotonic progress and deterministic simulation."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "SLICE_ELEMENTS_MAX", SLICE_ELEMENTS)
 
 
-def trouble(problem: Problem, seed: int) -> Callable[[Client], list[Values]]:
-    """The problem's script with random compute times."""
+def with_random_delays(problem: Problem, seed: int) -> Callable[[Client], list[Values]]:
+    """Return the problem's training function with random compute times."""
 
     def train(client: Client) -> list[Values]:
         rng = np.random.default_rng([seed, client.rank])
@@ -39,12 +39,17 @@ def trouble(problem: Problem, seed: int) -> Callable[[Client], list[Values]]:
 
 
 @pytest.mark.parametrize(("model", "optimizer"), spread(2, MODELS, OPTIMIZERS))
-def test_under_rough_links_every_push_has_exactly_one_verdict(model: str, optimizer: str) -> None:
-    """Everything comes twice, a fifth is lost: the helper checks verdicts, followers and buffers, here the counts."""
+def test_every_push_is_applied_once_under_heavy_faults(model: str, optimizer: str) -> None:
+    """`simulate` checks push results, followers and buffers; this test adds the push counts."""
     seed = MODELS.index(model)
     problem = Problem(seed, workers=3, clocks=6, repeated=True, sparse=True, groups=(BUNDLE, DOUBLE))
     run = simulate(
-        trouble(problem, seed), seed=seed, servers=1 + seed % 2, consistency=model, optimizer=optimizer, faults=ROUGH
+        with_random_delays(problem, seed),
+        seed=seed,
+        servers=1 + seed % 2,
+        consistency=model,
+        optimizer=optimizer,
+        faults=ROUGH,
     )
     applied = Counter(
         (push.worker, push.seq, slice_id)
@@ -67,8 +72,8 @@ def test_under_rough_links_every_push_has_exactly_one_verdict(model: str, optimi
 
 
 @dataclass
-class Tape:
-    """Copies of all data messages to servers; plays them again."""
+class MessageRecorder:
+    """A recorder that copies all data messages to servers for later replay."""
 
     sim: Simulator | None = None
     messages: list[tuple[PeerId, PeerId, bytes, list[Array]]] = field(default_factory=list)
@@ -77,15 +82,15 @@ class Tape:
         self.sim = sim
         send = sim.send
 
-        def taped(sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
+        def recording_send(sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
             if CONTROLLER not in (sender, to) and to.startswith("server:"):
                 self.messages.append((sender, to, message.header, [buffer.copy() for buffer in message.buffers]))
             send(sender, to, message, seat)
 
-        sim.send = taped  # type: ignore[method-assign]
+        sim.send = recording_send  # type: ignore[method-assign]
 
     def play(self, order: Random) -> None:
-        """Every message once more, in any order, straight into its server."""
+        """Deliver every recorded message to its server again, in random order."""
         assert self.sim is not None
         for sender, to, header, buffers in order.sample(self.messages, len(self.messages)):
             server = self.sim.servers[int(to[7:])]
@@ -95,24 +100,26 @@ class Tape:
 @pytest.mark.parametrize("optimizer", ["adam:lr=0.03", "dcasgd:lam=0.5+sgd:lr=0.1"])
 @pytest.mark.parametrize(("seed", "model"), list(enumerate(MODELS)))
 def test_replaying_all_messages_changes_nothing(seed: int, model: str, optimizer: str) -> None:
-    """Neither values, state, versions, clocks nor verdicts; at the end and with everybody gone."""
+    """After all workers have left, a replay changes no value, optimizer state, version, clock or push result."""
     problem = Problem(seed, workers=3, clocks=4, groups=(BUNDLE, DOUBLE))
-    tape = Tape()
-    run = simulate(trouble(problem, seed), seed=seed, consistency=model, optimizer=optimizer, plan=tape.bind)
+    recorder = MessageRecorder()
+    run = simulate(
+        with_random_delays(problem, seed), seed=seed, consistency=model, optimizer=optimizer, plan=recorder.bind
+    )
     values = [server.values.contents() for server in run.servers]
-    numbers = [server.shard.ledger.state() for server in run.servers]
+    ledgers = [server.shard.ledger.state() for server in run.servers]
     records = [len(log) for log in run.log]
-    tape.play(Random(seed))
+    recorder.play(Random(seed))
     assert [server.values.contents() for server in run.servers] == values, run.say("values changed by a replay")
-    assert [server.shard.ledger.state() for server in run.servers] == numbers, run.say("numbers changed by a replay")
-    if "dcasgd" not in optimizer:  # an answer to a late copy of a pull is remembered, which changes no values
+    assert [server.shard.ledger.state() for server in run.servers] == ledgers, run.say("ledger changed by a replay")
+    if "dcasgd" not in optimizer:  # dcasgd logs its reply to a duplicate pull, which changes no values
         assert [len(log) for log in run.log] == records, run.say("records written by a replay")
-    assert not any(server._frames for server in run.servers), run.say("frames kept of a replay")
+    assert not any(server._frames for server in run.servers), run.say("frames leaked by a replay")
 
 
 @pytest.mark.parametrize(("model", "optimizer"), spread(2, ["async", "ssp:staleness=1", "bsp"], ["add", "sgd:lr=0.5"]))
-def test_the_order_of_additive_updates_does_not_matter(model: str, optimizer: str) -> None:
-    """Integers over 32 and rates that are powers of two: sums are exact, so all schedules end in the same bytes."""
+def test_additive_updates_are_order_independent(model: str, optimizer: str) -> None:
+    """Multiples of 1/32 and power-of-two learning rates make sums exact, so all schedules agree bitwise."""
 
     def train(client: Client) -> None:
         client.register({"w": np.ones((6, 7), np.float32), "big": np.ones(5000, np.float32)})
@@ -124,56 +131,56 @@ def test_the_order_of_additive_updates_does_not_matter(model: str, optimizer: st
             client.tick()
         client.barrier()
 
-    ends: dict[bytes, list[int]] = {}
+    seeds_by_result: dict[bytes, list[int]] = {}
     orders: set[tuple[Any, ...]] = set()
     for seed in range(4):
         run = simulate(train, seed=seed, workers=4, consistency=model, optimizer=optimizer, faults=ROUGH)
-        ends.setdefault(b"".join(value.tobytes() for value in run.final().values()), []).append(seed)
+        seeds_by_result.setdefault(b"".join(value.tobytes() for value in run.final().values()), []).append(seed)
         orders.add(tuple((c.slice, p.worker, p.seq) for c in run.all_commits for p in c.contributions))
-    assert len(ends) == 1, f"{model}, {optimizer}: seeds that end alike: {list(ends.values())}"
+    assert len(seeds_by_result) == 1, f"{model}, {optimizer}: seeds grouped by result: {list(seeds_by_result.values())}"
     assert model == "bsp" or len(orders) > 1, f"{model}: seeds 0 to 3 gave one order only"
 
 
 @pytest.mark.parametrize(("seed", "model"), list(enumerate(MODELS)))
-def test_versions_and_clocks_in_replies_never_go_back(seed: int, model: str) -> None:
+def test_reply_versions_and_clocks_are_monotonic(seed: int, model: str) -> None:
     problem = Problem(seed, workers=4, clocks=8, groups=(BUNDLE, DOUBLE))
 
     def train(client: Client) -> int:
         rng = np.random.default_rng([seed, client.rank])
         client.register(problem.initial())
         session = client._worker.session
-        version_S, min_clock_S, backward = session.base_S.copy(), session.min_clock_S.copy(), 0
+        version_S, min_clock_S, violations = session.base_S.copy(), session.min_clock_S.copy(), 0
         for clock in range(8):
             values = client.pull()
-            backward += sum(map(int.__lt__, session.base_S, version_S))
-            backward += sum(map(int.__lt__, session.min_clock_S, min_clock_S))
-            if not model.startswith("quorum"):  # rounds of others may be ahead of the clock of one who was late
-                backward += sum(min_clock > clock for min_clock in session.min_clock_S)
+            violations += sum(map(int.__lt__, session.base_S, version_S))
+            violations += sum(map(int.__lt__, session.min_clock_S, min_clock_S))
+            if not model.startswith("quorum"):  # under quorum, rounds can be ahead of a late worker's clock
+                violations += sum(min_clock > clock for min_clock in session.min_clock_S)
             version_S, min_clock_S = session.base_S.copy(), session.min_clock_S.copy()
             client.spend(float(rng.exponential(0.02)))
             for call, push in enumerate(problem.pushes(client.rank, clock)):
                 client.push(problem.gradients(client.rank, clock, call, push, values), weight=push.weight)
             client.tick()
-        return backward
+        return violations
 
     run = simulate(train, seed=seed, workers=4, consistency=model, faults=ROUGH)
-    assert run.results == [0] * 4, run.say(f"steps back, by worker: {run.results}")
+    assert run.results == [0] * 4, run.say(f"violations per worker: {run.results}")
 
 
 @pytest.mark.parametrize(
     ("model", "optimizer"), spread(2, MODELS, ["momentum:lr=0.1,decay=0.8", "dcasgd:lam=0.5+sgd:lr=0.1"])
 )
-def test_the_same_seed_gives_the_same_log_and_bytes(model: str, optimizer: str) -> None:
+def test_same_seed_reproduces_log_and_values(model: str, optimizer: str) -> None:
     seed = MODELS.index(model)
 
-    def once(run_seed: int) -> tuple[Any, ...]:
+    def run_once(run_seed: int) -> tuple[Any, ...]:
         problem = Problem(seed, workers=3, clocks=5, repeated=True, sparse=True)
-        run = simulate(trouble(problem, seed), seed=run_seed, consistency=model, optimizer=optimizer)
+        run = simulate(with_random_delays(problem, seed), seed=run_seed, consistency=model, optimizer=optimizer)
         log = [[record_key(record) for record in records] for records in run.log]
         reads = [[{n: v.tobytes() for n, v in pulled.items()} for pulled in read] for read in run.results]
         return run.sim.now, log, reads, [server.values.contents() for server in run.servers]
 
-    first, again = once(seed), once(seed)
-    for what, a, b in zip(("end", "log", "reads", "contents"), first, again, strict=True):
-        assert a == b, f"seed {seed}, {model}, {optimizer}: {what} differ in a second run"
-    assert first[0] != once(seed + 1000)[0], f"seed {seed}: another seed gave the same schedule"
+    first, second = run_once(seed), run_once(seed)
+    for label, a, b in zip(("end", "log", "reads", "contents"), first, second, strict=True):
+        assert a == b, f"seed {seed}, {model}, {optimizer}: {label} differ in a second run"
+    assert first[0] != run_once(seed + 1000)[0], f"seed {seed}: another seed gave the same schedule"

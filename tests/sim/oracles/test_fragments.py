@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: fragments that take turns, and steps while an exchange is under way, against a loop in NumPy."""
+"""Streaming DiLoCo with fragments and overlapped synchronization, compared with a NumPy reference."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from ps.types import Array
 from tests.cases import spread
 from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, restart, same_bytes, simulate
 
-SHAPES = {"a": (3, 4), "b": (5,), "c": (2, 2), "d": (7,), "e": (1,)}  # a slice each, dealt to fragments in this order
+# one slice each, assigned to fragments round-robin
+SHAPES = {"a": (3, 4), "b": (5,), "c": (2, 2), "d": (7,), "e": (1,)}
 LR, MU, OUTER = 0.05, 0.9, 0.7
 Values = dict[str, Array]
 
@@ -28,9 +29,11 @@ def _no_bundles(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass(frozen=True)
 class Problem:
-    """|M x - y_k|^2 / 2 for worker k, in float64: the gradient of each fragment depends on all others.
+    """The float64 loss |M x - y_k|^2 / 2 for worker k, in which every fragment's gradient depends on all the others.
 
-    clocks: of each worker. share: of the steps, that each worker makes (Client.take_steps).
+    Attributes:
+        clocks: Number of clocks that each worker runs.
+        share: Fraction of the local steps that each worker takes; see `Client.take_steps`.
     """
 
     seed: int
@@ -68,7 +71,7 @@ class Problem:
         return float(np.random.default_rng([self.seed, 3, rank, clock]).choice([0.5, 1.0, 3.0]))
 
     def train(self, client: Client) -> dict[int, Values]:
-        """Returns what was pulled, by clock."""
+        """Train and return the pulled values by clock."""
         client.register(self.initial())
         if self.share:
             client.take_steps(self.share[client.rank])
@@ -87,85 +90,88 @@ class Problem:
         )  # fmt: skip
 
 
-class Twin:
-    """The same training in one loop. reborn: rank and clock of a worker that begins again, from the servers' values."""
+class Reference:
+    """The single-process reference.
 
-    def __init__(self, problem: Problem, reborn: tuple[int, int] = (-1, -1)) -> None:
+    `restarted` is the (rank, clock) at which a worker restarts from the servers' values.
+    """
+
+    def __init__(self, problem: Problem, restarted: tuple[int, int] = (-1, -1)) -> None:
         self.problem, self.ranks = problem, range(len(problem.clocks))
         self.theta = problem.initial()
         self.velocity = {name: np.zeros(shape) for name, shape in SHAPES.items()}
-        self.own = [dict(self.theta) for _ in self.ranks]
+        self.local = [dict(self.theta) for _ in self.ranks]
         self.anchor = [dict(self.theta) for _ in self.ranks]
         self.weights: list[dict[str, list[float]]] = [{name: [] for name in SHAPES} for _ in self.ranks]
-        self.coming: list[tuple[int, str, Array, set[int]]] = []  # clock, name, values that enter then, and with whom
+        self.pending: list[tuple[int, str, Array, set[int]]] = []  # (merge clock, name, values, receiving ranks)
         self.reads: list[dict[int, Values]] = [{} for _ in self.ranks]
         for clock in range(max(problem.clocks) + problem.every):
             for rank in self.ranks:
-                if (rank, clock) == reborn:
-                    self.own[rank], self.anchor[rank] = dict(self.theta), dict(self.theta)
+                if (rank, clock) == restarted:
+                    self.local[rank], self.anchor[rank] = dict(self.theta), dict(self.theta)
                     self.weights[rank] = {name: [] for name in SHAPES}
-                    for *_, ranks in self.coming:
+                    for *_, ranks in self.pending:
                         ranks.discard(rank)
                 self._step(rank, clock)
-            self._end(clock + 1)
+            self._end_clock(clock + 1)
 
     def _step(self, rank: int, clock: int) -> None:
         problem = self.problem
         if clock <= problem.clocks[rank]:
-            self.reads[rank][clock] = dict(self.own[rank])
+            self.reads[rank][clock] = dict(self.local[rank])
         share = problem.share[rank] if problem.share else 1.0
         if clock >= problem.clocks[rank] or clock % problem.stretch >= max(int(share * problem.stretch), 1):
             return
-        for name, grad in problem.gradients(rank, self.own[rank]).items():
-            self.own[rank][name] = self.own[rank][name] - LR * grad
+        for name, grad in problem.gradients(rank, self.local[rank]).items():
+            self.local[rank][name] = self.local[rank][name] - LR * grad
             self.weights[rank][name].append(problem.weight(rank, clock))
 
-    def _end(self, clock: int) -> None:
-        """Of this clock: what is due enters, the fragment whose turn it is commits."""
+    def _end_clock(self, clock: int) -> None:
+        """End a clock: merge the pulls that are due, and commit the fragment whose round ends."""
         problem = self.problem
-        for due, name, values, ranks in self.coming:
+        for due, name, values, ranks in self.pending:
             if due == clock:
-                self._enter(name, values, ranks)
-        for place, name in enumerate(SHAPES):
-            if (clock - place % problem.fragments * problem.stretch) % problem.every == 0:
+                self._merge(name, values, ranks)
+        for index, name in enumerate(SHAPES):
+            if (clock - index % problem.fragments * problem.stretch) % problem.every == 0:
                 self._commit(name)
                 if problem.overlap:
-                    self.coming.append((clock + problem.overlap, name, self.theta[name], set(self.ranks)))
+                    self.pending.append((clock + problem.overlap, name, self.theta[name], set(self.ranks)))
                 else:
-                    self._enter(name, self.theta[name], self.ranks)
+                    self._merge(name, self.theta[name], self.ranks)
 
     def _commit(self, name: str) -> None:
         deltas, weights = [], []
         for rank in self.ranks:
-            if given := self.weights[rank][name]:
-                deltas.append(self.anchor[rank][name] - self.own[rank][name])
-                weights.append(sum(given) / len(given))
+            if step_weights := self.weights[rank][name]:
+                deltas.append(self.anchor[rank][name] - self.local[rank][name])
+                weights.append(sum(step_weights) / len(step_weights))
             self.weights[rank][name] = []
         if deltas:
             mean = np.average(deltas, axis=0, weights=weights)
             self.velocity[name] = MU * self.velocity[name] + mean
             self.theta[name] = self.theta[name] - OUTER * (mean + MU * self.velocity[name])
 
-    def _enter(self, name: str, values: Array, ranks: Iterable[int]) -> None:
+    def _merge(self, name: str, values: Array, ranks: Iterable[int]) -> None:
         for rank in ranks:
-            self.own[rank][name] = self.problem.mix * self.own[rank][name] + (1 - self.problem.mix) * values
+            self.local[rank][name] = self.problem.mix * self.local[rank][name] + (1 - self.problem.mix) * values
             self.anchor[rank][name] = values
 
 
-def check(run: Run, twin: Twin, results: Sequence[dict[int, Values]]) -> None:
+def check(run: Run, reference: Reference, results: Sequence[dict[int, Values]]) -> None:
     for rank, reads in enumerate(results):
         for clock, values in reads.items():
-            close(run, values, twin.reads[rank][clock], f"worker {rank} at clock {clock}")
-    close(run, run.final(), twin.theta, "servers")
+            assert_close(run, values, reference.reads[rank][clock], f"worker {rank} at clock {clock}")
+    assert_close(run, run.final(), reference.theta, "servers")
 
 
-def close(run: Run, got: Values, want: Values, where: str) -> None:
+def assert_close(run: Run, got: Values, want: Values, where: str) -> None:
     for name in SHAPES:
-        off = relative(got[name], want[name])
-        assert off < 1e-12, run.say(f"{where}: {name}: off by {off:g}")
+        error = relative(got[name], want[name])
+        assert error < 1e-12, run.say(f"{where}: {name}: off by {error:g}")
 
 
-# ---- against the loop -----------------------------------------------------------------------------------------------
+# ---- reference runs - -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("servers", [1, 2])
@@ -176,7 +182,7 @@ def close(run: Run, got: Values, want: Values, where: str) -> None:
         Problem(1, (12, 12, 12), every=4, fragments=2),
         Problem(2, (8, 8), every=4, fragments=4),
         Problem(3, (10, 10), every=6, fragments=3),  # ends in mid-round
-        Problem(4, (16, 16), every=8, fragments=8),  # more than slices: some turns are nobody's
+        Problem(4, (16, 16), every=8, fragments=8),  # more fragments than slices, so some are empty
         Problem(5, (3, 3, 3), every=1),
         Problem(6, (7,), every=4, fragments=2),
         Problem(7, (12, 12), every=4, fragments=2, mix=0.25),
@@ -184,9 +190,9 @@ def close(run: Run, got: Values, want: Values, where: str) -> None:
     ],
     ids=str,
 )
-def test_fragments_with_rounds_of_their_own_are_the_loop(problem: Problem, servers: int) -> None:
+def test_fragments_match_reference(problem: Problem, servers: int) -> None:
     run = problem.run(servers=servers, faults=FAULTS, apply_s=APPLY_S)
-    check(run, Twin(problem), run.results)
+    check(run, Reference(problem), run.results)
 
 
 @pytest.mark.parametrize("servers", [1, 2])
@@ -194,7 +200,7 @@ def test_fragments_with_rounds_of_their_own_are_the_loop(problem: Problem, serve
     "problem",
     [
         Problem(0, (12, 12), every=4, overlap=1, mix=0.5),
-        Problem(1, (13, 13), every=4, overlap=3),  # over just before the next begins, and a round is open at the end
+        Problem(1, (13, 13), every=4, overlap=3),  # maximum overlap, and the last round is unfinished
         Problem(2, (12, 12, 12), every=8, fragments=2, overlap=2, mix=0.5),
         Problem(3, (11, 11), every=6, fragments=3, overlap=1, mix=0.25),
         Problem(4, (9,), every=8, fragments=2, overlap=3, mix=0.5),
@@ -202,58 +208,57 @@ def test_fragments_with_rounds_of_their_own_are_the_loop(problem: Problem, serve
     ],
     ids=str,
 )
-def test_what_comes_while_a_worker_steps_on_enters_at_its_clock(problem: Problem, servers: int) -> None:
+def test_overlapped_pull_is_merged_at_scheduled_clock(problem: Problem, servers: int) -> None:
     run = problem.run(servers=servers, faults=FAULTS, apply_s=APPLY_S)
-    check(run, Twin(problem), run.results)
+    check(run, Reference(problem), run.results)
 
 
 @pytest.mark.parametrize(
     "problem",
     [
         Problem(0, (16, 16), every=8, fragments=2, share=(0.5, 1.0)),
-        Problem(1, (16, 16), every=8, fragments=2, overlap=3, mix=0.5, share=(0.25, 1.0)),  # passed over when it is due
+        # skips the clock of the merge
+        Problem(1, (16, 16), every=8, fragments=2, overlap=3, mix=0.5, share=(0.25, 1.0)),
         Problem(2, (16, 16), every=4, overlap=2, mix=0.5, share=(1.0, 0.3)),
     ],
     ids=str,
 )
-def test_a_slow_worker_makes_its_share_of_the_steps_between_exchanges(problem: Problem) -> None:
+def test_slow_worker_takes_fraction_of_steps(problem: Problem) -> None:
     run = problem.run(faults=FAULTS)
-    check(run, Twin(problem), run.results)
+    check(run, Reference(problem), run.results)
     steps = [len(reads) - 1 for reads in run.results]
     assert min(steps) < 16 and max(steps) == 16, run.say(f"steps: {steps}")
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_one_fragment_without_overlap_is_diloco_to_the_bit(seed: int) -> None:
+def test_single_fragment_without_overlap_matches_diloco_bitwise(seed: int) -> None:
     problem = Problem(seed, (10, 10), every=4)
     run = problem.run()
-    plain = simulate(
+    diloco = simulate(
         problem.train, seed=seed, workers=2, consistency=f"local:every=4,local_lr={LR}",
         optimizer=f"nesterov:lr={OUTER},decay={MU}",
     )  # fmt: skip
-    same_bytes(run, run.final(), plain.final(), "servers")
+    same_bytes(run, run.final(), diloco.final(), "servers")
 
 
-# ---- deaths ---------------------------------------------------------------------------------------------------------
+# ---- restarts -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("overlap", "dies", "servers"), spread(3, [0, 1], [2, 5, 7, 8], [1, 2, 3]))
-def test_a_restarted_worker_goes_on_from_the_last_exchange_with_the_servers_values(
-    overlap: int, dies: int, servers: int
-) -> None:
-    """Its own steps in rounds that were open then are lost, whoever's turn it was: no server has them."""
-    problem = Problem(dies, (12, 12, 12), every=8, fragments=4, overlap=overlap, mix=0.5 * overlap)
+@pytest.mark.parametrize(("overlap", "crash_clock", "servers"), spread(3, [0, 1], [2, 5, 7, 8], [1, 2, 3]))
+def test_restarted_worker_resumes_from_last_exchange(overlap: int, crash_clock: int, servers: int) -> None:
+    """The worker's local steps in all unfinished rounds are lost, because no server has them."""
+    problem = Problem(crash_clock, (12, 12, 12), every=8, fragments=4, overlap=overlap, mix=0.5 * overlap)
     sims: list[Simulator] = []
-    lives: list[int] = []
+    starts: list[int] = []
     seen: list[dict[int, Values]] = [{} for _ in range(3)]
 
     def train(client: Client) -> None:
-        lives.append(client.rank)
+        starts.append(client.rank)
         client.register(problem.initial())
         while client.clock < 12:
             seen[client.rank][client.clock] = values = client.pull()
-            if (client.rank, client.clock, lives.count(1)) == (1, dies, 1):
-                client.spend(1.0)  # all that it has sent arrives
+            if (client.rank, client.clock, starts.count(1)) == (1, crash_clock, 1):
+                client.spend(1.0)  # let all sent messages arrive
                 restart(sims[0], 1, train, at=0.0)
                 client.spend(10.0)
             client.push(problem.gradients(client.rank, values), weight=problem.weight(client.rank, client.clock))
@@ -261,16 +266,16 @@ def test_a_restarted_worker_goes_on_from_the_last_exchange_with_the_servers_valu
         seen[client.rank][client.clock] = client.pull()
 
     run = simulate(
-        train, seed=dies, servers=servers, consistency=problem.consistency, on_worker_loss="wait", plan=sims.append,
-        optimizer=f"nesterov:lr={OUTER},decay={MU}", faults=LinkFaults(reorder=0.3),
+        train, seed=crash_clock, servers=servers, consistency=problem.consistency, on_worker_loss="wait",
+        plan=sims.append, optimizer=f"nesterov:lr={OUTER},decay={MU}", faults=LinkFaults(reorder=0.3),
     )  # fmt: skip
-    check(run, Twin(problem, reborn=(1, dies - dies % problem.stretch)), seen)
+    check(run, Reference(problem, restarted=(1, crash_clock - crash_clock % problem.stretch)), seen)
 
 
 # ---- bytes ----------------------------------------------------------------------------------------------------------
 
 
-def test_fragments_push_the_same_bytes_per_round_and_a_part_of_them_per_clock() -> None:
+def test_fragments_reduce_peak_traffic_but_not_total() -> None:
     sizes, peaks = {}, {}
 
     def train(client: Client) -> list[int]:

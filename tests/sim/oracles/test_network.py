@@ -1,4 +1,4 @@
-"""Step times in virtual time are what the formulas say of bytes and rates (algorithms.md 1.1, 9 #11)."""
+"""Simulated step times match the analytic formulas for message sizes and bandwidths."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from ps.errors import ConfigError
 from ps.sim.network import Host, Network
 from ps.types import Array
 
-SLICE_BYTES = 64 << 10  # small arrays on slow cards: only the ratio counts
-SLICES = 8  # a common multiple of all numbers of servers here
-NBYTES = SLICES * SLICE_BYTES  # 4 n
+SLICE_BYTES = 64 << 10  # small arrays on slow NICs, because only the ratio matters
+SLICES = 8  # divisible by every server count used here
+NBYTES = SLICES * SLICE_BYTES  # 4n bytes for n float32 parameters
 CLOCKS = 4
 
 
 def step_s(network: Network, workers: int, servers: int, consistency: str = "bsp", slices: int = SLICES) -> float:
-    """Seconds of a dense step that computes nothing."""
+    """Return the duration of a dense step with no compute time."""
     size = NBYTES // 4 // slices
     times: dict[int, list[float]] = {}
 
@@ -40,59 +40,57 @@ def step_s(network: Network, workers: int, servers: int, consistency: str = "bsp
 
 @pytest.mark.parametrize(("workers", "servers"), [(1, 1), (4, 1), (4, 2), (4, 8), (3, 8)])
 @pytest.mark.parametrize("rates", [(1e6, 1e6), (1e6, 4e6), (2e6, 1e6)])
-def test_a_dense_step_takes_what_the_busiest_card_takes_each_way(
-    workers: int, servers: int, rates: tuple[float, float]
-) -> None:
+def test_dense_step_is_bound_by_busiest_nic(workers: int, servers: int, rates: tuple[float, float]) -> None:
     worker, server = rates
     network = Network(worker=Host(rate=worker), server=Host(rate=server))
     bound = max(NBYTES / worker, NBYTES * workers / (servers * server))
-    # One slice per server: nothing of a step comes back before all of it has arrived.
+    # With one slice per server, the download cannot start until the upload is complete.
     assert step_s(network, workers, servers, slices=servers) == pytest.approx(2 * bound, rel=0.02)
-    # With more of them the directions overlap, and no card is faster than it is.
+    # With more slices, the two directions overlap, but the NIC bandwidth is still a limit.
     assert bound < step_s(network, workers, servers) < 2 * bound * 1.02
 
 
-def test_throughput_is_linear_in_servers_until_the_workers_card_binds() -> None:
+def test_throughput_scales_with_servers_until_worker_nic_saturates() -> None:
     workers, rate = 4, 1e6
     network = Network(worker=Host(rate=rate), server=Host(rate=rate))
     throughput = {servers: 1 / step_s(network, workers, servers, slices=servers) for servers in (1, 2, 4, 8)}
-    for servers, found in throughput.items():
-        assert found / throughput[1] == pytest.approx(min(servers, workers), rel=0.02), f"{servers} servers"
+    for servers, measured in throughput.items():
+        assert measured / throughput[1] == pytest.approx(min(servers, workers), rel=0.02), f"{servers} servers"
 
 
-def test_colocated_servers_move_what_bigdl_says() -> None:
-    """Server i beside worker i: 2 * 4n * (P - 1) / P bytes out of each host, and as many in."""
+def test_colocated_traffic_matches_bigdl_formula() -> None:
+    """With server i on worker i's host, each host sends and receives 2 * 4n * (P - 1) / P bytes."""
     hosts, rate = 4, 1e6
-    place = {f"{kind}:{i}": f"host {i}" for kind in ("worker", "server") for i in range(hosts)}
-    network = Network(hosts={f"host {i}": Host(rate=rate) for i in range(hosts)}, place=place)
+    placement = {f"{kind}:{i}": f"host {i}" for kind in ("worker", "server") for i in range(hosts)}
+    network = Network(hosts={f"host {i}": Host(rate=rate) for i in range(hosts)}, place=placement)
     expected = 2 * NBYTES * (hosts - 1) / hosts / rate
     assert step_s(network, hosts, hosts, slices=hosts) == pytest.approx(expected, rel=0.02)
 
 
-def test_a_server_that_applies_slowly_is_a_queue() -> None:
+def test_slow_server_serializes_updates() -> None:
     cost, workers, servers = 1e-6, 4, 2
     expected = NBYTES / servers * workers * cost
     assert step_s(Network(apply_s_per_byte=cost), workers, servers) == pytest.approx(expected, rel=0.02)
-    free = Host(rate=1e9)  # one push waits for the other also where each is a commit of its own
-    assert step_s(Network(free, free, apply_s_per_byte=cost), workers, servers, "async") == pytest.approx(
+    fast = Host(rate=1e9)  # pushes also queue when each is committed separately
+    assert step_s(Network(fast, fast, apply_s_per_byte=cost), workers, servers, "async") == pytest.approx(
         expected, rel=0.02
     )
 
 
-def test_a_worker_encodes_before_it_sends_and_a_server_takes_one_message_after_the_other() -> None:
+def test_encoding_and_per_message_costs_add_to_step_time() -> None:
     assert step_s(Network(encode_s_per_byte=1e-6), 2, 1) == pytest.approx(NBYTES * 1e-6, rel=0.02)
-    busy = Network(server_message_s=0.1)  # each worker's one message of a step, one after the other
+    busy = Network(server_message_s=0.1)  # the server handles one message per worker, sequentially
     assert step_s(busy, 8, 1) == pytest.approx(8 * 0.1, rel=0.02)
-    slow = Network(worker_message_s=0.1)  # it sends one and takes one in
+    slow = Network(worker_message_s=0.1)  # one send and one receive
     assert step_s(slow, 1, 1) == pytest.approx(2 * 0.1, rel=0.02)
 
 
-def test_delays_count_once_each_way() -> None:
+def test_latency_counts_once_per_direction() -> None:
     network = Network(worker=Host(delay_s=0.02), server=Host(delay_s=0.03))
     assert step_s(network, 2, 2) == pytest.approx(2 * 0.05, rel=0.02)
 
 
-def test_the_same_seed_gives_the_same_bytes_and_only_virtual_time_has_a_network() -> None:
+def test_network_model_is_deterministic_and_requires_seed() -> None:
     network = Network(worker=Host(rate=1e5), server=Host(rate=3e5), apply_s_per_byte=1e-7)
 
     def train(client: ps.Client) -> float:

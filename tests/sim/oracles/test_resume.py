@@ -1,4 +1,4 @@
-"""A run that goes on from a checkpoint: nothing lost, nothing doubled, and where clocks are exact the same bytes."""
+"""Resuming from a checkpoint loses and duplicates no update, and is bitwise exact for synchronous models."""
 
 from __future__ import annotations
 
@@ -18,27 +18,27 @@ from ps.checkpoint.writer import Writer
 from tests.cases import spread
 from tests.sim.helpers import restart, simulate
 
-SHAPES = {"w": (40, 30), "b": (7,), "x": (2500,)}  # one slice, a part of a bundle, several slices
+SHAPES = {"w": (40, 30), "b": (7,), "x": (2500,)}  # a matrix, a bundle member and a multi-slice vector
 Train = Callable[[ps.Client], Any]
 
 
 @pytest.fixture(autouse=True)
-def in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No power fails here, and a disk takes most of the time."""
+def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disable fsync, which would dominate the run time and matters only on power loss."""
     monkeypatch.setattr(os, "fsync", lambda handle: None)
 
 
-def until(clocks: int) -> Train:
-    """Gradients that depend on values, worker and clock alone, and a generator that is state of the worker."""
+def train_until(clocks: int) -> Train:
+    """Return a deterministic training function whose random generator is part of the worker's checkpoint state."""
 
     def train(client: ps.Client) -> float:
         random = np.random.default_rng(client.rank)
 
-        def take_back(state: Any) -> None:
+        def restore(state: Any) -> None:
             random.bit_generator.state = state
 
         client.register({name: np.full(shape, 0.5, np.float32) for name, shape in SHAPES.items()})
-        client.register_state("random", lambda: random.bit_generator.state, take_back)
+        client.register_state("random", lambda: random.bit_generator.state, restore)
         while client.clock < clocks:
             values = client.pull()
             client.spend(0.05)
@@ -50,16 +50,16 @@ def until(clocks: int) -> Train:
 
 
 def run(train: Train, **options: Any) -> tuple[str, list[Any]]:
-    known: dict[str, Any] = {"servers": 2, "workers": 3, "seed": 3, "slice_elements": 1024}
-    with ps.LocalCluster(**(known | options)) as cluster:
+    defaults: dict[str, Any] = {"servers": 2, "workers": 3, "seed": 3, "slice_elements": 1024}
+    with ps.LocalCluster(**(defaults | options)) as cluster:
         results = cluster.run(train)
         return cluster.checksum(), results
 
 
-def kept(folder: Path) -> int:
-    """The newest checkpoint's clock."""
-    manifest, wrong = Series(Store(str(folder))).newest()
-    assert manifest is not None and not wrong
+def newest_clock(folder: Path) -> int:
+    """Return the clock of the newest checkpoint."""
+    manifest, problems = Series(Store(str(folder))).newest()
+    assert manifest is not None and not problems
     return manifest.clock
 
 
@@ -73,32 +73,32 @@ def kept(folder: Path) -> int:
     ],
     ids=["adam", "onebit", "topk", "local"],
 )
-def test_it_ends_in_the_bytes_of_one_that_was_not_interrupted(options: dict[str, Any], tmp_path: Path) -> None:
-    expected = run(until(32), **options)
+def test_resumed_run_matches_uninterrupted_run_bitwise(options: dict[str, Any], tmp_path: Path) -> None:
+    expected = run(train_until(32), **options)
     options |= {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
-    run(until(21), **options)
-    assert 0 < kept(tmp_path) < 21 and kept(tmp_path) % 4 == 0
-    assert run(until(32), **options) == expected
+    run(train_until(21), **options)
+    assert 0 < newest_clock(tmp_path) < 21 and newest_clock(tmp_path) % 4 == 0
+    assert run(train_until(32), **options) == expected
 
 
-def test_as_many_servers_as_one_likes_go_on(tmp_path: Path) -> None:
+def test_resume_with_different_server_count(tmp_path: Path) -> None:
     options: dict[str, Any] = {"optimizer": "adam:lr=0.01"}
-    expected = run(until(32), **options, servers=1)[1]
-    run(until(21), **options, checkpoint_every="4clocks", checkpoint_dir=str(tmp_path))
+    expected = run(train_until(32), **options, servers=1)[1]
+    run(train_until(21), **options, checkpoint_every="4clocks", checkpoint_dir=str(tmp_path))
     with ps.LocalCluster(5, 3, seed=3, slice_elements=1024, **options, checkpoint_dir=str(tmp_path)) as cluster:
-        assert cluster.run(until(32)) == expected
+        assert cluster.run(train_until(32)) == expected
         values = cluster.pull()
-    with ps.LocalCluster(1, 3, seed=3, slice_elements=1024, optimizer="adam:lr=0.01") as alone:
-        alone.run(until(32))
-        for name, array in alone.pull().items():
+    with ps.LocalCluster(1, 3, seed=3, slice_elements=1024, optimizer="adam:lr=0.01") as baseline:
+        baseline.run(train_until(32))
+        for name, array in baseline.pull().items():
             np.testing.assert_array_equal(values[name], array)
 
 
 MODELS = ["async", "ssp:staleness=2", "downpour:push_every=2,pull_every=3", "bsp"]
 
 
-def summing(clocks: int, seed: int) -> Train:
-    """Each worker adds 1 + clock once to every element, at a pace of its own."""
+def make_summing_train(clocks: int, seed: int) -> Train:
+    """Return a training function that adds 1 + clock to every element at each clock, with random delays."""
 
     def train(client: ps.Client) -> None:
         random = np.random.default_rng([seed, client.rank, client.clock])
@@ -114,22 +114,22 @@ def summing(clocks: int, seed: int) -> Train:
 
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))])
-def test_each_clock_of_each_worker_counts_once(model: str, seed: int, tmp_path: Path) -> None:
-    """Slices are taken at different moments, while workers are at different clocks."""
+def test_resume_counts_each_worker_clock_once(model: str, seed: int, tmp_path: Path) -> None:
+    """Slices are checkpointed at different times, while workers are at different clocks."""
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": seed, "slice_elements": 1024}
     options |= {"workers": 3, "checkpoint_dir": str(tmp_path), "checkpoint_every": "6clocks"}
     with ps.LocalCluster(2, **options) as cluster:
-        cluster.run(summing(24, seed))
-    assert 0 < kept(tmp_path) <= 24
+        cluster.run(make_summing_train(24, seed))
+    assert 0 < newest_clock(tmp_path) <= 24
     with ps.LocalCluster(1 + seed % 3, **options) as cluster:
-        cluster.run(summing(40, seed))
+        cluster.run(make_summing_train(40, seed))
         for name, array in cluster.pull().items():
             np.testing.assert_array_equal(array, 3 * 40 * 41 / 2, err_msg=name)
 
 
 @pytest.mark.parametrize("model", ["async", "ssp:staleness=2", "bsp"])
-def test_what_codecs_leave_out_goes_on_with_the_values(model: str, tmp_path: Path) -> None:
-    """Also of clocks that some slices have, and that their worker goes through again. None is sent twice, or lost."""
+def test_resume_preserves_error_feedback_residuals(model: str, tmp_path: Path) -> None:
+    """This includes clocks that a worker repeats although some slices already contain them."""
     size, workers = 2400, 3
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "checkpoint_dir": str(tmp_path), "seed": 1}
     options |= {"slice_elements": 1024, "push_compression": "topk:ratio=0.05,min_elements=0", "workers": workers}
@@ -144,24 +144,26 @@ def test_what_codecs_leave_out_goes_on_with_the_values(model: str, tmp_path: Pat
             client.spend(0.05 * (3 if client.rank == 0 else 1))
             client.push({"x": grad(client.rank, client.clock)})
             client.tick()
-        left = client.state()["ps.compression"]
-        return np.concatenate([left[name]["arrays"]["residual"] for name in sorted(left, key=lambda n: (len(n), n))])
+        residuals = client.state()["ps.compression"]
+        return np.concatenate(
+            [residuals[name]["arrays"]["residual"] for name in sorted(residuals, key=lambda n: (len(n), n))]
+        )
 
     with ps.LocalCluster(2, checkpoint_every="5clocks", **options) as cluster:
         cluster.run(train)
     first, *_ = Series(Store(str(tmp_path))).numbers()
     with ps.LocalCluster(2, resume=str(first), **options) as cluster:
-        left = cluster.run(train)
+        residuals = cluster.run(train)
         arrived = cluster.pull()["x"]
-    whole = sum(grad(rank, clock) for rank in range(workers) for clock in range(20))
-    np.testing.assert_allclose(arrived + sum(left), whole, atol=1e-4)
+    total = sum(grad(rank, clock) for rank in range(workers) for clock in range(20))
+    np.testing.assert_allclose(arrived + sum(residuals), total, atol=1e-4)
 
 
-def test_a_worker_that_had_finished_computes_nothing_again(tmp_path: Path) -> None:
-    began: dict[int, int] = {}
+def test_finished_worker_repeats_no_work(tmp_path: Path) -> None:
+    start_clocks: dict[int, int] = {}
 
     def train(client: ps.Client) -> None:
-        began[client.rank] = client.clock
+        start_clocks[client.rank] = client.clock
         client.register({"w": np.zeros(3)})
         while client.clock < 20:
             client.pull()
@@ -177,34 +179,34 @@ def test_a_worker_that_had_finished_computes_nothing_again(tmp_path: Path) -> No
     with ps.LocalCluster(1, 2, **options) as cluster:
         cluster.run(train)
         assert cluster.pull()["w"].tolist() == [40] * 3
-    assert began == {0: manifest.clock, 1: 20}
+    assert start_clocks == {0: manifest.clock, 1: 20}
 
 
 @pytest.mark.parametrize(("workers", "model"), spread(2, [2, 5], MODELS))
-def test_more_or_fewer_workers_go_on(model: str, workers: int, tmp_path: Path) -> None:
-    """Who is new begins where the last of the others stands; the clocks of those that are not there any more stay."""
+def test_resume_with_different_worker_count(model: str, workers: int, tmp_path: Path) -> None:
+    """New ranks start at the checkpoint's clock, and the updates of removed ranks are preserved."""
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": 1}
     options |= {"checkpoint_dir": str(tmp_path), "checkpoint_every": "6clocks"}
     with ps.LocalCluster(2, 3, **options) as cluster:
-        cluster.run(summing(24, 1))
+        cluster.run(make_summing_train(24, 1))
     clocks: dict[int, int] = {}
 
     def train(client: ps.Client) -> None:
         clocks[client.rank] = client.clock
-        summing(40, 1)(client)
+        make_summing_train(40, 1)(client)
 
     with ps.LocalCluster(2, workers, **options) as cluster:
         cluster.run(train)
         [value] = np.unique(cluster.pull()["b"])
     assert all(0 < clock <= 24 for clock in clocks.values()) and len(clocks) == workers
     new = sum(sum(range(clock + 1, 41)) for rank, clock in clocks.items() if rank >= 3)
-    whole = sum(sum(range(1, 41)) for rank in range(min(workers, 3)))
-    gone = value - new - whole  # what workers added that do not come back
-    assert gone == 0 if workers > 2 else 0 < gone <= sum(range(1, 25))
+    total = sum(sum(range(1, 41)) for rank in range(min(workers, 3)))
+    removed = value - new - total  # contribution of the removed ranks
+    assert removed == 0 if workers > 2 else 0 < removed <= sum(range(1, 25))
 
 
-def in_two_batches(clocks: int, second: int) -> Train:
-    """The last parameter is registered when this clock begins."""
+def register_twice(clocks: int, second: int) -> Train:
+    """Return a training function that registers its last parameter at clock `second`."""
 
     def train(client: ps.Client) -> None:
         names = list(SHAPES)[: 3 if client.clock > second else 2]
@@ -225,25 +227,25 @@ def in_two_batches(clocks: int, second: int) -> Train:
 
 
 @pytest.mark.parametrize("second", [3, 4, 5])
-def test_parameters_may_come_in_mid_run(second: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also while a checkpoint is on its way that servers have written without them."""
+def test_resume_with_mid_run_registration(second: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The registration may happen during a checkpoint whose server files do not contain the new parameter."""
     take_done = Writer.take_done
-    monkeypatch.setattr(Writer, "take_done", lambda writer: take_done(writer) if tick() else [])
+    monkeypatch.setattr(Writer, "take_done", lambda writer: take_done(writer) if should_report() else [])
     calls = iter(range(10**9))
 
-    def tick() -> bool:  # who writes is slow to say so
+    def should_report() -> bool:  # delay the reports of finished writes
         return next(calls) % 7 == 0
 
     options = {"optimizer": "adam:lr=0.01", "checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
-    expected = run(in_two_batches(30, second), optimizer="adam:lr=0.01")
-    run(in_two_batches(27, second), **options)
-    assert kept(tmp_path) > second
+    expected = run(register_twice(30, second), optimizer="adam:lr=0.01")
+    run(register_twice(27, second), **options)
+    assert newest_clock(tmp_path) > second
     for number in Series(Store(str(tmp_path))).numbers():
-        assert run(in_two_batches(30, second), **options | {"checkpoint_every": "1h"}, resume=str(number)) == expected
+        assert run(register_twice(30, second), **options | {"checkpoint_every": "1h"}, resume=str(number)) == expected
 
 
-def test_the_only_worker_is_started_again_while_a_checkpoint_waits_for_it(tmp_path: Path) -> None:
-    place = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "0.3s"}
+def test_checkpoint_survives_restart_of_only_worker(tmp_path: Path) -> None:
+    checkpointing = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "0.3s"}
 
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3)})
@@ -252,31 +254,34 @@ def test_the_only_worker_is_started_again_while_a_checkpoint_waits_for_it(tmp_pa
             client.push({"w": np.ones(3)})
             client.tick()
 
-    simulate(train, seed=1, workers=1, on_worker_loss="wait", optimizer="add", **place,
+    simulate(train, seed=1, workers=1, on_worker_loss="wait", optimizer="add", **checkpointing,
              plan=lambda sim: restart(sim, 0, train, at=1.75, after=0.1))  # fmt: skip
     manifest, _ = Series(Store(str(tmp_path))).newest()
     assert manifest is not None and manifest.clocks[0] > 10 and list(manifest.workers) == [0]
 
 
-def test_checkpoints_go_on_when_a_follower_leads(tmp_path: Path) -> None:
-    """Its server may have died with a part that all wait for."""
+def test_checkpoints_continue_after_failover(tmp_path: Path) -> None:
+    """The primary may fail before it writes a file that the checkpoint is waiting for."""
     options: dict[str, Any] = {"on_worker_loss": "wait", "optimizer": "adam:lr=0.01", "seed": 3, "slice_elements": 1024}
     for clock in (6, 9, 12):
-        place = {"checkpoint_dir": str(tmp_path / str(clock)), "checkpoint_every": "4clocks"}
-        with ps.LocalCluster(2, 3, replicas=2, **options, **place) as cluster:
-            cluster.start(until(32))
+        checkpointing = {"checkpoint_dir": str(tmp_path / str(clock)), "checkpoint_every": "4clocks"}
+        with ps.LocalCluster(2, 3, replicas=2, **options, **checkpointing) as cluster:
+            cluster.start(train_until(32))
             while min(worker["clock"] for worker in cluster.status()["workers"]) < clock:
                 pass
             cluster.kill("server:0")
             cluster.results()
-        assert kept(tmp_path / str(clock)) >= 24
+        assert newest_clock(tmp_path / str(clock)) >= 24
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_states_of_all_workers_are_from_between_the_same_barriers(
+def test_worker_states_are_captured_between_same_barriers(
     last: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else one would wait for others that have been there. last: a barrier ends the tenth step, else it begins it."""
+    """Otherwise a resumed worker would wait at a barrier that the others have passed.
+
+    `last` puts the barrier at the end of every tenth step instead of at its start.
+    """
 
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(3)})
@@ -294,20 +299,20 @@ def test_states_of_all_workers_are_from_between_the_same_barriers(
     monkeypatch.setattr("ps.controller.checkpoint_io.KEPT", 100)
     options: dict[str, Any] = {"consistency": "ssp:staleness=3", "optimizer": "add", "checkpoint_dir": str(tmp_path)}
     run(train, **options, checkpoint_every="1clocks")
-    made = Series(Store(str(tmp_path))).numbers()
-    assert len(made) > 5
-    for number in made:
+    numbers = Series(Store(str(tmp_path))).numbers()
+    assert len(numbers) > 5
+    for number in numbers:
         run(train, **options, resume=str(number))
 
 
-def test_state_that_nobody_takes_back_is_named(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unrestored_state_causes_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def train(late: int, client: ps.Client) -> None:
         client.register({"w": np.zeros((40, 30), np.float32)})
         if not late:
             client.register_state("mine", lambda: 1, lambda state: None)
-        begun, grads = client.clock, {"w": np.ones((40, 30), np.float32)}
+        start_clock, grads = client.clock, {"w": np.ones((40, 30), np.float32)}
         while client.clock < 20 + late:
-            if client.clock == begun + late:
+            if client.clock == start_clock + late:
                 client.register({"v": np.zeros((40, 30), np.float32)})
                 grads["v"] = grads["w"]
             client.push(grads)
@@ -322,22 +327,22 @@ def test_state_that_nobody_takes_back_is_named(tmp_path: Path, caplog: pytest.Lo
     assert "without: mine, ps.compression" in caplog.text
 
 
-def test_a_script_may_go_to_another_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_chdir_does_not_move_checkpoint_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def train(client: ps.Client) -> None:
         monkeypatch.chdir(tmp_path / "elsewhere")
-        summing(20, 1)(client)
+        make_summing_train(20, 1)(client)
 
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path)
     run(train, optimizer="add", checkpoint_dir="here", checkpoint_every="5clocks", resume="never")
-    assert kept(tmp_path / "here") >= 5 and not list((tmp_path / "elsewhere").iterdir())
+    assert newest_clock(tmp_path / "here") >= 5 and not list((tmp_path / "elsewhere").iterdir())
 
 
 EXAMPLES, EPOCHS, BATCH = 100, 3, 4
 
 
-def counting(client: ps.Client) -> None:
-    """Each leased example adds one to an entry of its own."""
+def count_examples(client: ps.Client) -> None:
+    """Train on leased examples, each of which increments its own element."""
     client.register({"w": np.zeros(EXAMPLES)})
     for indices in ps.data.leased(EXAMPLES, client, batch=BATCH, epochs=EPOCHS):
         client.pull()
@@ -349,21 +354,21 @@ def counting(client: ps.Client) -> None:
 @pytest.mark.parametrize(
     ("model", "workers"), [("bsp", 3), ("bsp", 2), ("ssp:staleness=2", 4), ("downpour:push_every=2,pull_every=2", 3)]
 )
-def test_leased_examples_are_not_lent_again(model: str, workers: int, tmp_path: Path) -> None:
-    """Whoever had done them, also one that had finished before the others; those in hand may count twice elsewhere."""
+def test_completed_examples_are_not_leased_again(model: str, workers: int, tmp_path: Path) -> None:
+    """This includes the examples of workers that had finished. Only Downpour may repeat examples in progress."""
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": 1, "checkpoint_dir": str(tmp_path)}
     with ps.LocalCluster(2, 3, checkpoint_every="5clocks", **options) as cluster:
-        cluster.run(counting)
+        cluster.run(count_examples)
     for number in Series(Store(str(tmp_path))).numbers():
         with ps.LocalCluster(2, workers, resume=str(number), **options) as cluster:
-            cluster.run(counting)
-            twice = cluster.pull()["w"] - EPOCHS
-        assert twice.min() == 0 and twice.sum() <= (9 * BATCH if "downpour" in model else 0), f"checkpoint {number}"
+            cluster.run(count_examples)
+            repeats = cluster.pull()["w"] - EPOCHS
+        assert repeats.min() == 0 and repeats.sum() <= (9 * BATCH if "downpour" in model else 0), f"checkpoint {number}"
 
 
 @pytest.mark.parametrize(("share", "workers"), [(1.0, 2), (1.0, 4), (1.0, 6), (0.6, 3)])
-def test_parts_of_data_go_on_where_they_were(share: float, workers: int, tmp_path: Path) -> None:
-    """Also cut for more or fewer workers, who compute less than a step twice; and where epochs have ended early."""
+def test_data_shards_resume_at_saved_position(share: float, workers: int, tmp_path: Path) -> None:
+    """Resharding for another worker count repeats at most one step. Epochs that ended early are covered too."""
 
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros(EXAMPLES)})
@@ -380,27 +385,27 @@ def test_parts_of_data_go_on_where_they_were(share: float, workers: int, tmp_pat
     for number in Series(Store(str(tmp_path))).numbers():
         with ps.LocalCluster(2, workers, resume=str(number), **options) as cluster:
             cluster.run(train)
-            more = cluster.pull()["w"] - EPOCHS
+            repeats = cluster.pull()["w"] - EPOCHS
         if share == 1:
-            assert more.min() == 0 and more.sum() <= BATCH * workers, f"checkpoint {number}"
+            assert repeats.min() == 0 and repeats.sum() <= BATCH * workers, f"checkpoint {number}"
         else:
-            assert more.max() == 0, f"checkpoint {number}"
+            assert repeats.max() == 0, f"checkpoint {number}"
 
 
-def test_training_goes_on_where_a_checkpoint_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put, left = Store.put, [1, 1]
+def test_training_continues_after_checkpoint_write_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    put, failures_left = Store.put, [1, 1]
 
-    def full(store: Store, name: str, chunks: Any) -> tuple[int, int]:
-        if "shard" in name and left:
-            raise OSError(f"{name}: No space left on device {left.pop()}")
+    def failing_put(store: Store, name: str, chunks: Any) -> tuple[int, int]:
+        if "shard" in name and failures_left:
+            raise OSError(f"{name}: No space left on device {failures_left.pop()}")
         return put(store, name, chunks)
 
-    monkeypatch.setattr(Store, "put", full)
+    monkeypatch.setattr(Store, "put", failing_put)
     options: dict[str, Any] = {"optimizer": "add", "checkpoint_dir": str(tmp_path), "checkpoint_every": "5clocks"}
     errors = set()
 
     def train(client: ps.Client) -> None:
-        summing(40, 1)(client)
+        make_summing_train(40, 1)(client)
 
     with ps.LocalCluster(2, 3, seed=1, **options) as cluster:
         cluster.start(train)
@@ -409,19 +414,19 @@ def test_training_goes_on_where_a_checkpoint_cannot_be_written(tmp_path: Path, m
         cluster.results()
         assert np.unique(cluster.pull()["b"]).tolist() == [3 * 40 * 41 / 2]
     assert any("shard" in error and "No space left on device" in error for error in errors)
-    assert kept(tmp_path) > 0
+    assert newest_clock(tmp_path) > 0
     assert all((folder / "manifest.json").exists() for folder in tmp_path.iterdir() if len(list(folder.iterdir())) > 1)
 
 
-def test_a_run_that_was_replaced_writes_no_more_and_says_so(tmp_path: Path) -> None:
-    """Somebody has started it again elsewhere, while this one still lives."""
+def test_superseded_run_stops_checkpointing_and_reports_it(tmp_path: Path) -> None:
+    """A second run starts in the same checkpoint directory while the first is still alive."""
     errors, folder = list[str](), {"checkpoint_dir": str(tmp_path), "checkpoint_every": "2clocks"}
 
     def replaced(client: ps.Client) -> None:
         client.register({"w": np.zeros(3, np.float32)})
         for clock in range(12):
             if clock == 6:
-                run(until(4), **folder, resume="never")
+                run(train_until(4), **folder, resume="never")
             client.spend(0.1)
             client.push_pull({"w": np.ones(3, np.float32)})
         errors.append(cluster.status()["checkpoint_error"])
@@ -433,42 +438,50 @@ def test_a_run_that_was_replaced_writes_no_more_and_says_so(tmp_path: Path) -> N
     assert newest is not None and newest.config["workers"] == 3
 
 
-def refused(words: str, **options: Any) -> None:
-    with pytest.raises(ps.ConfigError, match=words):
-        run(until(40), **options)
+def assert_rejected(pattern: str, **options: Any) -> None:
+    with pytest.raises(ps.ConfigError, match=pattern):
+        run(train_until(40), **options)
 
 
-def test_what_is_another_run_is_refused_by_name(tmp_path: Path) -> None:
-    place: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
-    refused("resume: expected a whole checkpoint, got none in", **place, resume="must")
-    run(until(30), optimizer="sgd:lr=0.1", **place)
-    refused("consistency: expected bsp as in checkpoint .*, got async; or begin anew: --resume never",
-            consistency="async", optimizer="sgd:lr=0.1", **place)  # fmt: skip
-    refused("optimizer: expected sgd as in checkpoint .*, got adam", optimizer="adam:lr=0.1", **place)
-    refused("record: expected a run from its beginning", optimizer="sgd:lr=0.1", record=tmp_path / "r", **place)
-    refused(r"resume: expected auto, never, must or the number of a checkpoint, got 'yes'", **place, resume="yes")
-    refused(r"resume: .*--resume must.* without a checkpoint directory", resume="must")
-    refused(r"checkpoint_every: expected a time or a number of clocks, as 10min or 500clocks, got '10'",
-            **place | {"checkpoint_every": "10"})  # fmt: skip
+def test_incompatible_resume_raises_descriptive_error(tmp_path: Path) -> None:
+    checkpointing: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
+    assert_rejected("resume: expected a whole checkpoint, got none in", **checkpointing, resume="must")
+    run(train_until(30), optimizer="sgd:lr=0.1", **checkpointing)
+    assert_rejected("consistency: expected bsp as in checkpoint .*, got async; or begin anew: --resume never",
+            consistency="async", optimizer="sgd:lr=0.1", **checkpointing)  # fmt: skip
+    assert_rejected("optimizer: expected sgd as in checkpoint .*, got adam", optimizer="adam:lr=0.1", **checkpointing)
+    assert_rejected(
+        "record: expected a run from its beginning", optimizer="sgd:lr=0.1", record=tmp_path / "r", **checkpointing
+    )
+    assert_rejected(
+        r"resume: expected auto, never, must or the number of a checkpoint, got 'yes'", **checkpointing, resume="yes"
+    )
+    assert_rejected(r"resume: .*--resume must.* without a checkpoint directory", resume="must")
+    assert_rejected(r"checkpoint_every: expected a time or a number of clocks, as 10min or 500clocks, got '10'",
+            **checkpointing | {"checkpoint_every": "10"})  # fmt: skip
 
     def train(client: ps.Client) -> None:
         client.register({"w": np.zeros((40, 31), np.float32)})
 
     with (
         pytest.raises(ps.ConfigError, match=r"parameter 'w': expected shape \(40, 30\).* as in checkpoint \d+, got"),
-        ps.LocalCluster(2, 3, seed=3, optimizer="sgd:lr=0.1", **place) as cluster,
+        ps.LocalCluster(2, 3, seed=3, optimizer="sgd:lr=0.1", **checkpointing) as cluster,
     ):
         cluster.run(train)
-    assert run(until(40), optimizer="sgd:lr=0.05", **place, resume="never")[0]
+    assert run(train_until(40), optimizer="sgd:lr=0.05", **checkpointing, resume="never")[0]
 
 
-def test_a_damaged_one_is_passed_over_and_said(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    place: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks", "optimizer": "sgd:lr=0.1"}
-    expected = run(until(36), optimizer="sgd:lr=0.1")
-    run(until(31), **place)
+def test_resume_skips_corrupt_checkpoint_and_warns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    checkpointing: dict[str, Any] = {
+        "checkpoint_dir": str(tmp_path),
+        "checkpoint_every": "4clocks",
+        "optimizer": "sgd:lr=0.1",
+    }
+    expected = run(train_until(36), optimizer="sgd:lr=0.1")
+    run(train_until(31), **checkpointing)
     newest = max(tmp_path.glob("*/manifest.json")).parent
-    [part] = newest.glob("shard-0.safetensors")
-    part.write_bytes(part.read_bytes()[:-9])
-    assert run(until(36), **place) == expected
-    said = capsys.readouterr().err
-    assert f"{newest.name}/shard-0.safetensors: expected" in said and "goes on from checkpoint" in said
+    [shard_file] = newest.glob("shard-0.safetensors")
+    shard_file.write_bytes(shard_file.read_bytes()[:-9])
+    assert run(train_until(36), **checkpointing) == expected
+    stderr = capsys.readouterr().err
+    assert f"{newest.name}/shard-0.safetensors: expected" in stderr and "goes on from checkpoint" in stderr

@@ -1,4 +1,4 @@
-"""Arrays as frameworks hand them over: odd shapes, layouts, byte orders and dtypes; buffers that are only stored."""
+"""Unusual array shapes, layouts, byte orders and dtypes, and buffers that are stored but not trained."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.sim.helpers import MODELS, same_bytes, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Values
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
-ODD: dict[str, Array] = {
+ARRAYS: dict[str, Array] = {
     "zero-d": np.array(2.5, np.float32),
     "empty": np.zeros((0,), np.float32),
     "empty rows": np.zeros((4, 0, 3), np.float32),
@@ -28,7 +28,7 @@ ODD: dict[str, Array] = {
     "strided": np.arange(40, dtype=np.float32)[::4],
     "swapped": np.arange(5, dtype=">f4"),
     "half": np.linspace(-2, 2, 9).astype(np.float16),
-    "brain": np.linspace(-2, 2, 9).astype(BFLOAT16),
+    "bfloat": np.linspace(-2, 2, 9).astype(BFLOAT16),
     "double": np.linspace(-2, 2, 9),
     "large": np.ones((5, 1000), np.float32),
     "large double": np.ones(3000),
@@ -43,15 +43,15 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("servers", [1, 3])
-def test_every_shape_and_dtype_goes_there_and_back(servers: int, model: str) -> None:
-    """Registered from odd layouts, pulled in the registered shape and dtype, pushed read-only and in other dtypes."""
+def test_shapes_and_dtypes_round_trip(servers: int, model: str) -> None:
+    """Pulls return the registered shape and dtype. Pushes accept read-only arrays of other dtypes."""
 
     def train(client: Client) -> Values:
-        client.register(ODD)
+        client.register(ARRAYS)
         first = client.pull()
         for clock in range(2):
             grads: dict[str, Any] = {}
-            for name, value in ODD.items():
+            for name, value in ARRAYS.items():
                 grads[name] = np.ones(value.shape, np.float32 if clock else np.float64, order="F")
                 grads[name].flags.writeable = False
             client.push(grads)
@@ -60,32 +60,32 @@ def test_every_shape_and_dtype_goes_there_and_back(servers: int, model: str) -> 
         return first
 
     run = simulate(train, seed=servers, workers=1, servers=servers, consistency=model, optimizer="add")
-    for name, value in ODD.items():
+    for name, value in ARRAYS.items():
         want = value.astype(value.dtype.newbyteorder("="))
         same_bytes(run, {name: run.results[0][name]}, {name: want}, "pulled")
-    steps = 0.1 * 2  # local_lr times the gradients; of elastic averaging 0.3 of it, and not as a gradient
-    moved = {"local": steps, "async_local": steps, "easgd": -0.3 * steps}.get(model.partition(":")[0], 2.0)
+    steps = 0.1 * 2  # local_lr times two gradients; elastic averaging applies 0.3 of that, with the opposite sign
+    expected_change = {"local": steps, "async_local": steps, "easgd": -0.3 * steps}.get(model.partition(":")[0], 2.0)
     for name, got in run.final().items():
-        off = np.abs(got - ODD[name].astype(got.dtype) - moved).max(initial=0)
-        assert off < 1e-5, run.say(f"{name}: off by {off}")
+        error = np.abs(got - ARRAYS[name].astype(got.dtype) - expected_change).max(initial=0)
+        assert error < 1e-5, run.say(f"{name}: off by {error}")
 
 
-@pytest.mark.parametrize("name", ["half", "brain", "large half"])
-def test_small_floats_are_trained_in_float32_and_come_back_rounded_once(name: str) -> None:
-    """A hundred steps of 2^-12 would all be lost if the server's copy were as short as the parameter."""
+@pytest.mark.parametrize("name", ["half", "bfloat", "large half"])
+def test_half_precision_parameters_use_float32_master_copy(name: str) -> None:
+    """Steps of 2^-12 would be rounded away if the server stored the parameter in its own dtype."""
 
     def train(client: Client) -> Array:
-        client.register({name: np.ones_like(ODD[name])})
+        client.register({name: np.ones_like(ARRAYS[name])})
         for _ in range(100):
-            client.push({name: np.full(ODD[name].shape, 2.0**-12, np.float32)})
+            client.push({name: np.full(ARRAYS[name].shape, 2.0**-12, np.float32)})
             client.tick()
             client.pull()
         return client.pull()[name]
 
     run = simulate(train, seed=1, workers=1, optimizer="add", faults=LinkFaults(), apply_s=0.0)
-    master = np.full(ODD[name].shape, 1 + 100 * 2.0**-12, np.float32)
-    assert run.results[0].dtype == ODD[name].dtype
-    assert run.results[0].tobytes() == master.astype(ODD[name].dtype).tobytes(), run.say(str(run.results[0]))
+    master = np.full(ARRAYS[name].shape, 1 + 100 * 2.0**-12, np.float32)
+    assert run.results[0].dtype == ARRAYS[name].dtype
+    assert run.results[0].tobytes() == master.astype(ARRAYS[name].dtype).tobytes(), run.say(str(run.results[0]))
     same_bytes(run, run.final(), {name: master}, "servers")
 
 
@@ -93,14 +93,14 @@ INTEGERS = {kind: np.arange(7).astype(kind) for n in (8, 16, 32, 64) for kind in
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "quorum:n=1"])
-def test_integer_buffers_and_frozen_parameters_are_stored_and_never_pushed(model: str) -> None:
+def test_integer_and_frozen_parameters_are_stored_but_reject_pushes(model: str) -> None:
     extreme = {"uint64 max": np.array([2**64 - 1], np.uint64), "int64 min": np.array([-(2**63)])}
     frozen = {"frozen": np.full(5, np.pi), "frozen nan": np.array([np.nan, np.inf], np.float32)}
 
     def train(client: Client) -> Values:
         stored = {**INTEGERS, **extreme, **frozen}
-        mine = {n: v if client.rank == 0 else np.zeros_like(v) for n, v in stored.items()}
-        client.register({**mine, "w": np.zeros(3, np.float32)}, {name: Options(frozen=True) for name in frozen})
+        initial = {n: v if client.rank == 0 else np.zeros_like(v) for n, v in stored.items()}
+        client.register({**initial, "w": np.zeros(3, np.float32)}, {name: Options(frozen=True) for name in frozen})
         for name in ("int8", "uint64", "frozen"):
             with pytest.raises(ConfigError, match=name):
                 client.push({name: stored[name]})
@@ -117,8 +117,8 @@ def test_integer_buffers_and_frozen_parameters_are_stored_and_never_pushed(model
 
 @pytest.mark.parametrize("copy", [True, False])
 @pytest.mark.parametrize("model", MODELS)
-def test_the_callers_arrays_are_not_written(model: str, copy: bool) -> None:
-    """copy=False lends them out; also to models that accumulate or send deltas. A swapped byte order is read right."""
+def test_push_does_not_modify_callers_arrays(model: str, copy: bool) -> None:
+    """This also holds with copy=False under models that accumulate or send deltas, and for big-endian arrays."""
 
     def train(client: Client) -> list[Any]:
         client.register({"w": np.zeros(5000, np.float32), "swapped": np.zeros(5000, np.float32)})
@@ -136,8 +136,8 @@ def test_the_callers_arrays_are_not_written(model: str, copy: bool) -> None:
 
     run = simulate(train, seed=5, workers=1, consistency=model, optimizer="sgd:lr=0.5")
     values = run.final()
-    assert values["w"].tobytes() == values["swapped"].tobytes(), run.say("a swapped byte order was sent as it is")
+    assert values["w"].tobytes() == values["swapped"].tobytes(), run.say("the byte order was not converted")
     if model in ("bsp", "async"):
         assert (values["w"] == -2).all(), run.say(f"values {values['w'][:3]}")
-        for clock, verdicts in enumerate(run.results[0]):
-            assert set(verdicts) == {Applied(clock + 1)}, run.say(f"verdicts of clock {clock}: {verdicts}")
+        for clock, results in enumerate(run.results[0]):
+            assert set(results) == {Applied(clock + 1)}, run.say(f"results of clock {clock}: {results}")

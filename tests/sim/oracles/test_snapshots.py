@@ -1,4 +1,4 @@
-"""A reader's snapshots against what the servers held at each version, over rough links and while servers die."""
+"""Reader snapshots match the servers' values at each version, under lossy links and failovers."""
 
 from __future__ import annotations
 
@@ -32,19 +32,19 @@ INITIAL: dict[str, Array] = {
 }
 
 
-class Held:
-    """A cluster in virtual time."""
+class ReaderCluster:
+    """A simulated cluster with one reader."""
 
     def __init__(self, seed: int, faults: LinkFaults = FAULTS, copies: bool = False, **options: Any) -> None:
         config = RunConfig.check({"workers": 2, "servers": 2, "resend_s": 0.05, "optimizer": "add", **options})
         self.sim = Simulator(config, faults, seed=seed, apply_s=APPLY_S, copies=copies)
 
-    def run(self, train: Any, look: Any) -> Any:
-        """What `look(reader, script)` returns, beside workers that train."""
+    def run(self, train: Any, read: Any) -> Any:
+        """Run `read(reader, script)` while the workers train, and return its result."""
 
         def body(script: Script) -> Any:
             with Reader(script, JOB) as reader:
-                return look(reader, script)
+                return read(reader, script)
 
         for rank in range(self.sim.config.workers):
             self.sim.run_worker(rank, train)
@@ -60,80 +60,84 @@ class Held:
 
 
 @pytest.fixture
-def bytes_of(monkeypatch: pytest.MonkeyPatch) -> dict[tuple[Piece, int], bytes]:
-    """What a commit has made of a slice, by its first piece and the version. Of two the later one counts: the other was
-    lost with its server."""
-    held: dict[tuple[Piece, int], bytes] = {}
+def committed_bytes(monkeypatch: pytest.MonkeyPatch) -> dict[tuple[Piece, int], bytes]:
+    """The bytes of every committed slice, keyed by (first piece, version).
+
+    If a version is committed twice, the later one counts, because the first was lost with its server.
+    """
+    committed: dict[tuple[Piece, int], bytes] = {}
     step = Values.step
 
-    def stepped(self: Values, commit: Commit, *args: Any, **kwargs: Any) -> None:
+    def recording_step(self: Values, commit: Commit, *args: Any, **kwargs: Any) -> None:
         step(self, commit, *args, **kwargs)
-        held[self.slices[commit.slice].pieces[0], commit.version] = self.current[commit.slice].array.tobytes()
+        committed[self.slices[commit.slice].pieces[0], commit.version] = self.current[commit.slice].array.tobytes()
 
-    monkeypatch.setattr(Values, "step", stepped)
-    return held
+    monkeypatch.setattr(Values, "step", recording_step)
+    return committed
 
 
 def train(client: Client) -> None:
-    """Pushes some of the parameters; another one comes in the middle."""
+    """Push random subsets of the parameters, and register another parameter halfway through."""
     rng = np.random.default_rng(client.rank)
     client.register({name: INITIAL[name] for name in ("cut", "a", "b")}, {"cut": Options(slice_elements=1024)})
     while client.clock < CLOCKS:
         if client.clock == CLOCKS // 2:
             client.register({"late": INITIAL["late"]})
-        grads = {name: np.asarray(rng.standard_normal(one.shape), np.float32) for name, one in client.pull().items()}
+        grads = {
+            name: np.asarray(rng.standard_normal(value.shape), np.float32) for name, value in client.pull().items()
+        }
         client.push({name: grad for name, grad in grads.items() if rng.random() < 0.5})
         client.spend(0.002)
         client.tick()
 
 
-def parts_of(reader: Reader, values: dict[str, Array]) -> dict[int, bytes]:
-    """The values as the slices that they came in."""
+def slice_bytes(reader: Reader, values: dict[str, Array]) -> dict[int, bytes]:
+    """Return the bytes of each slice that `values` fully covers."""
     keyspace = reader._keyspace
-    found = {}
+    slices = {}
     for number, item in enumerate(keyspace.slices):
         pieces = [(keyspace.parameters[piece.parameter].name, piece) for piece in item.pieces]
         if all(name in values for name, _ in pieces):
-            found[number] = b"".join(values[name].reshape(-1)[p.start : p.stop].tobytes() for name, p in pieces)
-    return found
+            slices[number] = b"".join(values[name].reshape(-1)[p.start : p.stop].tobytes() for name, p in pieces)
+    return slices
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("consistency", ["async", "bsp", "local:every=2,local_lr=0.1"])
 @pytest.mark.parametrize("dies", [False, True])
-def test_each_slice_is_what_the_servers_held_at_its_version(
-    seed: int, consistency: str, dies: bool, bytes_of: dict[tuple[Piece, int], bytes]
+def test_snapshot_slices_match_committed_versions(
+    seed: int, consistency: str, dies: bool, committed_bytes: dict[tuple[Piece, int], bytes]
 ) -> None:
     optimizer = "sgd:lr=1" if consistency.startswith("local") else "add"
-    held = Held(seed, copies=dies, consistency=consistency, optimizer=optimizer, replicas=1 + dies)
+    cluster = ReaderCluster(seed, copies=dies, consistency=consistency, optimizer=optimizer, replicas=1 + dies)
     seen: list[tuple[Snapshot, dict[int, bytes], dict[int, int]]] = []
 
-    def look(reader: Reader, script: Script) -> tuple[dict[int, bytes], list[Piece]]:
+    def read(reader: Reader, script: Script) -> tuple[dict[int, bytes], list[Piece]]:
         while not reader.should_stop:
-            now = reader.snapshot(have=seen[-1][0].version if seen else None)
-            if now is not None:
+            snapshot = reader.snapshot(have=seen[-1][0].version if seen else None)
+            if snapshot is not None:
                 versions = dict(enumerate(mark - 1 for mark in reader.kept.mark_S))
-                seen.append((now, parts_of(reader, now.values), versions))
+                seen.append((snapshot, slice_bytes(reader, snapshot.values), versions))
             if dies and len(seen) in (5, 12):
-                held.sim.kill_server(len(seen) % 2)
+                cluster.sim.kill_server(len(seen) % 2)
             script.spend(0.003)
-        return parts_of(reader, INITIAL), [item.pieces[0] for item in reader._keyspace.slices]
+        return slice_bytes(reader, INITIAL), [item.pieces[0] for item in reader._keyspace.slices]
 
-    initial, pieces = held.run(train, look)
-    assert not dies or (held.sim.copies is not None and held.sim.copies.failovers > 1)
+    initial, pieces = cluster.run(train, read)
+    assert not dies or (cluster.sim.copies is not None and cluster.sim.copies.failovers > 1)
     assert len(seen) > 15, len(seen)
-    assert {len(now.values) for now, _, _ in seen} == {3, 4}
-    for now, parts, versions in seen:
-        assert now.version == sum(versions.values()) + len(versions)
-        for number, part in parts.items():
-            expected = bytes_of.get((pieces[number], versions[number]), initial[number])
-            assert part == expected, f"seed {seed}: slice {number} at version {versions[number]}"
+    assert {len(snapshot.values) for snapshot, _, _ in seen} == {3, 4}
+    for snapshot, slices, versions in seen:
+        assert snapshot.version == sum(versions.values()) + len(versions)
+        for number, data in slices.items():
+            expected = committed_bytes.get((pieces[number], versions[number]), initial[number])
+            assert data == expected, f"seed {seed}: slice {number} at version {versions[number]}"
     for (before, _, _), (after, _, _) in pairwise(seen):
         assert before.version < after.version and before.clock <= after.clock
 
 
-def test_a_closed_reader_says_so_and_gives_the_last_snapshot() -> None:
-    def look(reader: Reader, script: Script) -> int:
+def test_closed_reader_raises_but_serves_cached_snapshot() -> None:
+    def read(reader: Reader, script: Script) -> int:
         seen = reader.snapshot()
         reader.close()
         for call in (reader.pull, reader.snapshot):
@@ -141,19 +145,19 @@ def test_a_closed_reader_says_so_and_gives_the_last_snapshot() -> None:
                 call()
         return reader.snapshot(max_age=np.inf).version - seen.version
 
-    assert Held(0).run(train, look) == 0
+    assert ReaderCluster(0).run(train, read) == 0
 
 
-def test_a_server_that_does_not_answer_is_named() -> None:
-    def look(reader: Reader, script: Script) -> str:
+def test_timeout_names_unresponsive_server() -> None:
+    def read(reader: Reader, script: Script) -> str:
         reader.snapshot()
-        held.sim.servers.pop(1)  # and nobody is told
+        cluster.sim.servers.pop(1)  # without notifying any peer
         with pytest.raises(DeadlineError) as raised:
             reader.snapshot(timeout=2.5)
         return str(raised.value)
 
-    def rests(client: Client) -> None:
+    def register_only(client: Client) -> None:
         client.register({name: np.zeros(5000, np.float32) for name in "ab"})
 
-    held = Held(0, LinkFaults())
-    assert held.run(rests, look).startswith("read: after 2.5 s no answer from server 1")
+    cluster = ReaderCluster(0, LinkFaults())
+    assert cluster.run(register_only, read).startswith("read: after 2.5 s no answer from server 1")

@@ -1,4 +1,4 @@
-"""Any subset of parameters is pushed at any time: small ones that share a slice train as if each had one of its own."""
+"""Pushing arbitrary subsets of parameters: bundled parameters train exactly as if each had its own slice."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ps.keyspace import SLICE_ELEMENTS_MIN, Options
 from ps.types import Array
 from tests.sim.helpers import MODELS, Run, restart, same_bytes, simulate
 
-COMPARABLE = [name for name in MODELS if "fragments" not in name]  # which take turns by slice
+COMPARABLE = [name for name in MODELS if "fragments" not in name]  # fragment schedules depend on the slicing
 SHAPES = {"a": (3,), "b": (2, 5), "c": (), "d": (7,), "e": (1,), "large": (40, 30)}
 CLOCKS = 7
 ADAM = "adamw:lr=0.01,weight_decay=0.1"
@@ -26,21 +26,21 @@ def initial() -> Arrays:
     return {name: rng.standard_normal(shape).astype(np.float32) for name, shape in SHAPES.items()}
 
 
-def apart() -> dict[str, Options]:
-    """Options that differ: nothing shares a slice."""
-    return {name: Options(slice_elements=2 * SLICE_ELEMENTS_MIN + place) for place, name in enumerate(SHAPES)}
+def unbundled_options() -> dict[str, Options]:
+    """Return distinct options for each parameter, which prevents bundling."""
+    return {name: Options(slice_elements=2 * SLICE_ELEMENTS_MIN + index) for index, name in enumerate(SHAPES)}
 
 
 def subsets(rng: np.random.Generator) -> list[list[str]]:
-    """The pushes of one clock: some parameters, in up to four parts; now and then one twice."""
+    """Draw one clock's pushes: a random subset in up to four groups, occasionally with one parameter repeated."""
     names = [name for name in SHAPES if rng.random() < 0.6]
-    parts = rng.integers(0, 4, len(names))
-    made = [[name for name, part in zip(names, parts, strict=True) if part == number] for number in range(4)]
-    return [part for part in made if part] + ([[names[0]]] if names and rng.random() < 0.3 else [])
+    assignment = rng.integers(0, 4, len(names))
+    groups = [[name for name, group in zip(names, assignment, strict=True) if group == number] for number in range(4)]
+    return [group for group in groups if group] + ([[names[0]]] if names and rng.random() < 0.3 else [])
 
 
-def script(options: dict[str, Options]) -> Callable[[Client], Arrays]:
-    """Pushes the same subsets, whatever shares a slice."""
+def make_train(options: dict[str, Options]) -> Callable[[Client], Arrays]:
+    """Return a training function whose pushes do not depend on the bundling."""
 
     def train(client: Client) -> Arrays:
         client.register(initial(), options)
@@ -56,52 +56,52 @@ def script(options: dict[str, Options]) -> Callable[[Client], Arrays]:
     return train
 
 
-def assert_alike(run: Callable[[dict[str, Options]], Run]) -> None:
-    """Workers and servers end with the same bytes, in one slice or apart."""
-    together, separate = run({}), run(apart())
-    assert together.slices < separate.slices
-    same_bytes(together, together.final(), separate.final(), "servers")
-    for rank, (got, want) in enumerate(zip(together.results, separate.results, strict=True)):
-        same_bytes(together, got, want, f"worker {rank}")
+def assert_bundling_invariant(run: Callable[[dict[str, Options]], Run]) -> None:
+    """Assert that bundled and unbundled runs end with bitwise identical values on workers and servers."""
+    bundled, separate = run({}), run(unbundled_options())
+    assert bundled.slices < separate.slices
+    same_bytes(bundled, bundled.final(), separate.final(), "servers")
+    for rank, (got, want) in enumerate(zip(bundled.results, separate.results, strict=True)):
+        same_bytes(bundled, got, want, f"worker {rank}")
 
 
 @pytest.mark.parametrize(
     ("consistency", "optimizer"), [*((name, ADAM) for name in COMPARABLE), ("async", STALE), ("ssp:staleness=1", STALE)]
 )
-def test_one_worker_trains_as_if_nothing_shared_a_slice(consistency: str, optimizer: str) -> None:
-    known: dict[str, Any] = {"seed": 3, "workers": 1, "consistency": consistency, "optimizer": optimizer}
-    assert_alike(lambda options: simulate(script(options), **known))
+def test_bundling_does_not_affect_single_worker(consistency: str, optimizer: str) -> None:
+    config: dict[str, Any] = {"seed": 3, "workers": 1, "consistency": consistency, "optimizer": optimizer}
+    assert_bundling_invariant(lambda options: simulate(make_train(options), **config))
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "local:every=3,local_lr=0.1"])
 @pytest.mark.parametrize("optimizer", [ADAM, "delayed_nesterov:lr=0.7,decay=0.9,period=2"])
-def test_workers_that_push_unlike_subsets_train_as_if_nothing_shared_a_slice(consistency: str, optimizer: str) -> None:
-    known: dict[str, Any] = {"seed": 4, "workers": 3, "consistency": consistency, "optimizer": optimizer}
-    assert_alike(lambda options: simulate(script(options), **known))
+def test_bundling_does_not_affect_workers_with_different_subsets(consistency: str, optimizer: str) -> None:
+    config: dict[str, Any] = {"seed": 4, "workers": 3, "consistency": consistency, "optimizer": optimizer}
+    assert_bundling_invariant(lambda options: simulate(make_train(options), **config))
 
 
-@pytest.mark.parametrize("more", [{"clip_norm": 1.0}, {"clip_value": 0.5}, {"push_compression": "onebit"}])
-def test_clipping_and_compression_see_the_same_gradients(more: dict[str, Any]) -> None:
-    assert_alike(lambda options: simulate(script(options), seed=5, workers=2, optimizer=ADAM, **more))
+@pytest.mark.parametrize("extra", [{"clip_norm": 1.0}, {"clip_value": 0.5}, {"push_compression": "onebit"}])
+def test_bundling_does_not_affect_clipping_or_compression(extra: dict[str, Any]) -> None:
+    assert_bundling_invariant(lambda options: simulate(make_train(options), seed=5, workers=2, optimizer=ADAM, **extra))
 
 
-def test_a_worker_that_starts_again_pushes_the_same_subsets_again() -> None:
-    known: dict[str, Any] = {"seed": 6, "workers": 2, "optimizer": ADAM, "on_worker_loss": "wait"}
-    undisturbed = simulate(script({}), **known)
-    again = simulate(script({}), plan=lambda sim: restart(sim, 1, script({}), at=0.05), **known)
-    same_bytes(again, again.final(), undisturbed.final(), "after a restart")
+def test_restarted_worker_repeats_same_subsets() -> None:
+    config: dict[str, Any] = {"seed": 6, "workers": 2, "optimizer": ADAM, "on_worker_loss": "wait"}
+    baseline = simulate(make_train({}), **config)
+    restarted = simulate(make_train({}), plan=lambda sim: restart(sim, 1, make_train({}), at=0.05), **config)
+    same_bytes(restarted, restarted.final(), baseline.final(), "after a restart")
 
 
-@pytest.mark.parametrize("feeds_back", [False, True])
-def test_what_is_refused_of_a_subset_comes_back_with_its_members(feeds_back: bool) -> None:
-    """Under quorum:n=1 the slow worker's gradient is late: with error feedback nothing is lost in the end."""
+@pytest.mark.parametrize("error_feedback", [False, True])
+def test_rejected_partial_bundle_is_resent_with_same_members(error_feedback: bool) -> None:
+    """Under quorum:n=1, the slow worker's gradient is late. With error feedback, it is eventually applied."""
 
     def train(client: Client) -> None:
         client.register({name: np.zeros(2, np.float32) for name in "ab"})
         client.pull()
         if client.rank:
             client.spend(5.0)
-            client.push({"a": np.ones(2, np.float32)})  # on version 0, which the other has left behind
+            client.push({"a": np.ones(2, np.float32)})  # based on version 0, which is already outdated
             client.tick()
             client.pull()
             client.push({"b": np.ones(2, np.float32)})
@@ -112,18 +112,18 @@ def test_what_is_refused_of_a_subset_comes_back_with_its_members(feeds_back: boo
             client.push({"b": np.ones(2, np.float32)})
         client.tick()
 
-    codec = f"none:error_feedback={str(feeds_back).lower()}"
+    codec = f"none:error_feedback={str(error_feedback).lower()}"
     run = simulate(
         train, seed=7, workers=2, servers=1, consistency="quorum:n=1", push_compression=codec, optimizer="sgd:lr=1"
     )
-    expected = {"a": np.full(2, -2.0 if feeds_back else -1.0, np.float32), "b": np.full(2, -2.0, np.float32)}
+    expected = {"a": np.full(2, -2.0 if error_feedback else -1.0, np.float32), "b": np.full(2, -2.0, np.float32)}
     same_bytes(run, run.final(), expected, "servers")
 
 
 @pytest.mark.parametrize("consistency", MODELS)
 @pytest.mark.parametrize("pulls", [False, True])
-def test_parameters_go_one_by_one_as_with_a_key_value_store(consistency: str, pulls: bool) -> None:
-    """More of them in one slice than pushes of a slice can be in flight; it is as if they came together."""
+def test_per_parameter_pushes_match_single_push(consistency: str, pulls: bool) -> None:
+    """The bundle has more members than the per-slice limit on in-flight pushes."""
     grads = {f"w{number}": np.full(3, number, np.float32) for number in range(70)}
 
     def one_by_one(client: Client) -> None:
@@ -144,8 +144,8 @@ def test_parameters_go_one_by_one_as_with_a_key_value_store(consistency: str, pu
         return loop
 
     if pulls and consistency.startswith("quorum"):
-        pytest.skip("pushes leave before values of another version can come: they would be too many")
-    known: dict[str, Any] = {"seed": 8, "workers": 1, "consistency": consistency}
-    got, want = simulate(train(one_by_one), **known), simulate(train(lambda client: client.push(grads)), **known)
+        pytest.skip("under quorum, each pull flushes the bundle, which exceeds the in-flight limit")
+    config: dict[str, Any] = {"seed": 8, "workers": 1, "consistency": consistency}
+    got, want = simulate(train(one_by_one), **config), simulate(train(lambda client: client.push(grads)), **config)
     same_bytes(got, got.results[0], want.results[0], "pulled")
     same_bytes(got, got.final(), want.final(), "servers")

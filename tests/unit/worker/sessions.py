@@ -1,6 +1,6 @@
-"""A session without shards: its calls and what it hears, as lines.
+"""Helpers that drive a worker session without servers and render its actions as text.
 
-In the lines `2#5` is push number 5 on slice 2; ids of pulls count from 1.
+In the text, `2#5` is sequence number 5 on slice 2. Push and pull ids count from 1.
 """
 
 from __future__ import annotations
@@ -23,30 +23,30 @@ def ids(*numbers: int) -> list[int]:
 
 
 def session(model: str = "bsp", slices: int = 2, shards: int = 1, joined: bool = True, **options: Any) -> Session:
-    """A session whose slices lie on the shards in turn, joined and with values in hand at version 0."""
-    made = Session(0, INCARNATION, consistency(model), shards, **options)
-    made.join(0.0)
+    """Create a session. Unless `joined` is false, it has joined and its slices are placed round-robin at version 0."""
+    worker = Session(0, INCARNATION, consistency(model), shards, **options)
+    worker.join(0.0)
     if joined:
         for shard in range(shards):
-            made.handle(shard, welcome(), 0.0)
-        made.place([slice_id % shards for slice_id in range(slices)], [64] * slices)
-    return made
+            worker.handle(shard, welcome(), 0.0)
+        worker.place([slice_id % shards for slice_id in range(slices)], [64] * slices)
+    return worker
 
 
 def show(action: Action) -> str:
-    """One action in one line."""
+    """Format an action as one line."""
     match action:
         case Send(to, body):
             return f"{to} <- {show_body(body)}"
         case Deliver(pull):
             return f"deliver {pull - FIRST_ID}"
         case Settled(push, final):
-            told = [f"{slice_id}: {code.name.lower()} v{version}" for slice_id, (code, version) in final.items()]
-            return f"settled push {push - FIRST_ID} on {', '.join(told)}"
+            results = [f"{slice_id}: {code.name.lower()} v{version}" for slice_id, (code, version) in final.items()]
+            return f"settled push {push - FIRST_ID} on {', '.join(results)}"
 
 
 def show_body(body: Any) -> str:
-    """One message in one line."""
+    """Format a message as one line."""
     match body:
         case Push() | Tick():
             bases = "".join(f" v{base}" for base in sorted(set(body.base_E)))
@@ -71,7 +71,7 @@ def lines(actions: Iterable[Action]) -> list[str]:
     return [show(action) for action in actions]
 
 
-# ---- what the training loop does ------------------------------------------------------------------------------------
+# ---- training-loop calls ------- ------------------------------------------------------------------------------------
 
 
 def push(worker: Session, *slices: int, weight: float = 1.0, now: float = 0.0) -> list[str]:
@@ -106,19 +106,19 @@ def has_left(worker: Session) -> bool:
     return worker.has_left
 
 
-# ---- what the shards say --------------------------------------------------------------------------------------------
+# ---- shard replies ----- --------------------------------------------------------------------------------------------
 
 
 def welcome(
     *entries: tuple[int, int, int], clock: int = 0, as_joiner: bool = False, incarnation: int = INCARNATION
 ) -> Welcome:
-    """entries: (slice, last number, finished clock)."""
+    """Build a reply to Join from (slice, last sequence number, finished clock) entries."""
     slices, numbers, clocks = zip(*entries, strict=True) if entries else ((), (), ())
     return Welcome(incarnation, as_joiner, Clock(clock), ids(*slices), ids(*numbers), ids(*clocks), ids(), ids())
 
 
 def verdicts(code: Code, *entries: tuple[int, int], version: int = 0, incarnation: int = INCARNATION) -> Verdicts:
-    """entries: (slice, number)."""
+    """Build push results with one status for all (slice, sequence number) entries."""
     slices, numbers = zip(*entries, strict=True)
     count = len(entries)
     return Verdicts(incarnation, ids(*slices), ids(*numbers), [int(code)] * count, [version] * count)

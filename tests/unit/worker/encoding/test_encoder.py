@@ -1,4 +1,4 @@
-"""What a worker remembers of its frames goes into its state: a worker that is made anew sends the same bytes."""
+"""Tests that an encoder restored from its saved state produces identical frames."""
 
 from __future__ import annotations
 
@@ -21,28 +21,28 @@ def normal(seed: int, *shape: int) -> Float32:
     return np.random.default_rng(seed).standard_normal(shape).astype(np.float32)
 
 
-def encoder(codec: str) -> Encoder:
+def make_encoder(codec: str) -> Encoder:
     keyspace = Keyspace()
     keyspace.extend([Parameter.of("w", np.zeros(SHAPE, np.float32))])
     return Encoder(keyspace, RunConfig(push_compression=codec).codecs(), Pool(), seed=1)
 
 
-def pushed(one: Encoder, clock: int) -> Packed:
-    return one.pack(SLICE, Buffer(one.pool, normal(clock, *SHAPE).ravel(), lent=True), clock, LR)
+def encode_gradient(encoder: Encoder, clock: int) -> Packed:
+    return encoder.pack(SLICE, Buffer(encoder.pool, normal(clock, *SHAPE).ravel(), lent=True), clock, LR)
 
 
 @pytest.mark.parametrize("codec", ["onebit:min_elements=0", "powersgd:min_elements=0", "none:error_feedback=true"])
-@pytest.mark.parametrize("refused", [False, True])
-def test_a_worker_made_anew_sends_the_same_bytes(codec: str, refused: bool) -> None:
-    """Also after a frame of factors was refused: what it held is owed, and travels whole with the next push."""
-    whole = encoder(codec)
-    pushed(whole, 0)
-    if refused:
+@pytest.mark.parametrize("rejected", [False, True])
+def test_restored_encoder_is_bitwise_identical(codec: str, rejected: bool) -> None:
+    """The state also records a rejected factored frame, which forces the next push to be dense."""
+    original = make_encoder(codec)
+    encode_gradient(original, 0)
+    if rejected:
         grad = Factors(normal(8, 4, SHAPE[0]), normal(9, 4, SHAPE[1]))
-        whole.refund(SLICE, whole.pack_factors(SLICE, grad, factors.shared(grad)), LR)
-    anew = encoder(codec)
-    anew.load_state(carried(whole.state()))
+        original.refund(SLICE, original.pack_factors(SLICE, grad, factors.shared(grad)), LR)
+    restored = make_encoder(codec)
+    restored.load_state(carried(original.state()))
     for clock in (1, 2, 3):
-        one, other = pushed(whole, clock), pushed(anew, clock)
-        assert one.codec == other.codec
-        assert one.frame.data.tobytes() == other.frame.data.tobytes()
+        expected, actual = encode_gradient(original, clock), encode_gradient(restored, clock)
+        assert expected.codec == actual.codec
+        assert expected.frame.data.tobytes() == actual.frame.data.tobytes()

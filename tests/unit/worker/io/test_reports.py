@@ -1,4 +1,4 @@
-"""How often a worker tells what it has measured, at the times of a clock that is set by hand."""
+"""Tests for the interval between a worker's metrics uploads, using a fake clock."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from ps.worker.io.context import Shared
 from ps.worker.io.reports import Reports
 
 
-@pytest.mark.parametrize(("measured_s", "told"), [(2.0, [0.0, 2.0, 4.0]), (0.5, [0.5 * tick for tick in range(10)])])
-def test_measures_are_told_so_often(measured_s: float, told: list[float]) -> None:
-    found: list[float] = []
+@pytest.mark.parametrize(
+    ("interval_s", "expected"), [(2.0, [0.0, 2.0, 4.0]), (0.5, [0.5 * tick for tick in range(10)])]
+)
+def test_metrics_are_uploaded_at_configured_interval(interval_s: float, expected: list[float]) -> None:
+    upload_times: list[float] = []
     now = 0.0
     worker = SimpleNamespace(
-        port=SimpleNamespace(now=lambda: now, measured=lambda metrics: found.append(now)),
+        port=SimpleNamespace(now=lambda: now, measured=lambda metrics: upload_times.append(now)),
         post=lambda to, message: None,
         metrics=SimpleNamespace(gauge=lambda name, value: None),
         session=SimpleNamespace(clock=0, lr=0.1),
@@ -25,9 +27,9 @@ def test_measures_are_told_so_often(measured_s: float, told: list[float]) -> Non
         config=SimpleNamespace(lease_s=float("inf")),
     )
     reports = Reports(cast(Shared, worker))
-    reports.measured_s = measured_s
+    reports.measured_s = interval_s
     for tick in range(20):
         now = 0.25 * tick
         worker.session.clock += 1
         reports.report(now)
-    assert found == told
+    assert upload_times == expected

@@ -1,4 +1,4 @@
-"""Whom a wait is for, in words and as a number: by it a worker decides whether to go on waiting."""
+"""Tests for stall descriptions and the blocking rank, which decides whether a worker keeps waiting."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ps.worker.io.context import Shared
 from ps.worker.io.stall_report import Missing
 
 
-def missing(rank: int) -> Missing:
+def make_reporter(rank: int) -> Missing:
     worker: Any = SimpleNamespace(
         rank=rank,
         config=SimpleNamespace(consistency="ssp:staleness=1"),
@@ -26,7 +26,7 @@ def missing(rank: int) -> Missing:
 
 
 @pytest.mark.parametrize(
-    ("waits_for", "whom", "words"),
+    ("waits_for", "expected_rank", "expected_text"),
     [
         (1, 1, "server 0 is waiting for worker 1 (clock 4, last seen 0.5 s ago)"),
         (
@@ -38,11 +38,11 @@ def missing(rank: int) -> Missing:
         (None, NOBODY, "has not replied (last seen 1.0 s ago"),
     ],
 )
-def test_a_pull_names_whom_its_server_waits_for(waits_for: int | None, whom: int, words: str) -> None:
-    """A worker that waits for its own push, still under way, waits for somebody who is at work."""
+def test_stalled_pull_identifies_blocking_worker(waits_for: int | None, expected_rank: int, expected_text: str) -> None:
+    """A worker that is blocked on its own in-flight push counts as waiting for a live worker."""
     entry = PullEntry(7, Clock(4), {0: ([3], [1])})
     if waits_for is not None:
         entry.note = Waiting(7, 3, WorkerId(waits_for), Clock(4), 0.5)
-    who = missing(rank=2)
-    text, told = who.told(lambda: who.of_pull(entry))
-    assert told == whom and words in text
+    reporter = make_reporter(rank=2)
+    text, blocker = reporter.blocker(lambda: reporter.of_pull(entry))
+    assert blocker == expected_rank and expected_text in text

@@ -1,4 +1,4 @@
-"""What a worker says that it has waited is the time that it had nothing else to do."""
+"""A worker's wait-time and step-time metrics match the simulated timeline."""
 
 from __future__ import annotations
 
@@ -16,23 +16,23 @@ from tests.sim.helpers import simulate
 CLOCKS, SLOW_S = 6, 0.5
 
 
-def test_waits_add_up_to_what_the_slow_worker_took() -> None:
+def test_wait_time_equals_stragglers_compute_time() -> None:
     seen = {}
 
     def train(client: Client) -> None:
         client.register({"w": np.zeros(4, np.float32)})
         client.barrier()
-        began, busy = client._worker.port.now(), client.busy_s
-        told = client.metrics.snapshot().histograms[series("wait")].sum
+        started_at, busy = client._worker.port.now(), client.busy_s
+        waited_before = client.metrics.snapshot().histograms[series("wait")].sum
         for _ in range(CLOCKS):
             client.pull()
             client.spend(SLOW_S if client.rank == 1 else 0.0)
             client.push({"w": np.ones(4, np.float32)})
             client.tick()
         client.barrier()
-        whole = client._worker.port.now() - began
-        waited = client.metrics.snapshot().histograms[series("wait")].sum - told
-        assert waited == pytest.approx(whole - (client.busy_s - busy))
+        elapsed = client._worker.port.now() - started_at
+        waited = client.metrics.snapshot().histograms[series("wait")].sum - waited_before
+        assert waited == pytest.approx(elapsed - (client.busy_s - busy))
         seen[client.rank] = waited, client.busy_s - busy
 
     simulate(train, seed=1, workers=2, servers=1, consistency="bsp", faults=LinkFaults(), apply_s=0)
@@ -40,11 +40,13 @@ def test_waits_add_up_to_what_the_slow_worker_took() -> None:
     assert seen[1][0] < 0.1 * CLOCKS * SLOW_S and seen[1][1] == pytest.approx(CLOCKS * SLOW_S)
 
 
-def test_a_run_counts_from_its_first_clock_and_steps_from_tick_to_tick() -> None:
-    """The first pull is some thirty times what one of a step brings, and logging has made a report just before."""
+def test_run_timer_starts_at_first_tick_and_steps_span_ticks() -> None:
+    """The first pull is about 30 times larger than later ones, and logging sends a report just before the first
+    tick.
+    """
     config = RunConfig.check({"servers": 1, "workers": 1, "consistency": "bsp", "compression": "onebit:min_elements=0"})
     simulator = Simulator(config, network=Network(worker=Host(rate=1e6, delay_s=1e-3)))
-    ticked: list[float] = []
+    tick_times: list[float] = []
 
     def train(client: Client) -> None:
         client.register({"w": np.zeros(300_000, np.float32)})
@@ -54,13 +56,13 @@ def test_a_run_counts_from_its_first_clock_and_steps_from_tick_to_tick() -> None
             client.log(loss=1.0)
             client.push({"w": np.ones(300_000, np.float32)})
             client.tick()
-            ticked.append(client._worker.port.now())
+            tick_times.append(client._worker.port.now())
             client.pull()
-        found = client.metrics.snapshot().histograms[series("loop")]
-        assert found.n == CLOCKS - 1 and found.sum == pytest.approx(ticked[-1] - ticked[0])
+        histogram = client.metrics.snapshot().histograms[series("loop")]
+        assert histogram.n == CLOCKS - 1 and histogram.sum == pytest.approx(tick_times[-1] - tick_times[0])
 
     script = simulator.run_worker(0, train)
     simulator.run()
     assert script.error is None and script.is_over
-    assert ticked[0] > 5 * (ticked[1] - ticked[0]), "the first clock is long"
-    assert simulator.controller.core.began_at == pytest.approx(ticked[0], abs=2e-3), "a message later"
+    assert tick_times[0] > 5 * (tick_times[1] - tick_times[0]), "the first clock should be much longer"
+    assert simulator.controller.core.began_at == pytest.approx(tick_times[0], abs=2e-3), "off by more than a latency"

@@ -1,4 +1,4 @@
-"""What comes late, is lost, or is asked for again changes neither values nor how long others wait."""
+"""Delayed, lost and retried messages affect neither the parameter values nor the timing of other requests."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def zeros(size: int) -> np.ndarray[tuple[int], np.dtype[np.float32]]:
     return np.zeros(size, np.float32)
 
 
-def test_each_registration_waits_by_itself_for_a_lost_value(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sixth in a row is sent again as soon as the first would be."""
+def test_backoff_resets_between_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The sixth registration's lost initial values are resent as quickly as the first one's would be."""
 
     def train(client: Client) -> list[float]:
         times = [client.now]
@@ -51,7 +51,7 @@ def test_each_registration_waits_by_itself_for_a_lost_value(monkeypatch: pytest.
     assert max(script.result[:5]) < resend_s / 2 and resend_s <= script.result[5] < 2 * resend_s
 
 
-def test_a_barrier_within_a_round_leaves_a_worker_its_own_steps() -> None:
+def test_barrier_within_round_preserves_local_steps() -> None:
     def train(client: Client) -> list[float]:
         client.register({"w": zeros(4)})
         seen = []
@@ -68,19 +68,19 @@ def test_a_barrier_within_a_round_leaves_a_worker_its_own_steps() -> None:
         assert cluster.run(train) == [[-0.1, -0.2, -0.3, -0.4]]
 
 
-def test_an_answer_from_before_a_barrier_does_not_count_as_news() -> None:
-    """8 MB are under way for a second; meanwhile the other worker pushes, and both meet."""
+def test_reply_to_pull_before_barrier_does_not_revalidate_cache() -> None:
+    """An 8 MB reply takes about a second, during which the other worker pushes and both reach the barrier."""
 
     def train(client: Client) -> float:
         client.register({"large": zeros(2_000_000), "small": zeros(4)})
-        one = {"small": zeros(4) + 1}
+        grads = {"small": zeros(4) + 1}
         client.barrier()
         if client.rank == 0:
             client.pull_later()
         else:
             client.spend(0.1)
             for _ in range(3):
-                client.push(one).result()
+                client.push(grads).result()
                 client.tick()
         client.barrier()
         return float(client.pull()["small"][0])
@@ -90,10 +90,10 @@ def test_an_answer_from_before_a_barrier_does_not_count_as_news() -> None:
         assert cluster.run(train) == [-1.5, -1.5]
 
 
-def test_a_tick_that_ran_out_of_time_loses_nothing_when_it_is_called_again() -> None:
+def test_retrying_timed_out_tick_loses_no_update() -> None:
     def train(client: Client) -> int:
         client.register({"w": zeros(1_000_000)})
-        late = 0
+        timeouts = 0
         for _ in range(8):
             client.push({"w": zeros(1_000_000) + 1})
             while True:
@@ -101,9 +101,9 @@ def test_a_tick_that_ran_out_of_time_loses_nothing_when_it_is_called_again() -> 
                     client.tick(timeout=0.05)
                     break
                 except ps.DeadlineError:
-                    late += 1
+                    timeouts += 1
         client.barrier()
-        return late
+        return timeouts
 
     options = {"consistency": "downpour:push_every=2,pull_every=1", "optimizer": "sgd:lr=1", "inflight_clocks": 1}
     with ps.LocalCluster(workers=1, seed=1, network=SLOW, **options) as cluster:  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Rates of single parameters, and values that a script writes: exactly once, in order, on lossy links."""
+"""Parameter overrides (`step_by` and `write`) apply exactly once and in order over lossy links."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ CLOCKS = 12
 STEPPED_BY_SERVERS = [name for name in MODELS if not name.startswith(("local", "async_local", "easgd", "downpour"))]
 
 
-def some(rng: np.random.Generator) -> list[str]:
+def random_names(rng: np.random.Generator) -> list[str]:
     return [name for name in SHAPES if rng.random() < 0.5]
 
 
 class Reference:
-    """Momentum on one machine, parameter by parameter."""
+    """A single-process momentum optimizer with per-parameter settings."""
 
     def __init__(self) -> None:
         self.values = {name: np.ones(shape) for name, shape in SHAPES.items()}
@@ -41,28 +41,32 @@ class Reference:
 
 @pytest.mark.parametrize("consistency", STEPPED_BY_SERVERS)
 @pytest.mark.parametrize("seed", range(3))
-def test_one_worker_sees_what_it_has_told(consistency: str, seed: int) -> None:
+def test_single_worker_overrides_match_reference(consistency: str, seed: int) -> None:
     def train(client: ps.Client) -> None:
-        rng, known = np.random.default_rng(seed), Reference()
-        client.register({name: value.copy() for name, value in known.values.items()})
+        rng, reference = np.random.default_rng(seed), Reference()
+        client.register({name: value.copy() for name, value in reference.values.items()})
         client.pull()
         for _ in range(CLOCKS):
-            if names := some(rng):
+            if names := random_names(rng):
                 lr, decay = rng.choice([0.0, 0.01, 0.2]), rng.choice([0.0, 0.5])
                 client.step_by(names, f"momentum:lr=1,decay={decay}", lr)
-                known.rule |= dict.fromkeys(names, (lr, decay))
-            written = {name: np.where(rng.random(SHAPES[name]) < 0.3, rng.random(), np.nan) for name in some(rng)}
+                reference.rule |= dict.fromkeys(names, (lr, decay))
+            written = {
+                name: np.where(rng.random(SHAPES[name]) < 0.3, rng.random(), np.nan) for name in random_names(rng)
+            }
             if written:
                 client.write(written)
             for name, array in written.items():
-                known.values[name] = np.where(np.isnan(array), known.values[name], array)
-            grads = {name: rng.standard_normal(SHAPES[name]) for name in some(rng)}
+                reference.values[name] = np.where(np.isnan(array), reference.values[name], array)
+            grads = {name: rng.standard_normal(SHAPES[name]) for name in random_names(rng)}
             if grads:
                 client.push(grads)
-            known.step(grads)
+            reference.step(grads)
             client.tick()
             for name, value in client.pull().items():
-                np.testing.assert_allclose(value, known.values[name], rtol=1e-13, atol=1e-15, err_msg=f"seed {seed}")
+                np.testing.assert_allclose(
+                    value, reference.values[name], rtol=1e-13, atol=1e-15, err_msg=f"seed {seed}"
+                )
 
     run = simulate(train, seed=seed, workers=1, consistency=consistency, optimizer="momentum:lr=0.1,decay=0.9")
     assert run.all_commits
@@ -70,8 +74,8 @@ def test_one_worker_sees_what_it_has_told(consistency: str, seed: int) -> None:
 
 @pytest.mark.parametrize("consistency", STEPPED_BY_SERVERS)
 @pytest.mark.parametrize("compression", ["none", "onebit"])
-def test_notes_of_many_workers_keep_followers_equal(consistency: str, compression: str) -> None:
-    """What `simulate` checks of every run, and that the last rate holds on all servers."""
+def test_concurrent_overrides_keep_followers_consistent(consistency: str, compression: str) -> None:
+    """`simulate` compares the followers; this test adds that every server ends with the last learning rate."""
 
     def train(client: ps.Client) -> None:
         client.register({name: np.ones(shape, np.float32) for name, shape in SHAPES.items()})
@@ -82,11 +86,11 @@ def test_notes_of_many_workers_keep_followers_equal(consistency: str, compressio
             client.tick()
 
     run = simulate(train, seed=5, consistency=consistency, compression=compression)
-    rates = {rule.lr for server in run.servers for one in server.values.stepping.values() for rule in one.rule_M}
+    rates = {rule.lr for server in run.servers for groups in server.values.stepping.values() for rule in groups.rule_M}
     assert rates == {0.1 / CLOCKS}
 
 
-def test_what_was_told_is_replayed(tmp_path: Path) -> None:
+def test_overrides_are_replayed(tmp_path: Path) -> None:
     def train(client: ps.Client) -> None:
         client.register({name: np.ones(shape, np.float32) for name, shape in SHAPES.items()})
         for clock in range(CLOCKS):
@@ -100,7 +104,7 @@ def test_what_was_told_is_replayed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("changes", [Changes(lr=1.0), Changes(optimizer="sgd:lr=1")])
-def test_a_replay_at_another_rate_changes_what_was_told_in_proportion(tmp_path: Path, changes: Changes) -> None:
+def test_replay_with_new_lr_scales_overrides(tmp_path: Path, changes: Changes) -> None:
     def train(client: ps.Client) -> None:
         client.register({"a": np.zeros(4)})
         for clock in range(3):
@@ -108,19 +112,25 @@ def test_a_replay_at_another_rate_changes_what_was_told_in_proportion(tmp_path: 
             client.push_pull({"a": np.ones(4)})
 
     record(tmp_path / "tape", train, optimizer="sgd:lr=0.5", workers=1, servers=1)
-    (tape,) = recordings(tmp_path / "tape")
-    replay = Replay(tape, changes)
+    (recording,) = recordings(tmp_path / "tape")
+    replay = Replay(recording, changes)
     replay.run()
     np.testing.assert_allclose(final_values([replay])["a"], -(1 + 1 / 2 + 1 / 3))
 
 
-def stepped_at(run: Run) -> list[float]:
-    """The rates that hold in the end."""
-    return [rule.lr for server in run.servers for one in server.values.stepping.values() for rule in one.rule_M if rule]
+def final_learning_rates(run: Run) -> list[float]:
+    """Return the overridden learning rates in effect at the end of a run."""
+    return [
+        rule.lr
+        for server in run.servers
+        for groups in server.values.stepping.values()
+        for rule in groups.rule_M
+        if rule
+    ]
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_an_old_rule_that_came_late_does_not_replace_a_newer_one(seed: int) -> None:
+def test_late_override_does_not_replace_newer_one(seed: int) -> None:
     rates = np.random.default_rng(seed).permutation(8) + 1.0
 
     def train(client: ps.Client) -> None:
@@ -134,34 +144,34 @@ def test_an_old_rule_that_came_late_does_not_replace_a_newer_one(seed: int) -> N
             client.tick()
 
     run = simulate(train, seed=seed, consistency="quorum:n=2", faults=LinkFaults())
-    assert stepped_at(run) == [rates[-1]]
+    assert final_learning_rates(run) == [rates[-1]]
 
 
-def test_of_two_rules_in_one_round_that_of_the_lowest_rank_holds() -> None:
+def test_lowest_rank_wins_conflicting_optimizer_overrides() -> None:
     def train(client: ps.Client) -> None:
         client.register({"a": np.zeros(1)})
         client.step_by(["a"], "sgd:lr=1", client.rank + 1.0)
         client.push_pull({"a": np.ones(1)})
 
-    assert stepped_at(simulate(train, seed=1)) == [1.0]
+    assert final_learning_rates(simulate(train, seed=1)) == [1.0]
 
 
-def test_rules_of_many_members_are_one_push() -> None:
-    names = [f"p{place}" for place in range(100)]
+def test_overrides_for_one_bundle_share_one_push() -> None:
+    names = [f"p{index}" for index in range(100)]
 
     def train(client: ps.Client) -> None:
         client.register({name: np.zeros(2) for name in names})
         for clock in range(3):
-            for place, name in enumerate(names):
-                client.step_by([name], "sgd:lr=1", place + clock)
+            for index, name in enumerate(names):
+                client.step_by([name], "sgd:lr=1", index + clock)
             values = client.push_pull({name: np.ones(2) for name in names})
-        assert [value[0] for value in values.values()] == [-3.0 * place - 3 for place in range(100)]
+        assert [value[0] for value in values.values()] == [-3.0 * index - 3 for index in range(100)]
 
     simulate(train, seed=1)
 
 
-def test_each_worker_is_compared_with_all_before_it() -> None:
-    """Worker 1 writes into another element than those that differ."""
+def test_write_conflict_is_detected_between_nonadjacent_ranks() -> None:
+    """Workers 0 and 2 conflict, while worker 1 writes a different element."""
 
     def train(client: ps.Client) -> None:
         client.register({"a": np.zeros(2)})
@@ -173,7 +183,7 @@ def test_each_worker_is_compared_with_all_before_it() -> None:
         simulate(train, seed=1)
 
 
-def test_what_compression_has_left_keeps_its_step_when_the_rate_changes() -> None:
+def test_residual_is_rescaled_when_override_changes_lr() -> None:
     def train(client: ps.Client) -> None:
         rng, total = np.random.default_rng(1), np.zeros(2048)
         client.register({"a": np.zeros(2048, np.float32)})
@@ -190,7 +200,7 @@ def test_what_compression_has_left_keeps_its_step_when_the_rate_changes() -> Non
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_a_restarted_worker_that_tells_more_than_before_adds_each_gradient_once(seed: int) -> None:
+def test_extra_override_after_restart_does_not_duplicate_gradients(seed: int) -> None:
     def train(client: ps.Client) -> float:
         client.register({"a": np.zeros(1)})
         client.step_by(["a"], "sgd:lr=1", 1.0)
@@ -209,7 +219,7 @@ def test_a_restarted_worker_that_tells_more_than_before_adds_each_gradient_once(
     assert run.results == [-8.0]
 
 
-def test_notes_make_no_gradient_stale() -> None:
+def test_overrides_do_not_increase_staleness() -> None:
     def train(client: ps.Client) -> None:
         client.register({"a": np.zeros(1)})
         for _ in range(6):
@@ -219,8 +229,8 @@ def test_notes_make_no_gradient_stale() -> None:
             client.tick()
 
     run = simulate(train, seed=1, workers=2, consistency="async")
-    made = [one for one in run.commits(0) if one.contributions]
-    gradients = [one for one in made if one.contributions[0].weight]
-    assert len(gradients) == 12 and len(made) > len(gradients)
-    for one in gradients:
-        assert one.staleness == sum(one.base < other.version < one.version for other in gradients)
+    commits = [commit for commit in run.commits(0) if commit.contributions]
+    gradients = [commit for commit in commits if commit.contributions[0].weight]
+    assert len(gradients) == 12 and len(commits) > len(gradients)
+    for commit in gradients:
+        assert commit.staleness == sum(commit.base < other.version < commit.version for other in gradients)

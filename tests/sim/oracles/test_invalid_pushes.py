@@ -1,4 +1,4 @@
-"""NaN and Inf, and peers who send what no honest worker does: named, counted, and no harm to anybody else."""
+"""Non-finite gradients and malformed frames are reported and counted, and do not affect other workers."""
 
 from __future__ import annotations
 
@@ -23,46 +23,46 @@ from tests.sim.helpers import MODELS, simulate
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize(("seed", "model"), list(enumerate(MODELS)))
-def test_a_push_that_is_not_finite_is_dropped_whole_and_named(
+def test_nonfinite_push_is_dropped_and_reported(
     seed: int, model: str, bad: float, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As if the worker had not pushed in that clock: nobody fails, nothing is lost of the others."""
+    """The run continues as if the worker had not pushed in that clock."""
     workers, clocks = 2, 6
 
     def train(client: Client) -> tuple[Any, int]:
         shape = (workers, clocks)
         client.register({"w": np.zeros(shape, np.float32), "b": np.zeros(3)})
-        verdict: Any = None
+        result: Any = None
         for clock in range(clocks):
             client.pull()
-            mark = np.zeros(shape, np.float32)
-            mark[client.rank, clock] = 1
-            wrong = (client.rank, clock) == (1, 2)
-            future = client.push({"w": mark, "b": np.full(3, bad if wrong else 1.0)})
-            if wrong:
-                verdict = list(future.verdicts().values())
+            one_hot = np.zeros(shape, np.float32)
+            one_hot[client.rank, clock] = 1
+            is_poisoned = (client.rank, clock) == (1, 2)
+            future = client.push({"w": one_hot, "b": np.full(3, bad if is_poisoned else 1.0)})
+            if is_poisoned:
+                result = list(future.verdicts().values())
             client.tick()
         client.barrier()
-        return verdict, client.metrics.snapshot().total("nonfinite_pushes")
+        return result, client.metrics.snapshot().total("nonfinite_pushes")
 
     with caplog.at_level(logging.WARNING, "ps"):
         run = simulate(train, seed=seed, workers=workers, consistency=model, optimizer="add")
-    verdicts, counted = zip(*run.results, strict=True)
-    assert counted == (0, 1), run.say(f"counted {counted}")
-    assert isinstance(verdicts[1][0], Refused) and "b" in verdicts[1][0].reason, run.say(f"verdict {verdicts[1]}")
+    results, counts = zip(*run.results, strict=True)
+    assert counts == (0, 1), run.say(f"counted {counts}")
+    assert isinstance(results[1][0], Refused) and "b" in results[1][0].reason, run.say(f"result {results[1]}")
     assert "worker 1" in caplog.text and "clock 2" in caplog.text and " b" in caplog.text, run.say(caplog.text)
-    assert run.counted("nonfinite_pushes") == 0, run.say("it reached a server")
+    assert run.counted("nonfinite_pushes") == 0, run.say("the non-finite push reached a server")
     if model.partition(":")[0] in ("bsp", "ssp", "async"):
         expected = np.ones((workers, clocks), np.float32)
         expected[1, 2] = 0
         assert (run.final()["w"] == expected).all(), run.say(f"updates: {run.final()['w']}")
-    assert all(np.isfinite(value).all() for value in run.final().values()), run.say("a server holds it")
+    assert all(np.isfinite(value).all() for value in run.final().values()), run.say("non-finite values on a server")
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "ssp:staleness=1", "quorum:n=1"])
-def test_a_bad_peers_frame_is_refused_counted_and_the_worker_fenced(model: str) -> None:
-    """Rank 1 sends NaN past the client's own check: the server's values stay finite, it is told why and stops."""
-    said: list[str] = []
+def test_server_rejects_nonfinite_frame_and_fences_worker(model: str) -> None:
+    """Rank 1 bypasses the client-side check and sends NaN."""
+    errors: list[str] = []
 
     def train(client: Client) -> None:
         client.register({"w": np.zeros(5, np.float32)})
@@ -73,21 +73,21 @@ def test_a_bad_peers_frame_is_refused_counted_and_the_worker_fenced(model: str) 
                 client.tick()
                 with pytest.raises(PeerError) as caught:
                     client.pull()
-                said.append(str(caught.value))
+                errors.append(str(caught.value))
                 raise caught.value
             client.push({"w": np.ones(5, np.float32)})
             client.tick()
 
     run = simulate(train, seed=3, workers=2, consistency=model, optimizer="add", faults=LinkFaults(), fails=True)
     assert run.counted("nonfinite_pushes") == 1, run.say(f"counted {run.counted('nonfinite_pushes')}")
-    assert "worker 1" in said[0] and "'w'" in said[0] and "fenced" in said[0], run.say(said[0])
+    assert "worker 1" in errors[0] and "'w'" in errors[0] and "fenced" in errors[0], run.say(errors[0])
     assert np.isfinite(run.final()["w"]).all(), run.say(f"values {run.final()['w']}")
     assert not run.scripts[0].error or "worker 1" in str(run.scripts[0].error), run.say(str(run.scripts[0].error))
 
 
-def test_a_strangers_frames_do_no_harm() -> None:
-    """Frames of wrong sizes, slices and ranks, from somebody who speaks the protocol."""
-    heads = [
+def test_malformed_frames_from_unknown_peer_are_harmless() -> None:
+    """The headers are well formed, but name invalid sizes, slices and ranks."""
+    bad_pushes = [
         (1, [0], [1], 4),  # too short
         (1, [0], [1], 44),  # too long
         (1, [7], [1], 20),  # no such slice
@@ -96,9 +96,9 @@ def test_a_strangers_frames_do_no_harm() -> None:
         (1, [0, 0], [1, 2], 20),  # one buffer for two slices
     ]
 
-    def stranger(script: Script) -> int:
+    def unknown_peer(script: Script) -> int:
         script.spend(0.05)
-        for rank, slices, numbers, size in heads:
+        for rank, slices, numbers, size in bad_pushes:
             body = Push(WorkerId(rank), 1, Clock(0), 1.0, slices, numbers, [0] * len(slices))
             script.send_nowait(server_peer(0), Message(wire.encode(JOB, body), [np.zeros(size, np.uint8)]))
         script.send_nowait(server_peer(0), Message(b"\xff\x00 not a header"))
@@ -114,7 +114,7 @@ def test_a_strangers_frames_do_no_harm() -> None:
             client.tick()
 
     def plan(sim: Simulator) -> None:
-        sim.spawn(PeerId("stranger:0"), stranger)
+        sim.spawn(PeerId("unknown:0"), unknown_peer)
 
     run = simulate(
         {0: train}, seed=1, workers=1, servers=1, consistency="async", optimizer="add", faults=LinkFaults(), plan=plan

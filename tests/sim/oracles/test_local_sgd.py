@@ -1,4 +1,4 @@
-"""Local SGD, DiLoCo, elastic averaging and Downpour against their formulas in NumPy."""
+"""Local SGD, DiLoCo, elastic averaging and Downpour, compared with NumPy reference formulas."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @dataclass
 class Problem:
-    """A quadratic per worker, the same at all clocks; `exact`: its gradients at clock 0 are small integers over 32."""
+    """A fixed quadratic loss per worker. With `exact`, the initial gradients are multiples of 1/32."""
 
     seed: int
     workers: int
@@ -47,11 +47,11 @@ class Problem:
         return np.asarray(values, np.float64 if name in DOUBLE else np.float32)
 
     def gradient(self, rank: int, name: str, value: Array) -> Array:
-        """Of |value - target|^2 / 2."""
+        """Return the gradient of |value - target|^2 / 2."""
         return np.asarray(value - self.targets[rank][name])
 
     def train(self, client: Client) -> list[Values]:
-        """Pull, push, tick at every clock; returns what was pulled."""
+        """Pull, push and tick at every clock, and return the result of every pull."""
         client.register(self.initial)
         read = []
         for _ in range(client.clock, self.clocks):
@@ -63,23 +63,26 @@ class Problem:
         return [*read, client.pull()]
 
     def rounds(self, every: int, local_lr: float, outer: str) -> list[list[Values]]:
-        """H local steps per round, then an outer step on the weighted mean of theta - theta_k. Reads by rank, clock."""
+        """Return the expected pulls by rank and clock.
+
+        Each round takes `every` local steps and then an outer step on the weighted mean of theta - theta_k.
+        """
         theta = self.initial
         steps = {name: make_step(outer, value) for name, value in theta.items()}
         reads: list[list[Values]] = [[] for _ in range(self.workers)]
         for _ in range(0, self.clocks, every):
-            replicas = []
+            local_models = []
             for rank in range(self.workers):
-                replica = theta
+                local_model = theta
                 for _ in range(every):
-                    reads[rank].append(replica)
-                    replica = {
+                    reads[rank].append(local_model)
+                    local_model = {
                         name: np.asarray(value - self.gradient(rank, name, value) * value.dtype.type(local_lr))
-                        for name, value in replica.items()
+                        for name, value in local_model.items()
                     }
-                replicas.append(replica)
+                local_models.append(local_model)
             deltas = {
-                name: combine([(w, theta[name] - r[name]) for w, r in zip(self.weights, replicas, strict=True)])
+                name: combine([(w, theta[name] - r[name]) for w, r in zip(self.weights, local_models, strict=True)])
                 for name in theta
             }
             theta = {name: steps[name](theta[name], deltas[name], 1.0) for name in theta}
@@ -98,10 +101,8 @@ def check_reads(run: Run, expected: list[list[Values]]) -> None:
 @pytest.mark.parametrize(
     ("seed", "workers", "every"), [(0, 1, 1), (1, 2, 1), (2, 3, 2), (3, 5, 4), (4, 2, 8), (5, 4, 3)]
 )
-def test_local_steps_and_the_outer_step_are_the_formula_to_the_bit(
-    seed: int, workers: int, every: int, outer: str
-) -> None:
-    """sgd:lr=1 is model averaging (SparkNet), nesterov:lr=0.7,decay=0.9 is DiLoCo; both also under faults."""
+def test_local_sgd_matches_reference_bitwise(seed: int, workers: int, every: int, outer: str) -> None:
+    """sgd:lr=1 is model averaging (SparkNet), and nesterov:lr=0.7,decay=0.9 is DiLoCo. The links are faulty."""
     problem = Problem(seed, workers, clocks=every * 3)
     run = simulate(
         problem.train, seed=seed, workers=workers, servers=1 + seed % 3, optimizer=outer,
@@ -111,8 +112,8 @@ def test_local_steps_and_the_outer_step_are_the_formula_to_the_bit(
     assert all(len(run.commits(slice_id)) == 3 for slice_id in range(run.slices)), run.say("one commit per round")
 
 
-def flat(run: Run, slice_id: int, values: Values) -> Array:
-    """What a slice holds of these parameters."""
+def slice_values(run: Run, slice_id: int, values: Values) -> Array:
+    """Return the elements of `values` that belong to a slice."""
     keyspace = run.sim.controller.core.batches.keyspace
     pieces = keyspace.slices[slice_id].pieces
     return np.concatenate([values[keyspace.parameters[p.parameter].name].reshape(-1)[p.start : p.stop] for p in pieces])
@@ -122,10 +123,8 @@ def flat(run: Run, slice_id: int, values: Values) -> Array:
     "outer", ["sgd:lr=1", "nesterov:lr=0.7", "delayed_nesterov:lr=0.7,period=3", "delayed_nesterov:lr=1,period=2,c=0.2"]
 )
 @pytest.mark.parametrize(("seed", "workers", "every"), [(0, 1, 2), (1, 2, 1), (2, 3, 3), (3, 4, 2)])
-def test_asynchronous_local_steps_are_the_formula_in_the_order_of_the_log(
-    seed: int, workers: int, every: int, outer: str
-) -> None:
-    """Each commit is one worker's delta from the version that it has read, at the rate of the optimizer / workers."""
+def test_async_local_sgd_matches_reference_in_log_order(seed: int, workers: int, every: int, outer: str) -> None:
+    """Each commit applies one worker's delta from the version it pulled, at the learning rate divided by `workers`."""
     problem, local_lr = Problem(seed, workers, clocks=every * 4), 0.125
 
     def train(client: Client) -> None:
@@ -135,7 +134,7 @@ def test_asynchronous_local_steps_are_the_formula_in_the_order_of_the_log(
             client.spend(0.003 * (1 + 2 * client.rank))
             client.push({name: problem.gradient(client.rank, name, value) for name, value in values.items()})
             client.tick()
-        client.barrier()  # who leaves early raises the rate of the others
+        client.barrier()  # leaving early would raise the other workers' learning rate
 
     run = simulate(
         train, seed=seed, workers=workers, servers=1 + seed % 2, optimizer=outer,
@@ -143,25 +142,25 @@ def test_asynchronous_local_steps_are_the_formula_in_the_order_of_the_log(
     )  # fmt: skip
     lr, stale = float(outer.partition("lr=")[2].partition(",")[0]), 0
     for slice_id in range(run.slices):
-        history = [flat(run, slice_id, problem.initial)]
+        history = [slice_values(run, slice_id, problem.initial)]
         step = make_step(outer, history[0])
         for commit in run.commits(slice_id):
             (push,) = commit.contributions
-            base = replica = history[commit.version - 1 - commit.staleness]
-            target = flat(run, slice_id, problem.targets[push.worker])
+            base = local_model = history[commit.version - 1 - commit.staleness]
+            target = slice_values(run, slice_id, problem.targets[push.worker])
             for _ in range(every):
-                replica = replica - (replica - target) * base.dtype.type(local_lr)
+                local_model = local_model - (local_model - target) * base.dtype.type(local_lr)
             assert commit.lr == pytest.approx(lr / workers, rel=1e-15)
-            history.append(step(history[-1], np.asarray(base - replica), commit.lr / lr))
+            history.append(step(history[-1], np.asarray(base - local_model), commit.lr / lr))
             stale += commit.staleness
         assert len(history) == 1 + workers * 4, run.say("one commit per worker and round")
-        same_bytes(run, {"": flat(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
-    assert stale or workers == 1, run.say("somebody should have been overtaken")
+        same_bytes(run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
+    assert stale or workers == 1, run.say("expected at least one stale commit")
 
 
 @pytest.mark.parametrize(("seed", "workers", "every"), [(0, 1, 2), (1, 2, 1), (2, 3, 3), (3, 4, 2)])
-def test_elastic_averaging_is_the_formula_in_the_order_of_the_log(seed: int, workers: int, every: int) -> None:
-    """d = alpha * (w_k - w), with w as it was read for the exchange, leaves w_k and comes into w; w_k is never w."""
+def test_elastic_averaging_matches_reference_in_log_order(seed: int, workers: int, every: int) -> None:
+    """Each exchange moves d = alpha * (w_k - w) from w_k to w, using the pulled w. It never resets w_k to w."""
     problem, alpha, local_lr = Problem(seed, workers, clocks=every * 4), 0.3, 0.125
 
     def train(client: Client) -> Values:
@@ -182,27 +181,32 @@ def test_elastic_averaging_is_the_formula_in_the_order_of_the_log(seed: int, wor
     )  # fmt: skip
     stale = 0
     for slice_id in range(run.slices):
-        history = [flat(run, slice_id, problem.initial)]
-        own = [history[0]] * workers
+        history = [slice_values(run, slice_id, problem.initial)]
+        local_models = [history[0]] * workers
         for commit in run.commits(slice_id):
             (push,) = commit.contributions
-            w, base = own[push.worker], history[commit.version - 1 - commit.staleness]
+            w, base = local_models[push.worker], history[commit.version - 1 - commit.staleness]
             for _ in range(every):
-                w = w - (w - flat(run, slice_id, problem.targets[push.worker])) * w.dtype.type(local_lr)
+                w = w - (w - slice_values(run, slice_id, problem.targets[push.worker])) * w.dtype.type(local_lr)
             d = (w - base) * w.dtype.type(alpha)
-            own[push.worker] = w - d
+            local_models[push.worker] = w - d
             history.append(history[-1] + d)
             stale += commit.staleness
         assert len(history) == 1 + workers * 4, run.say("one exchange per worker and round")
-        same_bytes(run, {"": flat(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
+        same_bytes(run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
         for rank, values in enumerate(run.results):
-            same_bytes(run, {"": flat(run, slice_id, values)}, {"": own[rank]}, f"slice {slice_id} of worker {rank}")
-    assert stale or workers == 1, run.say("somebody should have been overtaken")
+            same_bytes(
+                run,
+                {"": slice_values(run, slice_id, values)},
+                {"": local_models[rank]},
+                f"slice {slice_id} of worker {rank}",
+            )
+    assert stale or workers == 1, run.say("expected at least one stale commit")
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_averaging_gives_the_weighted_mean_of_the_models(seed: int) -> None:
-    """The delta form theta - mean(theta - theta_k) is the mean of the theta_k, to rounding."""
+def test_averaging_yields_weighted_mean_of_models(seed: int) -> None:
+    """theta - mean(theta - theta_k) equals mean(theta_k) up to rounding."""
     problem = Problem(seed, workers=3, clocks=4)
     run = simulate(problem.train, seed=seed, consistency="local:every=4,local_lr=0.25", optimizer="sgd:lr=1")
     for name, start in problem.initial.items():
@@ -213,13 +217,13 @@ def test_averaging_gives_the_weighted_mean_of_the_models(seed: int) -> None:
                 w = w - 0.25 * problem.gradient(rank, name, w)
             models.append(w)
         mean = np.average(models, axis=0, weights=problem.weights)
-        off = relative(run.final()[name], mean) if start.size else 0.0
-        assert off < 1e-6, run.say(f"{name}: off by {off:g}")
+        error = relative(run.final()[name], mean) if start.size else 0.0
+        assert error < 1e-6, run.say(f"{name}: off by {error:g}")
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_one_local_step_with_exact_numbers_is_bsp_to_the_bit(seed: int) -> None:
-    """Rates and weights are powers of two and gradients short binary fractions, so that nothing is ever rounded."""
+def test_single_local_step_matches_bsp_bitwise_with_exact_arithmetic(seed: int) -> None:
+    """Learning rates and weights are powers of two and gradients are short binary fractions, so nothing is rounded."""
     workers = 2 ** (1 + seed % 3)
     problem = Problem(seed, workers, clocks=3, exact=True, weights=[0.5] * workers)
     bsp = simulate(problem.train, seed=seed, workers=workers, optimizer="sgd:lr=0.25")
@@ -230,13 +234,13 @@ def test_one_local_step_with_exact_numbers_is_bsp_to_the_bit(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_one_local_step_is_bsp_to_rounding(seed: int) -> None:
+def test_single_local_step_approximates_bsp(seed: int) -> None:
     problem = Problem(seed, workers=3, clocks=8)
     bsp = simulate(problem.train, seed=seed, optimizer="sgd:lr=0.1")
     local = simulate(problem.train, seed=seed, optimizer="sgd:lr=1", consistency="local:every=1,local_lr=0.1")
     for name, want in bsp.final().items():
-        off = relative(local.final()[name], want) if want.size else 0.0
-        assert off < 1e-6, local.say(f"{name}: off by {off:g}")
+        error = relative(local.final()[name], want) if want.size else 0.0
+        assert error < 1e-6, local.say(f"{name}: off by {error:g}")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -253,7 +257,8 @@ def test_local_sgd_sends_one_push_and_one_pull_per_round(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("seed", "push_every", "pull_every", "local_lr", "outer"),  # None: as the servers do, where their steps add up
+    # local_lr=None uses the server optimizer if its steps are additive
+    ("seed", "push_every", "pull_every", "local_lr", "outer"),
     [
         (0, 1, 1, 0.0, "sgd:lr=0.1"),
         (1, 2, 2, 0.05, "sgd:lr=0.1"),
@@ -267,20 +272,22 @@ def test_local_sgd_sends_one_push_and_one_pull_per_round(seed: int) -> None:
         (9, 4, 4, None, "adam:lr=0.03"),
     ],
 )
-def test_downpour_of_one_worker_is_its_loop_to_the_bit(
+def test_single_worker_downpour_matches_reference_bitwise(
     seed: int, push_every: int, pull_every: int, local_lr: float | None, outer: str
 ) -> None:
-    """Every pull_every clocks w <- servers; g = grad(w); acc += g; w -= local_lr * g; every push_every clocks push acc.
+    """The reference step is g = grad(w); acc += g; w -= local_lr * g, with periodic pulls of w and pushes of acc.
 
-    The gradient that travels is (sum of weight * g) / (mean of the weights): for equal weights the sum of the g.
+    The pushed gradient is sum(weight * g) / mean(weight), which is sum(g) for equal weights.
     """
     problem = Problem(seed, workers=1, clocks=12)
-    spelled = f"downpour:push_every={push_every},pull_every={pull_every}"
-    spelled += "" if local_lr is None else f",local_lr={local_lr}"
-    run = simulate(problem.train, seed=seed, workers=1, servers=1 + seed % 3, consistency=spelled, optimizer=outer)
+    spec = f"downpour:push_every={push_every},pull_every={pull_every}"
+    spec += "" if local_lr is None else f",local_lr={local_lr}"
+    run = simulate(problem.train, seed=seed, workers=1, servers=1 + seed % 3, consistency=spec, optimizer=outer)
     servers = problem.initial
     steps = {name: make_step(outer, value) for name, value in servers.items()}
-    own = {name: make_step(outer, value) for name, value in servers.items()}  # the worker knows no other's velocity
+    local_steps = {
+        name: make_step(outer, value) for name, value in servers.items()
+    }  # the worker has its own optimizer state
     w, weight = servers, problem.weights[0]
     summed = {name: np.zeros_like(value) for name, value in servers.items()}
     for clock in range(12):
@@ -300,13 +307,13 @@ def test_downpour_of_one_worker_is_its_loop_to_the_bit(
         if local_lr is not None:
             w = {n: np.asarray(v - problem.gradient(0, n, v) * v.dtype.type(local_lr)) for n, v in w.items()}
         elif not outer.startswith("adam"):
-            w = {n: own[n](v, problem.gradient(0, n, v), 1.0) for n, v in w.items()}
+            w = {n: local_steps[n](v, problem.gradient(0, n, v), 1.0) for n, v in w.items()}
     same_bytes(run, run.final(), servers, "servers")
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_downpour_loses_no_gradient_whatever_the_cadence(seed: int) -> None:
-    """Each worker's push of each clock marks an element: all are in the values once, at rate 1 / workers."""
+def test_downpour_loses_no_gradient(seed: int) -> None:
+    """Each (worker, clock) increments its own element, which must end at exactly 1."""
     workers, clocks = 3, 12
 
     def train(client: Client) -> list[bool]:
@@ -314,9 +321,9 @@ def test_downpour_loses_no_gradient_whatever_the_cadence(seed: int) -> None:
         local = []
         for clock in range(clocks):
             client.pull()
-            mark = np.zeros((workers, clocks), np.float32)
-            mark[client.rank, clock] = 1
-            future = client.push({"w": mark}, weight=1.0)
+            one_hot = np.zeros((workers, clocks), np.float32)
+            one_hot[client.rank, clock] = 1
+            future = client.push({"w": one_hot}, weight=1.0)
             client.tick()
             local.append(future.verdicts() == {"": Accumulated()})
         client.barrier()
@@ -330,7 +337,7 @@ def test_downpour_loses_no_gradient_whatever_the_cadence(seed: int) -> None:
         assert all(local), run.say(f"accumulated at clocks: {local}")
 
 
-def test_downpour_warm_start_lets_one_worker_go_first() -> None:
+def test_downpour_warm_start_runs_first_worker_alone() -> None:
     def train(client: Client) -> int:
         client.register({"w": np.zeros(3, np.float32)})
         client.pull()

@@ -1,4 +1,4 @@
-"""One `lr` means one thing: the rate for one mean gradient of all workers per clock, under every model."""
+"""Under every consistency model, `lr` is the step size per clock for the mean gradient of all workers."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MODELS = {  # model -> server optimizer
 
 
 def quadratic(model: str, seed: int, workers: int, clocks: int, far: float) -> tuple[Run, Array, Array]:
-    """Each worker pulls towards its own point, with curvature 1. The run, the start and the mean of these points."""
+    """Minimize a unit-curvature quadratic with one target per worker. Return the run, the start and the mean target."""
     rng = np.random.default_rng(seed)
     points = rng.standard_normal((workers, 20)).astype(np.float32)
     start = np.full(20, far, np.float32)
@@ -39,7 +39,7 @@ def quadratic(model: str, seed: int, workers: int, clocks: int, far: float) -> t
             client.spend(0.02)
             client.push({"w": w - points[client.rank]})
             client.tick()
-        client.barrier()  # who leaves earlier raises the rate of the others
+        client.barrier()  # leaving early would raise the other workers' learning rate
 
     run = simulate(
         train, seed=seed, workers=workers, servers=1, consistency=model, optimizer=MODELS[model],
@@ -50,25 +50,25 @@ def quadratic(model: str, seed: int, workers: int, clocks: int, far: float) -> t
 
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(("seed", "workers"), [(0, 1), (1, 2), (2, 5)])
-def test_the_error_shrinks_by_one_minus_lr_per_clock(seed: int, workers: int, model: str) -> None:
+def test_error_shrinks_by_one_minus_lr_per_clock(seed: int, workers: int, model: str) -> None:
     clocks = 40
     run, start, optimum = quadratic(model, seed, workers, clocks, far=100)
-    left = np.linalg.norm(run.final()["w"] - optimum) / np.linalg.norm(start - optimum)
-    rate = 1 - float(left) ** (1 / clocks)
+    remaining = np.linalg.norm(run.final()["w"] - optimum) / np.linalg.norm(start - optimum)
+    rate = 1 - float(remaining) ** (1 / clocks)
     assert rate == pytest.approx(LR, rel=0.05), run.say(f"the error shrinks by {rate:.5f} per clock, not {LR}")
 
 
 @pytest.mark.parametrize("model", [m for m in MODELS if not m.startswith(("downpour", "quorum"))])
 @pytest.mark.parametrize(("seed", "workers"), [(5, 2), (6, 3)])
-def test_equal_workers_meet_at_the_mean_of_their_optima(seed: int, workers: int, model: str) -> None:
+def test_equal_workers_converge_to_mean_of_optima(seed: int, workers: int, model: str) -> None:
     run, _, optimum = quadratic(model, seed, workers, 200, far=2)
-    off = float(np.abs(run.final()["w"] - optimum).max())
-    assert off < 0.1, run.say(f"off the mean of the optima by {off:.3f}")
+    error = float(np.abs(run.final()["w"] - optimum).max())
+    assert error < 0.1, run.say(f"off the mean of the optima by {error:.3f}")
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_set_lr_changes_the_rate_at_its_clock_to_the_bit(seed: int) -> None:
-    """Said early by some worker, it holds from that clock on, on every shard; a later word on the same clock wins."""
+def test_set_lr_takes_effect_exactly_at_its_clock(seed: int) -> None:
+    """Changes scheduled in advance, in any order, apply from their clock on every shard."""
     problem = Problem(seed, workers=3, clocks=10, groups=(BUNDLE, DOUBLE))
 
     def train(client: Client) -> list[Values]:
@@ -94,27 +94,27 @@ def test_set_lr_changes_the_rate_at_its_clock_to_the_bit(seed: int) -> None:
     for slice_id in range(run.slices):
         logged = [commit.lr for commit in run.commits(slice_id)]
         assert logged == rates, run.say(f"slice {slice_id}: rates {logged}")
-    assert all(sum(isinstance(r, LrChanged) for r in log) == 3 for log in run.log), run.say("not on every shard")
+    assert all(sum(isinstance(r, LrChanged) for r in log) == 3 for log in run.log), run.say("a shard missed a change")
 
 
 @pytest.mark.parametrize("model", ["async", "ssp:staleness=2"])
 @pytest.mark.parametrize("seed", range(3))
 def test_schedule_and_set_lr_follow_the_slowest_worker(seed: int, model: str) -> None:
-    """Commits on arrival: the rate's argument is the least finished clock at the commit, and it is divided by live."""
+    """Asynchronous commits evaluate the schedule at the minimum finished clock and divide by the live worker count."""
 
     def train(client: Client) -> list[tuple[int, float]]:
         client.register({"w": np.zeros(3, np.float32)})
         if client.rank == 0:
             client.set_lr(0.75, at_clock=7)
-        told = []
+        reported = []
         for _ in range(10):
             client.pull()
-            told.append((int(client._worker.session.min_clock_S[0]), client.lr))
+            reported.append((int(client._worker.session.min_clock_S[0]), client.lr))
             client.spend(0.05 if client.rank == 1 else 0.02)
             client.push({"w": np.ones(3, np.float32)})
             client.tick()
         client.barrier()
-        return told
+        return reported
 
     run = simulate(
         train, seed=seed, workers=2, servers=1, consistency=model, optimizer="adagrad:lr=0.8",
@@ -124,8 +124,8 @@ def test_schedule_and_set_lr_follow_the_slowest_worker(seed: int, model: str) ->
     def rate(clock: int) -> float:
         return 0.75 if clock >= 7 else 0.8 * 0.5 ** (clock // 2)
 
-    for told in run.results:
-        assert [lr for _, lr in told] == [rate(clock) for clock, _ in told], run.say(f"told {told}")
+    for reported in run.results:
+        assert [lr for _, lr in reported] == [rate(clock) for clock, _ in reported], run.say(f"reported {reported}")
     finished = [0, 0]
     for record in run.log[0]:
         match type(record).__name__:

@@ -1,4 +1,4 @@
-"""The worker's side of every exchange: calls and messages in, actions out, no shard in sight."""
+"""Tests for the worker session's pushes, ticks, retransmission and flow control."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from tests.unit.worker.sessions import (
 # ---- pushes ---------------------------------------------------------------------------------------------------------
 
 
-def test_push_numbers_run_per_slice_and_one_message_goes_to_each_shard() -> None:
+def test_push_numbers_each_slice_and_sends_one_message_per_shard() -> None:
     worker = session(slices=3, shards=2)
     assert push(worker) == ["server:0 <- push 0: 0#1, 2#1 on v0", "server:1 <- push 0: 1#1 on v0"]
     assert push(worker, 1, 2) == ["server:0 <- push 0: 2#2 on v0", "server:1 <- push 0: 1#2 on v0"]
     assert push(worker, 0) == ["server:0 <- push 0: 0#2 on v0"]
 
 
-def test_a_push_names_the_versions_that_it_was_computed_on() -> None:
+def test_push_carries_base_versions() -> None:
     worker = session(slices=1)
     pull(worker)
     worker.handle(0, values(1, [0], version=7), 0.0)
     assert push(worker) == ["server:0 <- push 0: 0#1 on v7"]
 
 
-def test_what_is_unanswered_is_sent_again_ever_later() -> None:
+def test_retransmission_backs_off_exponentially() -> None:
     worker = session(slices=1, resend_s=0.5)
     push(worker)
     times = []
@@ -53,17 +53,17 @@ def test_what_is_unanswered_is_sent_again_ever_later() -> None:
     assert np.diff([0.0, *times]).tolist() == [0.5 * 2 ** min(n, BACKOFF_MAX) for n in range(9)]
 
 
-def test_only_slices_without_an_answer_are_sent_again() -> None:
+def test_only_unacknowledged_slices_are_resent() -> None:
     worker = session(slices=3)
     push(worker)
     worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.1)
     worker.handle(0, verdicts(Code.GATHERED, (2, 1)), 0.1)
-    assert worker.on_timer(1.0) == [], "an answer has just moved it"
+    assert worker.on_timer(1.0) == [], "a partial reply should postpone the retransmission"
     assert lines(worker.on_timer(1.1)) == ["server:0 <- push 0: 1#1 on v0"]
 
 
-def test_what_the_transport_still_holds_is_not_sent_again() -> None:
-    """Over a slow link a push takes longer than a lost message is waited for."""
+def test_push_held_by_transport_is_not_resent() -> None:
+    """On a slow link, a transfer can outlast the retransmission timeout."""
     worker = session(slices=1)
     push(worker)
     [entry] = worker.pushes
@@ -71,12 +71,12 @@ def test_what_the_transport_still_holds_is_not_sent_again() -> None:
     assert worker.on_timer(1.0) == [] and worker.next_timer() == 2.0
     assert worker.on_timer(60.0) == []
     worker.resends.sending.end((entry, 0))
-    assert worker.on_timer(61.0) == [], "the end of so long a push is still in the kernel's buffers"
+    assert worker.on_timer(61.0) == [], "the last bytes may still be in kernel buffers"
     assert worker.on_timer(120.0) == [] and worker.next_timer() == 121.0
     assert lines(worker.on_timer(121.0)) == ["server:0 <- push 0: 0#1 on v0"]
 
 
-def test_a_gathered_push_is_asked_about_and_its_frame_kept() -> None:
+def test_uncommitted_push_is_polled_and_retained() -> None:
     worker = session(slices=2)
     push(worker)
     assert worker.handle(0, verdicts(Code.GATHERED, (0, 1), (1, 1)), 0.1) == []
@@ -84,7 +84,7 @@ def test_a_gathered_push_is_asked_about_and_its_frame_kept() -> None:
     assert is_settled(worker) and len(worker.pushes) == 1
 
 
-def test_final_verdicts_settle_a_push_slice_by_slice() -> None:
+def test_final_results_settle_push_per_slice() -> None:
     worker = session(slices=2)
     push(worker)
     assert lines(worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=4), 0.1)) == [
@@ -92,24 +92,24 @@ def test_final_verdicts_settle_a_push_slice_by_slice() -> None:
     ]
     assert lines(worker.handle(0, verdicts(Code.LATE, (1, 1), version=5), 0.1)) == ["settled push 1 on 1: late v5"]
     assert worker.pushes == {} and worker.on_timer(99.0) == []
-    assert worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=4), 0.2) == [], "a copy"
+    assert worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=4), 0.2) == [], "duplicate result"
 
 
-def test_a_gathered_verdict_after_the_final_one_is_passed_over() -> None:
+def test_gathered_status_after_final_result_is_ignored() -> None:
     worker = session(slices=1)
     push(worker)
     worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.1)
     assert worker.handle(0, verdicts(Code.GATHERED, (0, 1)), 0.2) == [] and is_settled(worker)
 
 
-def test_a_verdict_on_an_earlier_incarnations_push_is_passed_over() -> None:
+def test_result_for_earlier_incarnation_is_ignored() -> None:
     worker = session(slices=1)
     push(worker)
     assert worker.handle(0, verdicts(Code.GATHERED, (0, 1), incarnation=INCARNATION - 1), 0.1) == []
     assert not is_settled(worker)
 
 
-def test_a_gap_makes_everything_behind_it_due_at_once_and_in_order() -> None:
+def test_gap_resends_later_pushes_immediately_in_order() -> None:
     worker = session(slices=1)
     for _ in range(3):
         push(worker)
@@ -118,7 +118,7 @@ def test_a_gap_makes_everything_behind_it_due_at_once_and_in_order() -> None:
     assert lines(worker.on_timer(0.2)) == ["server:0 <- push 0: 0#2 on v0", "server:0 <- push 0: 0#3 on v0"]
 
 
-def test_a_gap_of_one_slice_leaves_the_others_alone() -> None:
+def test_gap_does_not_affect_other_slices() -> None:
     worker = session(slices=2)
     push(worker, 0)
     push(worker, 1)
@@ -126,7 +126,7 @@ def test_a_gap_of_one_slice_leaves_the_others_alone() -> None:
     assert lines(worker.on_timer(0.2)) == ["server:0 <- push 0: 1#1 on v0"]
 
 
-def test_a_push_waits_while_frames_of_too_many_clocks_are_unsettled() -> None:
+def test_push_blocks_at_inflight_clock_limit() -> None:
     worker = session("async", slices=1, inflight_clocks=2)
     for clock in range(2):
         assert not worker.must_wait(ids(0)), clock
@@ -137,8 +137,8 @@ def test_a_push_waits_while_frames_of_too_many_clocks_are_unsettled() -> None:
     assert not worker.must_wait(ids(0))
 
 
-def test_a_push_waits_while_too_many_pushes_of_its_slice_are_unsettled() -> None:
-    """The shard keeps a bounded number of verdicts; other slices go on."""
+def test_push_blocks_at_per_slice_inflight_limit() -> None:
+    """The shard retains a bounded number of results per slice."""
     worker = session("async", slices=2)
     for _ in range(PUSHES_IN_FLIGHT_MAX):
         assert not worker.must_wait(ids(0))
@@ -146,8 +146,8 @@ def test_a_push_waits_while_too_many_pushes_of_its_slice_are_unsettled() -> None
     assert worker.must_wait(ids(0)) and not worker.must_wait(ids(1))
 
 
-def test_a_push_whose_verdict_is_lost_holds_up_those_that_would_have_it_forgotten() -> None:
-    """The shard keeps the last verdicts by number, however many of the later pushes are settled."""
+def test_lost_result_blocks_pushes_that_would_evict_it() -> None:
+    """The shard evicts results by sequence number, even if all later pushes are settled."""
     worker = session("async", slices=1)
     for number in range(1, PUSHES_IN_FLIGHT_MAX + 1):
         assert not worker.must_wait(ids(0))
@@ -162,7 +162,7 @@ def test_a_push_whose_verdict_is_lost_holds_up_those_that_would_have_it_forgotte
 # ---- ticks and cadence ----------------------------------------------------------------------------------------------
 
 
-def test_a_tick_names_the_last_push_and_the_version_of_every_slice() -> None:
+def test_tick_carries_last_sequence_number_and_version_per_slice() -> None:
     worker = session(slices=3, shards=2)
     push(worker, 0, 1)
     push(worker, 1)
@@ -170,7 +170,7 @@ def test_a_tick_names_the_last_push_and_the_version_of_every_slice() -> None:
     assert worker.clock == 1
 
 
-def test_a_tick_is_sent_until_it_is_confirmed() -> None:
+def test_tick_is_resent_until_acknowledged() -> None:
     worker = session(slices=2, shards=2)
     tick(worker)
     worker.handle(0, ticked(0), 0.1)
@@ -180,7 +180,7 @@ def test_a_tick_is_sent_until_it_is_confirmed() -> None:
     assert is_settled(worker) and worker.on_timer(99.0) == []
 
 
-def test_a_confirmed_tick_confirms_those_before() -> None:
+def test_tick_acknowledgment_is_cumulative() -> None:
     worker = session(slices=1)
     tick(worker)
     tick(worker)
@@ -188,9 +188,9 @@ def test_a_confirmed_tick_confirms_those_before() -> None:
     assert is_settled(worker)
 
 
-def test_a_clock_is_closed_when_every_shard_has_confirmed_it() -> None:
+def test_clock_closes_when_all_shards_acknowledge() -> None:
     worker = session(slices=2, shards=2)
-    assert not worker.has_closed(Clock(0)), "it has not ended here"
+    assert not worker.has_closed(Clock(0)), "the worker has not ticked yet"
     tick(worker)
     tick(worker)
     worker.handle(0, ticked(1), 0.1)
@@ -198,8 +198,8 @@ def test_a_clock_is_closed_when_every_shard_has_confirmed_it() -> None:
     assert worker.has_closed(Clock(0)) and not worker.has_closed(Clock(1))
 
 
-def test_what_an_earlier_incarnation_has_begun_is_repeated_until_its_clock_is_over() -> None:
-    """Closed on one slice of two; or a push applied on one, in a clock that is open."""
+def test_partly_completed_clock_is_repeated_after_restart() -> None:
+    """Covers a clock finished on one of two slices, and a push applied in an unfinished clock."""
     worker = session(joined=False)
     worker.handle(0, welcome((0, 4, 3), (1, 3, 2), clock=2), 0.0)
     worker.place(ids(0, 0), ids(64, 64))
@@ -213,10 +213,10 @@ def test_what_an_earlier_incarnation_has_begun_is_repeated_until_its_clock_is_ov
     assert not repeats(session())
 
 
-def test_downpour_ticks_travel_when_a_push_or_pull_may_follow() -> None:
+def test_downpour_sends_ticks_only_at_exchanges() -> None:
     worker = session("downpour:push_every=2,pull_every=3", slices=1)
-    travels = [bool(tick(worker)) for _ in range(6)]
-    assert travels == [False, True, True, True, False, True]
+    is_sent = [bool(tick(worker)) for _ in range(6)]
+    assert is_sent == [False, True, True, True, False, True]
 
 
 def test_downpour_pushes_and_pulls_on_its_cadence() -> None:
@@ -225,7 +225,7 @@ def test_downpour_pushes_and_pulls_on_its_cadence() -> None:
     pushes, pulls = [], []
     for _ in range(6):
         pulls.append(len(worker.travelling(ids(0))))
-        worker.round_S[:] = [worker.clock // 3]  # it is fetched
+        worker.round_S[:] = [worker.clock // 3]  # simulate the fetch
         pushes.append(worker.push_travels)
         tick(worker)
     assert pushes == [False, True] * 3
@@ -235,15 +235,15 @@ def test_downpour_pushes_and_pulls_on_its_cadence() -> None:
 def test_local_rounds_end_with_push_tick_and_pull() -> None:
     worker = session("local:every=3,local_lr=0.1", slices=1)
     worker.cached_S[:], worker.round_S[:] = [True], [0]
-    told = []
+    sent = []
     for _ in range(6):
         if worker.push_travels:
-            told += push(worker)
-        told += tick(worker)
+            sent += push(worker)
+        sent += tick(worker)
         if worker.travelling(ids(0)):
-            told += pull(worker)
+            sent += pull(worker)
             worker.round_S[:] = [worker.clock // 3]
-    assert told == [
+    assert sent == [
         "server:0 <- push 2: 0#1 on v0",
         "server:0 <- tick 2: 0#1 on v0",
         "server:0 <- pull 2 at 3: 0#1",
@@ -253,8 +253,8 @@ def test_local_rounds_end_with_push_tick_and_pull() -> None:
     ]
 
 
-def test_slices_that_were_never_pulled_travel_off_cadence_at_the_clock_that_was_told() -> None:
-    """The shards know of no later clock, and would wait for its tick."""
+def test_first_pull_between_exchanges_uses_last_reported_clock() -> None:
+    """With a later clock, the shards would wait for a tick that was never sent."""
     worker = session("local:every=5,local_lr=0.1", slices=2)
     worker.cached_S[0], worker.round_S[0] = True, 0
     tick(worker)

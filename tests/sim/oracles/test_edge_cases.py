@@ -1,4 +1,4 @@
-"""Corners of cadence, restarts and ends. What does not hold yet is marked; once it passes, the mark has to go."""
+"""Edge cases of synchronization schedules, restarts and shutdown."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ LOCAL3 = "local:every=3,local_lr=1"
 DOWNPOUR2 = "downpour:push_every=2,pull_every=2"
 
 
-def alone(body: Callable[[Client, int], None], clocks: int, model: str) -> dict[str, float]:
-    """One worker calls body(client, clock) and ticks, at rate 1: a unit gradient moves its parameter by -1."""
+def run_single_worker(body: Callable[[Client, int], None], clocks: int, model: str) -> dict[str, float]:
+    """Run one worker that calls `body` and ticks at each clock, and return the final values. The learning rate is 1."""
 
     def train(client: Client) -> None:
         client.register({"a": 0 * ONE, "b": 0 * ONE}, {"b": Options(weight_decay=0.0)})  # two slices
@@ -39,62 +39,62 @@ def alone(body: Callable[[Client, int], None], clocks: int, model: str) -> dict[
 
 
 @pytest.mark.parametrize("model", [LOCAL2, DOWNPOUR2])
-def test_what_was_pushed_off_cadence_travels_though_the_last_push_leaves_it_out(model: str) -> None:
+def test_accumulated_parameter_is_sent_when_last_push_omits_it(model: str) -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         client.push({"a": ONE, "b": ONE} if clock % 2 == 0 else {"a": ONE})
 
-    assert alone(body, 4, model) == {"a": -4, "b": -2}, f"seed 1, {model}"
+    assert run_single_worker(body, 4, model) == {"a": -4, "b": -2}, f"seed 1, {model}"
 
 
 @pytest.mark.parametrize("model", [LOCAL2, DOWNPOUR2])
-def test_a_travelling_clock_needs_no_push_of_its_own(model: str) -> None:
+def test_exchange_happens_in_clock_without_push(model: str) -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         if clock % 2 == 0:
             client.push({"a": ONE})
 
-    assert alone(body, 4, model)["a"] == -2, f"seed 1, {model}"
+    assert run_single_worker(body, 4, model)["a"] == -2, f"seed 1, {model}"
 
 
-def test_two_pushes_in_a_travelling_clock_are_one_delta() -> None:
+def test_two_pushes_in_exchange_clock_form_one_delta() -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         client.push({"a": ONE})
         client.push({"a": ONE})
 
-    assert alone(body, 4, LOCAL2)["a"] == -8, "seed 1"
+    assert run_single_worker(body, 4, LOCAL2)["a"] == -8, "seed 1"
 
 
-def test_local_steps_count_once_though_not_every_clock_is_pulled() -> None:
+def test_local_steps_count_once_when_pulls_are_skipped() -> None:
     def body(client: Client, clock: int) -> None:
         if clock % 2 == 0:
             client.pull()
         client.push({"a": ONE})
 
-    assert alone(body, 6, LOCAL3)["a"] == -6, "seed 1"
+    assert run_single_worker(body, 6, LOCAL3)["a"] == -6, "seed 1"
 
 
-def test_a_second_pull_in_a_clock_keeps_the_local_step() -> None:
+def test_second_pull_in_clock_preserves_local_step() -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         client.push({"a": ONE})
         client.pull()
 
-    assert alone(body, 4, LOCAL2)["a"] == -4, "seed 1"
+    assert run_single_worker(body, 4, LOCAL2)["a"] == -4, "seed 1"
 
 
-def test_leaving_sends_what_was_accumulated() -> None:
+def test_close_flushes_accumulated_gradients() -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         client.push({"a": ONE})
 
-    assert alone(body, 3, DOWNPOUR2)["a"] == -3, "seed 1"
+    assert run_single_worker(body, 3, DOWNPOUR2)["a"] == -3, "seed 1"
 
 
 @pytest.mark.filterwarnings("ignore:overflow encountered")
 @pytest.mark.parametrize("model", ["easgd:alpha=0.5,every=1", "local:every=2,mix=0.5", "local:every=2,overlap=1"])
-def test_a_worker_whose_own_values_have_overflowed_goes_on_from_those_of_the_servers(model: str) -> None:
+def test_overflowed_cache_is_reset_to_server_values(model: str) -> None:
     def train(client: Client) -> float:
         client.register({"a": ONE})
         for clock in range(4):
@@ -109,16 +109,16 @@ def test_a_worker_whose_own_values_have_overflowed_goes_on_from_those_of_the_ser
 
 @pytest.mark.filterwarnings("ignore:overflow encountered")
 @pytest.mark.parametrize("model", ["local:every=2,local_lr=10", DOWNPOUR2])
-def test_a_sum_that_overflows_on_the_worker_is_dropped_there_and_fences_nobody(model: str) -> None:
+def test_overflowed_accumulation_is_dropped_without_fencing(model: str) -> None:
     def body(client: Client, clock: int) -> None:
         client.pull()
         client.push({"a": np.full(3, 3e38, np.float32)})
 
-    assert np.isfinite(alone(body, 4, model)["a"]), f"seed 1, {model}"
+    assert np.isfinite(run_single_worker(body, 4, model)["a"]), f"seed 1, {model}"
 
 
-def stepping(clocks: int, each: Callable[[Client, int], object]) -> Callable[[Client], int]:
-    """A script that calls `each` at the end of every clock."""
+def make_train(clocks: int, after_tick: Callable[[Client, int], object]) -> Callable[[Client], int]:
+    """Return a training function that calls `after_tick` at the end of every clock."""
 
     def train(client: Client) -> int:
         client.register({"a": 0 * ONE})
@@ -127,14 +127,14 @@ def stepping(clocks: int, each: Callable[[Client, int], object]) -> Callable[[Cl
             client.spend(0.05)
             client.push({"a": ONE})
             client.tick()
-            each(client, clock)
+            after_tick(client, clock)
         return client.clock
 
     return train
 
 
 def test_barriers_open_after_a_restart() -> None:
-    train = stepping(8, lambda client, clock: client.barrier())
+    train = make_train(8, lambda client, clock: client.barrier())
     run = simulate(
         train, seed=1, on_worker_loss="wait", faults=LinkFaults(), timeout_s=20.0,
         plan=lambda sim: restart(sim, 1, train, at=0.3),
@@ -142,18 +142,18 @@ def test_barriers_open_after_a_restart() -> None:
     assert run.results == [8, 8, 8], run.say(f"clocks {run.results}")
 
 
-def test_a_barrier_under_quorum_opens_for_a_slow_worker() -> None:
-    """The two fast ones wait at the barrier; the slow one needs one more worker for each of its commits."""
-    train = stepping(15, lambda client, clock: client.barrier() if clock % 5 == 4 else None)
+def test_quorum_barrier_does_not_starve_slow_worker() -> None:
+    """The two fast workers wait at the barrier, while the slow one would need a second worker for each commit."""
+    train = make_train(15, lambda client, clock: client.barrier() if clock % 5 == 4 else None)
 
     def slow(client: Client) -> int:
-        return stepping(15, lambda client, clock: client.barrier() if clock % 5 == 4 else client.spend(0.3))(client)
+        return make_train(15, lambda client, clock: client.barrier() if clock % 5 == 4 else client.spend(0.3))(client)
 
     run = simulate({0: train, 1: train, 2: slow}, seed=1, consistency="quorum:n=2", faults=LinkFaults(), timeout_s=20.0)
     assert run.results == [15] * 3, run.say(f"clocks {run.results}")
 
 
-def test_a_joiner_learns_which_epochs_are_over() -> None:
+def test_late_joiner_learns_finished_epochs() -> None:
     ended: dict[int, bool] = {}
 
     def train(client: Client) -> None:
@@ -172,8 +172,8 @@ def test_a_joiner_learns_which_epochs_are_over() -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_set_lr_without_a_clock_holds_from_the_callers_clock_on(seed: int) -> None:
-    """All wait for the caller's tick of this clock, so its word could be there in time."""
+def test_set_lr_defaults_to_callers_clock(seed: int) -> None:
+    """The round waits for the caller's tick, so the change always arrives in time."""
 
     def train(client: Client) -> None:
         client.register({"a": 0 * ONE})
@@ -189,9 +189,9 @@ def test_set_lr_without_a_clock_holds_from_the_callers_clock_on(seed: int) -> No
     assert rates == [0.1] * 3 + [0.5] * 3, run.say(f"rates {rates}")
 
 
-def test_somebody_else_sends_the_initial_values_when_the_first_dies() -> None:
-    """Dropped at any moment of its start; the others hold initial values too."""
-    train = stepping(3, lambda client, clock: None)
+def test_another_worker_initializes_when_rank_zero_dies() -> None:
+    """Rank 0 is killed at every stage of its startup."""
+    train = make_train(3, lambda client, clock: None)
     for step in range(30):
         run = simulate(
             train, seed=step, servers=1, faults=LinkFaults(), timeout_s=5.0,
@@ -200,8 +200,8 @@ def test_somebody_else_sends_the_initial_values_when_the_first_dies() -> None:
         assert run.results[1:] == [3, 3], run.say(f"clocks {run.results}")
 
 
-def test_a_fenced_worker_whose_script_goes_on_ends_the_job() -> None:
-    """Else the others wait for it until their own deadline."""
+def test_fenced_worker_stops_job_even_if_error_is_caught() -> None:
+    """Otherwise the other workers would wait for it until they time out."""
 
     def train(client: Client) -> None:
         client.register({"a": 0 * ONE})
@@ -223,7 +223,7 @@ def test_a_fenced_worker_whose_script_goes_on_ends_the_job() -> None:
     assert np.isfinite(values).all(), run.say(f"{values}")
 
 
-def test_a_restart_amid_enrolment_gets_an_incarnation_of_its_own() -> None:
+def test_restart_during_enrollment_gets_new_incarnation() -> None:
     def train(client: Client) -> None:
         client.register({"a": ONE})
         client.pull()
@@ -235,8 +235,8 @@ def test_a_restart_amid_enrolment_gets_an_incarnation_of_its_own() -> None:
 
 
 @pytest.mark.parametrize(("seed", "model"), spread(3, range(8), ["async", "ssp:staleness=1", "downpour:push_every=2"]))
-def test_a_restarted_worker_adds_each_of_its_clocks_once(seed: int, model: str) -> None:
-    """Also where its last push was applied and its tick lost with it: every clock has an element to count in."""
+def test_restarted_worker_applies_each_clock_once(seed: int, model: str) -> None:
+    """Includes a crash between an applied push and its tick. Each clock increments a separate element."""
     clocks = 6
 
     def train(client: Client) -> None:
@@ -244,12 +244,12 @@ def test_a_restarted_worker_adds_each_of_its_clocks_once(seed: int, model: str) 
         client.register(values, {"b": Options(weight_decay=0.0)})  # two slices
         for clock in range(client.clock, clocks):
             client.pull()
-            one = np.zeros((3, clocks), np.float32)
-            one[client.rank, clock] = 1
-            two = np.zeros((3, 2 * clocks), np.float32)
-            two[client.rank, 2 * clock] = 1
-            client.push({"a": one, "b": two})
-            client.push({"b": np.roll(two, 1)})  # a second one of this clock
+            grad_a = np.zeros((3, clocks), np.float32)
+            grad_a[client.rank, clock] = 1
+            grad_b = np.zeros((3, 2 * clocks), np.float32)
+            grad_b[client.rank, 2 * clock] = 1
+            client.push({"a": grad_a, "b": grad_b})
+            client.push({"b": np.roll(grad_b, 1)})  # second push in the same clock
             client.tick()
 
     def plan(sim: Simulator) -> None:

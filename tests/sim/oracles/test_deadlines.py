@@ -1,4 +1,4 @@
-"""Whoever is at work is waited for; where all wait for each other each one hears it soon, with who waits where."""
+"""Blocking calls keep waiting for live workers, and deadlocks are reported promptly with each worker's position."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ Train = Callable[[ps.Client], Any]
 
 
 def run(train: Train, **options: Any) -> Run:
-    known: dict[str, Any] = {"seed": 1, "workers": 3, "faults": LinkFaults(), "timeout_s": 5.0, "resend_s": 1.0}
-    return simulate(train, **(known | options))
+    defaults: dict[str, Any] = {"seed": 1, "workers": 3, "faults": LinkFaults(), "timeout_s": 5.0, "resend_s": 1.0}
+    return simulate(train, **(defaults | options))
 
 
 def steps(client: ps.Client, count: int) -> None:
@@ -31,28 +31,28 @@ def steps(client: ps.Client, count: int) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=1", "quorum:n=3", "local:every=2,local_lr=0.1"])
-@pytest.mark.parametrize("meets", [False, True])
-def test_a_worker_that_evaluates_for_long_is_waited_for_and_named(
-    consistency: str, meets: bool, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("use_barrier", [False, True])
+def test_long_wait_for_live_worker_warns_and_continues(
+    consistency: str, use_barrier: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     def train(client: ps.Client) -> int:
         client.register(ONE)
         steps(client, 4)
         if client.rank == 0:
             client.spend(80.0)
-        if meets:
+        if use_barrier:
             client.barrier()
         steps(client, 4)
         return client.clock
 
     with caplog.at_level(logging.WARNING, "ps"):
         assert run(train, consistency=consistency).results == [8, 8, 8]
-    said = [record.getMessage() for record in caplog.records]
-    assert said, "nobody has said a word for 80 s"
-    assert all("still waiting" in text and "waiting for worker 0 (clock" in text for text in said), said
+    warnings = [record.getMessage() for record in caplog.records]
+    assert warnings, "expected a warning during the 80 s wait"
+    assert all("still waiting" in text and "waiting for worker 0 (clock" in text for text in warnings), warnings
 
 
-def test_a_short_timeout_names_whom_it_waits_for_as_a_long_one_does() -> None:
+def test_short_default_timeout_still_waits_for_live_worker() -> None:
     def train(client: ps.Client) -> int:
         client.register(ONE)
         if client.rank == 0:
@@ -63,64 +63,64 @@ def test_a_short_timeout_names_whom_it_waits_for_as_a_long_one_does() -> None:
     assert run(train, consistency="bsp", timeout_s=1.0).results == [4, 4, 4]
 
 
-def stuck(train: Train, **options: Any) -> list[tuple[float, str]]:
-    """When each worker has failed, in virtual seconds, and with which words."""
-    ends: dict[int, tuple[float, str]] = {}
+def collect_failures(train: Train, **options: Any) -> list[tuple[float, str]]:
+    """Run a failing job, and return the virtual time and text of each worker's error."""
+    failures: dict[int, tuple[float, str]] = {}
 
-    def caught(client: ps.Client) -> None:
+    def record_failure(client: ps.Client) -> None:
         try:
             train(client)
         except ps.Error as error:
-            ends[client.rank] = client.now, str(error)
+            failures[client.rank] = client.now, str(error)
             raise
 
-    run(caught, fails=True, **({"timeout_s": 60.0} | options))
-    return [ends[rank] for rank in sorted(ends)]
+    run(record_failure, fails=True, **({"timeout_s": 60.0} | options))
+    return [failures[rank] for rank in sorted(failures)]
 
 
-def test_unequal_batches_before_a_barrier_are_named_soon() -> None:
+def test_unequal_step_counts_before_barrier_report_deadlock() -> None:
     def train(client: ps.Client) -> None:
         client.register(ONE)
         steps(client, 10 + 3 * client.rank)
         client.barrier()
 
-    ends = stuck(train)
-    assert len(ends) == 3 and max(at for at, _ in ends) < 20.0
-    for _, text in ends:
+    failures = collect_failures(train)
+    assert len(failures) == 3 and max(at for at, _ in failures) < 20.0
+    for _, text in failures:
         assert "all workers wait for each other" in text and "batches" in text, text
         assert "worker 0: barrier 1: waiting for worker" in text and "worker 1: pull of 'w' at clock" in text, text
 
 
-def test_a_warm_start_that_the_first_worker_cannot_end_is_named_soon() -> None:
+def test_unfinishable_warm_start_reports_deadlock() -> None:
     def train(client: ps.Client) -> None:
         client.register(ONE)
         steps(client, 10)
         client.barrier()
 
-    ends = stuck(train, consistency="downpour:warm_start=100")
-    assert len(ends) == 3 and max(at for at, _ in ends) < 20.0
+    failures = collect_failures(train, consistency="downpour:warm_start=100")
+    assert len(failures) == 3 and max(at for at, _ in failures) < 20.0
     assert all(
-        "worker 1: pull of 'w' at clock 0: server" in text and "waiting for worker 0" in text for _, text in ends
+        "worker 1: pull of 'w' at clock 0: server" in text and "waiting for worker 0" in text for _, text in failures
     )
 
 
-def test_a_timeout_that_is_given_stays_what_it_says() -> None:
+def test_explicit_timeout_is_not_extended() -> None:
     def train(client: ps.Client) -> float:
         client.register(ONE)
-        began = client.now
+        started_at = client.now
         if client.rank:
             with pytest.raises(ps.DeadlineError, match=r"after 7 s: barrier 1: waiting for worker 0 \(clock 0"):
                 client.barrier(timeout=7.0)
         else:
             client.spend(30.0)
-        waited = client.now - began
+        waited = client.now - started_at
         client.barrier()
         return waited
 
     np.testing.assert_allclose(run(train, workers=2).results, [30.0, 7.0], atol=0.1)
 
 
-def test_the_last_deadline_names_who_is_missing_and_the_option() -> None:
+def test_hard_deadline_names_blocker_and_option() -> None:
     def train(client: ps.Client) -> None:
         client.register(ONE)
         if client.rank == 0:
@@ -128,6 +128,6 @@ def test_the_last_deadline_names_who_is_missing_and_the_option() -> None:
         else:
             client.barrier()
 
-    ends = stuck(train, workers=2, timeout_s=5.0)
-    assert [round(at) for at, _ in ends] == [300]
-    assert "after 300 s: barrier 1: waiting for worker 0 (clock 0" in ends[0][1] and "--timeout-s" in ends[0][1]
+    failures = collect_failures(train, workers=2, timeout_s=5.0)
+    assert [round(at) for at, _ in failures] == [300]
+    assert "after 300 s: barrier 1: waiting for worker 0 (clock 0" in failures[0][1] and "--timeout-s" in failures[0][1]

@@ -1,4 +1,4 @@
-"""What a worker pulls, and when what it has will do: messages in, actions out."""
+"""Tests for the worker session's pulls and its cache."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from tests.unit.worker.sessions import FIRST_ID, ids, lines, pull, push, session
 # ---- pulls ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_pull_names_its_clock_and_the_own_pushes_that_must_be_in() -> None:
+def test_pull_carries_clock_and_required_pushes() -> None:
     worker = session(slices=3, shards=2)
     push(worker, 0)
     tick(worker)
     assert pull(worker) == ["server:0 <- pull 2 at 1: 0#1, 2#0", "server:1 <- pull 2 at 1: 1#0"]
 
 
-def test_values_are_delivered_shard_by_shard_and_remembered() -> None:
+def test_replies_are_delivered_per_shard_and_update_versions() -> None:
     worker = session(slices=3, shards=2)
     entry, _ = worker.pull(ids(0, 1, 2), 0.0)
     assert lines(worker.handle(0, values(1, [0, 2], version=4, min_clock=3, lr=0.5, rate=0.25), 0.1)) == ["deliver 1"]
@@ -31,7 +31,7 @@ def test_values_are_delivered_shard_by_shard_and_remembered() -> None:
     assert (worker.lr, worker.rate) == (0.1, 1.0)
 
 
-def test_only_shards_that_have_not_answered_are_asked_again() -> None:
+def test_pull_is_resent_only_to_pending_shards() -> None:
     worker = session(slices=2, shards=2)
     pull(worker)
     worker.handle(0, values(1, [0]), 0.1)
@@ -43,13 +43,13 @@ def test_only_shards_that_have_not_answered_are_asked_again() -> None:
     [values(9, [0]), values(1, [1]), values(1, [0, 1]), values(1 - FIRST_ID + (2 << 32), [0])],
     ids=["unknown id", "other slices", "more slices", "earlier incarnation"],
 )
-def test_values_that_answer_nothing_are_passed_over(stale: Values) -> None:
+def test_unmatched_reply_is_ignored(stale: Values) -> None:
     worker = session(slices=2)
     pull(worker, 0)
     assert worker.handle(0, stale, 0.1) == [] and len(worker.pulls) == 1
 
 
-def test_a_second_copy_of_values_is_passed_over() -> None:
+def test_duplicate_reply_is_ignored() -> None:
     worker = session(slices=1)
     pull(worker)
     worker.handle(0, values(1, [0], version=1), 0.1)
@@ -59,14 +59,14 @@ def test_a_second_copy_of_values_is_passed_over() -> None:
     assert worker.base_S == [2]
 
 
-def test_an_abandoned_pull_is_neither_sent_again_nor_delivered() -> None:
+def test_canceled_pull_is_neither_resent_nor_delivered() -> None:
     worker = session(slices=1)
     entry, _ = worker.pull(ids(0), 0.0)
     worker.abandon(entry)
     assert worker.on_timer(5.0) == [] and worker.handle(0, values(1, [0]), 5.0) == []
 
 
-def test_a_pull_tells_the_oldest_one_that_is_still_wanted() -> None:
+def test_pull_carries_oldest_pending_id() -> None:
     worker = session(slices=1)
     first, _ = worker.pull(ids(0), 0.0)
     _, sent = worker.pull(ids(0), 0.0)
@@ -75,17 +75,17 @@ def test_a_pull_tells_the_oldest_one_that_is_still_wanted() -> None:
     assert [action.body.oldest - FIRST_ID for action in worker.on_timer(1.0) if isinstance(action, Send)] == [2]
 
 
-def test_what_a_shard_says_about_a_wait_is_noted() -> None:
+def test_wait_status_is_recorded_for_matching_pull() -> None:
     worker = session(slices=1)
     entry, _ = worker.pull(ids(0), 0.0)
-    note = Waiting(entry.id, 0, WorkerId(3), 2, 7.5)
-    worker.handle(0, note, 0.1)
-    assert entry.note == note
+    status = Waiting(entry.id, 0, WorkerId(3), 2, 7.5)
+    worker.handle(0, status, 0.1)
+    assert entry.note == status
     worker.handle(0, Waiting(entry.id + 5, 0, WorkerId(4), 2, 7.5), 0.1)
-    assert entry.note == note
+    assert entry.note == status
 
 
-def test_after_a_late_tick_pulls_say_so_to_every_shard_at_once() -> None:
+def test_late_tick_resends_pending_pulls_with_late_flag() -> None:
     worker = session("quorum:n=2", slices=2, shards=2)
     tick(worker)
     pull(worker)
@@ -93,10 +93,10 @@ def test_after_a_late_tick_pulls_say_so_to_every_shard_at_once() -> None:
         "server:0 <- pull 1 at 1 late: 0#0",
         "server:1 <- pull 1 at 1 late: 1#0",
     ]
-    assert worker.handle(1, ticked(0, late=True), 0.2) == [], "said already"
+    assert worker.handle(1, ticked(0, late=True), 0.2) == [], "the shards were already notified"
 
 
-def test_a_pull_that_starts_after_a_late_tick_says_so_and_the_next_clock_does_not() -> None:
+def test_late_flag_applies_to_one_clock_only() -> None:
     worker = session("quorum:n=2", slices=1)
     tick(worker)
     worker.handle(0, ticked(0, late=True), 0.1)
@@ -110,34 +110,34 @@ def test_a_pull_that_starts_after_a_late_tick_says_so_and_the_next_clock_does_no
 
 
 def cached(overlays: bool = False, min_clock: int = 0) -> Session:
-    """An ssp worker with staleness 2 that has pulled both slices."""
+    """Create an SSP session with staleness 2 that has pulled both slices."""
     worker = session("ssp:staleness=2", slices=2, overlays=overlays)
     pull(worker)
     worker.handle(0, values(1, [0, 1], min_clock=min_clock), 0.0)
     return worker
 
 
-def test_the_first_pull_travels() -> None:
+def test_first_pull_fetches_all_slices() -> None:
     assert session("ssp:staleness=2", slices=2).travelling(ids(0, 1)) == [0, 1]
 
 
-def test_a_copy_serves_while_the_gate_is_open_for_it() -> None:
+def test_cache_serves_pulls_within_staleness_bound() -> None:
     worker = cached(min_clock=1)
     needed = []
     for _ in range(5):
         needed.append(worker.travelling(ids(0, 1)))
         tick(worker)
-    assert needed == [[], [], [], [], [0, 1]], "clock 3 is two ahead of 1, clock 4 three"
+    assert needed == [[], [], [], [], [0, 1]], "clock 4 is the first that is more than 2 ahead of min_clock 1"
 
 
-def test_a_slice_that_was_written_is_pulled_unless_the_worker_can_overlay_its_update() -> None:
+def test_pushed_slice_is_fetched_unless_cache_is_updated_locally() -> None:
     for overlays, needed in ((False, [0]), (True, [])):
         worker = cached(overlays)
         push(worker, 0)
         assert worker.travelling(ids(0, 1)) == needed
 
 
-def test_fresh_values_have_the_own_writes_in_them() -> None:
+def test_pull_after_push_revalidates_cache() -> None:
     worker = cached()
     push(worker, 0)
     pull(worker, 0)
@@ -146,7 +146,7 @@ def test_fresh_values_have_the_own_writes_in_them() -> None:
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "quorum:n=2"])
-def test_other_models_pull_every_time(model: str) -> None:
+def test_non_caching_models_always_fetch(model: str) -> None:
     worker = session(model, slices=2)
     pull(worker)
     worker.handle(0, values(1, [0, 1]), 0.0)
