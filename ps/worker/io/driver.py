@@ -18,7 +18,7 @@ class Port(Protocol):
 
     Attributes:
         synchronous_writes: File writes complete before time advances, as simulation requires.
-        address: Where other workers connect to this one, or an empty string.
+        listen_address: Where other workers connect to this one, or an empty string.
     """
 
     @property

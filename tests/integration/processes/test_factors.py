@@ -28,7 +28,9 @@ def test_factor_broadcast_matches_in_process_run_bitwise(harness: Stage) -> None
     with ps.LocalCluster(**options, seed=1) as cluster:
         expected = cluster.run(train, timeout=60.0)
     code, out, err = run.wait()
-    assert code == 0 and "ps: w: factors between workers, by the time of a step with K = 8: dense 1, " in out, out + err
+    assert code == 0 and "ps: w: factors between workers, estimated relative step time with K = 8: dense 1, " in out, (
+        out + err
+    )
     for rank in range(3):
         values = harness.result(f"worker-{rank}")
         assert values.pop("push") == expected[rank].pop("push") == expected_bytes(2)

@@ -35,13 +35,13 @@ def test_backoff_resets_between_registrations(monkeypatch: pytest.MonkeyPatch) -
     simulator = Simulator(RunConfig(workers=1, seed=1), seed=1)
     send, seen = simulator.send, [0]
 
-    def lossy(sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
+    def lossy(sender: PeerId, to: PeerId, message: Message, replica_id: int = 0) -> None:
         seen[0] += any(isinstance(body, Init) for body in wire.decode(message.header, JOB))
         if seen[0] == 6:
             seen[0] += 1
             message.release()
         else:
-            send(sender, to, message, seat)
+            send(sender, to, message, replica_id)
 
     monkeypatch.setattr(simulator, "send", lossy)
     script = simulator.run_worker(0, train)

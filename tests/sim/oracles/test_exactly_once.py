@@ -82,10 +82,10 @@ class MessageRecorder:
         self.sim = sim
         send = sim.send
 
-        def recording_send(sender: PeerId, to: PeerId, message: Message, seat: int = 0) -> None:
+        def recording_send(sender: PeerId, to: PeerId, message: Message, replica_id: int = 0) -> None:
             if CONTROLLER not in (sender, to) and to.startswith("server:"):
                 self.messages.append((sender, to, message.header, [buffer.copy() for buffer in message.buffers]))
-            send(sender, to, message, seat)
+            send(sender, to, message, replica_id)
 
         sim.send = recording_send  # type: ignore[method-assign]
 

@@ -44,5 +44,5 @@ def test_stalled_pull_identifies_blocking_worker(waits_for: int | None, expected
     if waits_for is not None:
         entry.note = Waiting(7, 3, WorkerId(waits_for), Clock(4), 0.5)
     reporter = make_reporter(rank=2)
-    text, blocker = reporter.blocker(lambda: reporter.of_pull(entry))
+    text, blocker = reporter.told(lambda: reporter.of_pull(entry))
     assert blocker == expected_rank and expected_text in text
