@@ -1,5 +1,5 @@
-# Native kernels: one Python module, its element loops compiled once per dispatch target and chosen at run time.
-# Without a C++20 compiler or Python's headers nothing is built: the NumPy twins define the same results, only slower.
+# Builds the native kernels as one Python module. Each kernel is compiled once per instruction set and selected at run
+# time. Without a C++20 compiler or the Python headers, ps uses the slower but bitwise identical NumPy kernels.
 cmake_minimum_required(VERSION 3.20)
 project(paramserver LANGUAGES NONE)
 
@@ -10,7 +10,7 @@ if(CMAKE_CXX_COMPILER)
   find_package(Python 3.11 COMPONENTS Interpreter Development.Module)
 endif()
 if(NOT Python_Development.Module_FOUND OR NOT "cxx_std_20" IN_LIST CMAKE_CXX_COMPILE_FEATURES)
-  message(WARNING "ps: no native kernels: they need a C++20 compiler and Python's headers (Debian: g++ python3-dev)")
+  message(WARNING "ps: Skipping native kernels. Install a C++20 compiler and Python headers (g++ python3-dev).")
   return()
 endif()
 if(NOT CMAKE_BUILD_TYPE)
@@ -25,9 +25,9 @@ set(CMAKE_CXX_STANDARD 20)
 nanobind_add_module(_native NB_STATIC NOMINSIZE native/module.cpp native/bind_elementwise.cpp native/bind_codecs.cpp
                     native/bind_sparse.cpp native/bind_rows.cpp native/indices.cpp native/rows.cpp native/portable.cpp)
 if(TARGET nanobind-static)
-  set_target_properties(nanobind-static PROPERTIES UNITY_BUILD ON)  # its files together compile in a third of the time
+  set_target_properties(nanobind-static PROPERTIES UNITY_BUILD ON)  # compiles three times faster
 endif()
-# Every operation rounds once: no fused multiply-add, no reordering. errno and traps would only stop vector code.
+# Bitwise reproducibility rules out fused multiply-add and reordering. errno and traps would only block vectorization.
 target_compile_options(_native PRIVATE -ffp-contract=off -fno-math-errno -fno-trapping-math -Wall -Wextra)
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   target_compile_definitions(_native PRIVATE PS_X86)
@@ -38,7 +38,7 @@ if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
 endif()
 install(TARGETS _native LIBRARY DESTINATION ps/kernels)
 
-# RDMA, where libfabric is (Debian: libfabric-dev).
+# The RDMA module is built only if libfabric is installed (Debian: libfabric-dev).
 find_path(FABRIC_INCLUDE rdma/fi_rma.h)
 find_library(FABRIC_LIBRARY fabric)
 if(FABRIC_INCLUDE AND FABRIC_LIBRARY)

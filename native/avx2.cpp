@@ -1,6 +1,6 @@
-// The kernels for the dispatch target `avx2`; the build passes its instruction set.
+// Instantiates all kernels for AVX2. CMakeLists.txt sets the instruction set flags.
 #include "table.inc"
 
 namespace ps {
-const Table avx2_table = {elementwise<float>(), elementwise<double>(), CODECS};
+const KernelTable avx2_table = {elementwise<float>(), elementwise<double>(), CODECS};
 }

@@ -1,10 +1,10 @@
-// The kernels for the dispatch target `avx512`; the build passes its instruction set.
+// Instantiates all kernels for AVX-512. CMakeLists.txt sets the instruction set flags.
 #if defined(__GNUC__) && !defined(__clang__)
-#pragma GCC diagnostic ignored "-Wuninitialized"  // GCC 12 warns of its own intrinsics (GCC bug 105593)
+#pragma GCC diagnostic ignored "-Wuninitialized"  // false positives in GCC 12's intrinsics (GCC bug 105593)
 #pragma GCC diagnostic ignored "-Wmaybe-uninitialized"
 #endif
 #include "table.inc"
 
 namespace ps {
-const Table avx512_table = {elementwise<float>(), elementwise<double>(), CODECS};
+const KernelTable avx512_table = {elementwise<float>(), elementwise<double>(), CODECS};
 }

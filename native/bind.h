@@ -1,4 +1,4 @@
-// What the bindings share: array types, checks, and the table in use.
+// Array types and helpers shared by the Python bindings.
 #pragma once
 
 #include <nanobind/nanobind.h>
@@ -17,7 +17,7 @@ using In = nb::ndarray<const T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 template <typename T>
 using Out = nb::ndarray<T, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
-const Table& table();  // of the dispatch target in use
+const KernelTable& table();  // the kernels of the selected dispatch target
 
 void bind_elementwise(nb::module_& m);
 void bind_codecs(nb::module_& m);
@@ -26,10 +26,10 @@ void bind_rows(nb::module_& m);
 
 inline auto arg(const char* name) { return nb::arg(name).noconvert(); }
 
-// Lets other threads run meanwhile, where the work is long enough to pay for asking for the lock again.
-class Released {
+// Releases the GIL for its scope, if the input is large enough to justify the cost of reacquiring it.
+class GilRelease {
 public:
-    explicit Released(size_t bytes) {
+    explicit GilRelease(size_t bytes) {
         if (bytes >= 64 * 1024) released_.emplace();
     }
 
@@ -40,7 +40,7 @@ private:
 template <typename First, typename... Rest>
 size_t length(const First& first, const Rest&... rest) {
     const size_t n = first.shape(0);
-    if (((rest.shape(0) != n) || ...)) throw nb::value_error("expected arrays of one length");
+    if (((rest.shape(0) != n) || ...)) throw nb::value_error("All arrays must have the same length.");
     return n;
 }
 

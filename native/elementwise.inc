@@ -1,20 +1,20 @@
-// Element-wise kernels, compiled once per dispatch target. Each operation rounds once, in the written order: the build
-// forbids contraction, and nothing here is a reduction, so the width of the vectors cannot change a bit.
+// Element-wise kernels, compiled once per dispatch target. The build disables contraction and there are no
+// floating-point reductions, so each operation rounds once, in the written order, at any vector width.
 
 namespace {
 
 using ps::size_t;
 
-constexpr size_t BLOCK = 4096;  // elements that stay in the first cache between two passes
+constexpr size_t BLOCK = 4096;  // elements that stay in the L1 cache between passes
 
 inline uint64_t bits_of(double x) { return __builtin_bit_cast(uint64_t, x); }
 constexpr uint32_t exponent_of(float) { return 0x7f800000u; }
 constexpr uint64_t exponent_of(double) { return 0x7ff0000000000000u; }
 
-inline float root_of(float x) { return __builtin_sqrtf(x); }
-inline double root_of(double x) { return __builtin_sqrt(x); }
-inline float sign_from(float x, float s) { return __builtin_copysignf(x, s); }
-inline double sign_from(double x, double s) { return __builtin_copysign(x, s); }
+inline float square_root(float x) { return __builtin_sqrtf(x); }
+inline double square_root(double x) { return __builtin_sqrt(x); }
+inline float copy_sign(float x, float s) { return __builtin_copysignf(x, s); }
+inline double copy_sign(double x, double s) { return __builtin_copysign(x, s); }
 inline float magnitude(float x) { return __builtin_fabsf(x); }
 inline double magnitude(double x) { return __builtin_fabs(x); }
 
@@ -30,7 +30,7 @@ bool all_finite(size_t n, const T* x) {
     return true;
 }
 
-// The last term is divided as it is added: a loop of its own would keep the memory waiting.
+// The division is fused with the last term, because a separate pass would leave the memory bus idle.
 template <typename T>
 void weighted_sum(size_t n, size_t count, const T* const* grads, const T* weights, T total, T* out) {
     for (size_t start = 0; start < n; start += BLOCK) {
@@ -68,7 +68,7 @@ void add(size_t n, const T* w, const T* grad, T* out) {
     EACH(i, n) out[i] = w[i] + grad[i];
 }
 
-// `body(i, g)` for each element, where g = grad + wd * w, or grad itself, bit for bit, where wd is zero.
+// Calls `body(i, g)` for each element, with g = grad + wd * w, or bitwise grad if wd is zero.
 template <typename T, typename Body>
 inline void each_decayed(size_t n, const T* w, const T* grad, T wd, Body body) {
     if (wd == T(0)) {
@@ -106,29 +106,29 @@ void adagrad(size_t n, const T* w, const T* grad, T* square_sum, T* out, T lr, T
     each_decayed(n, w, grad, wd, [=](size_t i, T g) __attribute__((always_inline)) {
         const T sum = square_sum[i] + g * g;
         square_sum[i] = sum;
-        out[i] = w[i] - g * lr / (root_of(sum) + eps);
+        out[i] = w[i] - g * lr / (square_root(sum) + eps);
     });
 }
 
 template <typename T>
-void rmsprop(size_t n, const T* w, const T* grad, T* mean_square, T* out, T lr, T wd, T keep, T fresh, T eps) {
+void rmsprop(size_t n, const T* w, const T* grad, T* mean_square, T* out, T lr, T wd, T beta, T alpha, T eps) {
     each_decayed(n, w, grad, wd, [=](size_t i, T g) __attribute__((always_inline)) {
-        const T mean = mean_square[i] * keep + g * g * fresh;
+        const T mean = mean_square[i] * beta + g * g * alpha;
         mean_square[i] = mean;
-        out[i] = w[i] - g * lr / (root_of(mean) + eps);
+        out[i] = w[i] - g * lr / (square_root(mean) + eps);
     });
 }
 
 template <typename T>
 void adam(size_t n, const T* w, const T* grad, T* mean, T* mean_square, T* out, const ps::AdamScalars& s) {
-    const T rate = T(s.rate), keep1 = T(s.keep1), fresh1 = T(s.fresh1), keep2 = T(s.keep2), fresh2 = T(s.fresh2);
+    const T rate = T(s.rate), beta1 = T(s.beta1), alpha1 = T(s.alpha1), beta2 = T(s.beta2), alpha2 = T(s.alpha2);
     const T root = T(s.root), eps = T(s.eps), decoupled = T(s.decoupled_rate);
     const auto step = [=](size_t i, T g) __attribute__((always_inline)) {
-        const T m = mean[i] * keep1 + g * fresh1;
-        const T v = mean_square[i] * keep2 + g * g * fresh2;
+        const T m = mean[i] * beta1 + g * alpha1;
+        const T v = mean_square[i] * beta2 + g * g * alpha2;
         mean[i] = m;
         mean_square[i] = v;
-        return m * rate / (root_of(v) / root + eps);
+        return m * rate / (square_root(v) / root + eps);
     };
     if (decoupled == T(0)) {
         each_decayed(n, w, grad, T(s.weight_decay),
@@ -149,18 +149,18 @@ void ftrl_start(size_t n, const T* w, T* z, T threshold, T ridge) {
 template <typename T>
 void ftrl(size_t n, const T* w, const T* grad, T* z, T* q, T* out, T lr, T wd, T threshold, T ridge) {
     each_decayed(n, w, grad, wd, [=](size_t i, T g) __attribute__((always_inline)) {
-        const T before = root_of(q[i]);
+        const T before = square_root(q[i]);
         const T square = q[i] + g * g;
-        const T after = root_of(square);
+        const T after = square_root(square);
         const T sum = z[i] + (g * lr - (after - before) * w[i]);
         q[i] = square;
         z[i] = sum;
-        const T over = magnitude(sum) - threshold;
-        out[i] = T(0) - sign_from((over < T(0) ? T(0) : over) / (after + ridge), sum);
+        const T excess = magnitude(sum) - threshold;
+        out[i] = T(0) - copy_sign((excess < T(0) ? T(0) : excess) / (after + ridge), sum);
     });
 }
 
-// g * (1 + clip(f * g, -1, 1)); NaN stays NaN.
+// Returns g * (1 + clip(factor * g, -1, 1)), propagating NaN.
 template <typename T>
 inline T compensated(T g, T factor) {
     T f = factor * g;
@@ -175,19 +175,19 @@ void compensate(size_t n, const T* w, const T* grad, const T* base, T* out, T la
 }
 
 template <typename T>
-void compensate_adaptive(size_t n, const T* w, const T* grad, const T* base, T* mean_square, T* out, T lam, T keep,
-                         T fresh, T eps) {
+void compensate_adaptive(size_t n, const T* w, const T* grad, const T* base, T* mean_square, T* out, T lam, T beta,
+                         T alpha, T eps) {
     EACH(i, n) {
-        const T mean = mean_square[i] * keep + grad[i] * grad[i] * fresh;
+        const T mean = mean_square[i] * beta + grad[i] * grad[i] * alpha;
         mean_square[i] = mean;
-        out[i] = compensated(grad[i], (w[i] - base[i]) * lam / root_of(mean + eps));
+        out[i] = compensated(grad[i], (w[i] - base[i]) * lam / square_root(mean + eps));
     }
 }
 
 template <typename T>
 constexpr ps::Elementwise<T> elementwise() {
-    return {all_finite<T>, weighted_sum<T>, scale_into<T>, divide<T>, add<T>,        sgd<T>,  momentum<T>,   nesterov<T>,
-            adagrad<T>,    rmsprop<T>,      adam<T>,       ftrl_start<T>, ftrl<T>, compensate<T>, compensate_adaptive<T>};
+    return {all_finite<T>, weighted_sum<T>, scale_into<T>, divide<T>, add<T>, sgd<T>, momentum<T>, nesterov<T>,
+            adagrad<T>, rmsprop<T>, adam<T>, ftrl_start<T>, ftrl<T>, compensate<T>, compensate_adaptive<T>};
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// One-sided reads of other hosts' memory, through libfabric.
+// The Python module ps.transport._fabric: one-sided RDMA reads through libfabric.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/tuple.h>
@@ -32,33 +32,33 @@ namespace nb = nanobind;
 namespace ps {
 
 using Clock = std::chrono::steady_clock;
-constexpr auto CONNECT = std::chrono::seconds(5);
+constexpr auto POST_TIMEOUT = std::chrono::seconds(5);
 
-// Some bytes of the other side, and where they go.
-struct Part {
+// A remote byte range that remains to be read, and its local destination.
+struct Transfer {
     char* local;
-    size_t left;
+    size_t remaining;
     uint64_t remote, key;
 };
 
-struct Read;
+struct ReadRequest;
 
-// What was posted at once. Providers keep notes of their own in `context`, whose address completions bring.
-struct Piece {
+// One posted fi_read. The provider uses `context` as scratch space and returns its address on completion.
+struct Operation {
     fi_context2 context;
-    Read* read;
+    ReadRequest* read;
 };
 
-// The buffers of one message, and then a word of its sender: 0 as long as nobody else may write to them.
-struct Read {
+// Reads one message's buffers, and then the sender's revocation flag, which is 0 unless they may have been reused.
+struct ReadRequest {
     uint64_t id;
     fi_addr_t peer;
-    std::deque<Part> parts;
-    Part word;
-    uint64_t* slot = nullptr;  // for the word, once all else is there
-    Clock::time_point until = Clock::now() + CONNECT;  // a part has to be posted
-    std::deque<Piece> pieces;
-    size_t open = 0;  // of them
+    std::deque<Transfer> transfers;
+    Transfer flag;
+    uint64_t* slot = nullptr;  // receives the flag after all buffers have arrived
+    Clock::time_point deadline = Clock::now() + POST_TIMEOUT;  // for posting the remaining transfers
+    std::deque<Operation> operations;
+    size_t in_flight = 0;  // posted operations that have not completed
     int error = 0;
 };
 
@@ -91,11 +91,12 @@ public:
             check(fi_ep_bind(ep_, &av_->fid, 0), "fi_ep_bind");
             check(fi_ep_bind(ep_, &cq_->fid, FI_SEND | FI_RECV), "fi_ep_bind");
             check(fi_enable(ep_), "fi_enable");
-            wake_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-            news_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
-            if (wake_ < 0 || news_ < 0) throw std::runtime_error("eventfd: no descriptor left");
-            add(reinterpret_cast<uint64_t>(words_), sizeof words_);
-            for (uint64_t& word : words_) slots_.push_back(&word);
+            wake_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+            completion_fd_ = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+            if (wake_fd_ < 0 || completion_fd_ < 0)
+                throw std::runtime_error("Cannot create an eventfd. Check `ulimit -n`.");
+            add(reinterpret_cast<uint64_t>(flags_), sizeof flags_);
+            for (uint64_t& flag : flags_) slots_.push_back(&flag);
             thread_ = std::thread([this] { run(); });
         } catch (...) {
             close_all();
@@ -106,13 +107,13 @@ public:
     ~Fabric() { close(); }
 
     void close() {
-        if (getpid() != pid_) {  // a forked child has none of this, and shares what its parent uses
+        if (getpid() != pid_) {  // a forked child has no progress thread and must not close its parent's resources
             if (thread_.joinable()) new std::thread(std::move(thread_));
             return;
         }
         if (thread_.joinable()) {
-            is_over_ = true;
-            ring(wake_);
+            stopping_ = true;
+            notify(wake_fd_);
             thread_.join();
         }
         close_all();
@@ -127,46 +128,48 @@ public:
 
     uint64_t connect(const nb::bytes& name) {
         fi_addr_t peer;
-        if (fi_av_insert(av_, name.c_str(), 1, &peer, 0, nullptr) != 1) throw std::runtime_error("not a name of this fabric");
+        if (fi_av_insert(av_, name.c_str(), 1, &peer, 0, nullptr) != 1)
+            throw std::runtime_error("The peer's address is not valid for this libfabric provider.");
         return peer;
     }
 
-    // From now on others may read these bytes, and reads may fill them.
+    // Registers local memory as a source for remote reads and a destination for local ones.
     void add(uint64_t address, size_t size) {
-        const std::lock_guard hold(lock_);
-        memory_[address] = {size, registered(address, size)};
+        const std::lock_guard guard(lock_);
+        memory_[address] = {size, register_memory(address, size)};
     }
 
-    // The key that others need for what lies there, and its address for them.
+    // Returns the remote key and remote address with which peers can read a registered local address.
     std::tuple<uint64_t, uint64_t> place(uint64_t address) {
-        const std::lock_guard hold(lock_);
-        auto [first, one] = *std::prev(memory_.upper_bound(address));
-        return {fi_mr_key(one.mr), info_->domain_attr->mr_mode & FI_MR_VIRT_ADDR ? address : address - first};
+        const std::lock_guard guard(lock_);
+        auto [base, region] = *std::prev(memory_.upper_bound(address));
+        return {fi_mr_key(region.mr), info_->domain_attr->mr_mode & FI_MR_VIRT_ADDR ? address : address - base};
     }
 
-    // parts: (local address, size, remote address, key) each. word: (remote address, key).
-    void read(uint64_t id, uint64_t peer, const std::vector<std::tuple<uint64_t, size_t, uint64_t, uint64_t>>& parts,
-              std::tuple<uint64_t, uint64_t> word) {
-        auto one = std::make_unique<Read>();
-        one->id = id;
-        one->peer = peer;
-        for (auto [local, size, remote, key] : parts)
-            one->parts.push_back({reinterpret_cast<char*>(local), size, remote, key});
-        one->word = {nullptr, sizeof(uint64_t), std::get<0>(word), std::get<1>(word)};
+    // Queues a read. Each transfer is (local address, size, remote address, key); `flag` is (remote address, key).
+    void read(uint64_t id, uint64_t peer,
+              const std::vector<std::tuple<uint64_t, size_t, uint64_t, uint64_t>>& transfers,
+              std::tuple<uint64_t, uint64_t> flag) {
+        auto request = std::make_unique<ReadRequest>();
+        request->id = id;
+        request->peer = peer;
+        for (auto [local, size, remote, key] : transfers)
+            request->transfers.push_back({reinterpret_cast<char*>(local), size, remote, key});
+        request->flag = {nullptr, sizeof(uint64_t), std::get<0>(flag), std::get<1>(flag)};
         {
-            const std::lock_guard hold(lock_);
-            waiting_.push_back(std::move(one));
+            const std::lock_guard guard(lock_);
+            waiting_.push_back(std::move(request));
         }
-        ring(wake_);
+        notify(wake_fd_);
     }
 
-    int fileno() const { return news_; }
+    int fileno() const { return completion_fd_; }
 
-    // Reads that are over: their ids, and what was wrong.
+    // Returns and clears the completed reads, as (id, error message or "").
     std::vector<std::tuple<uint64_t, std::string>> done() {
         uint64_t count;
-        (void)!::read(news_, &count, sizeof count);
-        const std::lock_guard hold(lock_);
+        (void)!::read(completion_fd_, &count, sizeof count);
+        const std::lock_guard guard(lock_);
         return std::exchange(done_, {});
     }
 
@@ -175,7 +178,7 @@ private:
         if (r < 0) throw std::runtime_error(std::string(what) + ": " + fi_strerror(static_cast<int>(-r)));
     }
 
-    fid_mr* registered(uint64_t address, size_t size) {
+    fid_mr* register_memory(uint64_t address, size_t size) {
         fid_mr* mr;
         auto* start = reinterpret_cast<void*>(address);
         check(fi_mr_reg(domain_, start, size, FI_READ | FI_REMOTE_READ, 0, ++last_key_, 0, &mr, nullptr), "fi_mr_reg");
@@ -186,124 +189,125 @@ private:
         return mr;
     }
 
-    static void ring(int fd) {
-        const uint64_t one = 1;
-        (void)!::write(fd, &one, sizeof one);
+    static void notify(int fd) {
+        const uint64_t increment = 1;
+        (void)!::write(fd, &increment, sizeof increment);
     }
 
-    void* description(const char* local) {
-        const std::lock_guard hold(lock_);
+    void* local_descriptor(const char* local) {
+        const std::lock_guard guard(lock_);
         auto next = memory_.upper_bound(reinterpret_cast<uint64_t>(local));
         return next == memory_.begin() ? nullptr : fi_mr_desc(std::prev(next)->second.mr);
     }
 
-    // Nothing is under way: the word is next, or it is over.
-    void go_on(Read* one) {
-        if (one->open || (!one->parts.empty() && !one->error)) return;
-        if (!one->error && !one->slot) {
+    // Once a request has no operations in flight, queues the read of its revocation flag or reports its result.
+    void advance(ReadRequest* request) {
+        if (request->in_flight || (!request->transfers.empty() && !request->error)) return;
+        if (!request->error && !request->slot) {
             if (slots_.empty()) {
-                one->error = FI_ENOMEM;
+                request->error = FI_ENOMEM;
             } else {
-                one->slot = slots_.back();
+                request->slot = slots_.back();
                 slots_.pop_back();
-                *one->slot = 1;
-                one->word.local = reinterpret_cast<char*>(one->slot);
-                one->parts.push_back(one->word);
-                one->until = Clock::now() + CONNECT;
-                posting_.push_back(one);
+                *request->slot = 1;
+                request->flag.local = reinterpret_cast<char*>(request->slot);
+                request->transfers.push_back(request->flag);
+                request->deadline = Clock::now() + POST_TIMEOUT;
+                posting_.push_back(request);
                 return;
             }
         }
-        std::string why = one->error ? fi_strerror(one->error) : *one->slot ? "given up" : "";
-        if (one->slot) slots_.push_back(one->slot);
-        const std::lock_guard hold(lock_);
-        done_.emplace_back(one->id, std::move(why));
-        reading_.erase(one);
-        ring(news_);
+        std::string reason = request->error ? fi_strerror(request->error) : *request->slot ? "revoked by sender" : "";
+        if (request->slot) slots_.push_back(request->slot);
+        const std::lock_guard guard(lock_);
+        done_.emplace_back(request->id, std::move(reason));
+        reading_.erase(request);
+        notify(completion_fd_);
     }
 
-    // Posts what the provider has room for.
+    // Posts as many operations as the provider accepts.
     void post() {
         {
-            const std::lock_guard hold(lock_);
+            const std::lock_guard guard(lock_);
             for (; !waiting_.empty(); waiting_.pop_front()) {
-                Read* one = waiting_.front().get();
-                reading_[one] = std::move(waiting_.front());
-                posting_.push_back(one);
+                ReadRequest* request = waiting_.front().get();
+                reading_[request] = std::move(waiting_.front());
+                posting_.push_back(request);
             }
         }
-        // Who cannot be reached now is in nobody's way.
-        for (Read* one : std::exchange(posting_, {}))
-            if (is_posted(one))
-                go_on(one);
+        // A request to an unreachable peer must not block the others.
+        for (ReadRequest* request : std::exchange(posting_, {}))
+            if (try_post(request))
+                advance(request);
             else
-                posting_.push_back(one);
+                posting_.push_back(request);
     }
 
-    // Nothing of it is left to post.
-    bool is_posted(Read* one) {
-        while (!one->parts.empty() && !one->error) {
-            Part& part = one->parts.front();
-            const size_t size = std::min(part.left, info_->ep_attr->max_msg_size);
-            Piece& piece = one->pieces.emplace_back(Piece{{}, one});
-            const ssize_t r = fi_read(ep_, part.local, size, description(part.local), one->peer, part.remote, part.key,
-                                      &piece.context);
+    // Posts a request's transfers. Returns false if the provider is busy and the rest must be retried.
+    bool try_post(ReadRequest* request) {
+        while (!request->transfers.empty() && !request->error) {
+            Transfer& transfer = request->transfers.front();
+            const size_t size = std::min(transfer.remaining, info_->ep_attr->max_msg_size);
+            Operation& operation = request->operations.emplace_back(Operation{{}, request});
+            const ssize_t r = fi_read(ep_, transfer.local, size, local_descriptor(transfer.local), request->peer,
+                                      transfer.remote, transfer.key, &operation.context);
             if (r < 0) {
-                one->pieces.pop_back();
-                if (r == -FI_EAGAIN && Clock::now() < one->until) return false;
-                one->error = r == -FI_EAGAIN ? FI_ETIMEDOUT : static_cast<int>(-r);
+                request->operations.pop_back();
+                if (r == -FI_EAGAIN && Clock::now() < request->deadline) return false;
+                request->error = r == -FI_EAGAIN ? FI_ETIMEDOUT : static_cast<int>(-r);
                 break;
             }
-            ++one->open;
-            part.local += size;
-            part.remote += size;
-            part.left -= size;
-            if (!part.left) one->parts.pop_front();
+            ++request->in_flight;
+            transfer.local += size;
+            transfer.remote += size;
+            transfer.remaining -= size;
+            if (!transfer.remaining) request->transfers.pop_front();
         }
         return true;
     }
 
     void run() {
-        while (!is_over_) {
+        while (!stopping_) {
             post();
             fi_cq_entry entries[16];
             const ssize_t r = fi_cq_read(cq_, entries, 16);
-            for (ssize_t i = 0; i < r; ++i) over(entries[i].op_context, 0);
+            for (ssize_t i = 0; i < r; ++i) on_completion(entries[i].op_context, 0);
             if (r == -FI_EAVAIL) {
                 fi_cq_err_entry error{};
-                if (fi_cq_readerr(cq_, &error, 0) > 0) over(error.op_context, error.err ? error.err : FI_EOTHER);
+                if (fi_cq_readerr(cq_, &error, 0) > 0)
+                    on_completion(error.op_context, error.err ? error.err : FI_EOTHER);
             }
             if (r > 0 || r == -FI_EAVAIL) continue;
             fid* all[] = {&cq_->fid};
             if (fi_trywait(fabric_, all, 1) != FI_SUCCESS) continue;
-            pollfd both[] = {{cq_fd_, POLLIN, 0}, {wake_, POLLIN, 0}};
-            poll(both, 2, posting_.empty() ? 100 : 1);  // who has to connect, or waits for room, needs to be asked again
+            pollfd fds[] = {{cq_fd_, POLLIN, 0}, {wake_fd_, POLLIN, 0}};
+            poll(fds, 2, posting_.empty() ? 100 : 1);  // retry soon while connecting or while the provider is full
             uint64_t count;
-            (void)!::read(wake_, &count, sizeof count);
+            (void)!::read(wake_fd_, &count, sizeof count);
         }
     }
 
-    void over(void* context, int error) {
+    void on_completion(void* context, int error) {
         if (!context) return;
-        Read* one = reinterpret_cast<Piece*>(context)->read;
-        --one->open;
-        if (error) one->error = error;
-        if (std::find(posting_.begin(), posting_.end(), one) == posting_.end()) go_on(one);
+        ReadRequest* request = reinterpret_cast<Operation*>(context)->read;
+        --request->in_flight;
+        if (error) request->error = error;
+        if (std::find(posting_.begin(), posting_.end(), request) == posting_.end()) advance(request);
     }
 
     void close_all() {
-        for (auto& [address, one] : memory_) fi_close(&one.mr->fid);
+        for (auto& [address, region] : memory_) fi_close(&region.mr->fid);
         memory_.clear();
-        for (fid* one : {ep_ ? &ep_->fid : nullptr, cq_ ? &cq_->fid : nullptr, av_ ? &av_->fid : nullptr,
-                         domain_ ? &domain_->fid : nullptr, fabric_ ? &fabric_->fid : nullptr})
-            if (one) fi_close(one);
+        for (fid* handle : {ep_ ? &ep_->fid : nullptr, cq_ ? &cq_->fid : nullptr, av_ ? &av_->fid : nullptr,
+                            domain_ ? &domain_->fid : nullptr, fabric_ ? &fabric_->fid : nullptr})
+            if (handle) fi_close(handle);
         ep_ = nullptr, cq_ = nullptr, av_ = nullptr, domain_ = nullptr, fabric_ = nullptr;
-        for (int* fd : {&wake_, &news_})
+        for (int* fd : {&wake_fd_, &completion_fd_})
             if (*fd >= 0) ::close(std::exchange(*fd, -1));
         if (info_) fi_freeinfo(std::exchange(info_, nullptr));
     }
 
-    struct Memory {
+    struct MemoryRegion {
         size_t size;
         fid_mr* mr;
     };
@@ -314,18 +318,18 @@ private:
     fid_cq* cq_ = nullptr;
     fid_av* av_ = nullptr;
     fid_ep* ep_ = nullptr;
-    int cq_fd_ = -1, wake_ = -1, news_ = -1;
+    int cq_fd_ = -1, wake_fd_ = -1, completion_fd_ = -1;
     uint64_t last_key_ = 0;
     const pid_t pid_ = getpid();
-    alignas(64) uint64_t words_[512];
-    std::vector<uint64_t*> slots_;  // free ones of them, for the thread
-    std::mutex lock_;  // guards what follows, but for `posting_`, which is the thread's
-    std::map<uint64_t, Memory> memory_;
-    std::deque<std::unique_ptr<Read>> waiting_;
-    std::map<Read*, std::unique_ptr<Read>> reading_;
-    std::vector<Read*> posting_;
+    alignas(64) uint64_t flags_[512];
+    std::vector<uint64_t*> slots_;  // unused elements of `flags_`; owned by the progress thread
+    std::mutex lock_;  // guards the members below, except `posting_`, which the progress thread owns
+    std::map<uint64_t, MemoryRegion> memory_;
+    std::deque<std::unique_ptr<ReadRequest>> waiting_;
+    std::map<ReadRequest*, std::unique_ptr<ReadRequest>> reading_;
+    std::vector<ReadRequest*> posting_;
     std::vector<std::tuple<uint64_t, std::string>> done_;
-    std::atomic<bool> is_over_ = false;
+    std::atomic<bool> stopping_ = false;
     std::thread thread_;
 };
 

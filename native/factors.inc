@@ -1,10 +1,10 @@
-// The product of sufficient factors: each element is one sum over k, ascending, whatever the tile.
+// Product of sufficient factors. Each element is summed in order of k, so tiling does not affect the result.
 
 namespace {
 
 constexpr size_t TILE_ROWS = 4, TILE_COLUMNS = 2 * LANES;
 
-// out += weight * sum of u_k[row] * v_k[column], for one tile. Row k of u is at k * m, of v at k * n.
+// Computes out += weight * sum(u_k[row] * v_k[column]) for one tile. u has row stride m, and v has row stride n.
 template <size_t rows>
 inline __attribute__((always_inline)) void factors_tile(size_t depth, const float* u, size_t m, const float* v,
                                                         size_t n, float* out, Vec weight) {

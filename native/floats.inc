@@ -1,42 +1,42 @@
-// Two bytes per element: float16 with one scale per block, and bfloat16.
+// Kernels of the fp16 (scaled per block) and bf16 codecs.
 
 namespace {
 
 constexpr float HALF_MAX = 32752.0f;
 
 void half_encode(size_t n, const float* grad, float* residual, size_t block, uint8_t* body) {
-    uint8_t* halves = body + 4 * blocks_of(n, block);
+    uint8_t* halves = body + 4 * block_count(n, block);
     const Vec top_V = Vec::all(HALF_MAX), bottom_V = Vec::all(-HALF_MAX);
     for (size_t start = 0, b = 0; start < n; start += block, ++b) {
         const size_t size = n - start < block ? n - start : block;
-        float* rest = residual ? residual + start : nullptr;
-        const float* c = rest ? rest : grad + start;
-        const float top = corrected_top(size, grad + start, rest);
+        float* error = residual ? residual + start : nullptr;
+        const float* c = error ? error : grad + start;
+        const float top = corrected_absmax(size, grad + start, error);
         const float power = float_of(bits_of(top) & 0x7f800000u) * 0x1p-14f;
         const float scale = power > 0x1p-126f ? power : 0x1p-126f;
         reinterpret_cast<FrameFloat*>(body)[b] = scale;
         const Vec scale_V = Vec::all(scale), inverse_V = Vec::all(1.0f / scale);
         uint8_t* to = halves + 2 * start;
-        each_sixteen(size, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+        each_vector(size, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
             const Vec x = load(c + i);
             uint8_t half[2 * LANES];
             uint8_t* at = count == LANES ? to + 2 * i : half;
-            store_halves(larger(smaller(x * inverse_V, top_V), bottom_V), at);
-            if (rest) store(x - load_halves(at) * scale_V, rest + i);
+            store_halves(maximum(minimum(x * inverse_V, top_V), bottom_V), at);
+            if (error) store(x - load_halves(at) * scale_V, error + i);
             if (count != LANES) __builtin_memcpy(to + 2 * i, half, 2 * count);
         });
     }
 }
 
 void half_decode_add(size_t n, const uint8_t* body, size_t block, float* out, float weight) {
-    const uint8_t* halves = body + 4 * blocks_of(n, block);
+    const uint8_t* halves = body + 4 * block_count(n, block);
     const Vec weight_V = Vec::all(weight);
     for (size_t start = 0, b = 0; start < n; start += block, ++b) {
         const size_t size = n - start < block ? n - start : block;
         const Vec scale_V = Vec::all(reinterpret_cast<const FrameFloat*>(body)[b]);
         const uint8_t* from = halves + 2 * start;
         float* to = out + start;
-        each_sixteen(size, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+        each_vector(size, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
             uint8_t half[2 * LANES] = {};
             if (count != LANES) __builtin_memcpy(half, from + 2 * i, 2 * count);
             const Vec value = load_halves(count == LANES ? from + 2 * i : half);

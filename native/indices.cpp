@@ -16,8 +16,8 @@ T read(const void* from, size_t i) {
 // gap(j) = index_j - index_(j-1) - 1, modulo 2^32.
 uint32_t gap(const uint32_t* index, size_t j) { return j ? index[j] - index[j - 1] - 1 : index[0]; }
 
-// 1 + how many of 2^7, 2^14, 2^21, 2^28 the gap reaches.
-size_t length_of(uint32_t gap) {
+// Length of a gap's LEB128 encoding in bytes.
+size_t varint_length(uint32_t gap) {
     return 1 + (gap >= 1u << 7) + (gap >= 1u << 14) + (gap >= 1u << 21) + (gap >= 1u << 28);
 }
 
@@ -73,53 +73,53 @@ bool bitmap_encode(size_t k, const uint32_t* index, size_t n, uint8_t* out) {
 }
 
 size_t bitmap_count(size_t bytes, const uint8_t* bitmap) {
-    size_t count = 0, at = 0;
-    for (; at + 8 <= bytes; at += 8) count += size_t(__builtin_popcountll(read<uint64_t>(bitmap, at / 8)));
-    for (; at < bytes; ++at) count += size_t(__builtin_popcount(bitmap[at]));
+    size_t count = 0, offset = 0;
+    for (; offset + 8 <= bytes; offset += 8) count += size_t(__builtin_popcountll(read<uint64_t>(bitmap, offset / 8)));
+    for (; offset < bytes; ++offset) count += size_t(__builtin_popcount(bitmap[offset]));
     return count;
 }
 
 size_t bitmap_decode(size_t bytes, const uint8_t* bitmap, size_t k, uint32_t* index) {
     size_t done = 0;
-    for (size_t at = 0; at < bytes; at += 8) {
+    for (size_t offset = 0; offset < bytes; offset += 8) {
         uint64_t bits = 0;
-        std::memcpy(&bits, bitmap + at, bytes - at < 8 ? bytes - at : 8);
+        std::memcpy(&bits, bitmap + offset, bytes - offset < 8 ? bytes - offset : 8);
         for (; bits; bits &= bits - 1, ++done)
-            if (done < k) index[done] = uint32_t(at * 8 + size_t(__builtin_ctzll(bits)));
+            if (done < k) index[done] = uint32_t(offset * 8 + size_t(__builtin_ctzll(bits)));
     }
     return done;
 }
 
 size_t varint_bytes(size_t k, const uint32_t* index) {
     size_t bytes = 0;
-    for (size_t j = 0; j < k; ++j) bytes += length_of(gap(index, j));
+    for (size_t j = 0; j < k; ++j) bytes += varint_length(gap(index, j));
     return bytes;
 }
 
-size_t varint_encode(size_t k, const uint32_t* index, size_t room, uint8_t* out) {
+size_t varint_encode(size_t k, const uint32_t* index, size_t capacity, uint8_t* out) {
     size_t done = 0;
     for (size_t j = 0; j < k; ++j) {
         uint32_t rest = gap(index, j);
-        for (size_t left = length_of(rest); left; --left, rest >>= 7, ++done)
-            if (done < room) out[done] = uint8_t((rest & 0x7fu) | (left > 1 ? 0x80u : 0u));
+        for (size_t left = varint_length(rest); left; --left, rest >>= 7, ++done)
+            if (done < capacity) out[done] = uint8_t((rest & 0x7fu) | (left > 1 ? 0x80u : 0u));
     }
     return done;
 }
 
 namespace {
 
-// `body(index, length, last byte)` for each varint; a byte beyond the fifth adds nothing. Returns the bytes without an
-// end that are left over.
+// Calls `body(index, length, last byte)` for each varint, ignoring the value of bytes after the fifth. Returns the
+// number of trailing bytes that belong to an unterminated varint.
 template <typename Body>
 size_t each_varint(size_t bytes, const uint8_t* code, Body body) {
-    uint64_t next = 0, gap = 0;  // modulo 2^64, as in the twin
+    uint64_t next = 0, gap = 0;  // wraps modulo 2^64, like the reference implementation
     size_t length = 0;
-    for (size_t at = 0; at < bytes; ++at) {
-        if (length < VARINT_BYTES_MAX) gap |= uint64_t(code[at] & 0x7fu) << 7 * length;
+    for (size_t offset = 0; offset < bytes; ++offset) {
+        if (length < VARINT_BYTES_MAX) gap |= uint64_t(code[offset] & 0x7fu) << 7 * length;
         ++length;
-        if (code[at] & 0x80u) continue;
+        if (code[offset] & 0x80u) continue;
         next += gap + 1;
-        body(next - 1, length, code[at]);
+        body(next - 1, length, code[offset]);
         gap = length = 0;
     }
     return length;
@@ -139,15 +139,15 @@ size_t varint_decode(size_t bytes, const uint8_t* code, size_t k, uint32_t* inde
 std::string varint_fault(size_t bytes, const uint8_t* code, size_t k, size_t n) {
     size_t count = 0;
     uint64_t last = 0;
-    bool longer = false;
-    const size_t open = each_varint(bytes, code, [&](uint64_t i, size_t length, uint8_t byte) {
+    bool overlong = false;
+    const size_t trailing = each_varint(bytes, code, [&](uint64_t i, size_t length, uint8_t byte) {
         ++count;
         last = i;
-        longer |= length > VARINT_BYTES_MAX || (length > 1 && byte == 0);
+        overlong |= length > VARINT_BYTES_MAX || (length > 1 && byte == 0);
     });
     if (count != k) return std::to_string(count) + " varints";
-    if (open) return "a varint without an end";
-    if (longer) return "a varint that is longer than its number";
+    if (trailing) return "an unterminated varint";
+    if (overlong) return "an overlong varint";
     return k == 0 || last < n ? "" : "index " + std::to_string(last);
 }
 

@@ -1,6 +1,7 @@
-// Ascending indices and what is done at them. Scalar, so one build does for all dispatch targets. Meaning: the twins in
-// ps/kernels/sparse.py and threshold.py. No index is trusted: `false` says that one was not below n; nothing is written
-// outside an array.
+// Gather, scatter and encoding of sparse indices. The code is scalar, so all dispatch targets share one build. The
+// reference implementations are in ps/kernels/sparse.py and ps/kernels/threshold.py.
+//
+// Indices are untrusted: the bool functions return false for an index >= n, and never write out of bounds.
 #pragma once
 
 #include <cstddef>
@@ -18,13 +19,13 @@ bool threshold_sparse_add(size_t n, float* out, size_t k, const void* body, floa
 
 bool bitmap_encode(size_t k, const uint32_t* index, size_t n, uint8_t* out);
 size_t bitmap_count(size_t bytes, const uint8_t* bitmap);
-// Writes at most k indices; returns how many bits are set.
+// Writes at most k indices and returns the number of set bits.
 size_t bitmap_decode(size_t bytes, const uint8_t* bitmap, size_t k, uint32_t* index);
 
 size_t varint_bytes(size_t k, const uint32_t* index);
-// Writes at most `room` bytes; returns how many there are.
-size_t varint_encode(size_t k, const uint32_t* index, size_t room, uint8_t* out);
-// Writes at most k indices; returns how many there are.
+// Writes at most `capacity` bytes and returns the length of the full encoding.
+size_t varint_encode(size_t k, const uint32_t* index, size_t capacity, uint8_t* out);
+// Writes at most k indices and returns the number of varints in `code`.
 size_t varint_decode(size_t bytes, const uint8_t* code, size_t k, uint32_t* index);
 std::string varint_fault(size_t bytes, const uint8_t* code, size_t k, size_t n);
 

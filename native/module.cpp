@@ -1,4 +1,4 @@
-// The Python module ps.kernels._native: which dispatch target computes, and what each of its files binds.
+// The Python module ps.kernels._native: CPU feature detection, dispatch and registration of the bindings.
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/vector.h>
 
@@ -16,7 +16,7 @@ namespace ps {
 namespace {
 
 #ifdef PS_X86
-// Every CPU with AVX2 has it, but a hypervisor may hide it; not every compiler's __builtin_cpu_supports knows it.
+// All AVX2 CPUs have F16C, but a hypervisor may hide it. Some compilers' __builtin_cpu_supports cannot query it.
 bool has_f16c() {
     unsigned a, b, c, d;
     return __get_cpuid(1, &a, &b, &c, &d) && (c & bit_F16C);
@@ -25,8 +25,8 @@ bool has_f16c() {
 
 struct Target {
     const char* name;
-    const Table* table;
-    bool runs_here;
+    const KernelTable* table;
+    bool is_supported;
 };
 
 const Target* targets() {
@@ -51,33 +51,33 @@ const Target* in_use = nullptr;
 std::vector<std::string> available() {
     std::vector<std::string> names;
     for (const Target* t = targets(); t->name; ++t)
-        if (t->runs_here) names.emplace_back(t->name);
+        if (t->is_supported) names.emplace_back(t->name);
     return names;
 }
 
 void use(const std::string& name) {
     for (const Target* t = targets(); t->name; ++t)
-        if (t->runs_here && name == t->name) {
+        if (t->is_supported && name == t->name) {
             in_use = t;
             return;
         }
-    throw nb::value_error(("dispatch target: expected one that this machine runs, got " + name).c_str());
+    throw nb::value_error(("This machine does not support the dispatch target " + name).c_str());
 }
 
 }  // namespace
 
-const Table& table() { return *in_use->table; }
+const KernelTable& table() { return *in_use->table; }
 
 }  // namespace ps
 
 NB_MODULE(_native, m) {
     namespace nb = nanobind;
     nb::set_leak_warnings(false);
-    m.doc() = "Native kernels. Each has a NumPy twin of the same name in ps.kernels, which defines its meaning.";
+    m.doc() = "Native kernels. Each matches the NumPy reference implementation of the same name in ps.kernels.";
     ps::use(ps::available().front());
-    m.def("available", &ps::available, "Names of the dispatch targets that this machine runs, the fastest first.");
-    m.def("use", &ps::use, nb::arg("target"), "Makes all later calls run on this dispatch target.");
-    m.def("in_use", [] { return ps::in_use->name; }, "Name of the dispatch target in use.");
+    m.def("available", &ps::available, "Return the dispatch targets that this machine supports, fastest first.");
+    m.def("use", &ps::use, nb::arg("target"), "Select the dispatch target for all later kernel calls.");
+    m.def("in_use", [] { return ps::in_use->name; }, "Return the name of the selected dispatch target.");
     ps::bind_elementwise(m);
     ps::bind_codecs(m);
     ps::bind_sparse(m);

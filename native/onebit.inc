@@ -1,15 +1,17 @@
-// One bit per element: two levels per group, or one magnitude. A group is walked twice, from the cache the second time.
+// Kernels of the onebit and sign codecs. Encoding makes two passes over each group, the second from cache.
 
 namespace {
 
 inline size_t bit_bytes(size_t group) { return (group + 31) / 32 * 4; }
 
-inline float mean_of(const Sums& sums, size_t count) { return float(sums.total() / double(count ? count : 1)) + 0.0f; }
+inline float mean_of(const LaneSums& sums, size_t count) {
+    return float(sums.total() / double(count ? count : 1)) + 0.0f;
+}
 
 inline bool is_finite(float x) { return (bits_of(x) & 0x7f800000u) != 0x7f800000u; }
 
-// c = grad + residual, written over the residual; without one, the gradient itself.
-struct Source {
+// Encoder input for pushes: c = grad + residual, stored back into the residual, or just grad if there is none.
+struct PushInput {
     const float* grad;
     float* residual;
 
@@ -22,8 +24,8 @@ struct Source {
         }
         return c;
     }
-    Source after(size_t start) const { return {grad + start, residual ? residual + start : nullptr}; }
-    Source done() const { return {residual ? residual : grad, nullptr}; }  // c stands there now
+    PushInput after(size_t start) const { return {grad + start, residual ? residual + start : nullptr}; }
+    PushInput done() const { return {residual ? residual : grad, nullptr}; }  // rereads the stored c
 };
 
 inline void put_bits(uint32_t bits, uint8_t* field, size_t i) {
@@ -33,49 +35,49 @@ inline Mask bits_at(const uint8_t* field, size_t i) {
     return Mask::of(*reinterpret_cast<const FrameU16*>(field + i / 8));
 }
 
-// The field's bytes behind the last sixteen bits of n.
-inline void clear_rest(uint8_t* field, size_t n, size_t bytes) {
+// Zeroes the padding after the 16-bit words that hold n bits.
+inline void clear_padding(uint8_t* field, size_t n, size_t bytes) {
     const size_t done = (n + LANES - 1) / LANES * 2;
     if (done < bytes) __builtin_memset(field + done, 0, bytes - done);
 }
 
-constexpr size_t AHEAD_MAX = 8192;  // elements; a longer group would push itself out of the cache
+constexpr size_t PREFETCH_GROUP_MAX = 8192;  // elements; prefetching a larger group would evict the current one
 
-// residual -= the level that each bit chooses. Meanwhile the next group, if there is one, comes into the cache.
-inline void take_levels(size_t n, const float* grad, float* residual, float threshold, float low, float high) {
+// Subtracts each element's decoded level from the residual, while prefetching the next group.
+inline void subtract_levels(size_t n, const float* grad, float* residual, float threshold, float low, float high) {
     const Vec t = Vec::all(threshold), v0 = Vec::all(low), v1 = Vec::all(high);
-    each_sixteen(n, [=](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
-        if (n <= AHEAD_MAX) {
+    each_vector(n, [=](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
+        if (n <= PREFETCH_GROUP_MAX) {
             __builtin_prefetch(grad + n + i);
             __builtin_prefetch(residual + n + i);
         }
         const Vec c = load(residual + i);
-        store(c - choose(at_least(c, t), v1, v0), residual + i);
+        store(c - blend(at_least(c, t), v1, v0), residual + i);
     });
 }
 
-// What the elements of one group become.
+// A group's threshold and its two reconstruction values.
 struct Levels {
     float threshold, low, high;
 };
 
-// Writes the record of one group. Its levels are finite exactly if all of its elements are.
-template <typename From>
-inline __attribute__((always_inline)) Levels encode_group(size_t n, From source, bool mean_threshold, uint8_t* record,
+// Encodes one group into `record`. The levels are finite if and only if all elements are.
+template <typename Input>
+inline __attribute__((always_inline)) Levels encode_group(size_t n, Input source, bool mean_threshold, uint8_t* record,
                                                           size_t bytes) {
     float threshold = 0.0f;
     if (mean_threshold) {
-        Sums all;
-        each_sixteen(n, [&](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
+        LaneSums all;
+        each_vector(n, [&](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
             all.add(source.corrected(i, load, store));
         });
         threshold = mean_of(all, n);
         source = source.done();
     }
-    Sums high, low;
+    LaneSums high, low;
     size_t ones = 0;
     const Vec t = Vec::all(threshold);
-    each_sixteen(n, [&](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+    each_vector(n, [&](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
         const Vec c = source.corrected(i, load, store);
         const Mask mask = at_least(c, t);
         const uint32_t bits = mask.bits() & first_bits(count);
@@ -83,7 +85,7 @@ inline __attribute__((always_inline)) Levels encode_group(size_t n, From source,
         ones += size_t(__builtin_popcount(bits));
         put_bits(bits, record + 8, i);
     });
-    clear_rest(record + 8, n, bytes);
+    clear_padding(record + 8, n, bytes);
     const Levels levels{threshold, mean_of(low, n - ones), mean_of(high, ones)};
     reinterpret_cast<FrameFloat*>(record)[0] = levels.low;
     reinterpret_cast<FrameFloat*>(record)[1] = levels.high;
@@ -94,20 +96,20 @@ void onebit_encode(size_t n, const float* grad, float* residual, size_t group, b
     const size_t bytes = bit_bytes(group);
     for (size_t start = 0; start < n; start += group, records += 8 + bytes) {
         const size_t size = n - start < group ? n - start : group;
-        const Source source = Source{grad, residual}.after(start);
-        const Levels to = encode_group(size, source, mean_threshold, records, bytes);
-        if (residual) take_levels(size, source.grad, source.residual, to.threshold, to.low, to.high);
+        const PushInput source = PushInput{grad, residual}.after(start);
+        const Levels levels = encode_group(size, source, mean_threshold, records, bytes);
+        if (residual) subtract_levels(size, source.grad, source.residual, levels.threshold, levels.low, levels.high);
     }
 }
 
-constexpr size_t AHEAD = 512;  // elements; by itself the CPU does not fetch far enough ahead: 61 instead of 41 GB/s
+constexpr size_t PREFETCH = 512;  // elements; 61 GB/s, against 41 with hardware prefetch alone
 
-// out += the level that each bit of the field chooses.
+// Adds `high` to `out` where the bit in `field` is set, and `low` elsewhere.
 inline void add_levels(size_t n, const uint8_t* field, float low, float high, float* out) {
     const Vec v0 = Vec::all(low), v1 = Vec::all(high);
-    each_sixteen(n, [=](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
-        __builtin_prefetch(out + i + AHEAD);
-        store(load(out + i) + choose(bits_at(field, i), v1, v0), out + i);
+    each_vector(n, [=](size_t i, size_t, auto load, auto store) __attribute__((always_inline)) {
+        __builtin_prefetch(out + i + PREFETCH);
+        store(load(out + i) + blend(bits_at(field, i), v1, v0), out + i);
     });
 }
 
@@ -120,42 +122,42 @@ void onebit_decode_add(size_t n, const uint8_t* records, size_t group, float* ou
     }
 }
 
-// w - view.
-struct Difference {
+// Encoder input for pulls: w - view.
+struct PullInput {
     const float *w, *view;
 
     template <typename Load, typename Store>
     Vec corrected(size_t i, Load load, Store) const {
-        __builtin_prefetch(w + i + AHEAD);  // `add_levels` does it for the view
+        __builtin_prefetch(w + i + PREFETCH);  // `add_levels` prefetches the view
         return load(w + i) - load(view + i);
     }
-    Difference done() const { return *this; }
+    PullInput done() const { return *this; }
 };
 
 bool onebit_move(size_t n, const float* w, float* view, size_t group, bool mean_threshold, uint8_t* records) {
     const size_t bytes = bit_bytes(group);
     for (size_t start = 0; start < n; start += group, records += 8 + bytes) {
         const size_t size = n - start < group ? n - start : group;
-        const Levels to = encode_group(size, Difference{w + start, view + start}, mean_threshold, records, bytes);
-        if (!is_finite(to.low) || !is_finite(to.high)) return false;
-        add_levels(size, records + 8, to.low, to.high, view + start);
+        const Levels levels = encode_group(size, PullInput{w + start, view + start}, mean_threshold, records, bytes);
+        if (!is_finite(levels.low) || !is_finite(levels.high)) return false;
+        add_levels(size, records + 8, levels.low, levels.high, view + start);
     }
     return true;
 }
 
-// The sums of W times sixteen elements, side by side in registers: however many the terms, `out` is written once.
+// Accumulates W vectors over all frames in registers, so that `out` is written only once.
 template <size_t W, typename Store>
-inline __attribute__((always_inline)) void put_means(size_t count, const ps::OneBitTerm* terms, Vec total, size_t i,
+inline __attribute__((always_inline)) void store_means(size_t count, const ps::OneBitTerm* terms, Vec total, size_t i,
                                                      float* out, Store store) {
     Vec sum[W];
     for (size_t w = 0; w < W; ++w) sum[w] = Vec::all(0.0f);
     for (const ps::OneBitTerm* term = terms; term < terms + count; ++term) {
         const Vec low = Vec::all(term->low), high = Vec::all(term->high);
         for (size_t w = 0; w < W; ++w)
-            sum[w] = sum[w] + choose(bits_at(term->records + 8, i + w * LANES), high, low);
+            sum[w] = sum[w] + blend(bits_at(term->records + 8, i + w * LANES), high, low);
     }
     for (size_t w = 0; w < W; ++w) {
-        __builtin_prefetch(out + i + w * LANES + AHEAD, 1);
+        __builtin_prefetch(out + i + w * LANES + PREFETCH, 1);
         store(sum[w] / total, out + i + w * LANES);
     }
 }
@@ -171,9 +173,9 @@ void onebit_mean(size_t n, size_t count, ps::OneBitTerm* terms, float total, siz
         }
         const size_t size = n - start < group ? n - start : group, wide = size - size % (4 * LANES);
         for (size_t i = 0; i < wide; i += 4 * LANES)
-            put_means<4>(count, terms, divisor, i, out, [](Vec x, float* p) { x.store(p); });
-        each_sixteen(size - wide, [=](size_t i, size_t, auto, auto store) __attribute__((always_inline)) {
-            put_means<1>(count, terms, divisor, wide + i, out, store);
+            store_means<4>(count, terms, divisor, i, out, [](Vec x, float* p) { x.store(p); });
+        each_vector(size - wide, [=](size_t i, size_t, auto, auto store) __attribute__((always_inline)) {
+            store_means<1>(count, terms, divisor, wide + i, out, store);
         });
         for (size_t k = 0; k < count; ++k) terms[k].records += 8 + bytes;
     }
@@ -194,17 +196,17 @@ void sign_encode(size_t n, const float* grad, float* residual, size_t group, uin
     const Vec zero = Vec::all(0.0f);
     for (size_t start = 0; start < n; start += group, records += 4 + bytes) {
         const size_t size = n - start < group ? n - start : group;
-        const Source source = Source{grad, residual}.after(start);
-        Sums sums;
-        each_sixteen(size, [&](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+        const PushInput source = PushInput{grad, residual}.after(start);
+        LaneSums sums;
+        each_vector(size, [&](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
             const Vec c = source.corrected(i, load, store);
             sums.add(magnitude(c));
             put_bits(at_least(c, zero).bits() & first_bits(count), records + 4, i);
         });
-        clear_rest(records + 4, size, bytes);
+        clear_padding(records + 4, size, bytes);
         const float scale = mean_of(sums, size);
         *reinterpret_cast<FrameFloat*>(records) = scale;
-        if (residual) take_levels(size, grad + start, residual + start, 0.0f, -scale, scale);
+        if (residual) subtract_levels(size, grad + start, residual + start, 0.0f, -scale, scale);
     }
 }
 

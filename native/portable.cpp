@@ -1,6 +1,6 @@
-// The kernels for the dispatch target `portable`; the build passes its instruction set.
+// Instantiates all kernels for the compiler's baseline instruction set.
 #include "table.inc"
 
 namespace ps {
-const Table portable_table = {elementwise<float>(), elementwise<double>(), CODECS};
+const KernelTable portable_table = {elementwise<float>(), elementwise<double>(), CODECS};
 }

@@ -1,5 +1,6 @@
-// Sixteen float32 side by side, for kernels that sum in lanes, make bits of comparisons or convert to float16: by
-// AVX-512, by two AVX2 registers, or by vectors of four. The same bytes each way. All of it is local to its target.
+// A 16-lane float32 vector for lane sums, comparison masks and float16 conversion. It is implemented with AVX-512, two
+// AVX2 registers, or four generic vectors, all with bitwise identical results. Everything has internal linkage, so each
+// dispatch target gets its own copy.
 #pragma once
 
 #include "table.h"
@@ -12,12 +13,12 @@ namespace {
 
 using ps::size_t;
 
-// For loops without a dependence from one element to the next, even where `out` is an input: all that `ivdep` claims.
+// A loop with no dependency between iterations. `ivdep` asserts only that, so an output may still alias an input.
 #define EACH(i, n) _Pragma("GCC ivdep") for (size_t i = 0; i < (n); ++i)
 
 constexpr size_t LANES = 16;
 
-// Numbers inside frames, which may start at any byte.
+// Unaligned types for accessing numbers inside frames.
 typedef float FrameFloat __attribute__((aligned(1), may_alias));
 typedef uint16_t FrameU16 __attribute__((aligned(1), may_alias));
 typedef uint32_t FrameU32 __attribute__((aligned(1), may_alias));
@@ -46,16 +47,16 @@ inline Vec operator+(Vec a, Vec b) { return {_mm512_add_ps(a.v, b.v)}; }
 inline Vec operator-(Vec a, Vec b) { return {_mm512_sub_ps(a.v, b.v)}; }
 inline Vec operator*(Vec a, Vec b) { return {_mm512_mul_ps(a.v, b.v)}; }
 inline Vec operator/(Vec a, Vec b) { return {_mm512_div_ps(a.v, b.v)}; }
-inline Vec smaller(Vec a, Vec b) { return {_mm512_min_ps(a.v, b.v)}; }
-inline Vec larger(Vec a, Vec b) { return {_mm512_max_ps(a.v, b.v)}; }
+inline Vec minimum(Vec a, Vec b) { return {_mm512_min_ps(a.v, b.v)}; }
+inline Vec maximum(Vec a, Vec b) { return {_mm512_max_ps(a.v, b.v)}; }
 inline Vec magnitude(Vec a) { return {_mm512_abs_ps(a.v)}; }
 inline Mask at_least(Vec a, Vec b) { return {_mm512_cmp_ps_mask(a.v, b.v, _CMP_GE_OQ)}; }
-inline Vec choose(Mask mask, Vec yes, Vec no) { return {_mm512_mask_blend_ps(mask.m, no.v, yes.v)}; }
+inline Vec blend(Mask mask, Vec yes, Vec no) { return {_mm512_mask_blend_ps(mask.m, no.v, yes.v)}; }
 
-// Bits where the magnitude, as an integer, is at least `least`.
-inline uint32_t bits_at_least(const float* p, uint32_t least) {
+// Returns a bit mask of the lanes whose magnitude, compared as an integer, is >= `cutoff`.
+inline uint32_t bits_at_least(const float* p, uint32_t cutoff) {
     const __m512i x = _mm512_and_si512(_mm512_loadu_si512(p), _mm512_set1_epi32(0x7fffffff));
-    return _mm512_cmpge_epu32_mask(x, _mm512_set1_epi32(int(least)));
+    return _mm512_cmpge_epu32_mask(x, _mm512_set1_epi32(int(cutoff)));
 }
 
 inline void store_halves(Vec x, void* p) {
@@ -66,7 +67,7 @@ inline Vec load_halves(const void* p) {
 }
 
 // One float64 sum per lane.
-struct Sums {
+struct LaneSums {
     __m512d low = _mm512_setzero_pd(), high = _mm512_setzero_pd();
 
     static __m512d lower(Vec x) { return _mm512_cvtps_pd(_mm512_castps512_ps256(x.v)); }
@@ -87,10 +88,10 @@ struct Sums {
     }
 };
 
-// x goes to `yes` where x >= t, else to `no`: a lane is never -0, so the zeros that the other gets are nothing. `mask`
-// is at_least(x, t).
-inline void add_split(Vec x, Vec, Mask mask, Sums& yes, Sums& no) {
-    const __m512d lower = Sums::lower(x), upper = Sums::upper(x);
+// Adds x to `yes` in the lanes where x >= t, and to `no` elsewhere; `mask` is at_least(x, t). A sum is never -0, so
+// skipping a lane is equivalent to adding zero.
+inline void add_split(Vec x, Vec, Mask mask, LaneSums& yes, LaneSums& no) {
+    const __m512d lower = LaneSums::lower(x), upper = LaneSums::upper(x);
     const __mmask8 m = __mmask8(mask.m), n = __mmask8(mask.m >> 8);
     yes.low = _mm512_mask_add_pd(yes.low, m, yes.low, lower);
     yes.high = _mm512_mask_add_pd(yes.high, n, yes.high, upper);
@@ -129,8 +130,8 @@ inline Vec operator+(Vec x, Vec y) { return {_mm256_add_ps(x.a, y.a), _mm256_add
 inline Vec operator-(Vec x, Vec y) { return {_mm256_sub_ps(x.a, y.a), _mm256_sub_ps(x.b, y.b)}; }
 inline Vec operator*(Vec x, Vec y) { return {_mm256_mul_ps(x.a, y.a), _mm256_mul_ps(x.b, y.b)}; }
 inline Vec operator/(Vec x, Vec y) { return {_mm256_div_ps(x.a, y.a), _mm256_div_ps(x.b, y.b)}; }
-inline Vec smaller(Vec x, Vec y) { return {_mm256_min_ps(x.a, y.a), _mm256_min_ps(x.b, y.b)}; }
-inline Vec larger(Vec x, Vec y) { return {_mm256_max_ps(x.a, y.a), _mm256_max_ps(x.b, y.b)}; }
+inline Vec minimum(Vec x, Vec y) { return {_mm256_min_ps(x.a, y.a), _mm256_min_ps(x.b, y.b)}; }
+inline Vec maximum(Vec x, Vec y) { return {_mm256_max_ps(x.a, y.a), _mm256_max_ps(x.b, y.b)}; }
 inline Vec magnitude(Vec x) {
     const __m256 sign = _mm256_set1_ps(-0.0f);
     return {_mm256_andnot_ps(sign, x.a), _mm256_andnot_ps(sign, x.b)};
@@ -138,12 +139,12 @@ inline Vec magnitude(Vec x) {
 inline Mask at_least(Vec x, Vec y) {
     return {_mm256_cmp_ps(x.a, y.a, _CMP_GE_OQ), _mm256_cmp_ps(x.b, y.b, _CMP_GE_OQ)};
 }
-inline Vec choose(Mask mask, Vec yes, Vec no) {
+inline Vec blend(Mask mask, Vec yes, Vec no) {
     return {_mm256_blendv_ps(no.a, yes.a, mask.a), _mm256_blendv_ps(no.b, yes.b, mask.b)};
 }
 
-inline uint32_t bits_at_least(const float* p, uint32_t least) {  // 0 - 1 is below every magnitude, as it should be
-    const __m256i magnitude = _mm256_set1_epi32(0x7fffffff), below = _mm256_set1_epi32(int(least - 1));
+inline uint32_t bits_at_least(const float* p, uint32_t cutoff) {  // a cutoff of 0 becomes -1, so all lanes pass
+    const __m256i magnitude = _mm256_set1_epi32(0x7fffffff), below = _mm256_set1_epi32(int(cutoff - 1));
     const auto part = [=](const float* q) __attribute__((always_inline)) {
         const __m256i x = _mm256_and_si256(_mm256_loadu_si256(reinterpret_cast<const __m256i*>(q)), magnitude);
         return uint32_t(_mm256_movemask_ps(_mm256_castsi256_ps(_mm256_cmpgt_epi32(x, below))));
@@ -168,7 +169,7 @@ struct Wide {
                _mm256_cvtps_pd(_mm256_castps256_ps128(x.b)), _mm256_cvtps_pd(_mm256_extractf128_ps(x.b, 1))} {}
 };
 
-struct Sums {
+struct LaneSums {
     __m256d lane[4] = {_mm256_setzero_pd(), _mm256_setzero_pd(), _mm256_setzero_pd(), _mm256_setzero_pd()};
 
     void add(Vec x) {
@@ -186,8 +187,8 @@ struct Sums {
     }
 };
 
-// Compares again, in float64: cheaper than to widen the mask.
-inline void add_split(Vec x, Vec t, Mask, Sums& yes, Sums& no) {
+// Repeats the comparison in float64, which is cheaper than widening the mask.
+inline void add_split(Vec x, Vec t, Mask, LaneSums& yes, LaneSums& no) {
     const Wide wide(x), limit(t);
     for (int k = 0; k < 4; ++k) {
         const __m256d mask = _mm256_cmp_pd(wide.lane[k], limit.lane[k], _CMP_GE_OQ);
@@ -198,7 +199,7 @@ inline void add_split(Vec x, Vec t, Mask, Sums& yes, Sums& no) {
 
 #else
 
-// Four parts of four, in the compilers' own vectors: SSE2, NEON or whatever the machine has.
+// Four 4-lane compiler vectors, which map to SSE2, NEON or the machine's equivalent.
 typedef float Four __attribute__((vector_size(16)));
 typedef int32_t FourI __attribute__((vector_size(16)));
 typedef uint32_t FourU __attribute__((vector_size(16)));
@@ -224,7 +225,7 @@ struct Vec {
 constexpr FourI BIT[4] = {{1, 2, 4, 8}, {16, 32, 64, 128}, {256, 512, 1024, 2048}, {4096, 8192, 16384, 32768}};
 
 struct Mask {
-    FourI p[4];  // all bits, or none
+    FourI p[4];  // each lane is all ones or all zeros
     static Mask of(uint32_t bits) {
         const int32_t b = int32_t(bits);
         const FourI all = {b, b, b, b};
@@ -244,18 +245,18 @@ inline __attribute__((always_inline)) Vec each_part(Body body) {
     PART(k) r.p[k] = body(k);
     return r;
 }
-inline Four chosen(FourI mask, Four yes, Four no) { return Four((FourI(yes) & mask) | (FourI(no) & ~mask)); }
+inline Four blend_four(FourI mask, Four yes, Four no) { return Four((FourI(yes) & mask) | (FourI(no) & ~mask)); }
 inline Four without_sign(Four x) { return Four(FourI(x) & 0x7fffffff); }
 
 inline Vec operator+(const Vec& a, const Vec& b) { return each_part([&](int k) { return a.p[k] + b.p[k]; }); }
 inline Vec operator-(const Vec& a, const Vec& b) { return each_part([&](int k) { return a.p[k] - b.p[k]; }); }
 inline Vec operator*(const Vec& a, const Vec& b) { return each_part([&](int k) { return a.p[k] * b.p[k]; }); }
 inline Vec operator/(const Vec& a, const Vec& b) { return each_part([&](int k) { return a.p[k] / b.p[k]; }); }
-inline Vec smaller(const Vec& a, const Vec& b) {
-    return each_part([&](int k) { return chosen(a.p[k] < b.p[k], a.p[k], b.p[k]); });
+inline Vec minimum(const Vec& a, const Vec& b) {
+    return each_part([&](int k) { return blend_four(a.p[k] < b.p[k], a.p[k], b.p[k]); });
 }
-inline Vec larger(const Vec& a, const Vec& b) {
-    return each_part([&](int k) { return chosen(a.p[k] > b.p[k], a.p[k], b.p[k]); });
+inline Vec maximum(const Vec& a, const Vec& b) {
+    return each_part([&](int k) { return blend_four(a.p[k] > b.p[k], a.p[k], b.p[k]); });
 }
 inline Vec magnitude(const Vec& a) { return each_part([&](int k) { return without_sign(a.p[k]); }); }
 inline Mask at_least(const Vec& a, const Vec& b) {
@@ -263,28 +264,29 @@ inline Mask at_least(const Vec& a, const Vec& b) {
     PART(k) r.p[k] = a.p[k] >= b.p[k];
     return r;
 }
-inline Vec choose(const Mask& mask, const Vec& yes, const Vec& no) {
-    return each_part([&](int k) { return chosen(mask.p[k], yes.p[k], no.p[k]); });
+inline Vec blend(const Mask& mask, const Vec& yes, const Vec& no) {
+    return each_part([&](int k) { return blend_four(mask.p[k], yes.p[k], no.p[k]); });
 }
 
-inline uint32_t bits_at_least(const float* p, uint32_t least) {
+inline uint32_t bits_at_least(const float* p, uint32_t cutoff) {
     const Vec x = Vec::load(p);
-    const int32_t l = int32_t(least - 1);
+    const int32_t l = int32_t(cutoff - 1);
     const FourI below = {l, l, l, l};
     Mask r;
     PART(k) r.p[k] = FourI(without_sign(x.p[k])) > below;
     return r.bits();
 }
 
-// To nearest, ties to even. Below 2^-14 the halves are as far apart as float32 numbers at 0.5: an addition rounds.
-inline FourU halves_of(Four x) {
+// Converts to float16, rounding to nearest even. Subnormal float16 values (below 2^-14) have the spacing of float32 at
+// 0.5, so adding 0.5 rounds them.
+inline FourU to_float16(Four x) {
     const FourU sign = FourU(x) & 0x80000000u, bits = FourU(x) ^ sign;
     const FourU small = FourU(Four(bits) + 0.5f) - 0x3f000000u;
     const FourU normal = (bits - (112u << 23) + 0xfffu + (bits >> 13 & 1u)) >> 13;
     const FourU is_small = FourU(FourI(bits) < 0x38800000);
     return sign >> 16 | (small & is_small) | (normal & ~is_small);
 }
-inline Four of_halves(FourU half) {
+inline Four from_float16(FourU half) {
     const FourU bits = (half & 0x7fffu) << 13, exponent = bits & 0x0f800000u;
     const FourU small = FourU(Four(bits + (113u << 23)) - 0x1p-14f);
     const FourU full = FourU(exponent == 0x0f800000u), none = FourU(exponent == 0u);
@@ -293,7 +295,7 @@ inline Four of_halves(FourU half) {
 }
 inline void store_halves(const Vec& x, void* to) {
     PART(k) {
-        const FourH half = __builtin_convertvector(halves_of(x.p[k]), FourH);
+        const FourH half = __builtin_convertvector(to_float16(x.p[k]), FourH);
         __builtin_memcpy(static_cast<char*>(to) + 8 * k, &half, 8);
     }
 }
@@ -301,11 +303,11 @@ inline Vec load_halves(const void* from) {
     return each_part([=](int k) {
         FourH half;
         __builtin_memcpy(&half, static_cast<const char*>(from) + 8 * k, 8);
-        return of_halves(__builtin_convertvector(half, FourU));
+        return from_float16(__builtin_convertvector(half, FourU));
     });
 }
 
-struct Sums {
+struct LaneSums {
     FourD lane[4] = {};
 
     void add(const Vec& x) { PART(k) lane[k] += __builtin_convertvector(x.p[k], FourD); }
@@ -321,7 +323,7 @@ struct Sums {
     }
 };
 
-inline void add_split(const Vec& x, const Vec&, const Mask& mask, Sums& yes, Sums& no) {
+inline void add_split(const Vec& x, const Vec&, const Mask& mask, LaneSums& yes, LaneSums& no) {
     yes.add(each_part([&](int k) { return Four(FourI(x.p[k]) & mask.p[k]); }));
     no.add(each_part([&](int k) { return Four(FourI(x.p[k]) & ~mask.p[k]); }));
 }
@@ -330,31 +332,31 @@ inline void add_split(const Vec& x, const Vec&, const Mask& mask, Sums& yes, Sum
 
 #endif
 
-// The last elements, fewer than sixteen; zeros behind them.
-inline Vec load_part(const void* p, size_t count) {
+// Loads fewer than 16 elements and zero-fills the remaining lanes.
+inline Vec load_tail(const void* p, size_t count) {
     float part[LANES] = {};
     __builtin_memcpy(part, p, count * sizeof(float));
     return Vec::load(part);
 }
-inline void store_part(const Vec& x, void* p, size_t count) {
+inline void store_tail(const Vec& x, void* p, size_t count) {
     float part[LANES];
     x.store(part);
     __builtin_memcpy(p, part, count * sizeof(float));
 }
 
-// `body(i, count, load, store)` for each sixteen of n elements from i on, then for the `count` that are left.
+// Calls `body(i, count, load, store)` for each full vector, starting at element i, and once for any shorter tail.
 template <typename Body>
-inline __attribute__((always_inline)) void each_sixteen(size_t n, Body body) {
+inline __attribute__((always_inline)) void each_vector(size_t n, Body body) {
     size_t i = 0;
 #pragma GCC unroll 4
     for (; i + LANES <= n; i += LANES)
         body(i, LANES, [](const void* p) __attribute__((always_inline)) { return Vec::load(p); },
              [](const Vec& x, void* p) __attribute__((always_inline)) { x.store(p); });
     if (const size_t left = n - i)
-        body(i, left, [=](const void* p) __attribute__((always_inline)) { return load_part(p, left); },
-             [=](const Vec& x, void* p) __attribute__((always_inline)) { store_part(x, p, left); });
+        body(i, left, [=](const void* p) __attribute__((always_inline)) { return load_tail(p, left); },
+             [=](const Vec& x, void* p) __attribute__((always_inline)) { store_tail(x, p, left); });
 }
 
-inline uint32_t first_bits(size_t count) { return (1u << count) - 1u; }  // count at most 16
+inline uint32_t first_bits(size_t count) { return (1u << count) - 1u; }  // requires count <= 16
 
 }  // namespace

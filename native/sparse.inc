@@ -1,4 +1,4 @@
-// Chosen elements: what has reached a threshold, the largest of many; and the sums that go with them.
+// Kernels of the sparsifying codecs: residual accumulation, thresholding and top-k selection.
 
 namespace {
 
@@ -38,15 +38,15 @@ size_t threshold_count(size_t n, const float* grad, float* residual, float t) {
     return count;
 }
 
-// How many have reached t; writes, and takes out of the residual, at most `room` of them.
-size_t threshold_sparse(size_t n, float* residual, float t, size_t room, void* body) {
+// Encodes up to `capacity` elements with |residual| >= t and subtracts +-t from them. Returns how many qualify.
+size_t threshold_sparse(size_t n, float* residual, float t, size_t capacity, void* body) {
     FrameI32* to = static_cast<FrameI32*>(body);
     const Vec limit = Vec::all(t);
     size_t found = 0;
-    each_sixteen(n, [&](size_t i, size_t count, auto load, auto) __attribute__((always_inline)) {
+    each_vector(n, [&](size_t i, size_t count, auto load, auto) __attribute__((always_inline)) {
         uint32_t bits = at_least(magnitude(load(residual + i)), limit).bits() & first_bits(count);
         for (; bits; bits &= bits - 1, ++found) {
-            if (found >= room) continue;
+            if (found >= capacity) continue;
             const size_t at = i + size_t(__builtin_ctz(bits));
             const bool positive = residual[at] > 0.0f;
             to[found] = positive ? int32_t(at + 1) : -int32_t(at + 1);
@@ -56,14 +56,14 @@ size_t threshold_sparse(size_t n, float* residual, float t, size_t room, void* b
     return found;
 }
 
-// Each of sixteen bits to the lower of two; and back.
-inline uint32_t spread(uint32_t x) {
+// Moves 16 bits to the even bit positions. `compact_bits` is the inverse.
+inline uint32_t spread_bits(uint32_t x) {
     x = (x | x << 8) & 0x00ff00ffu;
     x = (x | x << 4) & 0x0f0f0f0fu;
     x = (x | x << 2) & 0x33333333u;
     return (x | x << 1) & 0x55555555u;
 }
-inline uint32_t gathered(uint32_t x) {
+inline uint32_t compact_bits(uint32_t x) {
     x &= 0x55555555u;
     x = (x | x >> 1) & 0x33333333u;
     x = (x | x >> 2) & 0x0f0f0f0fu;
@@ -72,85 +72,85 @@ inline uint32_t gathered(uint32_t x) {
 }
 
 void threshold_dense(size_t n, float* residual, float t, uint8_t* body) {
-    const Vec limit = Vec::all(t), lower = Vec::all(-t), nothing = Vec::all(t * 0.0f);
-    each_sixteen(n, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+    const Vec limit = Vec::all(t), lower = Vec::all(-t), signed_zero = Vec::all(t * 0.0f);
+    each_vector(n, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
         const Vec c = load(residual + i);
         const uint32_t plus = at_least(c, limit).bits() & first_bits(count);
         const uint32_t minus = at_least(lower, c).bits() & first_bits(count);
-        const uint32_t codes = spread(plus) | spread(minus) << 1;
+        const uint32_t codes = spread_bits(plus) | spread_bits(minus) << 1;
         __builtin_memcpy(body + i / 4, &codes, count == LANES ? 4 : (count + 3) / 4);
-        const Vec step = choose(Mask::of(minus & ~plus), lower, nothing);
-        store(c - choose(Mask::of(plus & ~minus), limit, step), residual + i);
+        const Vec step = blend(Mask::of(minus & ~plus), lower, signed_zero);
+        store(c - blend(Mask::of(plus & ~minus), limit, step), residual + i);
     });
 }
 
 void threshold_dense_add(size_t n, const uint8_t* body, float* out, float step) {
-    const Vec up = Vec::all(step), down = Vec::all(-step), nothing = Vec::all(step * 0.0f);
-    each_sixteen(n, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
+    const Vec up = Vec::all(step), down = Vec::all(-step), signed_zero = Vec::all(step * 0.0f);
+    each_vector(n, [=](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
         uint32_t codes = 0;
         __builtin_memcpy(&codes, body + i / 4, count == LANES ? 4 : (count + 3) / 4);
-        const uint32_t plus = gathered(codes), minus = gathered(codes >> 1);
-        const Vec value = choose(Mask::of(minus & ~plus), down, nothing);
-        store(load(out + i) + choose(Mask::of(plus & ~minus), up, value), out + i);
+        const uint32_t plus = compact_bits(codes), minus = compact_bits(codes >> 1);
+        const Vec value = blend(Mask::of(minus & ~plus), down, signed_zero);
+        store(load(out + i) + blend(Mask::of(plus & ~minus), up, value), out + i);
     });
 }
 
-// Code 3 in one of these bytes.
-bool threshold_dense_wrong(size_t bytes, const uint8_t* body) {
-    uint8_t wrong = 0;
-    EACH(i, bytes) wrong |= body[i] & body[i] >> 1 & 0x55;
-    return wrong;
+// Returns whether any two-bit code has the invalid value 3.
+bool has_invalid_code(size_t bytes, const uint8_t* body) {
+    uint8_t invalid = 0;
+    EACH(i, bytes) invalid |= body[i] & body[i] >> 1 & 0x55;
+    return invalid;
 }
 
 double threshold_clip(size_t n, float* residual, float top) {
     const Vec limit = Vec::all(top), lower = Vec::all(-top), zero = Vec::all(0.0f);
     double mass = 0.0;
-    for (size_t start = 0; start < n; start += ps::CLIP_PIECE) {
+    for (size_t start = 0; start < n; start += ps::CLIP_TILE) {
         float* c = residual + start;
-        Sums sums;
-        each_sixteen(n - start < ps::CLIP_PIECE ? n - start : ps::CLIP_PIECE,
+        LaneSums sums;
+        each_vector(n - start < ps::CLIP_TILE ? n - start : ps::CLIP_TILE,
                      [&](size_t i, size_t count, auto load, auto store) __attribute__((always_inline)) {
                          const Vec x = load(c + i);
-                         const Vec over = larger(magnitude(x) - limit, zero);
-                         sums.add(count == LANES ? over : choose(Mask::of(first_bits(count)), over, zero));
-                         store(smaller(larger(x, lower), limit), c + i);
+                         const Vec over = maximum(magnitude(x) - limit, zero);
+                         sums.add(count == LANES ? over : blend(Mask::of(first_bits(count)), over, zero));
+                         store(minimum(maximum(x, lower), limit), c + i);
                      });
         mass += sums.total();
     }
     return mass;
 }
 
-// The k-th largest magnitude, as bits, and how many are larger.
-struct Least {
+// The bit pattern of the k-th largest magnitude, and the number of larger elements.
+struct Cutoff {
     uint32_t bits;
     size_t above;
 };
 
-// The bin that holds the k-th largest; `above` is raised by what the bins above hold.
-inline uint32_t bin_of(const uint32_t* count, size_t bins, size_t k, size_t& above) {
+// Returns the histogram bin of the k-th largest element, and adds the counts of higher bins to `above`.
+inline uint32_t find_bin(const uint32_t* count, size_t bins, size_t k, size_t& above) {
     size_t bin = bins;
     while (bin > 0 && above + count[bin - 1] < k) above += count[--bin];
     return uint32_t(bin ? bin - 1 : 0);
 }
 
-// Radix select, 11 + 10 + 10 bits, each by a histogram. `each(low, high, body)` calls body(bits) for each magnitude in
-// [low, high).
+// Radix select with histograms over 11, 10 and 10 bits. `each(low, high, body)` must call body(bits) for each magnitude
+// in [low, high).
 template <typename Each>
-Least least_of(size_t k, const Each& each) {
+Cutoff find_cutoff(size_t k, const Each& each) {
     uint32_t count[2048] = {};
     size_t above = 0;
     each(0, MAGNITUDE + 1, [&](uint32_t bits) __attribute__((always_inline)) { ++count[bits >> 20]; });
-    uint32_t base = bin_of(count, 2048, k, above) << 20;
+    uint32_t base = find_bin(count, 2048, k, above) << 20;
     for (int shift = 10; shift >= 0; shift -= 10) {
         __builtin_memset(count, 0, sizeof count);
         each(base, base + (1024u << shift),
              [&](uint32_t bits) __attribute__((always_inline)) { ++count[bits >> shift & 1023u]; });
-        base |= bin_of(count, 1024, k, above) << shift;
+        base |= find_bin(count, 1024, k, above) << shift;
     }
     return {base, above};
 }
 
-// `body(bits, i)` for each magnitude that is at least `low`, i ascending, while it says true.
+// Calls `body(bits, i)` in index order for each magnitude >= `low`, until it returns false.
 template <typename Body>
 inline __attribute__((always_inline)) void each_at_least(size_t n, const float* x, uint32_t low, Body body) {
     size_t i = 0;
@@ -163,19 +163,19 @@ inline __attribute__((always_inline)) void each_at_least(size_t n, const float* 
         if (const uint32_t bits = bits_of(x[i]) & MAGNITUDE; bits >= low && !body(bits, i)) return;
 }
 
-// Writes the indices of the k largest, in the order in which it is handed them. Neither trusts x to stay as it was.
-struct Chosen {
-    size_t k, equal;  // how many of those that are as large as the least are still to be taken
-    uint32_t least;
+// Collects the top-k indices in the order offered. It stays in bounds even if another thread modifies the input.
+struct TopK {
+    size_t k, equal;  // equal: remaining number of ties with the cutoff to accept
+    uint32_t cutoff;
     uint32_t* index;
     size_t done = 0;
 
-    Chosen(size_t k, Least found, uint32_t* index)
-        : k(k), equal(k > found.above ? k - found.above : 0), least(found.bits), index(index) {}
+    TopK(size_t k, Cutoff found, uint32_t* index)
+        : k(k), equal(k > found.above ? k - found.above : 0), cutoff(found.bits), index(index) {}
 
     bool take(uint32_t bits, uint32_t i) {
-        if (bits < least || (bits == least && equal == 0)) return true;
-        equal -= bits == least;
+        if (bits < cutoff || (bits == cutoff && equal == 0)) return true;
+        equal -= bits == cutoff;
         index[done++] = i;
         return done < k;
     }
@@ -186,51 +186,52 @@ struct Chosen {
 
 constexpr size_t SAMPLES = 4096;
 
-// A bound that most likely lies below the k-th largest, and above most others.
-uint32_t likely_below(size_t n, const float* x, size_t k) {
+// Estimates from a sample a bound that is probably just below the k-th largest magnitude.
+uint32_t sample_lower_bound(size_t n, const float* x, size_t k) {
     uint32_t count[2048] = {};
     const size_t step = n / SAMPLES;
     for (size_t i = 0; i < SAMPLES; ++i) ++count[(bits_of(x[i * step]) & MAGNITUDE) >> 20];
     const size_t expected = size_t(double(k) / double(n) * SAMPLES);
     size_t above = 0;
-    return bin_of(count, 2048, expected + expected / 4 + 16, above) << 20;
+    return find_bin(count, 2048, expected + expected / 4 + 16, above) << 20;
 }
 
-// One pass, if the samples are like the rest: then what reaches the bound has room, and is enough. False: it is not so.
-bool largest_of_candidates(size_t n, const float* x, size_t k, uint32_t* index, ps::Candidate* found, size_t room) {
+// Single-pass top-k using the sampled bound. Returns false if that yields too few candidates or too many.
+bool largest_of_candidates(size_t n, const float* x, size_t k, uint32_t* index,
+                           ps::Candidate* found, size_t capacity) {
     size_t count = 0;
     bool fits = true;
-    each_at_least(n, x, likely_below(n, x, k), [&](uint32_t bits, size_t i) __attribute__((always_inline)) {
-        fits = count < room;
+    each_at_least(n, x, sample_lower_bound(n, x, k), [&](uint32_t bits, size_t i) __attribute__((always_inline)) {
+        fits = count < capacity;
         if (fits) found[count++] = {bits, uint32_t(i)};
         return fits;
     });
     if (!fits || count < k) return false;
-    const Least least = least_of(k, [&](uint32_t low, uint32_t high, auto body) __attribute__((always_inline)) {
+    const Cutoff cutoff = find_cutoff(k, [&](uint32_t low, uint32_t high, auto body) __attribute__((always_inline)) {
         for (size_t j = 0; j < count; ++j)
             if (found[j].bits >= low && found[j].bits < high) body(found[j].bits);
     });
-    Chosen chosen(k, least, index);
-    for (size_t j = 0; j < count && chosen.take(found[j].bits, found[j].index); ++j) {
+    TopK top_k(k, cutoff, index);
+    for (size_t j = 0; j < count && top_k.take(found[j].bits, found[j].index); ++j) {
     }
-    chosen.finish();
+    top_k.finish();
     return true;
 }
 
-void largest(size_t n, const float* x, size_t k, uint32_t* index, ps::Candidate* candidates, size_t room) {
+void largest(size_t n, const float* x, size_t k, uint32_t* index, ps::Candidate* candidates, size_t capacity) {
     if (k == 0) return;
-    if (room && n >= SAMPLES && largest_of_candidates(n, x, k, index, candidates, room)) return;
-    const Least least = least_of(k, [=](uint32_t low, uint32_t high, auto body) __attribute__((always_inline)) {
+    if (capacity && n >= SAMPLES && largest_of_candidates(n, x, k, index, candidates, capacity)) return;
+    const Cutoff cutoff = find_cutoff(k, [=](uint32_t low, uint32_t high, auto body) __attribute__((always_inline)) {
         each_at_least(n, x, low, [=](uint32_t bits, size_t) __attribute__((always_inline)) {
             if (bits < high) body(bits);
             return true;
         });
     });
-    Chosen chosen(k, least, index);
-    each_at_least(n, x, least.bits, [&](uint32_t bits, size_t i) __attribute__((always_inline)) {
-        return chosen.take(bits, uint32_t(i));
+    TopK top_k(k, cutoff, index);
+    each_at_least(n, x, cutoff.bits, [&](uint32_t bits, size_t i) __attribute__((always_inline)) {
+        return top_k.take(bits, uint32_t(i));
     });
-    chosen.finish();
+    top_k.finish();
 }
 
 }  // namespace

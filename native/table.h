@@ -1,4 +1,4 @@
-// What every dispatch target offers: plain functions over flat arrays. Their meaning is the NumPy twin in ps/kernels.
+// The function table that each dispatch target provides. The NumPy code in ps/kernels defines each kernel's result.
 #pragma once
 
 #include <cstddef>
@@ -8,7 +8,7 @@ namespace ps {
 
 using std::size_t;
 
-// One update per optimizer. `out` may be `w`; no other two arrays overlap.
+// Aggregation and optimizer kernels. `out` may be `w`; no other arrays may overlap.
 template <typename T>
 struct Elementwise {
     bool (*all_finite)(size_t n, const T* x);
@@ -20,22 +20,22 @@ struct Elementwise {
     void (*momentum)(size_t n, const T* w, const T* grad, T* velocity, T* out, T lr, T wd, T decay);
     void (*nesterov)(size_t n, const T* w, const T* grad, T* velocity, T* out, T lr, T wd, T decay);
     void (*adagrad)(size_t n, const T* w, const T* grad, T* square_sum, T* out, T lr, T wd, T eps);
-    void (*rmsprop)(size_t n, const T* w, const T* grad, T* mean_square, T* out, T lr, T wd, T keep, T fresh, T eps);
+    void (*rmsprop)(size_t n, const T* w, const T* grad, T* mean_square, T* out, T lr, T wd, T beta, T alpha, T eps);
     void (*adam)(size_t n, const T* w, const T* grad, T* mean, T* mean_square, T* out, const struct AdamScalars& s);
     void (*ftrl_start)(size_t n, const T* w, T* z, T threshold, T ridge);
     void (*ftrl)(size_t n, const T* w, const T* grad, T* z, T* q, T* out, T lr, T wd, T threshold, T ridge);
     void (*compensate)(size_t n, const T* w, const T* grad, const T* base, T* out, T lam);
     void (*compensate_adaptive)(size_t n, const T* w, const T* grad, const T* base, T* mean_square, T* out, T lam,
-                                T keep, T fresh, T eps);
+                                T beta, T alpha, T eps);
 };
 
-// float64, cast to the arrays' type inside.
+// Computed in float64, and cast to the array type by the kernel.
 struct AdamScalars {
-    double rate, weight_decay, decoupled_rate, keep1, fresh1, keep2, fresh2, root, eps;
+    double rate, weight_decay, decoupled_rate, beta1, alpha1, beta2, alpha2, root, eps;
 };
 
-// What a qsgd code is. bits: of one code.
-struct Qsgd {
+// QSGD encoder settings. `bits` is the width of one code.
+struct QsgdParams {
     int32_t levels;
     int bits;
     bool l2;
@@ -43,33 +43,34 @@ struct Qsgd {
     float unit_max;
 };
 
-// One that may be among the largest; bits: of its magnitude.
+// A top-k candidate: the bit pattern of its magnitude, and its index.
 struct Candidate {
     uint32_t bits, index;
 };
 
-// One of the frames that are summed; `records` moves from group to group, low and high are its weighted levels there.
+// A cursor over one input frame of `onebit_mean`. `low` and `high` are the current group's weighted levels.
 struct OneBitTerm {
     const uint8_t* records;
     float weight, low, high;
 };
 
-constexpr size_t CLIP_PIECE = 32 * 1024;  // elements; each has a sum of its own
+constexpr size_t CLIP_TILE = 32 * 1024;  // elements per partial sum; must match the reference
 
-// float32 slices to frames and back. `records` and `body` may start at any byte; `residual` may be null.
+// Codec kernels for float32 slices. `records` and `body` may be unaligned, and `residual` may be null.
 struct Codecs {
     void (*onebit_encode)(size_t n, const float* grad, float* residual, size_t group, bool mean_threshold,
                           uint8_t* records);
     void (*onebit_decode_add)(size_t n, const uint8_t* records, size_t group, float* out, float weight);
     void (*onebit_mean)(size_t n, size_t count, OneBitTerm* terms, float total, size_t group, float* out);
-    // False, with view and records half written, where a difference is not finite.
+    // Returns false, leaving `view` and `records` partially written, if a difference is not finite.
     bool (*onebit_move)(size_t n, const float* w, float* view, size_t group, bool mean_threshold, uint8_t* records);
     bool (*onebit_finite)(size_t bytes, const uint8_t* records, size_t group);
     void (*sign_encode)(size_t n, const float* grad, float* residual, size_t group, uint8_t* records);
     void (*sign_decode_add)(size_t n, const uint8_t* records, size_t group, float* out, float weight);
     void (*int8_encode)(size_t n, const float* grad, float* residual, size_t block, float unit_max, uint8_t* body);
     void (*int8_decode_add)(size_t n, const uint8_t* body, size_t block, float* out, float weight);
-    void (*qsgd_encode)(size_t n, const float* grad, float* residual, size_t bucket, const Qsgd& how, uint8_t* body);
+    void (*qsgd_encode)(size_t n, const float* grad, float* residual, size_t bucket, const QsgdParams& params,
+                        uint8_t* body);
     void (*qsgd_decode_add)(size_t n, const uint8_t* body, size_t bucket, int32_t levels, int bits, float* out,
                             float weight);
     int (*qsgd_code_max)(size_t n, const uint8_t* packed, int bits);
@@ -83,28 +84,28 @@ struct Codecs {
     void (*momentum_accumulate)(size_t n, const float* grad, float* velocity, float* residual, float momentum);
     void (*scaled_add)(size_t n, const void* x, float* out, float weight);
     size_t (*threshold_count)(size_t n, const float* grad, float* residual, float t);
-    // Takes at most `room` elements; returns how many there are.
-    size_t (*threshold_sparse)(size_t n, float* residual, float t, size_t room, void* body);
+    // Encodes at most `capacity` elements and returns how many reach the threshold.
+    size_t (*threshold_sparse)(size_t n, float* residual, float t, size_t capacity, void* body);
     void (*threshold_dense)(size_t n, float* residual, float t, uint8_t* body);
     void (*threshold_dense_add)(size_t n, const uint8_t* body, float* out, float step);
-    bool (*threshold_dense_wrong)(size_t bytes, const uint8_t* body);
+    bool (*has_invalid_code)(size_t bytes, const uint8_t* body);
     double (*threshold_clip)(size_t n, float* residual, float top);
-    // k at most n. `candidates` is scratch; more than k of them make it faster.
-    void (*largest)(size_t n, const float* x, size_t k, uint32_t* index, Candidate* candidates, size_t room);
+    // Requires k <= n. `candidates` is optional scratch space, which enables a faster path if capacity > k.
+    void (*largest)(size_t n, const float* x, size_t k, uint32_t* index, Candidate* candidates, size_t capacity);
     // Shapes: u (depth, m), v (depth, n), out (m, n).
     void (*factors_add)(size_t depth, size_t m, size_t n, const float* u, const float* v, float* out, float weight);
 };
 
-struct Table {
+struct KernelTable {
     Elementwise<float> f32;
     Elementwise<double> f64;
     Codecs codecs;
 };
 
-extern const Table portable_table;
+extern const KernelTable portable_table;
 #ifdef PS_X86
-extern const Table avx2_table;
-extern const Table avx512_table;
+extern const KernelTable avx2_table;
+extern const KernelTable avx512_table;
 #endif
 
 }  // namespace ps

@@ -1,9 +1,10 @@
-// All kernels of one dispatch target. Nothing in here may be shared by targets: the linker would keep one build of it.
+// All kernels of one dispatch target. Everything here needs internal linkage; otherwise the linker would keep one
+// target's build and use it for all.
 #include "simd.h"
 
 #include "elementwise.inc"
 #include "onebit.inc"
-#include "quantise.inc"
+#include "quantize.inc"
 #include "floats.inc"
 #include "sparse.inc"
 #include "factors.inc"
@@ -36,7 +37,7 @@ constexpr ps::Codecs CODECS = {
     threshold_sparse,
     threshold_dense,
     threshold_dense_add,
-    threshold_dense_wrong,
+    has_invalid_code,
     threshold_clip,
     largest,
     factors_add,

@@ -112,10 +112,10 @@ def varint_fault(code: UInt8, k: int, n: int) -> str:
     """
     end_K = np.flatnonzero(code < 0x80)
     if end_K.size != k or (code.size and code[-1] >= 0x80):
-        return f"{end_K.size} varints" if end_K.size != k else "a varint without an end"
+        return f"{end_K.size} varints" if end_K.size != k else "an unterminated varint"
     length_K = np.diff(end_K, prepend=-1)
     if k and (int(length_K.max()) > VARINT_BYTES_MAX or bool(((code[end_K] == 0) & (length_K > 1)).any())):
-        return "a varint that is longer than its number"
+        return "an overlong varint"
     last = int(_from_varints(code, end_K, length_K)[-1]) if k else -1
     return "" if last < n else f"index {last}"
 

@@ -80,7 +80,7 @@ def threshold_dense_fault(body: UInt8, n: int) -> str:
     """Describe why `body` is not a valid two-bit encoding of n elements, or return "" if it is valid."""
     if bool((body & (body >> np.uint8(1)) & np.uint8(0x55)).any()):
         return "code 3"
-    return "bits behind the last element" if n % 4 and body[-1] >> (2 * (n % 4)) else ""
+    return "nonzero padding bits" if n % 4 and body[-1] >> (2 * (n % 4)) else ""
 
 
 @np.errstate(all="ignore")

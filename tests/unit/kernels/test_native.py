@@ -111,7 +111,7 @@ def test_output_may_alias_weights(target: str) -> None:
 
 
 def test_mismatched_length_or_dtype_is_rejected(target: str) -> None:
-    with pytest.raises(ValueError, match="one length"):
+    with pytest.raises(ValueError, match="same length"):
         native.sgd(np.ones(3), np.ones(4), np.ones(3), 0.1, 0.0)
     with pytest.raises(TypeError):
         native.sgd(np.ones(3, np.float32), np.ones(3), np.ones(3), 0.1, 0.0)

@@ -1,20 +1,20 @@
-// Blocks of small integers with one unit each. Plain loops: each works element by element, or takes a largest, which no
-// order changes; the compiler makes them as wide as the target.
+// Kernels of the int8 and qsgd codecs. The plain loops are element-wise or compute a maximum, so the compiler can
+// vectorize them at any width without changing the result.
 
 namespace {
 
 constexpr uint32_t MAGNITUDE = 0x7fffffffu;
-constexpr size_t CHUNK = 512;  // elements on the stack; a multiple of 8, so that codes fill whole bytes
+constexpr size_t CHUNK = 512;  // elements per stack buffer; a multiple of 8, so that codes fill whole bytes
 
-inline float smaller_of(float a, float b) { return a < b ? a : b; }
+inline float scalar_min(float a, float b) { return a < b ? a : b; }
 inline float clipped(float x, float limit) {
     x = x > limit ? limit : x;
     return x < -limit ? -limit : x;
 }
-inline size_t blocks_of(size_t n, size_t block) { return n / block + (n % block != 0); }
+inline size_t block_count(size_t n, size_t block) { return n / block + (n % block != 0); }
 
-// The largest |c|; c = grad + residual, written over the residual. Magnitudes order like their bits.
-inline float corrected_top(size_t n, const float* grad, float* residual) {
+// Returns max|c| for c = grad + residual, and stores c in the residual. Magnitudes are compared as integers.
+inline float corrected_absmax(size_t n, const float* grad, float* residual) {
     int32_t top = 0;
     if (residual) {
         EACH(i, n) {
@@ -32,23 +32,23 @@ inline float corrected_top(size_t n, const float* grad, float* residual) {
     return float_of(uint32_t(top));
 }
 
-// x + ROUND - ROUND is rint(x) for |x| < 2^22, never -0; the lowest byte of x + ROUND is the integer's.
+// For |x| < 2^22, x + ROUND - ROUND is rint(x) and never -0, and the low byte of x + ROUND is that integer's.
 constexpr float ROUND = 12582912.0f;
 
 void int8_encode(size_t n, const float* grad, float* residual, size_t block, float unit_max, uint8_t* body) {
-    uint8_t* code = body + 4 * blocks_of(n, block);
+    uint8_t* code = body + 4 * block_count(n, block);
     for (size_t start = 0, b = 0; start < n; start += block, ++b) {
         const size_t size = n - start < block ? n - start : block;
-        float* rest = residual ? residual + start : nullptr;
-        const float unit = smaller_of(corrected_top(size, grad + start, rest) / 127.0f, unit_max);
+        float* error = residual ? residual + start : nullptr;
+        const float unit = scalar_min(corrected_absmax(size, grad + start, error) / 127.0f, unit_max);
         const float divisor = unit > 0.0f ? unit : 1.0f;
         reinterpret_cast<FrameFloat*>(body)[b] = unit;
         uint8_t* to = code + start;
-        if (rest) {
+        if (error) {
             EACH(i, size) {
-                const float rounded = clipped(rest[i] / divisor, 127.0f) + ROUND;
+                const float rounded = clipped(error[i] / divisor, 127.0f) + ROUND;
                 to[i] = uint8_t(bits_of(rounded));
-                rest[i] = rest[i] - (rounded - ROUND) * unit;
+                error[i] = error[i] - (rounded - ROUND) * unit;
             }
         } else {
             const float* c = grad + start;
@@ -58,7 +58,7 @@ void int8_encode(size_t n, const float* grad, float* residual, size_t block, flo
 }
 
 void int8_decode_add(size_t n, const uint8_t* body, size_t block, float* out, float weight) {
-    const uint8_t* code = body + 4 * blocks_of(n, block);
+    const uint8_t* code = body + 4 * block_count(n, block);
     for (size_t start = 0, b = 0; start < n; start += block, ++b) {
         const size_t size = n - start < block ? n - start : block;
         const float unit = reinterpret_cast<const FrameFloat*>(body)[b];
@@ -68,16 +68,16 @@ void int8_decode_add(size_t n, const uint8_t* body, size_t block, float* out, fl
     }
 }
 
-// Eight codes of `bits` bits, one per byte, to the lowest 8 * bits bits; and back.
+// Converts between eight one-byte codes and their packed form in the low 8 * bits bits of a word.
 struct Packing {
     int bits;
-    uint64_t one, two, four;  // the lowest 1, 2, 4 codes of each 16, 32, 64 bits
+    uint64_t mask1, mask2, mask4;  // select the low 1, 2 and 4 codes of each 16-, 32- and 64-bit field
 
     explicit Packing(int bits)
         : bits(bits),
-          one(0x0001000100010001u * low(bits)),
-          two(0x0000000100000001u * low(2 * bits)),
-          four(low(4 * bits)) {}
+          mask1(0x0001000100010001u * low(bits)),
+          mask2(0x0000000100000001u * low(2 * bits)),
+          mask4(low(4 * bits)) {}
 
     static uint64_t low(int count) { return (uint64_t(1) << count) - 1; }
 
@@ -87,21 +87,21 @@ struct Packing {
         return (x & 0xffffffffu) | x >> 32 << 4 * bits;
     }
     uint64_t unpacked(uint64_t x) const {
-        x = (x & four) | (x >> 4 * bits & four) << 32;
-        x = (x & two) | (x >> 2 * bits & two) << 16;
-        return (x & one) | (x >> bits & one) << 8;
+        x = (x & mask4) | (x >> 4 * bits & mask4) << 32;
+        x = (x & mask2) | (x >> 2 * bits & mask2) << 16;
+        return (x & mask1) | (x >> bits & mask1) << 8;
     }
 };
 
-// code: a multiple of 8 long, zeros behind the n that count.
+// Packs n codes. `code` must be zero-padded to a multiple of 8.
 void pack(const uint8_t* code, size_t n, const Packing& packing, uint8_t* out) {
     const size_t bits = size_t(packing.bits), total = (n * bits + 7) / 8;
     size_t done = 0;
-    for (; done + 8 <= total; done += bits, code += 8)  // the bytes behind each eight are written again, or cut below
+    for (; done + 8 <= total; done += bits, code += 8)  // later stores overwrite the excess bytes
         *reinterpret_cast<FrameU64*>(out + done) = packing.packed(*reinterpret_cast<const FrameU64*>(code));
     for (; done < total; done += bits, code += 8) {
-        const uint64_t eight = packing.packed(*reinterpret_cast<const FrameU64*>(code));
-        __builtin_memcpy(out + done, &eight, total - done < bits ? total - done : bits);
+        const uint64_t word = packing.packed(*reinterpret_cast<const FrameU64*>(code));
+        __builtin_memcpy(out + done, &word, total - done < bits ? total - done : bits);
     }
 }
 
@@ -111,9 +111,9 @@ void unpack(const uint8_t* packed, size_t n, const Packing& packing, uint8_t* co
     for (; done + 8 <= total; done += bits, code += 8)
         *reinterpret_cast<FrameU64*>(code) = packing.unpacked(*reinterpret_cast<const FrameU64*>(packed + done));
     for (; done < total; done += bits, code += 8) {
-        uint64_t eight = 0;
-        __builtin_memcpy(&eight, packed + done, total - done < bits ? total - done : bits);
-        *reinterpret_cast<FrameU64*>(code) = packing.unpacked(eight);
+        uint64_t word = 0;
+        __builtin_memcpy(&word, packed + done, total - done < bits ? total - done : bits);
+        *reinterpret_cast<FrameU64*>(code) = packing.unpacked(word);
     }
 }
 
@@ -127,26 +127,27 @@ inline float uniform(uint32_t x) {
 }
 
 inline float norm_of(size_t n, const float* c) {
-    Sums sums;
-    each_sixteen(n, [&](size_t i, size_t, auto load, auto) __attribute__((always_inline)) {
+    LaneSums sums;
+    each_vector(n, [&](size_t i, size_t, auto load, auto) __attribute__((always_inline)) {
         sums.add_square(load(c + i));
     });
     const double norm = __builtin_sqrt(sums.total());
     return float(norm < double(__FLT_MAX__) ? norm : double(__FLT_MAX__));
 }
 
-void qsgd_encode(size_t n, const float* grad, float* residual, size_t bucket, const ps::Qsgd& how, uint8_t* body) {
-    const Packing packing(how.bits);
-    const float levels = float(how.levels);
-    const int32_t level = how.levels;
-    const uint32_t key = how.key;
-    uint8_t* packed = body + 4 * blocks_of(n, bucket);
+void qsgd_encode(size_t n, const float* grad, float* residual, size_t bucket, const ps::QsgdParams& params,
+                 uint8_t* body) {
+    const Packing packing(params.bits);
+    const float levels = float(params.levels);
+    const int32_t level = params.levels;
+    const uint32_t key = params.key;
+    uint8_t* packed = body + 4 * block_count(n, bucket);
     for (size_t start = 0, b = 0; start < n; start += bucket, ++b) {
         const size_t size = n - start < bucket ? n - start : bucket;
-        float* rest = residual ? residual + start : nullptr;
-        const float* c = rest ? rest : grad + start;
-        const float top = corrected_top(size, grad + start, rest);
-        const float unit = smaller_of((how.l2 ? norm_of(size, c) : top) / levels, how.unit_max);
+        float* error = residual ? residual + start : nullptr;
+        const float* c = error ? error : grad + start;
+        const float top = corrected_absmax(size, grad + start, error);
+        const float unit = scalar_min((params.l2 ? norm_of(size, c) : top) / levels, params.unit_max);
         const float divisor = unit > 0.0f ? unit : 1.0f;
         reinterpret_cast<FrameFloat*>(body)[b] = unit;
         for (size_t first = 0; first < size; first += CHUNK) {
@@ -157,16 +158,16 @@ void qsgd_encode(size_t n, const float* grad, float* residual, size_t bucket, co
             alignas(64) uint8_t code_B[CHUNK];
             EACH(i, m) {
                 const float a = magnitude(c_B[i]) / divisor;
-                const float whole = float(int32_t(a));
-                const float more = uniform((index + uint32_t(i)) ^ key) < a - whole ? 1.0f : 0.0f;
-                const int32_t q = int32_t(smaller_of(whole + more, levels));
+                const float floored = float(int32_t(a));
+                const float round_up = uniform((index + uint32_t(i)) ^ key) < a - floored ? 1.0f : 0.0f;
+                const int32_t q = int32_t(scalar_min(floored + round_up, levels));
                 q_B[i] = int32_t(bits_of(c_B[i])) < 0 ? -q : q;
             }
             EACH(i, m) code_B[i] = uint8_t(q_B[i] + level);
             for (size_t i = m; i % 8; ++i) code_B[i] = 0;
-            pack(code_B, m, packing, packed + (start + first) * size_t(how.bits) / 8);
-            if (rest) {
-                EACH(i, m) rest[first + i] = rest[first + i] - float(q_B[i]) * unit;
+            pack(code_B, m, packing, packed + (start + first) * size_t(params.bits) / 8);
+            if (error) {
+                EACH(i, m) error[first + i] = error[first + i] - float(q_B[i]) * unit;
             }
         }
     }
@@ -174,7 +175,7 @@ void qsgd_encode(size_t n, const float* grad, float* residual, size_t bucket, co
 
 void qsgd_decode_add(size_t n, const uint8_t* body, size_t bucket, int32_t levels, int bits, float* out, float weight) {
     const Packing packing(bits);
-    const uint8_t* packed = body + 4 * blocks_of(n, bucket);
+    const uint8_t* packed = body + 4 * block_count(n, bucket);
     for (size_t start = 0, b = 0; start < n; start += bucket, ++b) {
         const size_t size = n - start < bucket ? n - start : bucket;
         const float unit = reinterpret_cast<const FrameFloat*>(body)[b];
