@@ -86,9 +86,7 @@ class Factors:
 
     @property
     def is_safe(self) -> bool:
-        """Whether the factors are finite and their product cannot overflow float32, with more margin than servers
-        need.
-        """
+        """Whether the factors are finite and their product fits in float32, by a stricter test than the server's."""
         return bound(self.u, self.v) <= _FLOAT32_MAX / 2
 
 

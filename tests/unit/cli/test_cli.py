@@ -143,11 +143,11 @@ def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_cal
         (["controller", "--stop-after", "5"], "psctl controller: --stop-after: expected 10epochs, 5000clocks or"),
         (
             ["controller", "--key", "none"],
-            "psctl controller: --key: none: expected a key file, got No such file or dire",
+            "psctl controller: --key: Cannot read key file none: No such file or dire",
         ),
-        (["run", "--key", "/", __file__], "psctl run: --key: /: expected a key file, got "),
-        (["stop", "--key", __file__, "h:1"], f"psctl stop: --key: {__file__}: expected a file that only its owner may"),
-        (["key", __file__], f"psctl key: {__file__}: expected a name that is free, got a file that exists; choose an"),
+        (["run", "--key", "/", __file__], "psctl run: --key: Cannot read key file /: "),
+        (["stop", "--key", __file__, "h:1"], f"psctl stop: --key: {__file__} is accessible to other users"),
+        (["key", __file__], f"psctl key: {__file__} already exists. Choose another path"),
         (["walk"], "psctl: No such command 'walk'; see psctl --help"),
     ],
 )

@@ -213,8 +213,8 @@ def test_agent_reads_config_file(
         ("worker", "directory = ", ":1:13: Invalid TOML: Invalid value\n"),
         ("worker", 'controller = "h:1"\ndirectory = "none"', ":2: directory: 'none' is not a directory."),
         ("worker", "[worker]", ":1: worker: expected one of controller, directory, http, key, log_dir, got an unknown"),
-        ("server", 'controller = "h:1"\nkey = "none"', ":2: key: none: expected a key file, got No such file or d"),
-        ("worker", 'controller = "h:1"\nkey = "none"', ":2: key: none: expected a key file, got No such file or d"),
+        ("server", 'controller = "h:1"\nkey = "none"', ":2: key: Cannot read key file none: No such file or d"),
+        ("worker", 'controller = "h:1"\nkey = "none"', ":2: key: Cannot read key file none: No such file or d"),
     ],
 )
 def test_server_and_worker_file_errors_have_location(
