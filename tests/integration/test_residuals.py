@@ -55,7 +55,7 @@ def test_resumed_run_matches_uninterrupted_run() -> None:
             r"'w'\.residual: expected shape \(64,\), got \(3,\)",
         ),
         ({"'w'": {"arrays": {}, "owed": False, "encoded": 3}}, "Missing key 'seed'"),
-        ({"'v'": {}}, r"unknown slice 'v'\. Registered slices: 'w'\."),
+        ({"'v'": {}}, r"The saved codec state refers to unknown slice 'v'\. Registered slices: 'w'\."),
         ([], "Restoring failed with AttributeError"),
     ],
 )
