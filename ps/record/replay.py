@@ -60,8 +60,8 @@ class Changes:
         if self.compression is not None:
             if AUTO in (config.compression, self.compression):
                 raise ConfigError(
-                    f"--compression: Cannot replace {config.compression} with {self.compression} in a replay, "
-                    "because auto picks each parameter's codec from a live bandwidth measurement."
+                    f"--compression: Cannot replace {config.compression or 'none'} with {self.compression} "
+                    "in a replay, because auto picks each parameter's codec from a live bandwidth measurement."
                 )
             options |= {"compression": self.compression, "push_compression": None, "pull_compression": None}
         if self.lr is not None and not 0 < self.lr < float("inf"):
