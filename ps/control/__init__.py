@@ -1,1 +1,1 @@
-"""The control plane between processes: gRPC, as proto/control.proto says."""
+"""The gRPC control plane of proto/control.proto: its frames, its handshake and the clients of the controller."""

@@ -1,4 +1,4 @@
-"""Addresses as people write them: host:port, and who can reach a host."""
+"""Parsing of host:port addresses, and checks of whether they are reachable from other hosts."""
 
 from __future__ import annotations
 
@@ -8,11 +8,14 @@ import socket
 from ps.errors import ConfigError
 from ps.transport.key import Key
 
-DIAL_S = 2.0  # an address that has not answered for so long is passed over
+DIAL_S = 2.0  # connection timeout per resolved address
 
 
 def split_address(flag: str, address: str) -> tuple[str, int]:
-    """Host, without brackets, and port. Raises: ConfigError naming the flag."""
+    """Split host:port into a host without IPv6 brackets and a port.
+
+    Raises ConfigError, naming `flag`, if it is malformed.
+    """
     host, _, port = address.rpartition(":")
     if not (host and port.isdecimal() and int(port[:6]) < 1 << 16):
         raise ConfigError(f"{flag}: expected host:port, got {address!r}")
@@ -20,12 +23,12 @@ def split_address(flag: str, address: str) -> tuple[str, int]:
 
 
 def joined(host: str, port: int) -> str:
-    """HOST:PORT, as `split_address` takes it apart."""
+    """Format a host and port as host:port, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_loopback(host: str) -> bool:
-    """Names other than localhost count as reachable: what they mean is not ours to know."""
+    """Return whether `host` is a loopback address or "localhost". Other names are not resolved and count as remote."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -33,7 +36,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_every_address(host: str) -> bool:
-    """It can be listened on, but not dialled."""
+    """Return whether `host` is a wildcard address, which can be bound but not connected to."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -41,21 +44,31 @@ def is_every_address(host: str) -> bool:
 
 
 def check_reach(flag: str, host: str, insecure: bool | None, key: Key | None) -> None:
-    """Without a key only this machine may reach us. insecure: None where there is no such flag. Raises: ConfigError
-    naming the flag."""
+    """Refuse to listen on a non-loopback address unless there is a cluster key or `--insecure` was passed.
+
+    Args:
+        flag: The option to name in the error.
+        insecure: The value of `--insecure`, or None if the command has no such flag.
+
+    Raises:
+        ConfigError: Other hosts could connect without authentication.
+    """
     if key is None and not insecure and not is_loopback(host):
-        trust = "" if insecure is None else ", or --insecure if you trust everybody in that network"
+        trust = "" if insecure is None else " On a trusted network, you can pass --insecure instead."
         raise ConfigError(
-            f"{flag}: expected a loopback address such as 127.0.0.1, got {host!r}, which others can reach; give "
-            f"--key FILE or PS_KEY (made by psctl key FILE, the same on every host){trust}"
+            f"{flag}: Listening on {host!r} requires a cluster key, because other hosts can reach that address. "
+            "Use a loopback address such as 127.0.0.1, or create a key with `psctl key FILE` and set --key FILE or "
+            f"PS_KEY on every host.{trust}"
         )
 
 
 def that_answers(host: str, port: int) -> str | None:
-    """The host's address that is listened at; None when there is none. A name may have several, of IPv4 and IPv6, and
-    often only one of them is. Waits for each."""
+    """Return the first IP address of `host` that accepts a connection on `port`, or None.
+
+    A name may resolve to both IPv4 and IPv6 addresses while the server listens on only one. Each is tried in turn.
+    """
     try:
-        with socket.create_connection((host, port), DIAL_S) as way:
-            return str(way.getpeername()[0])
-    except (OSError, UnicodeError):  # or a name that can be none
+        with socket.create_connection((host, port), DIAL_S) as connection:
+            return str(connection.getpeername()[0])
+    except (OSError, UnicodeError):  # UnicodeError means an invalid host name
         return None

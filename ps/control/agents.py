@@ -1,4 +1,4 @@
-"""An agent's side of the control plane: one stream to the controller, used from a plain thread."""
+"""Blocking clients for job submission: an agent's stream to the controller, and the submitter's call."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ from ps.transport.key import Key
 from ps.version import __version__
 from ps.wire import WIRE_VERSION
 
-CLOSE_S = 2.0  # `close` waits so long for the controller to take what was said
+CLOSE_S = 2.0  # time that `close` waits for queued frames to be delivered
 
 
 class AgentLink:
-    """Dials the controller until it is there; returns once it has admitted this agent.
+    """An agent's connection to the controller. The constructor retries until the agent is admitted.
 
-    Raises: ConfigError when the controller refuses, OtherKey when it has another key; StoppedError when its job is
-    over; DeadlineError naming the address when it does not answer in `timeout_s`.
+    Raises:
+        ConfigError: The controller refused the agent or uses a different key.
+        StoppedError: The job has already ended.
+        DeadlineError: The controller did not respond within `timeout_s`.
     """
 
     def __init__(self, address: str, job: bytes, directory: str, timeout_s: float, key: Key | None = None) -> None:
         self.address, self._key = check_address("--controller", address), key
-        self.gone = ""  # why the stream has ended; set once all frames before that were taken
-        self._out: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._in: queue.SimpleQueue[pb.ToAgent | str] = queue.SimpleQueue()  # last the reason of the end
+        self.gone = ""  # why the stream closed; set after all earlier frames have been received
+        self._outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._incoming: queue.SimpleQueue[pb.ToAgent | str] = queue.SimpleQueue()  # frames, then the reason for closing
         hello = pb.AgentHello(
             job=job,
             wire_version_min=WIRE_VERSION,
@@ -43,43 +45,43 @@ class AgentLink:
             directory=directory,
             release=__version__,
         )
-        self._say(pb.FromAgent(hello=hello))
+        self._send(pb.FromAgent(hello=hello))
         self._channel = channel(address, key)
-        dial = self._channel.stream_stream(f"/{SERVICE}/Agent")
-        self._call = dial(iter(self._out.get, None), wait_for_ready=True)
+        open_stream = self._channel.stream_stream(f"/{SERVICE}/Agent")
+        self._call = open_stream(iter(self._outgoing.get, None), wait_for_ready=True)
         self._reader = threading.Thread(target=self._read, name="ps agent", daemon=True)
         self._reader.start()
         try:
-            self.job = self._admitted(timeout_s)
+            self.job = self._await_admission(timeout_s)
         except BaseException:
             self.close()
             raise
 
     def take(self, timeout: float) -> pb.ToAgent | None:
-        """The next frame; None after so many seconds, or when the controller is `gone`."""
+        """Return the next frame, or None after `timeout` seconds or once the stream has closed."""
         try:
-            found = None if self.gone else self._in.get(timeout > 0, timeout)
+            item = None if self.gone else self._incoming.get(timeout > 0, timeout)
         except queue.Empty:
             return None
-        if isinstance(found, str):
-            self.gone, found = found, None
-        return found
+        if isinstance(item, str):
+            self.gone, item = item, None
+        return item
 
     def exited(self, end: pb.Exited) -> None:
-        """Says what has become of the worker. Never waits."""
-        self._say(pb.FromAgent(exited=end))
+        """Report the worker's exit to the controller without blocking."""
+        self._send(pb.FromAgent(exited=end))
 
     def close(self) -> None:
-        """Ends the stream once the controller has what was said, after at most 2 s."""
-        self._out.put(None)
+        """Close the stream, waiting up to 2 s for queued frames to be delivered."""
+        self._outgoing.put(None)
         self._reader.join(CLOSE_S)
         self._call.cancel()
         self._channel.close()
 
-    def _say(self, frame: pb.FromAgent) -> None:
-        self._out.put(frame.SerializeToString())
+    def _send(self, frame: pb.FromAgent) -> None:
+        self._outgoing.put(frame.SerializeToString())
 
-    def _admitted(self, timeout_s: float) -> bytes:
+    def _await_admission(self, timeout_s: float) -> bytes:
         deadline = time.monotonic() + timeout_s
         while (frame := self.take(min(KEY_S, deadline - time.monotonic()))) is None:
             if self.gone:
@@ -87,36 +89,38 @@ class AgentLink:
             check_key(self.address, self._key)
             if time.monotonic() >= deadline:
                 raise DeadlineError(
-                    f"no controller answers at {self.address} in {timeout_s:g} s; start it, or check the address"
+                    f"Cannot reach a controller at {self.address} after {timeout_s:g} s. Start it or check the address."
                 )
         if frame.HasField("refusal"):
             raise ConfigError(str(refusal_of(frame.refusal)))
         if frame.HasField("goodbye"):
-            raise StoppedError(f"the job of the controller at {self.address} is over: {frame.goodbye.reason}")
+            raise StoppedError(f"The job at {self.address} has already ended: {frame.goodbye.reason}")
         return bytes(frame.admitted.job)
 
     def _read(self) -> None:
         try:
             for raw in self._call:
-                self._in.put(pb.ToAgent.FromString(raw))
-            why = "it has ended without a goodbye"
+                self._incoming.put(pb.ToAgent.FromString(raw))
+            reason = "the stream closed unexpectedly"
         except grpc.RpcError as error:
-            why = str(error.code().name)
-        except Exception as error:  # frames of something else
-            why = f"{type(error).__name__}: {error}"
-        self._in.put(f"the controller at {self.address} is gone ({why})")
+            reason = str(error.code().name)
+        except Exception as error:  # the other end is not a controller
+            reason = f"{type(error).__name__}: {error}"
+        self._incoming.put(f"the controller at {self.address} is unreachable ({reason})")
 
 
 def submit(address: str, script: str, args: list[str], key: Key | None = None) -> Iterator[pb.SubmitReply]:
-    """Submits a job and gives what the controller says of it, up to its end.
+    """Submit a job and yield the controller's updates until the job ends.
 
-    Raises: DeadlineError when no controller answers; ConfigError when it refuses, or has another key; PeerError when it
-    is lost on the way.
+    Raises:
+        DeadlineError: The controller did not respond.
+        ConfigError: The controller refused the job or uses a different key.
+        PeerError: The connection was lost before the job ended.
     """
-    fetch_status(address, key=key)  # with a deadline; from here on the connection's own signs of life tell
+    fetch_status(address, key=key)  # fail fast if unreachable; afterward, keepalives detect failures
     request = pb.SubmitRequest(script=script, args=args, host=socket.gethostname(), pid=os.getpid())
-    with channel(address, key) as way:
-        call = way.unary_stream(f"/{SERVICE}/Submit")(request.SerializeToString())
+    with channel(address, key) as connection:
+        call = connection.unary_stream(f"/{SERVICE}/Submit")(request.SerializeToString())
         try:
             for raw in call:
                 reply = pb.SubmitReply.FromString(raw)
@@ -125,14 +129,14 @@ def submit(address: str, script: str, args: list[str], key: Key | None = None) -
                 yield reply
                 if reply.HasField("ended"):
                     return
-            why = "it has hung up"
+            reason = "the stream closed unexpectedly"
         except grpc.RpcError as error:
-            why = error.code().name
+            reason = error.code().name
         finally:
             call.cancel()
-        raise PeerError(f"the controller at {address} is gone ({why}): how the job ends is not known here")
+        raise PeerError(f"The controller at {address} is unreachable ({reason}), so the job's outcome is unknown.")
 
 
 def refusal_of(packed: pb.Refusal) -> Refusal:
-    """As every error is worded."""
+    """Convert a protobuf refusal to a `Refusal`, which formats as an error message."""
     return Refusal(packed.field, packed.expected, packed.got, packed.remedy)

@@ -1,4 +1,4 @@
-"""The three files that every program has, also where it is started without them."""
+"""Support for processes that are started with stdin, stdout or stderr closed."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from io import TextIOWrapper
 
 
 def open_standard_files() -> None:
-    """Those of stdin, stdout and stderr that are closed, as by `<&-`, lead to nowhere from now on.
+    """Point any closed standard file descriptor (as after `<&-`) at the null device.
 
-    Else the next socket gets such a number: libuv refuses it, and what is printed ends up there.
+    Otherwise the next socket would get that descriptor: libuv aborts on it, and printed output would go to the socket.
     """
     while (fd := os.open(os.devnull, os.O_RDWR)) <= 2:
         os.set_inheritable(fd, True)
@@ -18,12 +18,11 @@ def open_standard_files() -> None:
 
 
 def open_standard_streams() -> None:
-    """The same for a program of ours, which prints without asking whether anybody reads, and in which encoding: letters
-    that it does not have are spelled."""
+    """Make printing safe: reopen closed standard streams, and escape characters that their encoding lacks."""
     open_standard_files()
     sys.stdin = sys.stdin or open(0)  # noqa: SIM115
     sys.stdout = sys.stdout or open(1, "w")  # noqa: SIM115
     sys.stderr = sys.stderr or open(2, "w")  # noqa: SIM115
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, TextIOWrapper):  # not a notebook's
+        if isinstance(stream, TextIOWrapper):  # notebooks replace the streams with other types
             stream.reconfigure(errors="backslashreplace")

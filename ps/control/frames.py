@@ -1,4 +1,4 @@
-"""Frames of proto/control.proto to bytes and back."""
+"""Encoding and decoding of the frames defined in proto/control.proto."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ METRICS_BYTES_MAX = 1 << 20
 LEAVING_MAX = 1024  # characters
 
 _ROLES: dict[Role, pb.Role] = {"worker": pb.ROLE_WORKER, "server": pb.ROLE_SERVER, "reader": pb.ROLE_READER}
-_ROLE_OF: dict[int, Role] = {int(number): role for role, number in _ROLES.items()}
+_ROLES_BY_NUMBER: dict[int, Role] = {int(number): role for role, number in _ROLES.items()}
 
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """A control message in the encoding of ps.wire. number: by which the other end says that it has got it."""
+    """A control message encoded by `ps.wire`, with the sequence number by which the receiver acknowledges it."""
 
     encoded: bytes
     number: int = 0
@@ -31,26 +31,26 @@ class Body:
 
 @dataclass(frozen=True, slots=True)
 class MetricsJson:
-    """What a peer measured."""
+    """A peer's metrics snapshot as JSON."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Leaving:
-    """Why a peer is about to end its stream."""
+    """A peer's notice that it is about to disconnect, with the reason."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Alive:
-    """The thread that serves is at work."""
+    """A heartbeat, which shows that a server's serving thread is responsive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Got:
-    """All messages up to this number are here."""
+    """An acknowledgment of all messages up to this sequence number."""
 
     number: int
 
@@ -60,7 +60,7 @@ FromController: TypeAlias = Welcome | Body | Refusal | Goodbye | Got
 
 
 def to_controller(frame: ToController) -> bytes:
-    """A peer's frame as bytes."""
+    """Serialize a frame that a peer sends to the controller."""
     match frame:
         case Hello():
             packed = pb.ToController(hello=_pack_hello(frame))
@@ -70,19 +70,19 @@ def to_controller(frame: ToController) -> bytes:
             packed = pb.ToController(got=number)
         case MetricsJson(text):
             packed = pb.ToController(metrics=text)
-        case Leaving(why):
-            packed = pb.ToController(leaving=why)
+        case Leaving(reason):
+            packed = pb.ToController(leaving=reason)
         case Alive():
             packed = pb.ToController(alive=pb.Alive())
     return packed.SerializeToString()  # type: ignore[no-any-return]
 
 
 def read_to_controller(raw: bytes) -> ToController:
-    """Raises: FrameError when the bytes are no frame of a peer."""
+    """Parse a frame from a peer. Raises FrameError if it is malformed."""
     try:
         frame = pb.ToController.FromString(raw)
     except DecodeError:
-        raise FrameError(f"expected a frame of proto/control.proto, got {len(raw)} other bytes") from None
+        raise FrameError(f"{len(raw)} bytes that are not a valid control frame") from None
     match frame.WhichOneof("frame"):
         case "hello":
             return _read_hello(frame.hello)
@@ -97,15 +97,17 @@ def read_to_controller(raw: bytes) -> ToController:
         case "alive":
             return Alive()
         case _:
-            raise FrameError("expected a frame of a peer, got an empty one")
+            raise FrameError("an empty or unknown control frame from a peer")
 
 
 def from_controller(frame: FromController) -> bytes:
-    """The controller's frame as bytes."""
+    """Serialize a frame that the controller sends to a peer."""
     match frame:
         case Welcome():
-            told = {name: getattr(frame, name) for name in ("job", "shard", "servers", "seat", "line", "stays", "got")}
-            welcome = pb.Welcome(config=frame.config.model_dump_json(), **told)
+            fields = {
+                name: getattr(frame, name) for name in ("job", "shard", "servers", "seat", "line", "stays", "got")
+            }
+            welcome = pb.Welcome(config=frame.config.model_dump_json(), **fields)
             packed = pb.FromController(welcome=welcome)
         case Body(encoded, number):
             packed = pb.FromController(message=encoded, number=number)
@@ -119,11 +121,11 @@ def from_controller(frame: FromController) -> bytes:
 
 
 def read_from_controller(raw: bytes) -> FromController:
-    """Raises: FrameError when the bytes are no frame of a controller."""
+    """Parse a frame from the controller. Raises FrameError if it is malformed."""
     try:
         frame = pb.FromController.FromString(raw)
     except DecodeError:
-        raise FrameError(f"expected a frame of proto/control.proto, got {len(raw)} other bytes") from None
+        raise FrameError(f"{len(raw)} bytes that are not a valid control frame") from None
     match frame.WhichOneof("frame"):
         case "welcome":
             return _read_welcome(frame.welcome)
@@ -137,7 +139,7 @@ def read_from_controller(raw: bytes) -> FromController:
         case "goodbye":
             return Goodbye(frame.goodbye.reason, frame.goodbye.failed, frame.goodbye.again)
         case _:
-            raise FrameError("expected a frame of a controller, got an empty one")
+            raise FrameError("an empty or unknown control frame from the controller")
 
 
 def _pack_hello(hello: Hello) -> pb.Hello:
@@ -163,10 +165,10 @@ def _pack_hello(hello: Hello) -> pb.Hello:
 
 
 def _read_hello(hello: pb.Hello) -> Hello:
-    role = _ROLE_OF.get(int(hello.role))
+    role = _ROLES_BY_NUMBER.get(int(hello.role))
     if role is None:
         raise FrameError(
-            f"role: expected one of {', '.join(_ROLES)}, got {int(hello.role)}; run one release everywhere"
+            f"role: expected one of {', '.join(_ROLES)}, got {int(hello.role)}; use the same ps release on all hosts"
         )
     return Hello(
         role=role,
@@ -199,5 +201,5 @@ def _read_welcome(welcome: pb.Welcome) -> Welcome:
         raise FrameError(
             f"Welcome.config: expected a RunConfig of this release, got {problem['loc']}: {problem['msg']}"
         ) from None
-    more = (welcome.seat, welcome.line, welcome.stays, welcome.got)
-    return Welcome(welcome.job, config, welcome.shard, dict(welcome.servers), *more)
+    session = (welcome.seat, welcome.line, welcome.stays, welcome.got)
+    return Welcome(welcome.job, config, welcome.shard, dict(welcome.servers), *session)

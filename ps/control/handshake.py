@@ -1,4 +1,4 @@
-"""Who may take part: what a peer says of itself, and the controller's answer. Plain data; gRPC is elsewhere."""
+"""The handshake messages and admission checks of the control plane, independent of gRPC."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ from ps.version import __version__
 from ps.wire import JOB_BYTES, WIRE_VERSION
 
 Role = Literal["worker", "server", "reader"]
-HELLO_S = 60.0  # a peer has so long to say who it is, and then for all servers to be there
-TEXT_BYTES_MAX = 1024  # of each text in a Hello: they go into errors and the status
+HELLO_S = 60.0  # timeout for a peer's Hello, and then again for all servers to connect
+TEXT_BYTES_MAX = 1024  # limit per string in a Hello, since they appear in errors and in the status
 
 
 def numerics_id() -> str:
-    """Names the arithmetic of the commit path: peers that have the same compute the same bits."""
+    """Return the version of the commit arithmetic. Peers with the same version compute bitwise identical results."""
     return "1"
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What a peer says of itself, first of all. The defaults are the truth about this process."""
+    """A peer's request to join a job. The defaults describe the current process."""
 
     role: Role
-    job: bytes = b""  # empty: not known yet
-    rank: int = -1  # workers; -1: any
+    job: bytes = b""  # job id, or empty if not known yet
+    rank: int = -1  # workers: the requested rank, or -1 for any
     data_address: str = ""  # servers: "tcp://host:port", or "ipc://name" for this machine
     wire_version_min: int = WIRE_VERSION
     wire_version_max: int = WIRE_VERSION
@@ -39,19 +39,26 @@ class Hello:
     pid: int = field(default_factory=os.getpid)
     codecs: tuple[str, ...] = tuple(sorted(COMPRESSORS))
     release: str = __version__
-    shard: int = -1  # servers: the one it wants; -1: any
-    machine: str = field(default_factory=machine_name)  # peers that share memory have the same
-    memory_available: int = field(default_factory=available_bytes)  # bytes; 0: not known
-    line: int = 0  # of a peer that is back: what Welcome has called it
-    got: int = 0  # beside it: the number of the last message that it has got
-    process: str = field(default_factory=lambda: os.environ.get("PS_PROCESS", ""))  # what the launcher calls it
+    shard: int = -1  # servers: the requested shard, or -1 for any
+    machine: str = field(default_factory=machine_name)  # equal for peers that share RAM
+    memory_available: int = field(default_factory=available_bytes)  # bytes, or 0 if unknown
+    line: int = 0  # when reconnecting: the connection number from Welcome
+    got: int = 0  # when reconnecting: sequence number of the last message received
+    process: str = field(default_factory=lambda: os.environ.get("PS_PROCESS", ""))  # the launcher's name for it
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The controller's yes. servers: shard -> data address, complete for workers and readers; shard: -1 for them.
-    seat: of a server that follows another one, else 0. line: what the peer is called when it comes back; stays: the
-    controller may end and come back, too; got: the number of the last message of a peer that is back."""
+    """The controller's reply that admits a peer.
+
+    Attributes:
+        shard: A server's shard, or -1 for workers and readers.
+        servers: Data-plane address by shard. Complete for workers and readers.
+        seat: A follower's replica id, otherwise 0.
+        line: The connection number to present when reconnecting.
+        stays: The controller can restart, so the peer must buffer unacknowledged messages.
+        got: After a reconnect, the sequence number of the last message received from the peer.
+    """
 
     job: bytes
     config: RunConfig
@@ -65,7 +72,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The controller's no, in the four parts of every error."""
+    """The controller's reply that rejects a peer or a job, with the cause and a remedy."""
 
     field: str
     expected: str
@@ -78,7 +85,7 @@ class Refusal:
 
 @dataclass(frozen=True, slots=True)
 class Goodbye:
-    """The job is over; or, for a server whose place another one has taken, it is to come again as a new one."""
+    """The controller's final frame. The job has ended or, if `again` is set, this server may rejoin as a new one."""
 
     reason: str
     failed: bool
@@ -87,78 +94,78 @@ class Goodbye:
 
 @dataclass(frozen=True, slots=True)
 class LinkEnd:
-    """How a peer's connection to the controller has ended: by its Goodbye, or (gone) without one."""
+    """The reason that a peer's control connection closed."""
 
     reason: str
     failed: bool
-    gone: bool
-    again: bool = False  # as Goodbye says
-    stays: bool = False  # gone, but it may come back: what is sent meanwhile is kept
+    gone: bool  # the connection was lost without a Goodbye
+    again: bool = False  # the server may rejoin as a new one
+    stays: bool = False  # the controller may restart; messages are buffered until then
 
 
 def check(hello: Hello, job: bytes) -> Refusal | None:
-    """What of the claim does not fit the job with this id, apart from how many servers there are; None: all fits."""
-    lengths = {
+    """Return a refusal if a Hello is invalid or incompatible with this job. The server count is not checked here."""
+    texts = {
         "data_address": hello.data_address,
         "numerics_id": hello.numerics_id,
         "host": hello.host,
         "machine": hello.machine,
         "process": hello.process,
     }
-    for name, text in lengths.items():
+    for name, text in texts.items():
         if len(text.encode()) > TEXT_BYTES_MAX:
             return Refusal(name, f"at most {TEXT_BYTES_MAX} bytes", f"{len(text.encode())}", "shorten it")
     if not hello.wire_version_min <= WIRE_VERSION <= hello.wire_version_max:
-        theirs = f"{hello.wire_version_min} to {hello.wire_version_max} of release {hello.release[:40]!r}"
-        return Refusal("wire version", f"a range with {WIRE_VERSION}", theirs, f"run release {__version__} everywhere")
-    if hello.job not in (b"", job):
-        theirs = hello.job[:JOB_BYTES].hex()
+        actual = f"{hello.wire_version_min} to {hello.wire_version_max} of release {hello.release[:40]!r}"
         return Refusal(
-            "job", job.hex(), theirs, "the peer belongs to another job: give it this controller's id, or none"
+            "wire version", f"a range that includes {WIRE_VERSION}", actual, f"install ps {__version__} on all hosts"
         )
+    if hello.job not in (b"", job):
+        actual = hello.job[:JOB_BYTES].hex()
+        return Refusal("job", job.hex(), actual, "the peer belongs to another job, so correct or unset its PS_JOB")
     if hello.numerics_id != numerics_id():
-        remedy = "the peers would compute different bits: install the same release everywhere"
+        remedy = "use the same ps release on all hosts so that results are bitwise identical"
         return Refusal("numerics_id", repr(numerics_id()), repr(hello.numerics_id[:80]), remedy)
     return _check_role(hello)
 
 
 def _check_role(hello: Hello) -> Refusal | None:
-    """Rank and address, as the role needs them."""
+    """Check that the rank, shard and data address are valid for the peer's role."""
     if hello.rank < -1 or (hello.rank >= 0 and hello.role != "worker"):
         expected = "a worker's rank, or -1" if hello.role == "worker" else f"-1 from a {hello.role}"
-        return Refusal("rank", expected, str(hello.rank), "leave it out to get any free one")
+        return Refusal("rank", expected, str(hello.rank), "omit it to be assigned a free rank")
     if hello.shard < -1 or (hello.shard >= 0 and hello.role != "server"):
-        expected = "the shard that the server wants, or -1" if hello.role == "server" else f"-1 from a {hello.role}"
-        return Refusal("shard", expected, str(hello.shard), "leave it out to get any free one")
+        expected = "a shard number, or -1" if hello.role == "server" else f"-1 from a {hello.role}"
+        return Refusal("shard", expected, str(hello.shard), "omit it to be assigned a free shard")
     if hello.role == "server":
-        scheme, _, place = hello.data_address.partition("//")
-        _, _, port = place.rpartition(":")
+        scheme, _, endpoint = hello.data_address.partition("//")
+        _, _, port = endpoint.rpartition(":")
         is_port = scheme == "tcp:" and port.isdecimal() and 0 < int(port[:6]) < 1 << 16
-        if not (is_port or (scheme == "ipc:" and place)):  # ipc: for peers of the server's own machine
-            remedy = "name where the server's data plane listens"
+        if not (is_port or (scheme == "ipc:" and endpoint)):  # ipc addresses serve peers on the same host
+            remedy = "pass the address at which the server accepts worker connections"
             return Refusal("data_address", "tcp://host:port", repr(hello.data_address), remedy)
     elif hello.data_address:
-        remedy = "leave it out: only servers are dialled"
+        remedy = "omit it, since only servers have a data address"
         return Refusal("data_address", f"none from a {hello.role}", repr(hello.data_address), remedy)
     return None
 
 
-def seat(hello: Hello, there: Mapping[int, str], servers: int) -> int | Refusal:
-    """The shard that a server gets, or why none. there: the address of each server that is, by shard."""
-    same = [shard for shard, at in there.items() if at == hello.data_address]
-    free = [shard for shard in range(servers) if shard not in there]
-    if same:
-        got = f"{hello.data_address}, where server {min(same)} is"
-        remedy = "start each server once, at an address of its own"
-        return Refusal("data_address", "an address that no other server has", got, remedy)
+def seat(hello: Hello, connected: Mapping[int, str], servers: int) -> int | Refusal:
+    """Return the shard for a joining primary, or a refusal. `connected` maps occupied shards to their addresses."""
+    duplicates = [shard for shard, address in connected.items() if address == hello.data_address]
+    free = [shard for shard in range(servers) if shard not in connected]
+    if duplicates:
+        got = f"{hello.data_address}, which server {min(duplicates)} already uses"
+        remedy = "give each server a different address"
+        return Refusal("data_address", "an unused address", got, remedy)
     if not free:
-        remedy = "raise `servers` in the run's config, or start no more than that"
+        remedy = "increase --servers or start fewer servers"
         return Refusal("servers", f"at most {servers} servers", "one more", remedy)
     if hello.shard < 0:
         return free[0]
     if hello.shard in free:
         return hello.shard
-    at = there.get(hello.shard)
-    got = str(hello.shard) if at is None else f"{hello.shard}, which the server at {at} holds"
+    address = connected.get(hello.shard)
+    got = str(hello.shard) if address is None else f"{hello.shard}, which the server at {address} holds"
     expected = f"one of 0 to {servers - 1} that no other server holds"
-    return Refusal("shard", expected, got, "start each shard once, or leave it out: any")
+    return Refusal("shard", expected, got, "choose another shard, or omit it to be assigned a free one")

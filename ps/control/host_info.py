@@ -1,4 +1,4 @@
-"""What this machine has: its name among others, memory, limits of the container. Linux; elsewhere nothing is known."""
+"""Machine identity, free memory and cgroup limits. On systems other than Linux, memory and limits are unknown."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ from pathlib import Path
 
 CGROUP = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
-NO_LIMIT = 1 << 60  # bytes; version 1 of control groups writes the largest number that it has
+NO_LIMIT = 1 << 60  # bytes; cgroup v1 reports "unlimited" as a number above this
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def machine_name() -> str:
-    """Processes that share memory have the same: the host's name, its kernel's since it was started, and the control
-    group where that has a limit of its own."""
+    """Return an id shared by all processes that draw on the same memory.
+
+    It consists of the host name, the kernel's boot id and the cgroup with the tightest memory limit, if there is one.
+    """
     boot = BOOT_ID.read_text().strip() if BOOT_ID.is_file() else ""
     limits = [(limit, group) for group in groups("memory") if (limit := memory_limit(group)) is not None]
     group = f"/{min(limits)[1].stat().st_ino}" if limits else ""
@@ -23,25 +25,25 @@ def machine_name() -> str:
 
 
 def groups(controller: str) -> list[Path]:
-    """The control groups of this process that may limit its `memory` or `cpu`: its own, then those above it.
+    """Return this process's cgroup and its ancestors for the "memory" or "cpu" controller.
 
-    A batch system or systemd limits any of them. In a container the path that the kernel names may be the host's; what
-    is there of it counts, and the container's own group is the top.
+    A batch system or systemd may set a limit on any of them. In a container, the kernel may report the host's path.
+    Only existing directories are returned, and the container's own cgroup is then the root.
     """
     try:
         rows = [line.split(":", 2) for line in OWN_GROUPS.read_text().splitlines()]
     except OSError:
         rows = []
-    old = next((path for _, names, path in rows if controller in names.split(",")), None)  # version 1: a tree for each
-    top = CGROUP if old is None else CGROUP / controller
-    path = next((path for number, _, path in rows if number == "0"), "/") if old is None else old
-    own = top / path.strip("/")
-    above = [own, *own.parents] if ".." not in own.parts else [top]
-    return [group for group in above if group.is_relative_to(top) and group.is_dir()]
+    v1_path = next((path for _, names, path in rows if controller in names.split(",")), None)  # v1 has one tree each
+    root = CGROUP if v1_path is None else CGROUP / controller
+    path = next((path for number, _, path in rows if number == "0"), "/") if v1_path is None else v1_path
+    own = root / path.strip("/")
+    candidates = [own, *own.parents] if ".." not in own.parts else [root]
+    return [group for group in candidates if group.is_relative_to(root) and group.is_dir()]
 
 
 def available_bytes() -> int:
-    """Memory that processes here may still take, at least 1; 0: not known."""
+    """Return the bytes of memory that can still be allocated here (at least 1), or 0 if unknown."""
     try:
         free = meminfo()["MemAvailable"]
     except (OSError, KeyError):
@@ -50,8 +52,8 @@ def available_bytes() -> int:
 
 
 def group_free(group: Path) -> int:
-    """Bytes that are left of a control group's limit; file pages that the kernel would give up count as free."""
-    limit, used = memory_limit(group), _first(group, "memory.current", "memory.usage_in_bytes")
+    """Return the bytes remaining under a cgroup's memory limit, counting reclaimable page cache as free."""
+    limit, used = memory_limit(group), _read_first(group, "memory.current", "memory.usage_in_bytes")
     if limit is None or used is None:
         return sys.maxsize
     path = group / "memory.stat"
@@ -61,36 +63,36 @@ def group_free(group: Path) -> int:
 
 
 def memory_limit(group: Path) -> float | None:
-    """Bytes that a control group may take; None: as many as there are."""
-    limit = _first(group, "memory.max", "memory.limit_in_bytes")
+    """Return a cgroup's memory limit in bytes, or None if it is unlimited."""
+    limit = _read_first(group, "memory.max", "memory.limit_in_bytes")
     return None if limit is None or limit >= NO_LIMIT else limit
 
 
 def core_limit(group: Path) -> float | None:
-    """Cores that a control group may fill; None: all."""
+    """Return a cgroup's CPU quota in cores, or None if it is unlimited."""
     quota, period = limit_of("cpu.cfs_quota_us", group), limit_of("cpu.cfs_period_us", group)
     return quota / period if quota is not None and period and quota > 0 else limit_of("cpu.max", group)
 
 
 def least(limit: Callable[[Path], float | None], controller: str) -> float | None:
-    """Of the limits of this process's groups."""
-    return min((found for group in groups(controller) if (found := limit(group)) is not None), default=None)
+    """Return the lowest limit among this process's cgroups, or None if none has one."""
+    return min((value for group in groups(controller) if (value := limit(group)) is not None), default=None)
 
 
-def _first(group: Path, *names: str) -> float | None:
-    """Of these files, the first that there is: version 2 and 1 of control groups have other names."""
+def _read_first(group: Path, *names: str) -> float | None:
+    """Read the first of these files that exists. Their names differ between cgroup v2 and v1."""
     return next((limit_of(name, group) for name in names if (group / name).is_file()), None)
 
 
 def meminfo() -> dict[str, int]:
-    """Bytes, by the kernel's names: MemTotal, MemAvailable, ..."""
+    """Return the fields of /proc/meminfo, such as MemTotal and MemAvailable, in bytes."""
     rows = (line.split() for line in Path("/proc/meminfo").read_text().splitlines())
     return {row[0].rstrip(":"): int(row[1]) << 10 for row in rows}
 
 
-def limit_of(what: str, root: Path = CGROUP) -> float | None:
-    """A number of a control group: a limit, or quota over period; None: there is none."""
-    path = root / what
+def limit_of(name: str, root: Path = CGROUP) -> float | None:
+    """Read a cgroup file as a number or as quota divided by period. Return None if it is missing or "max"."""
+    path = root / name
     if not path.is_file():
         return None
     quota, *period = path.read_text().split()

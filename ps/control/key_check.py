@@ -1,4 +1,4 @@
-"""Finds out that a controller cannot be reached because of the key: gRPC only says that it is not available."""
+"""Diagnosis of a cluster key mismatch, which gRPC reports only as an unavailable controller."""
 
 from __future__ import annotations
 
@@ -8,45 +8,50 @@ import ssl
 from ps.control.addresses import split_address
 from ps.transport.key import Key, OtherKey
 
-KEY_S = 1.0  # a controller that has not answered for so long may have another key
-LOOK_S = 2.0  # a controller that is there shakes hands within milliseconds
-REMEDY = "give the same --key FILE (or PS_KEY) to everybody"
+KEY_S = 1.0  # check the key after this long without a reply
+LOOK_S = 2.0  # probe timeout; a running controller completes the TLS handshake within milliseconds
+REMEDY = "Use the same --key FILE (or PS_KEY) for all processes."
 
 
 def check_key(address: str, key: Key | None) -> None:
-    """Looks who listens at "host:port", for at most a few seconds. Nothing happens when nobody does.
+    """Compare the key of the controller at "host:port" with `key`.
 
-    Raises: OtherKey when it has another key than this one, or one of the two has none.
+    This takes at most a few seconds, and returns normally if no process is listening.
+
+    Raises:
+        ConfigError: The keys differ, or only one side has a key.
     """
-    shown = _certificate(address)
-    if shown is None or (key is not None and shown == key.certificate):
+    certificate = _fetch_certificate(address)
+    if certificate is None or (key is not None and certificate == key.certificate):
         return
-    expected = "one without a key" if key is None else f"one with the key of {key.path}"
-    got = "one with another key" if key is not None else "one with a key"
-    if not shown:
-        if key is None:
+    if key is None:
+        if not certificate:
             return
-        got = "one without a key, or another program"
-    raise OtherKey(f"controller at {address}: expected {expected}, got {got}; {REMEDY}")
+        problem = "requires a cluster key, but none was given"
+    elif certificate:
+        problem = f"uses a different key than {key.path}"
+    else:
+        problem = f"uses no key (or is another program), but this process uses {key.path}"
+    raise OtherKey(f"The controller at {address} {problem}. {REMEDY}")
 
 
-def _certificate(address: str) -> bytes | None:
-    """What the listener shows as its own; empty when it does not speak TLS; None when there is none.
+def _fetch_certificate(address: str) -> bytes | None:
+    """Return the listener's TLS certificate, empty bytes if it does not use TLS, or None if it is unreachable.
 
-    It is shown before we have to say who we are, and compared, not trusted.
+    The server sends its certificate before client authentication. It is only compared, never trusted.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     try:
-        with socket.create_connection(split_address("controller", address), LOOK_S) as way:
+        with socket.create_connection(split_address("controller", address), LOOK_S) as connection:
             try:
-                with context.wrap_socket(way) as shaken:
-                    return shaken.getpeercert(binary_form=True)
-            # It hangs up, as a proxy does before whom it stands for is there. Which of the two depends on Python.
+                with context.wrap_socket(connection) as tls:
+                    return tls.getpeercert(binary_form=True)
+            # A proxy closes the connection until its backend is up. The exception type depends on the Python version.
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
                 return None
             except ssl.SSLError:
                 return b""
-    except (OSError, UnicodeError):  # or a name that can be none
+    except (OSError, UnicodeError):  # UnicodeError means an invalid host name
         return None

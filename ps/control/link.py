@@ -1,4 +1,4 @@
-"""A peer's side of the control plane: one connection to the controller, used from plain threads."""
+"""The control connection of a worker, server or reader, with automatic reconnection. Usable from any thread."""
 
 from __future__ import annotations
 
@@ -39,42 +39,48 @@ from ps.wire import HEADER_BYTES_MAX
 
 log = logging.getLogger("ps")
 
-CLOSE_S = 2.0  # `close` waits so long for the controller to take what was sent
+CLOSE_S = 2.0  # time that `close` waits for queued frames to be delivered
 REDIAL_S = 0.1
-ANEW_S, ANEW_S_MAX = 1.0, 30.0  # a controller that was there has so long to answer, before it is dialled anew
-WAY_S = 5.0  # beyond a deadline: what the loop's thread may be late
-ALIVE_S = 0.25  # a server whose place another one could take gives a sign of life so often
-HANGS_S = 10.0  # a thread that serves and has not come back for so long gives none any more
+ANEW_S, ANEW_S_MAX = 1.0, 30.0  # initial and maximum timeout of one reconnection attempt
+WAY_S = 5.0  # added to deadlines to allow for a delayed event loop thread
+ALIVE_S = 0.25  # heartbeat interval of servers in replicated jobs
+HANGS_S = 10.0  # heartbeats stop once the serving thread has been unresponsive for this long
 
-_UP_LATER = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.OK)
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.OK)
 
 
 class Over(StoppedError):
-    """The job is over."""
+    """Raised when a peer tries to join a job that has already ended."""
 
     def __init__(self, reason: str, failed: bool) -> None:
         super().__init__(
-            f"expected a job to join, got one that has ended ({reason}); a worker joins once: do all of its work "
-            f"inside the first `with ps.connect()`"
+            f"Cannot join a job that has already ended ({reason}). A worker can join only once, so do all of its work "
+            "inside the first `with ps.connect()` block."
         )
         self.failed = failed
 
 
 class NotNeeded(StoppedError):
-    """A server may come again: perhaps it is needed then."""
+    """Raised when a job needs no further server at present. The server may try again later."""
 
 
 class ControlLink:
-    """Dials the controller, again until it is there, and returns once it has said Welcome.
+    """A peer's connection to the controller. The constructor retries until the peer is admitted.
 
-    on_message: each control message, encoded. on_end: when the controller says goodbye or is gone; not after `close`.
-    on_return: it was gone, and is back; until then the link dials again and again. All are called in the link's thread,
-    from Welcome on, maybe before the constructor has returned: they only hand over.
-    timeout_s: seconds until Welcome; servers must have come by then.
+    The callbacks run on the event loop thread, possibly before the constructor returns, and must not block.
 
-    Raises: ConfigError when the address is none or the controller refuses, OtherKey within seconds when it has another
-    key; StoppedError when its job is over, NotNeeded when that has all its servers; DeadlineError naming the address
-    when it does not answer in time; PeerError when its Welcome does not hold.
+    Args:
+        on_message: Called with each encoded control message.
+        on_end: Called when the controller sends Goodbye or the connection is lost, but not after `close`.
+        timeout_s: Seconds to wait for admission, which includes waiting for all servers to connect.
+        on_reconnect: Called when a lost connection has been restored.
+
+    Raises:
+        ConfigError: The address is invalid, or the controller refused the peer or uses a different key.
+        JobEndedError: The job has already ended.
+        ServerNotNeededError: The job already has all the servers that it needs.
+        DeadlineError: The peer was not admitted within `timeout_s`.
+        PeerError: The controller's reply was malformed.
     """
 
     def __init__(
@@ -87,124 +93,131 @@ class ControlLink:
         key: Key | None = None,
         on_return: Callable[[], None] = lambda: None,
     ) -> None:
-        split_address("controller", address)  # gRPC would look for anything else in vain
+        split_address("controller", address)  # gRPC would retry a malformed address until the timeout
         self.address, self.hello = address, hello
-        self.rejected = 0  # frames of the controller that were none
-        self._on_message, self._on_end, self._on_return, self._timeout_s = on_message, on_end, on_return, timeout_s
+        self.rejected = 0  # number of malformed frames received
+        self._on_message, self._on_end, self._on_reconnect, self._timeout_s = on_message, on_end, on_return, timeout_s
         self._key, self._pid = key, os.getpid()
         self._lock = threading.Lock()
-        self._pending = 0  # bytes sent and not yet taken by the stream
-        self._ended = ""  # why nothing can be sent any more
-        self._kept = Kept()  # where the controller may come back: what it has not got, as far as it has said
-        self._sent = self._got = 0  # numbers of the last message that was sent, and that has come
-        self._untold = 0  # messages that have come since the controller heard of it
-        self._here = threading.Event()  # there is a stream, or will be none any more
+        self._queued_bytes = 0  # bytes queued but not yet written to the stream
+        self._end_reason = ""  # why sending is no longer possible
+        self._resend_buffer = Kept()  # used only if the controller can restart
+        self._last_sent = self._last_received = 0  # sequence numbers
+        self._unacknowledged = 0  # messages received since the last acknowledgment
+        self._connected = threading.Event()  # also set once the link has ended permanently
         self._reached = False
-        self._worked_at = time.monotonic()
+        self._alive_at = time.monotonic()
         self._outbox = Outbox()
         self._closing = asyncio.Event()
-        self._left = False  # it was closed
-        self._is_over = False  # the controller has said goodbye
+        self._is_closed = False
+        self._received_goodbye = False
         self._welcomed: Future[Welcome] = Future()
         self._loop = loops.enter()
-        self._life = asyncio.run_coroutine_threadsafe(self._live(), self._loop)
+        self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
         try:
             self.welcome: Welcome = self._welcomed.result(timeout_s + WAY_S)
         except FutureTimeout:
             self.close()
-            raise DeadlineError(self._silence()) from None
+            raise DeadlineError(self._timeout_message()) from None
         except BaseException:
             self.close()
             raise
 
     def send(self, header: bytes) -> None:
-        """Hands over a control message in the encoding of ps.wire; never waits.
+        """Queue a control message encoded by `ps.wire`, without blocking.
 
-        Raises: Unreachable once the stream has ended; OutboxFull when 64 MiB are not yet taken; ConfigError in another
-        process than the one that connected.
+        Raises:
+            Unreachable: The connection has ended.
+            OutboxFull: 64 MiB are already waiting to be delivered.
+            ConfigError: The caller is a forked child of the process that connected.
         """
         self._post(Body(header))
 
     def metrics(self, json: str) -> None:
-        """Hands over what this peer measured: the JSON of a snapshot in builtin types. Raises: as `send`."""
+        """Queue this peer's metrics snapshot as JSON. Raises the same errors as `send`."""
         self._post(MetricsJson(json))
 
-    def leaving(self, why: str) -> None:
-        """Says why this peer is about to close: its loss is put down to that. Raises: as `send`."""
-        self._post(Leaving(why))
+    def leaving(self, reason: str) -> None:
+        """Tell the controller why this peer is about to disconnect. Raises the same errors as `send`."""
+        self._post(Leaving(reason))
 
     def is_at_work(self) -> None:
-        """The thread that serves says so again and again: the controller hears of it, where others could take over."""
-        self._worked_at = time.monotonic()
+        """Record that the serving thread is responsive. Heartbeats continue only while this is called regularly."""
+        self._alive_at = time.monotonic()
 
     @property
     def idle_s(self) -> float:
-        """Seconds since `is_at_work` was last said."""
-        return time.monotonic() - self._worked_at
+        """Seconds since the last call to `mark_alive`."""
+        return time.monotonic() - self._alive_at
 
     def close(self) -> None:
-        """Ends the connection once the controller has taken what was sent, after at most 2 s. Twice is once.
+        """Close the connection, waiting up to 2 s for queued frames to be delivered. Repeated calls do nothing.
 
-        Raises: ConfigError in another process than the one that connected.
+        A worker with undelivered messages first waits for a restarting controller to return.
+
+        Raises:
+            ConfigError: The caller is a forked child of the process that connected.
         """
         loops.check_process(self._pid)
-        if self._kept and self.hello.role == "worker" and not self._here.is_set() and not loops.is_here():
-            patience_s = min(self._timeout_s, self._welcomed.result().config.timeout_s)
-            what = "waiting up to %g s for the controller at %s to come back, to say how this worker has ended"
-            log.warning(what, patience_s, self.address)
-            self._here.wait(patience_s)
+        if self._resend_buffer and self.hello.role == "worker" and not self._connected.is_set() and not loops.is_here():
+            wait_s = min(self._timeout_s, self._welcomed.result().config.timeout_s)
+            warning = "Waiting up to %g s for the controller at %s to restart, to report this worker's exit."
+            log.warning(warning, wait_s, self.address)
+            self._connected.wait(wait_s)
         with self._lock:
-            if self._left:
+            if self._is_closed:
                 return
-            self._left = True
-            self._ended = self._ended or "this link was closed"
+            self._is_closed = True
+            self._end_reason = self._end_reason or "this link was closed"
         self._loop.call_soon_threadsafe(self._closing.set)
         try:
             if not loops.is_here():
-                self._life.result(CLOSE_S + WAY_S)
-        except Exception:  # whatever it died of, it has been said by `welcome` or `on_end`
-            self._life.cancel()
+                self._task.result(CLOSE_S + WAY_S)
+        except Exception:  # the constructor or `on_end` has already reported the failure
+            self._task.cancel()
         finally:
             loops.leave()
 
     def _post(self, frame: ToController) -> None:
         loops.check_process(self._pid)
         raw = to_controller(frame)
-        with self._lock:  # the order of `send` is the order on the wire
-            if self._ended:
-                raise Unreachable(f"controller: {self._ended}")
-            waiting = max(self._pending, self._kept.nbytes)
+        with self._lock:  # frames must be sent in call order
+            if self._end_reason:
+                raise Unreachable(f"controller: {self._end_reason}")
+            waiting = max(self._queued_bytes, self._resend_buffer.nbytes)
             if waiting and waiting + len(raw) > HEADER_BYTES_MAX:
-                raise OutboxFull(f"controller at {self.address}: {waiting} bytes are not yet taken")
+                raise OutboxFull(f"The send queue to the controller at {self.address} is full ({waiting} bytes).")
             if isinstance(frame, Body) and self._welcomed.result().stays:
-                self._sent += 1
-                raw = to_controller(replace(frame, number=self._sent))
-                self._kept.add(self._sent, raw)
-            if self._here.is_set():
-                self._pending += len(raw)
+                self._last_sent += 1
+                raw = to_controller(replace(frame, number=self._last_sent))
+                self._resend_buffer.add(self._last_sent, raw)
+            if self._connected.is_set():
+                self._queued_bytes += len(raw)
                 self._loop.call_soon_threadsafe(self._outbox.put, raw)
 
-    # ---- in the loop's thread ---------------------------------------------------------------------------------------
+    # Event loop thread
 
-    async def _live(self) -> None:
-        """The connection from the first dial to its end."""
+    async def _run(self) -> None:
+        """Connect, exchange frames and reconnect until the link ends."""
         self._channel = aio_channel(self.address, self._key)
         try:
-            call = await self._unless_closing(self._join_or_other_key())
+            call = await self._unless_closing(self._join_with_key_check())
             while call is not None:
-                await self._talk(call)
-                call = None if self._left or self._is_over else await self._unless_closing(self._return())
+                await self._exchange(call)
+                call = (
+                    None if self._is_closed or self._received_goodbye else await self._unless_closing(self._reconnect())
+                )
         except BaseException as error:
             if self._welcomed.done():
                 raise
             self._welcomed.set_exception(error)
         finally:
-            self._here.set()
+            self._connected.set()
             await self._channel.close()
-            del self._channel  # gRPC's own thread ends with the last of its objects
+            del self._channel  # gRPC's thread exits only after its last object is freed
 
     async def _unless_closing(self, work: Any) -> Any:
-        """What `work` gives; None when `close` comes first."""
+        """Return the result of `work`, or None if the link is closed first."""
         tasks = [asyncio.ensure_future(work), asyncio.create_task(self._closing.wait())]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -214,9 +227,9 @@ class ControlLink:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _join_or_other_key(self) -> Any:
-        """As `_join`, which cannot tell another key from nobody."""
-        tasks = [asyncio.ensure_future(self._join()), asyncio.create_task(self._look_at_key())]
+    async def _join_with_key_check(self) -> Any:
+        """Join while checking for a key mismatch, which gRPC cannot distinguish from an absent controller."""
+        tasks = [asyncio.ensure_future(self._join()), asyncio.create_task(self._poll_key())]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             return next(task for task in tasks if task in done).result()
@@ -225,36 +238,41 @@ class ControlLink:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _look_at_key(self) -> None:
-        """Raises: OtherKey once that is why nobody has answered for a while."""
+    async def _poll_key(self) -> None:
+        """Probe the controller's key periodically while it is unreachable, and raise on a mismatch."""
         while True:
             await asyncio.sleep(KEY_S)
             if not self._reached:
                 await asyncio.to_thread(check_key, self.address, self._key)
 
     async def _join(self) -> Any:
-        """The stream on which the controller has said Welcome. Raises: as the class."""
+        """Perform the handshake and return the admitted stream."""
         try:
             async with asyncio.timeout(self._timeout_s):
-                call, raw = await self._dial(self.hello)
-                welcome = self._admitted(read_from_controller(raw))
-                self._here.set()  # first: who is welcome may speak at once
+                call, raw = await self._connect(self.hello)
+                welcome = self._expect_welcome(read_from_controller(raw))
+                self._connected.set()  # set first, because the caller may send as soon as it is admitted
                 self._welcomed.set_result(welcome)
                 return call
         except TimeoutError:
-            raise DeadlineError(self._silence()) from None
+            raise DeadlineError(self._timeout_message()) from None
         except FrameError as error:
-            raise PeerError(f"controller at {self.address}: {error}; run one release everywhere") from None
+            raise PeerError(
+                f"Invalid reply from the controller at {self.address}: {error}. Use the same ps release on all hosts."
+            ) from None
 
-    async def _dial(self, hello: Hello) -> tuple[Any, bytes]:
-        """A stream, and the first frame on it, however often it takes. Raises: ConfigError where there is something
-        else."""
-        dial = self._channel.stream_stream(f"/{SERVICE}/Join")
+    async def _connect(self, hello: Hello) -> tuple[Any, bytes]:
+        """Send Hello, retrying until there is a reply, and return the stream and its first frame.
+
+        Raises:
+            ConfigError: The address belongs to another gRPC service.
+        """
+        attempt = self._channel.stream_stream(f"/{SERVICE}/Join")
         while True:
-            call = dial(wait_for_ready=True)
+            call = attempt(wait_for_ready=True)
             try:
                 await call.wait_for_connection()
-                self._reached = True  # from here on it may have heard us
+                self._reached = True  # from now on the controller may have received the Hello
                 await call.write(to_controller(hello))
                 raw = await call.read()
                 if raw is not aio.EOF:
@@ -264,60 +282,74 @@ class ControlLink:
                 code = error.code()
             except asyncio.InvalidStateError:  # a write on a call that has ended
                 code = await call.code()
-            if code not in _UP_LATER:
-                raise ConfigError(f"controller: expected one at {self.address}, got gRPC status {code.name}")
+            if code not in _RETRYABLE_CODES:
+                raise ConfigError(
+                    f"controller: The service at {self.address} is not a ps controller (gRPC status {code.name})."
+                )
             self._reached = False
             await asyncio.sleep(REDIAL_S)
 
-    async def _dial_anew(self, hello: Hello) -> tuple[Any, bytes]:
-        """As `_dial`, each time on another connection: gRPC gives one up after 20 s only. Who has heard this peer is
-        waited for: a controller would take the end of the stream for the end of the peer."""
-        patience_s = ANEW_S
+    async def _connect_with_backoff(self, hello: Hello) -> tuple[Any, bytes]:
+        """Connect with exponential backoff and a new channel per attempt, since gRPC's own timeout is 20 s.
+
+        An attempt that has reached the controller is never abandoned: the controller would treat the peer as lost.
+        """
+        wait_s = ANEW_S
         while True:
             await self._channel.close()
             self._channel, self._reached = aio_channel(self.address, self._key), False
-            dial = asyncio.ensure_future(self._dial(hello))
+            attempt = asyncio.ensure_future(self._connect(hello))
             try:
-                await asyncio.wait((dial,), timeout=patience_s)
-                if dial.done() or self._reached:
-                    return await dial
+                await asyncio.wait((attempt,), timeout=wait_s)
+                if attempt.done() or self._reached:
+                    return await attempt
             finally:
-                dial.cancel()
-            patience_s = min(2 * patience_s, ANEW_S_MAX)
+                attempt.cancel()
+            wait_s = min(2 * wait_s, ANEW_S_MAX)
 
-    async def _return(self) -> Any:
-        """The stream on which the controller knows this peer again, with all that it has not got; None: it does not."""
+    async def _reconnect(self) -> Any:
+        """Reconnect and resend unacknowledged messages.
+
+        Return the new stream, or None if the peer is not readmitted.
+        """
         welcome = self._welcomed.result()
-        hello = replace(self.hello, job=welcome.job, line=welcome.line, got=self._got)
+        hello = replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received)
         try:
-            call, raw = await self._dial_anew(hello)
+            call, raw = await self._connect_with_backoff(hello)
             frame = read_from_controller(raw)
         except (ConfigError, FrameError) as error:
-            frame = Refusal("controller", "the one of before", str(error), "")
+            frame = Refusal("controller", "the job's controller", str(error), "")
         if not isinstance(frame, Welcome):
-            end = LinkEnd(f"the controller at {self.address} does not know this peer any more", failed=True, gone=True)
+            end = LinkEnd(
+                f"the controller at {self.address} refused to let this process reconnect", failed=True, gone=True
+            )
             if isinstance(frame, Goodbye):
                 end = LinkEnd(frame.reason, frame.failed, gone=False, again=frame.again)
             with self._lock:
-                self._ended = end.reason
+                self._end_reason = end.reason
             self._on_end(end)
             return None
         with self._lock:
-            self._kept.got(frame.got)
-            self._outbox, self._pending = Outbox(), self._kept.nbytes
-            for kept in self._kept.left():
-                self._outbox.put(kept)
-            self._ended = ""
-            self._here.set()
-        self._on_return()
+            self._resend_buffer.got(frame.got)
+            self._outbox, self._queued_bytes = Outbox(), self._resend_buffer.nbytes
+            for buffered in self._resend_buffer.left():
+                self._outbox.put(buffered)
+            self._end_reason = ""
+            self._connected.set()
+        self._on_reconnect()
         return call
 
-    def _silence(self) -> str:
+    def _timeout_message(self) -> str:
         if self._reached:
-            return f"the controller at {self.address} has taken no {self.hello.role} in {self._timeout_s:g} s"
-        return f"no controller answers at {self.address} in {self._timeout_s:g} s; start it, or check the address"
+            return (
+                f"The controller at {self.address} did not admit this {self.hello.role} within {self._timeout_s:g} s. "
+                "Check that all servers are running."
+            )
+        return (
+            f"Cannot reach a controller at {self.address} after {self._timeout_s:g} s. Start it or check the address."
+        )
 
-    def _admitted(self, frame: FromController) -> Welcome:
+    def _expect_welcome(self, frame: FromController) -> Welcome:
         match frame:
             case Welcome():
                 return frame
@@ -328,34 +360,34 @@ class ControlLink:
             case _:
                 raise FrameError("expected Welcome, got another frame")
 
-    async def _talk(self, call: Any) -> None:
-        """Until the stream's end, or until `close` and what was sent before it is through."""
+    async def _exchange(self, call: Any) -> None:
+        """Send and receive frames until the stream ends, or until the link is closed and its queue is flushed."""
         reading, writing = asyncio.create_task(self._read(call)), asyncio.create_task(self._write(call))
-        closing, living = asyncio.create_task(self._closing.wait()), asyncio.create_task(self._give_signs())
+        closing, heartbeats = asyncio.create_task(self._closing.wait()), asyncio.create_task(self._send_heartbeats())
         try:
             await asyncio.wait({reading, closing}, return_when=asyncio.FIRST_COMPLETED)
             if not reading.done():
-                self._outbox.end()  # the writer then says that no more comes, and the controller hangs up
+                self._outbox.end()  # the writer half-closes the stream, and the controller then closes it
                 await asyncio.wait({reading}, timeout=CLOSE_S)
         finally:
-            tasks = (reading, writing, closing, living)
+            tasks = (reading, writing, closing, heartbeats)
             for task in tasks:
                 task.cancel()
             call.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _give_signs(self) -> None:
+    async def _send_heartbeats(self) -> None:
         if self.hello.role != "server" or self._welcomed.result().config.replicas == 1:
             return
         with suppress(Unreachable):
             while True:
-                if time.monotonic() - self._worked_at < HANGS_S:
+                if time.monotonic() - self._alive_at < HANGS_S:
                     with suppress(OutboxFull):
                         self._post(Alive())
                 await asyncio.sleep(ALIVE_S)
 
     async def _read(self, call: Any) -> None:
-        end = LinkEnd(f"the controller at {self.address} is gone", failed=True, gone=True)
+        end = LinkEnd(f"the controller at {self.address} is unreachable", failed=True, gone=True)
         try:
             while (raw := await call.read()) is not aio.EOF:
                 try:
@@ -365,35 +397,35 @@ class ControlLink:
                     continue
                 if isinstance(frame, Body):
                     self._on_message(frame.encoded)
-                    self._count(frame.number)
+                    self._acknowledge(frame.number)
                 elif isinstance(frame, Got):
                     with self._lock:
-                        self._kept.got(frame.number)
+                        self._resend_buffer.got(frame.number)
                 elif isinstance(frame, Goodbye):
-                    self._is_over = True
+                    self._received_goodbye = True
                     end = LinkEnd(frame.reason, frame.failed, gone=False, again=frame.again)
                     break
         except aio.AioRpcError as error:
             end = replace(end, reason=f"{end.reason} ({error.code().name})")
-        except Exception as error:  # of on_message: the owner would wait for messages that never come
-            why = f"the owner of the control link failed: {type(error).__name__}: {error}"
-            end = LinkEnd(why, failed=True, gone=True)
+        except Exception as error:  # `on_message` failed; report it, or the caller would wait forever
+            reason = f"handling a control message failed: {type(error).__name__}: {error}"
+            end = LinkEnd(reason, failed=True, gone=True)
         with self._lock:
-            if self._left:
+            if self._is_closed:
                 return
-            if not self._is_over:
-                self._here.clear()
+            if not self._received_goodbye:
+                self._connected.clear()
             if end.gone and self._welcomed.result().stays:
                 end = replace(end, stays=True)
             else:
-                self._ended = end.reason
+                self._end_reason = end.reason
         self._on_end(end)
 
-    def _count(self, number: int) -> None:
-        """Tells the controller now and then what it need not keep."""
-        self._got, self._untold = max(self._got, number), self._untold + 1
-        if number and self._untold >= GOT_EVERY:
-            self._untold = 0
+    def _acknowledge(self, number: int) -> None:
+        """Record a received message, and periodically acknowledge so that the controller can free its resend buffer."""
+        self._last_received, self._unacknowledged = max(self._last_received, number), self._unacknowledged + 1
+        if number and self._unacknowledged >= GOT_EVERY:
+            self._unacknowledged = 0
             with suppress(Unreachable, OutboxFull):
                 self._post(Got(number))
 
@@ -402,7 +434,7 @@ class ControlLink:
             while (raw := await self._outbox.take()) is not None:
                 await call.write(raw)
                 with self._lock:
-                    self._pending -= len(raw)
+                    self._queued_bytes -= len(raw)
             await call.done_writing()
         except (aio.AioRpcError, asyncio.InvalidStateError):
-            pass  # the stream has ended; the reader says so
+            pass  # the stream has ended, which the reader reports

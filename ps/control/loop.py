@@ -1,7 +1,7 @@
-"""The one event loop of this process's control connections, in a daemon thread that lives as long as any of them.
+"""The event loop shared by all control connections of a process, run in a reference-counted daemon thread.
 
-One for all, because gRPC's asyncio side hands events to the loops of a process through a single queue and socket: two
-loops in two threads race for them.
+There is only one loop because gRPC's asyncio layer delivers events through a single queue and socket per process, for
+which two loops in different threads would race.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import uvloop
 from ps.control.closed_stdio import open_standard_files
 from ps.errors import ConfigError, DeadlineError
 
-END_S = 3.0  # tasks that are left when the last connection closes have so long to end; then the thread is left behind
+END_S = 3.0  # time for remaining tasks to exit after the last connection closes, before the thread is abandoned
 
 T = TypeVar("T")
 
@@ -30,9 +30,10 @@ _thread: threading.Thread | None = None
 
 
 def enter() -> asyncio.AbstractEventLoop:
-    """The loop, started for its first user. Each call is paid back by one `leave`.
+    """Return the shared loop, starting it if necessary. Match each call with one call to `release`.
 
-    Raises: ConfigError in a process that was forked while its parent had control connections.
+    Raises:
+        ConfigError: This process was forked while its parent had control connections.
     """
     global _users, _pid, _loop, _thread
     with _lock:
@@ -47,7 +48,7 @@ def enter() -> asyncio.AbstractEventLoop:
 
 
 def leave() -> None:
-    """Ends the loop after its last user, and waits for its thread unless that is the caller."""
+    """Release the loop. The last user stops it and, unless running on the loop's thread, joins that thread."""
     global _users, _pid, _loop, _thread
     with _lock:
         _users -= 1
@@ -60,39 +61,39 @@ def leave() -> None:
 
 
 def check_process(pid: int) -> None:
-    """Raises: ConfigError when this is not the process with that id."""
+    """Raise ConfigError unless the current process has this pid, to catch the use of a connection after a fork."""
     if pid != os.getpid():
         raise ConfigError(
-            f"control connection: expected to be used in process {pid} that opened it, got process {os.getpid()}; "
-            "a connection does not survive a fork: start processes by `spawn`, or connect in each of them"
+            f"A control connection opened in process {pid} cannot be used in forked process {os.getpid()}. "
+            "Use the `spawn` start method, or connect only after forking."
         )
 
 
 def is_here() -> bool:
-    """Whether the caller is the loop's own thread, which must not wait for itself."""
+    """Return whether the caller runs on the event loop thread, where blocking on the loop would deadlock."""
     return threading.current_thread() is _thread
 
 
-def call(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], timeout: float, what: str) -> T:
-    """Runs `work` in the loop and waits for it. Raises: what it raises; DeadlineError naming `what`."""
-    running = asyncio.run_coroutine_threadsafe(work, loop)
+def call(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T], timeout: float, description: str) -> T:
+    """Run a coroutine on the loop and return its result. On timeout, raise DeadlineError with `description`."""
+    future = asyncio.run_coroutine_threadsafe(work, loop)
     try:
-        return running.result(timeout)
+        return future.result(timeout)
     except TimeoutError:
-        running.cancel()
-        raise DeadlineError(f"{what} has not answered in {timeout:g} s") from None
+        future.cancel()
+        raise DeadlineError(f"Timed out after {timeout:g} s while {description}.") from None
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
     asyncio.set_event_loop(loop)
     try:
         loop.run_forever()
-        left = asyncio.all_tasks(loop)
-        for task in left:
+        remaining = asyncio.all_tasks(loop)
+        for task in remaining:
             task.cancel()
-        if left:
-            loop.run_until_complete(asyncio.wait(left, timeout=END_S))
-        gc.collect()  # gRPC ends its own thread with the last of its objects, which needs this loop
+        if remaining:
+            loop.run_until_complete(asyncio.wait(remaining, timeout=END_S))
+        gc.collect()  # gRPC stops its thread when its last object is freed, which requires this loop
     finally:
         asyncio.set_event_loop(None)
         loop.close()

@@ -1,4 +1,4 @@
-"""What is still to go out on one stream, in order and bounded."""
+"""A bounded FIFO queue of outgoing frames for one control stream."""
 
 from __future__ import annotations
 
@@ -7,41 +7,41 @@ from collections import deque
 
 from ps.wire import HEADER_BYTES_MAX
 
-BYTES_MAX = HEADER_BYTES_MAX  # not yet taken by the peer; one frame of any size is taken when nothing else waits
+BYTES_MAX = HEADER_BYTES_MAX  # limit on queued bytes; an empty queue accepts one frame of any size
 FRAMES_MAX = 1 << 16
 
 
 class Outbox:
-    """Frames on their way to one peer. For the loop's thread only."""
+    """The frames waiting to be written to one peer. Use it only on the event loop thread."""
 
     def __init__(self) -> None:
         self._frames: deque[bytes] = deque()
         self._nbytes = 0
-        self._ends = False
-        self._news = asyncio.Event()
+        self._has_ended = False
+        self._changed = asyncio.Event()
 
     def takes(self, nbytes: int) -> bool:
-        """Whether the peer is near enough for one more frame of this size."""
+        """Return whether the queue has room for a frame of this size."""
         return not self._frames or (self._nbytes + nbytes <= BYTES_MAX and len(self._frames) < FRAMES_MAX)
 
     def put(self, frame: bytes) -> None:
-        """Queues the frame."""
+        """Queue a frame without checking the limits."""
         self._frames.append(frame)
         self._nbytes += len(frame)
-        self._news.set()
+        self._changed.set()
 
     def end(self) -> None:
-        """Nothing more will be put."""
-        self._ends = True
-        self._news.set()
+        """Mark the end of the stream. Frames that are already queued are still delivered."""
+        self._has_ended = True
+        self._changed.set()
 
     async def take(self) -> bytes | None:
-        """The next frame; None after the last one. Waits as long as there is neither."""
+        """Wait for the next frame and return it, or return None at the end of the stream."""
         while not self._frames:
-            if self._ends:
+            if self._has_ended:
                 return None
-            self._news.clear()
-            await self._news.wait()
+            self._changed.clear()
+            await self._changed.wait()
         frame = self._frames.popleft()
         self._nbytes -= len(frame)
         return frame

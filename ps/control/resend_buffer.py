@@ -1,14 +1,14 @@
-"""Messages that one end of a control stream keeps until the other end has got them: the stream may end in between."""
+"""A buffer of unacknowledged control messages, which are resent after a reconnect."""
 
 from __future__ import annotations
 
 from collections import deque
 
-GOT_EVERY = 64  # messages between two words on what is here
+GOT_EVERY = 64  # messages per acknowledgment
 
 
 class Kept:
-    """Frames by number, which grows."""
+    """Unacknowledged frames in order of increasing sequence number."""
 
     def __init__(self) -> None:
         self._frames: deque[tuple[int, bytes]] = deque()
@@ -18,15 +18,15 @@ class Kept:
         return bool(self._frames)
 
     def add(self, number: int, frame: bytes) -> None:
-        """One that leaves now, or would if there were a stream."""
+        """Keep an outgoing frame until it is acknowledged."""
         self._frames.append((number, frame))
         self.nbytes += len(frame)
 
     def got(self, number: int) -> None:
-        """The other end has all up to this one."""
+        """Discard all frames up to and including this sequence number."""
         while self._frames and self._frames[0][0] <= number:
             self.nbytes -= len(self._frames.popleft()[1])
 
     def left(self) -> list[bytes]:
-        """What the other end has not got, as far as one knows."""
+        """Return the unacknowledged frames, oldest first."""
         return [frame for _, frame in self._frames]

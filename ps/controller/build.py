@@ -1,4 +1,4 @@
-"""The controller as a run's config asks for."""
+"""Construction of the controller core from a run configuration."""
 
 from __future__ import annotations
 
@@ -14,7 +14,12 @@ from ps.keyspace import Parameter
 
 
 def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = None) -> Controller:
-    """The controller before anybody has joined."""
+    """Create a controller that no peer has joined yet.
+
+    Args:
+        finalizer: Writes checkpoint manifests in the background. By default they are written synchronously, which keeps
+            simulations deterministic.
+    """
     decision = config.model().commit(config.workers)
     controller = Controller(
         config.workers,
@@ -25,7 +30,7 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
         config.lease_s,
         config.restart_s,
         tells_rest=isinstance(decision, Gather) and decision.by == "version",
-        settle=partial(_settled, config) if config.compression == AUTO else None,
+        settle=partial(_choose_codecs, config) if config.compression == AUTO else None,
         check_optimizer=config.with_optimizer,
         workers_max=config.workers_max,
         parts=config.parts,
@@ -35,6 +40,9 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
     return controller
 
 
-def _settled(config: RunConfig, parameters: list[Parameter], link: float) -> tuple[Decision, list[Parameter]]:
-    decision = decide(parameters, link)
+def _choose_codecs(
+    config: RunConfig, parameters: list[Parameter], bandwidth: float
+) -> tuple[Decision, list[Parameter]]:
+    """Resolve `compression=auto` for these parameters, given the measured bandwidth in bytes per second."""
+    decision = decide(parameters, bandwidth)
     return decision, [replace(p, options=decided(config, p.options, decision.spec)) for p in parameters]

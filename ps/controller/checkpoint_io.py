@@ -1,4 +1,4 @@
-"""What the controller writes into a checkpoint, and what it makes of one when a run goes on from there."""
+"""The controller's checkpoint I/O: writing manifests, selecting a checkpoint to resume, and restoring from it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from ps.errors import ConfigError
 from ps.intervals import Spans, united
 from ps.messages import Spec
 
-KEPT = 3  # checkpoints
-LEASED = "ps.data."  # begins the names under which workers keep what they have done of leased data sets
+KEPT = 3  # number of checkpoints to retain
+LEASED = "ps.data."  # prefix of the worker state entries that record progress on leased datasets
 
 
 class BackgroundFinalizer:
@@ -49,164 +49,187 @@ class BackgroundFinalizer:
 
 
 def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[str]]:
-    """The run with `resume` as the number of its checkpoint, or `never`; and what a person is to hear of it.
+    """Select the checkpoint to resume from.
 
-    Raises: ConfigError where it must go on and cannot, or is another run than then; OSError.
+    Args:
+        records: Whether the run is recorded for replay, which is only possible from its start.
+
+    Returns:
+        The configuration with `resume` set to a checkpoint number or "never", and notices to show the user.
+
+    Raises:
+        ConfigError: A required checkpoint is missing or corrupt, or it is incompatible with the configuration.
+        OSError: The checkpoint directory cannot be read.
     """
-    if (place := config.checkpoint_dir) is None:
+    if (location := config.checkpoint_dir) is None:
         return config, []
-    if ":/" not in place:
-        place = str(Path(place).absolute())  # scripts may go to another folder
-        config = config.model_copy(update={"checkpoint_dir": place})
+    if ":/" not in location:
+        location = str(Path(location).absolute())  # scripts may change their working directory
+        config = config.model_copy(update={"checkpoint_dir": location})
     if config.resume == "never":
         return config, []
-    series, said = Series(Store(place)), list[str]()
+    series, notices = Series(Store(location)), list[str]()
     if config.resume.isdecimal():
-        found: Manifest | None = series.open(int(config.resume))
-        assert found is not None
-        if wrong := series.damage(found):
-            raise ConfigError(f"resume: expected a whole checkpoint, got {wrong[0]}; take another, or --resume auto")
+        manifest: Manifest | None = series.open(int(config.resume))
+        assert manifest is not None
+        if problems := series.damage(manifest):
+            raise ConfigError(
+                f"resume: The checkpoint is corrupt ({problems[0]}). Choose another or use --resume auto."
+            )
     else:
-        found, said = series.newest()
-    if found is None:
-        if config.resume == "must" or said:  # what was there is not to be passed over in silence
-            what = said[0] if said else f"none in {config.checkpoint_dir}"
-            raise ConfigError(f"resume: expected a whole checkpoint, got {what}; begin anew: --resume never")
+        manifest, notices = series.newest()
+    if manifest is None:
+        if config.resume == "must" or notices:  # never silently start over when checkpoints exist
+            problem = notices[0] if notices else f"none found in {config.checkpoint_dir}"
+            raise ConfigError(f"resume: No usable checkpoint ({problem}). Use --resume never to start over.")
         return config.model_copy(update={"resume": "never"}), []
-    _check_same(config, found)
+    _check_compatible(config, manifest)
     if records:
         raise ConfigError(
-            f"record: expected a run from its beginning, got one that goes on from checkpoint {found.number}; leave it "
-            f"out, or begin anew: --resume never"
+            f"record: Cannot record a run that resumes from checkpoint {manifest.number}. Disable recording, or use "
+            "--resume never to start over."
         )
-    said.append(f"goes on from checkpoint {found.number} in {config.checkpoint_dir}, at clock {found.clock}")
-    return config.model_copy(update={"resume": str(found.number)}), said
+    notices.append(f"Resuming from checkpoint {manifest.number} in {config.checkpoint_dir} (clock {manifest.clock}).")
+    return config.model_copy(update={"resume": str(manifest.number)}), notices
 
 
-def _check_same(config: RunConfig, manifest: Manifest) -> None:
-    """Rates, and how many take part, may differ. Raises: ConfigError for what may not."""
-    then = RunConfig.check(
+def _check_compatible(config: RunConfig, manifest: Manifest) -> None:
+    """Raise ConfigError if the consistency model, stage count or optimizer type differs from the checkpoint's.
+
+    Learning rates and the numbers of workers and servers may change.
+    """
+    saved = RunConfig.check(
         {**manifest.config, "checkpoint_dir": None, "checkpoint_every": None, "resume": "never"}, allow_divergent=True
     )
-    kinds = [(one.optimizer or "").partition(":")[0] for one in (then, config)]
-    same = [(name, getattr(then, name), getattr(config, name)) for name in ("consistency", "parts")]
-    for name, was, now in (*same, ("optimizer", *kinds)):
-        if was != now:
+    optimizer_types = [(source.optimizer or "").partition(":")[0] for source in (saved, config)]
+    fixed_options = [(name, getattr(saved, name), getattr(config, name)) for name in ("consistency", "parts")]
+    for name, old, new in (*fixed_options, ("optimizer", *optimizer_types)):
+        if old != new:
             raise ConfigError(
-                f"{name}: expected {was or 'none'} as in checkpoint {manifest.number} of {config.checkpoint_dir}, got "
-                f"{now or 'none'}; or begin anew: --resume never"
+                f"{name}: expected {old or 'none'} as in checkpoint {manifest.number} of {config.checkpoint_dir}, got "
+                f"{new or 'none'}. Restore that setting, or use --resume never to start over."
             )
 
 
 def add_checkpoints(controller: Controller, config: RunConfig, finalizer: BackgroundFinalizer | None) -> None:
-    """From now on the controller makes them as the run says, and goes on from the one that it names.
+    """Enable checkpointing if it is configured, and restore the checkpoint that `config.resume` selects.
 
-    Without a finalizer, manifests are written synchronously. Raises: ConfigError, OSError.
+    Args:
+        finalizer: Writes manifests in the background. If None, they are written synchronously.
+
+    Raises:
+        ConfigError: The checkpoint location or manifest is invalid.
+        OSError: The checkpoint storage cannot be accessed.
     """
     if config.checkpoint_dir is None:
         return
     series, decision = Series(Store(config.checkpoint_dir)), config.model().commit(config.workers)
 
-    def finish(made: Made) -> None:
-        manifest = None if made.why else _manifest(config, controller, made)
-        end = partial(_finish, checkpoints, series, manifest, made)
+    def finish(attempt: Made) -> None:
+        manifest = None if attempt.why else _build_manifest(config, controller, attempt)
+        finalize = partial(_finalize, checkpoints, series, manifest, attempt)
         if finalizer is None:
-            end()
+            finalize()
         else:
-            finalizer.start(end)
+            finalizer.start(finalize)
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
-    often, stretch = every(config.checkpoint_every), config.model().cadence.stretch
+    interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
     controller.checkpoints = checkpoints = Checkpoints(
-        controller, often, exact, stretch, series.next(), finish, config.parts
+        controller, interval, exact, exchange_period, series.next(), finish, config.parts
     )
     if config.resume.isdecimal():
         checkpoints.began_from = int(config.resume)
         manifest = series.open(checkpoints.began_from)
         _resume(controller, manifest)
         checkpoints.schedule_after(manifest.clock)
-        controller.leases.done = _done(series.store, manifest)
+        controller.leases.done = _completed_ranges(series.store, manifest)
 
 
-def _done(store: Store, manifest: Manifest) -> dict[str, Spans]:
-    """What was done of each leased data set: before the checkpoint began, and by those whose state is in it."""
-    found = {data: [(start, stop) for start, stop in done] for data, done in manifest.job["leased"].items()}
+def _completed_ranges(store: Store, manifest: Manifest) -> dict[str, Spans]:
+    """Return the completed ranges of each leased dataset, merged from the manifest and the saved worker states."""
+    completed = {data: [(start, stop) for start, stop in done] for data, done in manifest.job["leased"].items()}
     for name in manifest.workers.values():
         for key, state in read_state(store, name, LEASED).items():
             done = [(0, state["floor"]), *((start, stop) for start, stop in state["done"])]
-            found.setdefault(key.removeprefix(LEASED), []).extend(done)
-    return {data: united(done) for data, done in found.items()}
+            completed.setdefault(key.removeprefix(LEASED), []).extend(done)
+    return {data: united(done) for data, done in completed.items()}
 
 
 def _resume(controller: Controller, manifest: Manifest) -> None:
-    made = []
-    for parameters, batch in zip(manifest.parameters, manifest.job["batches"], strict=True):
-        settled = tuple(map(Spec.of, parameters))
-        asked = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in batch["asked"]) or settled
-        made.append((Claim(asked, manifest.optimizer), settled, Decision(batch["spec"], batch["why"])))
-    controller.batches.resume(made, f"as in checkpoint {manifest.number}")
+    registrations = []
+    for parameters, registration in zip(manifest.parameters, manifest.job["batches"], strict=True):
+        resolved = tuple(map(Spec.of, parameters))
+        requested = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in registration["asked"]) or resolved
+        registrations.append(
+            (Claim(requested, manifest.optimizer), resolved, Decision(registration["spec"], registration["why"]))
+        )
+    controller.batches.resume(registrations, f"as in checkpoint {manifest.number}")
     controller.epoch_ended = manifest.job["epoch_ended"]
-    least = min(manifest.clocks.values(), default=manifest.clock)
+    min_clock = min(manifest.clocks.values(), default=manifest.clock)
     for rank, member in controller.members.items():
-        member.clock = manifest.clocks.get(rank, least)
+        member.clock = manifest.clocks.get(rank, min_clock)
 
 
-def _manifest(config: RunConfig, controller: Controller, made: Made) -> Manifest:
-    batches = controller.batches
-    keyspace, shard_S = batches.keyspace, batches.map.shard_S.tolist()
+def _build_manifest(config: RunConfig, controller: Controller, attempt: Made) -> Manifest:
+    registry = controller.batches
+    keyspace, shard_S = registry.keyspace, registry.map.shard_S.tolist()
     return Manifest(
         version=VERSION if keyspace.tables else 1,
-        number=made.number,
-        clock=made.clock or min(made.clocks.values()),
-        clocks=made.clocks,
+        number=attempt.number,
+        clock=attempt.clock or min(attempt.clocks.values()),
+        clocks=attempt.clocks,
         config=config.model_dump(mode="json"),
-        optimizer=batches.optimizer,
-        parameters=tuple(tuple(spec.parameter() for spec in batch.place.specs) for batch in batches.all),
+        optimizer=registry.optimizer,
+        parameters=tuple(tuple(spec.parameter() for spec in registration.place.specs) for registration in registry.all),
         slices=tuple(
-            SlicePlace(part=shard_file(made.number, shard), pieces=item.pieces)
+            SlicePlace(part=shard_file(attempt.number, shard), pieces=item.pieces)
             for shard, item in zip(shard_S, keyspace.slices, strict=True)
         ),
-        parts=tuple(Part(part.name, part.nbytes, part.crc32) for part in made.parts.values()),
-        workers={rank: worker_file(made.number, rank) for rank in sorted(made.clocks)},
+        parts=tuple(Part(file.name, file.nbytes, file.crc32) for file in attempt.parts.values()),
+        workers={rank: worker_file(attempt.number, rank) for rank in sorted(attempt.clocks)},
         job={
-            "batches": [_described(batch) for batch in batches.all],
-            "leased": made.leased,
+            "batches": [_describe_registration(registration) for registration in registry.all],
+            "leased": attempt.leased,
             "epoch_ended": controller.epoch_ended,
         },
     )
 
 
-def _described(batch: Batch) -> Mapping[str, Any]:
-    """How a batch was registered. asked: what workers said, where that is not what has become of it."""
-    [claim, *_] = batch.claims.all
-    asked = [] if claim.specs == batch.place.specs else [asdict(spec) for spec in claim.specs]
-    return {"asked": asked, **batch.decision._asdict()}
+def _describe_registration(registration: Batch) -> Mapping[str, Any]:
+    """Describe a registration for the manifest.
+
+    `asked` holds the requested specs if they differ from the final ones.
+    """
+    [claim, *_] = registration.claims.all
+    requested = [] if claim.specs == registration.place.specs else [asdict(spec) for spec in claim.specs]
+    return {"asked": requested, **registration.decision._asdict()}
 
 
-def _finish(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, made: Made) -> None:
-    """Makes a checkpoint of its parts; without a manifest they are let go."""
-    failed, next_number = made.why, 0
+def _finalize(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, attempt: Made) -> None:
+    """Commit a checkpoint, or discard it if `manifest` is None, and report the result to the coordinator."""
+    failed, next_number = attempt.why, 0
     try:
-        failed = _commit(checkpoints, series, manifest, made)
+        failed = _commit(checkpoints, series, manifest, attempt)
         next_number = series.next()
     except ConfigError as error:
         failed = str(error)
     except OSError:  # a safe guess unless another job shares the directory
-        next_number = made.number + 1
+        next_number = attempt.number + 1
     finally:
         checkpoints.on_finalized(next_number, failed)
 
 
-def _commit(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, made: Made) -> str:
+def _commit(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, attempt: Made) -> str:
     """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
-    failed = made.why
+    failed = attempt.why
     try:
         if manifest is None:
-            series.discard(made.number)
+            series.discard(attempt.number)
         else:
             series.finish(manifest)
-            checkpoints.last = made
+            checkpoints.last = attempt
             series.prune(KEPT, checkpoints.began_from)
     except (OSError, ConfigError) as error:
-        failed = failed or f"checkpoint {made.number}: {error}"
-    return failed and f"{failed}; the next one is tried"
+        failed = failed or f"checkpoint {attempt.number}: {error}"
+    return failed and f"{failed}; training continues and checkpointing will be retried"

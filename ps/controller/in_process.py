@@ -1,4 +1,4 @@
-"""Performs what the Controller decides: decodes, sends, keeps its timer. One thread runs it."""
+"""The single-threaded controller runtime used by thread clusters and the simulator."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from ps.types import PeerId
 
 
 class ControllerRuntime:
-    """The controller behind a transport."""
+    """An adapter that feeds transport messages to the controller core and sends its replies."""
 
     def __init__(self, core: Controller, job: bytes, send: Callable[[PeerId, Message], None]) -> None:
         self.core, self.job, self._send = core, job, send
         self.rejected = 0
-        self.on_log: Callable[[Log, float], None] = lambda log, now: None  # for who wants to know what workers log
+        self.on_log: Callable[[Log, float], None] = lambda log, now: None  # observer of `client.log` calls
 
     def receive(self, sender: PeerId, message: Message, now: float) -> None:
-        """One message from a peer; bad bytes are counted and passed over."""
+        """Process a message from a peer. Malformed messages are counted and ignored."""
         try:
             for body in wire.decode(message.header, self.job):
                 if isinstance(body, Log):
@@ -33,11 +33,11 @@ class ControllerRuntime:
         message.release()
 
     def on_timer(self, now: float) -> None:
-        """Leases and deadlines."""
+        """Let the core check its leases and deadlines."""
         self.perform(self.core.on_timer(now))
 
     def perform(self, sends: list[Send]) -> None:
-        """Sends; a peer that is gone will be noticed by its lease."""
+        """Send the core's messages. Failures are only counted, since lease expiry detects a dead peer."""
         for send in sends:
             try:
                 self._send(send.to, Message(wire.encode(self.job, send.body)))

@@ -1,4 +1,4 @@
-"""What a cluster says of itself: the status that views, notebooks and commands show. Builtin types only."""
+"""Job status as builtin types, for the terminal view, notebooks and commands."""
 
 from __future__ import annotations
 
@@ -7,34 +7,38 @@ from typing import TYPE_CHECKING, Any
 
 from ps.controller.core.controller import Controller
 
-if TYPE_CHECKING:  # a controller of its own process has no server to load
+if TYPE_CHECKING:  # a standalone controller should not load the server code
     from ps.server.runtime import Server
 
 
 def of_job(core: Controller) -> dict[str, Any]:
-    """What the controller knows everywhere. Workers: rank, state, clock, logged. stopped: why, or None."""
+    """Return the status fields common to all execution modes.
+
+    `workers` lists each worker's rank, state, clock and logged metrics. `stopped` is the stop reason or None. See
+    `ControlServer.status` for the checkpoint fields.
+    """
     workers = [
         {"rank": rank, "state": member.state, "clock": member.clock, "logged": dict(member.logged)}
         for rank, member in sorted(core.members.items())
     ]
     stopped = None if core.stopped is None else core.stopped.reason
-    return {"workers": workers, "stopped": stopped, "skipped_examples": dict(core.skipped), **_checkpoint(core)}
+    return {"workers": workers, "stopped": stopped, "skipped_examples": dict(core.skipped), **_checkpoint_status(core)}
 
 
-def _checkpoint(core: Controller) -> dict[str, Any]:
+def _checkpoint_status(core: Controller) -> dict[str, Any]:
     if core.checkpoints is None:
         return {"checkpoint": None, "checkpoint_error": "", "checkpoint_every_s": None}
-    made = core.checkpoints.last
-    how = {"checkpoint_error": core.checkpoints.failed, "checkpoint_every_s": core.checkpoints.every_s}
-    if made is None:
-        return how | {"checkpoint": None}
-    clock = made.clock or min(made.clocks.values())
-    told = {"number": made.number, "clock": clock, "bytes": made.nbytes, "seconds": made.seconds}
-    return how | {"checkpoint": told}
+    latest = core.checkpoints.last
+    fields = {"checkpoint_error": core.checkpoints.failed, "checkpoint_every_s": core.checkpoints.every_s}
+    if latest is None:
+        return fields | {"checkpoint": None}
+    clock = latest.clock or min(latest.clocks.values())
+    summary = {"number": latest.number, "clock": clock, "bytes": latest.nbytes, "seconds": latest.seconds}
+    return fields | {"checkpoint": summary}
 
 
 def status(core: Controller, servers: Mapping[int, Server]) -> dict[str, Any]:
-    """Of a cluster in one process. Servers: shard, slices, bytes, version."""
+    """Return the status of an in-process cluster: `job_status` plus each server's shard, slices, bytes and version."""
     shards = [
         {
             "shard": shard,

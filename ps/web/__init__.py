@@ -1,1 +1,1 @@
-"""What a process tells those who ask it over HTTP: whether it works, and what it has measured."""
+"""HTTP endpoints of a process: health probes, Prometheus metrics and their authentication."""

@@ -1,7 +1,7 @@
-"""Who may read metrics and the page: everybody who reaches them, or, where the cluster has a key, who shows that he has
-it: programs by a token, people by a link that opens once.
+"""Authentication for metrics and the dashboard: bearer tokens for programs, single-use login links for browsers.
 
-All is made from the key, so a link can be made wherever the key is, and a cookie outlives the process that gave it.
+Without a cluster key, access is open. All credentials derive from the key, so any host with the key can create a link,
+and cookies remain valid after the serving process restarts.
 """
 
 from __future__ import annotations
@@ -18,77 +18,84 @@ from http import HTTPStatus
 from ps.transport.key import Key
 from ps.web.http import Reply, Request, said
 
-LINK_S = 600  # a link opens so long
+LINK_S = 600  # lifetime of a login link
 COOKIE_S = 30 * 86400
-PASS = "pass"  # the link's parameter
+PASS = "pass"  # query parameter of a login link
 REFUSED = (
-    "This cluster has a key. Programs send the header Authorization: Bearer TOKEN, with what psctl key --token FILE "
-    "prints. People open the link that psctl status --page prints: it works once."
+    "Authentication required. Send the header `Authorization: Bearer TOKEN` with the token from `psctl key --token "
+    "FILE`, or open the single-use link from `psctl status --dashboard` in a browser."
 )
 
 
 class Guard:
-    """Of one address. now: seconds since 1970, the same on all machines to within LINK_S."""
+    """The access check for one HTTP server.
+
+    Args:
+        now: Returns Unix time in seconds. The hosts' clocks must agree to within the lifetime of a login link.
+    """
 
     def __init__(self, key: Key | None, now: Callable[[], float] = time.time) -> None:
         self._secret = None if key is None else _secret(key)
-        self._used: dict[str, int] = {}  # links that were opened: until when they would have
+        self._used: dict[str, int] = {}  # redeemed link -> its expiry time
         self._lock = threading.Lock()
         self._now = now
 
     def refusal(self, request: Request) -> Reply | None:
-        """What who may not read gets instead; None: he may."""
+        """Return a 401 reply if the request lacks valid credentials, or None if it is allowed."""
         if self._secret is None or self._has_token(request) or self._has_cookie(request):
             return None
         return said(REFUSED, HTTPStatus.UNAUTHORIZED)
 
     def opened(self, request: Request) -> Reply | None:
-        """The way in for who has come by a link that was not used yet: a cookie, and the page without its parameter."""
-        given = request.query.get(PASS)
-        if self._secret is None or given is None or not self._takes(given):
+        """Redeem a login link with a redirect that sets a session cookie. Return None unless it is valid and unused."""
+        credential = request.query.get(PASS)
+        if self._secret is None or credential is None or not self._redeem(credential):
             return None
-        until = int(self._now()) + COOKIE_S
-        cookie = f"{_cookie(request)}={_signed(self._secret, 'cookie', str(until))}"
+        expiry = int(self._now()) + COOKIE_S
+        cookie = f"{_cookie_name(request)}={_sign(self._secret, 'cookie', str(expiry))}"
         headers = {"Location": "/", "Set-Cookie": f"{cookie}; Max-Age={COOKIE_S}; Path=/; HttpOnly; SameSite=Lax"}
         return Reply(b"", status=HTTPStatus.SEE_OTHER, headers=headers)
 
     def _has_token(self, request: Request) -> bool:
-        scheme, _, given = request.headers.get("authorization", "").partition(" ")
+        scheme, _, credential = request.headers.get("authorization", "").partition(" ")
         assert self._secret is not None
-        return scheme.lower() == "bearer" and _is(given.strip(), _mac(self._secret, "token", ""))
+        return scheme.lower() == "bearer" and _constant_time_equal(credential.strip(), _mac(self._secret, "token", ""))
 
     def _has_cookie(self, request: Request) -> bool:
-        """Beside cookies of any other program of this host's, which need not hold what they should."""
+        """Check for a valid session cookie, tolerating malformed cookies of other services on the same host."""
         pairs = (pair.strip().partition("=") for pair in request.headers.get("cookie", "").split(";"))
-        return any(name == _cookie(request) and self._holds(value, "cookie") for name, _, value in pairs)
+        return any(name == _cookie_name(request) and self._is_valid(value, "cookie") for name, _, value in pairs)
 
-    def _takes(self, given: str) -> bool:
-        if not self._holds(given, "link"):
+    def _redeem(self, credential: str) -> bool:
+        if not self._is_valid(credential, "link"):
             return False
         now = int(self._now())
         with self._lock:
-            self._used = {link: until for link, until in self._used.items() if until > now}
-            is_new = given not in self._used
-            self._used[given] = _until(given)
+            self._used = {link: expiry for link, expiry in self._used.items() if expiry > now}
+            is_new = credential not in self._used
+            self._used[credential] = _expiry_of(credential)
         return is_new
 
-    def _holds(self, given: str, purpose: str) -> bool:
+    def _is_valid(self, credential: str, purpose: str) -> bool:
         assert self._secret is not None
-        text = given.rpartition(".")[0]
-        return _is(given, _signed(self._secret, purpose, text)) and _until(given) > self._now()
+        text = credential.rpartition(".")[0]
+        return (
+            _constant_time_equal(credential, _sign(self._secret, purpose, text))
+            and _expiry_of(credential) > self._now()
+        )
 
 
 def token(key: Key) -> str:
-    """With which programs read metrics. It lets nobody join."""
+    """Return the bearer token for reading metrics. It does not grant permission to join the cluster."""
     return _mac(_secret(key), "token", "")
 
 
 def link(address: str, key: Key | None) -> str:
-    """Of the page at HOST:PORT. With a key it opens once, within LINK_S."""
+    """Return the URL of the dashboard at HOST:PORT. With a key, it is a single-use login link that expires."""
     if key is None:
         return f"http://{address}/"
     text = f"{int(time.time()) + LINK_S}.{secrets.token_urlsafe(9)}"
-    return f"http://{address}/?{PASS}={_signed(_secret(key), 'link', text)}"
+    return f"http://{address}/?{PASS}={_sign(_secret(key), 'link', text)}"
 
 
 def _secret(key: Key) -> bytes:
@@ -100,20 +107,20 @@ def _mac(secret: bytes, purpose: str, text: str) -> str:
     return hmac.new(secret, f"{purpose} {text}".encode(), hashlib.sha256).hexdigest()[:32]
 
 
-def _signed(secret: bytes, purpose: str, text: str) -> str:
-    """text: begins with the time until when it holds."""
+def _sign(secret: bytes, purpose: str, text: str) -> str:
+    """Append a signature to `text`, which must start with its expiry time."""
     return f"{text}.{_mac(secret, purpose, text)}"
 
 
-def _until(signed: str) -> int:
+def _expiry_of(signed: str) -> int:
     return int(signed.partition(".")[0])
 
 
-def _is(given: str, expected: str) -> bool:
-    return hmac.compare_digest(given.encode(), expected.encode())
+def _constant_time_equal(credential: str, expected: str) -> bool:
+    return hmac.compare_digest(credential.encode(), expected.encode())
 
 
-def _cookie(request: Request) -> str:
-    """Cookies know hosts, not ports: two runs of one machine must not take each other's."""
+def _cookie_name(request: Request) -> str:
+    """Return a cookie name that includes the port, because browsers share cookies among all ports of a host."""
     port = request.headers.get("host", "").rpartition(":")[2]
     return f"ps-{port if port.isdecimal() else 80}"

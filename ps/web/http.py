@@ -1,6 +1,6 @@
-"""A small HTTP server for GET, in the loop of the control connections: probes, metrics and a page; nothing is changed.
+"""A minimal read-only HTTP server for probes, metrics and the dashboard, run on the control event loop.
 
-A request has REQUEST_S for all of it, and a connection carries one.
+Each connection carries one request, which must complete within REQUEST_S.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from ps.errors import ConfigError
 
 HEAD_BYTES_MAX = 16 << 10  # browsers send a few hundred bytes
 REQUEST_S = 10.0
-CONNECTIONS_MAX = 64  # at a time; who comes then is told so
-OPEN_MAX = 128  # and from here on he is not: each takes a file from those that the run may open
+CONNECTIONS_MAX = 64  # concurrent connections beyond this get a 503 reply
+OPEN_MAX = 128  # connections beyond this are closed immediately, to save file descriptors
 CALL_S = 10.0
-LAST_S = 1.0  # for replies that are on their way at the end
-TLS = b"\x16"  # how https begins
+LAST_S = 1.0  # time for in-flight replies to finish at shutdown
+TLS = b"\x16"  # first byte of a TLS handshake
 TEXT = "text/plain; charset=utf-8"
 HEADERS = (
     "Connection: close\r\nCache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\n"
@@ -39,7 +39,7 @@ log = logging.getLogger("ps")
 
 @dataclass(frozen=True)
 class Request:
-    """A GET. headers: by lower-case name."""
+    """A parsed HTTP request. Header names are lowercase."""
 
     path: str
     query: Mapping[str, str]
@@ -48,7 +48,7 @@ class Request:
 
 @dataclass(frozen=True)
 class Reply:
-    """What comes back. headers: beside those of all replies."""
+    """An HTTP response. Its `headers` are sent in addition to the standard ones."""
 
     body: bytes
     kind: str = TEXT
@@ -57,66 +57,69 @@ class Reply:
 
 
 def said(text: str, status: HTTPStatus = HTTPStatus.OK) -> Reply:
-    """A line of text."""
+    """Build a one-line plain-text response."""
     return Reply(f"{text}\n".encode(), status=status)
 
 
-def probed(why_not: str) -> Reply:
-    """To a probe. why_not: empty where all is well."""
-    return said(why_not, HTTPStatus.SERVICE_UNAVAILABLE) if why_not else said("yes")
+def probed(problem: str) -> Reply:
+    """Build a health probe response: 200 if `problem` is empty, otherwise 503 with the problem as its text."""
+    return said(problem, HTTPStatus.SERVICE_UNAVAILABLE) if problem else said("yes")
 
 
 class HttpServer:
-    """Serves until `close`. answer: called in a thread of its own, one request after another.
+    """An HTTP server for GET and HEAD requests that runs until `close`.
 
-    address: HOST:PORT; port 0: any free one. what: the flag or variable that names it, for errors.
+    Args:
+        address: HOST:PORT to listen on. Port 0 selects any free port.
+        handler: Produces each response. It runs on a dedicated thread, one request at a time.
+        option: The flag or environment variable to name in errors.
     """
 
-    def __init__(self, address: str, answer: Callable[[Request], Reply], what: str = "--http") -> None:
-        self._host, port = split_address(what, address)
-        self._answer = answer
+    def __init__(self, address: str, handler: Callable[[Request], Reply], option: str = "--http") -> None:
+        self._host, port = split_address(option, address)
+        self._handler = handler
         self._connections = 0
-        self._worker = ThreadPoolExecutor(1, "ps http")
+        self._executor = ThreadPoolExecutor(1, "ps http")
         self._loop = loops.enter()
         try:
-            self._server = loops.call(self._loop, self._listen(port), CALL_S, f"listening at {address}")
+            self._server = loops.call(self._loop, self._listen(port), CALL_S, f"binding {address}")
         except (OSError, UnicodeError) as error:
-            self._end()
+            self._release_resources()
             raise ConfigError(
-                f"{what}: expected a free port of this machine, got {address}: {getattr(error, 'strerror', error)}; "
-                "choose another, or 0 for any"
+                f"{option}: Cannot listen on {address}: {getattr(error, 'strerror', error)}. "
+                "Choose another port, or 0 for any free one."
             ) from None
         except BaseException:
-            self._end()
+            self._release_resources()
             raise
         self.port = int(self._server.sockets[0].getsockname()[1])
         self.address = joined(self._host, self.port)
 
     def close(self) -> None:
-        """Ends it. Who has asked gets a reply. The second call does nothing."""
+        """Stop listening and finish the requests in progress. Repeated calls do nothing."""
         server, self._server = self._server, None  # type: ignore[assignment]
         if server is not None:
             self._loop.call_soon_threadsafe(server.close)
             if not loops.is_here():
-                loops.call(self._loop, self._replied(), CALL_S, "the last reply")
-            self._end()
+                loops.call(self._loop, self._drain(), CALL_S, "finishing HTTP responses")
+            self._release_resources()
 
     def forget(self) -> None:
-        """In a forked child, which may outlive its parent: the port must be free then for who takes its place."""
+        """Release the listening sockets in a forked child, so that the port is free even if it outlives its parent."""
         if self._server is not None:
-            nowhere = os.open(os.devnull, os.O_RDWR)
-            for one in self._server.sockets:
-                os.dup2(nowhere, one.fileno(), inheritable=False)
-            os.close(nowhere)
+            null_fd = os.open(os.devnull, os.O_RDWR)
+            for listener in self._server.sockets:
+                os.dup2(null_fd, listener.fileno(), inheritable=False)
+            os.close(null_fd)
 
-    async def _replied(self) -> None:
+    async def _drain(self) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_S):
                 while self._connections:
                     await asyncio.sleep(0.01)
 
-    def _end(self) -> None:
-        self._worker.shutdown(wait=not loops.is_here(), cancel_futures=True)
+    def _release_resources(self) -> None:
+        self._executor.shutdown(wait=not loops.is_here(), cancel_futures=True)
         loops.leave()
 
     async def _listen(self, port: int) -> asyncio.Server:
@@ -131,7 +134,7 @@ class HttpServer:
             async with asyncio.timeout(REQUEST_S):
                 await self._serve_one(reader, writer)
         except (TimeoutError, OSError, asyncio.IncompleteReadError):
-            pass  # it went away, or says nothing
+            pass  # the client disconnected or timed out
         finally:
             self._connections -= 1
             with suppress(OSError):
@@ -139,41 +142,41 @@ class HttpServer:
 
     async def _serve_one(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if (first := await reader.readexactly(1)) == TLS:
-            return  # browsers then try http
+            return  # browsers then fall back to plain HTTP
         try:
             head = await reader.readuntil(b"\r\n\r\n")
             method, request = read_head(first + head)
         except (asyncio.LimitOverrunError, ValueError):
-            method, reply = "GET", said("expected a request of HTTP/1", HTTPStatus.BAD_REQUEST)
+            method, reply = "GET", said("Malformed request. Only HTTP/1.x is supported.", HTTPStatus.BAD_REQUEST)
         else:
             reply = await self._reply(method, request)
         writer.write(written(reply, has_body=method != "HEAD"))
         await writer.drain()
         writer.write_eof()
-        while await reader.read(HEAD_BYTES_MAX):  # what is not read before it is closed makes the reply get lost
+        while await reader.read(HEAD_BYTES_MAX):  # closing with unread input would reset the connection
             pass
 
     async def _reply(self, method: str, request: Request) -> Reply:
         if method not in ("GET", "HEAD"):
-            return said("expected GET", HTTPStatus.METHOD_NOT_ALLOWED)
+            return said("Only GET and HEAD are supported.", HTTPStatus.METHOD_NOT_ALLOWED)
         if self._connections > CONNECTIONS_MAX:
-            return said("too many connections at a time; try again", HTTPStatus.SERVICE_UNAVAILABLE)
+            return said("Too many concurrent connections. Try again later.", HTTPStatus.SERVICE_UNAVAILABLE)
         if is_loopback(self._host) and not is_loopback(host_of(request)):
-            # A page of elsewhere may have its name point to this machine, and read what is only for those who use it.
-            return said("expected to be asked for as localhost, or by address", HTTPStatus.FORBIDDEN)
+            # Prevent DNS rebinding: a remote site could point its name at this host to read a loopback-only service.
+            return said("The Host header must be localhost or a loopback address.", HTTPStatus.FORBIDDEN)
         try:
             try:
-                answered = self._worker.submit(self._answer, request)
-            except RuntimeError:  # the interpreter ends, its threads first: a worker may still deliver its last pushes
-                return self._answer(request)
-            return await asyncio.wrap_future(answered)
+                future = self._executor.submit(self._handler, request)
+            except RuntimeError:  # threads stop first at interpreter exit, while a worker may still flush pushes
+                return self._handler(request)
+            return await asyncio.wrap_future(future)
         except Exception:
-            log.exception("no answer to GET %s", request.path[:80])
-            return said("no answer, by a mistake of ours: it is in the log", HTTPStatus.INTERNAL_SERVER_ERROR)
+            log.exception("Failed to handle GET %s", request.path[:80])
+            return said("Internal error. See the process's log for details.", HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
 def read_head(head: bytes) -> tuple[str, Request]:
-    """Method and request. Raises: ValueError."""
+    """Parse the request line and headers into the method and a request. Raises ValueError if they are malformed."""
     first, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
     method, target, version = first.split(" ")
     if not version.startswith("HTTP/1."):
@@ -184,7 +187,7 @@ def read_head(head: bytes) -> tuple[str, Request]:
 
 
 def host_of(request: Request) -> str:
-    """Whom it asks for, without the port: an address of its own where it names nobody, as probes may."""
+    """Return the Host header without its port, or "localhost" if it is missing, as it may be in probes."""
     text = request.headers.get("host", "") or "localhost"
     if text.startswith("["):
         return text[1:].partition("]")[0]
@@ -192,8 +195,8 @@ def host_of(request: Request) -> str:
 
 
 def written(reply: Reply, has_body: bool) -> bytes:
-    """As it travels."""
-    own = "".join(f"{name}: {value}\r\n" for name, value in reply.headers.items())
+    """Serialize a response for sending."""
+    extra_headers = "".join(f"{name}: {value}\r\n" for name, value in reply.headers.items())
     first = f"HTTP/1.1 {reply.status.value} {reply.status.phrase}\r\nContent-Type: {reply.kind}\r\n"
-    head = f"{first}Content-Length: {len(reply.body)}\r\n{HEADERS}{own}\r\n"
+    head = f"{first}Content-Length: {len(reply.body)}\r\n{HEADERS}{extra_headers}\r\n"
     return head.encode("latin-1") + (reply.body if has_body else b"")

@@ -1,8 +1,8 @@
-"""A worker's or server's own address for probes and metrics: `--http`, or PS_HTTP where a script is started by itself.
+"""The health and metrics endpoints of a worker or server, enabled by `--http` or PS_HTTP.
 
-/alive    200 while the process works
-/ready    200 once it takes part; a server, only while nothing is lost should it end
-/metrics  what it has measured
+- /alive returns 200 while the process is responsive.
+- /ready returns 200 once the process has joined a job. A server is ready only while its exit would lose no data.
+- /metrics returns the process's metrics in Prometheus format.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from ps.web.auth import Guard
 from ps.web.http import HttpServer, Reply, Request, probed, said
 
 VARIABLE = "PS_HTTP"
-HANGS_S = 60.0  # a server looks for work twice a second, and may be at one step for long
+HANGS_S = 60.0  # /alive fails after this long; a server polls twice per second, but one step can be slow
 
 
 class Own:
-    """What this process says of itself. Its own thread keeps it up to date; others read it."""
+    """The health and metrics that a process reports. The process updates them, and the HTTP thread reads them."""
 
     def __init__(self) -> None:
         self.left()
 
     def left(self) -> None:
-        """It takes part in no job: not yet, or not any more."""
-        self.joined("", lacks=lambda: "it has not joined a job yet")
+        """Mark the process as not belonging to a job."""
+        self.joined("", lacks=lambda: "The process has not joined a job yet.")
 
     def joined(
         self,
@@ -40,42 +40,55 @@ class Own:
         lacks: Callable[[], str] = lambda: "",
         idle_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """It takes part now, as worker:0. lacks: why it is not ready; empty: it is. idle_s: seconds since its thread
-        has last looked for work."""
-        self.name, self.metrics, self._lacks, self._idle_s = name, metrics, lacks, idle_s
+        """Mark the process as a member of a job.
 
-    def answer(self, request: Request, guard: Guard) -> Reply:
+        Args:
+            name: Its peer id, such as "worker:0".
+            unready_reason: Returns why the process is not ready, or an empty string if it is.
+            idle_s: Returns the seconds since its main loop last polled for work.
+        """
+        self.name, self.metrics, self._unready_reason, self._idle_s = name, metrics, lacks, idle_s
+
+    def answer(self, request: Request, authenticator: Guard) -> Reply:
         match request.path:
             case "/alive":
                 idle_s = self._idle_s()
-                return probed(f"it has been at one step for {idle_s:.0f} s" if idle_s > HANGS_S else "")
+                return probed(f"The process has been unresponsive for {idle_s:.0f} s." if idle_s > HANGS_S else "")
             case "/ready":
-                return probed(self._lacks())
+                return probed(self._unready_reason())
             case "/metrics":
-                if (refusal := guard.refusal(request)) is not None:
+                if (refusal := authenticator.refusal(request)) is not None:
                     return refusal
-                from ps.web.exposition import KIND, measured, text  # late: only who is asked needs it
+                from ps.web.exposition import KIND, measured, text  # lazy: only scraped processes need it
 
-                seen = {} if self.metrics is None else {self.name: self.metrics.snapshot()}
-                return Reply(text(measured(seen)), KIND)
+                snapshots = {} if self.metrics is None else {self.name: self.metrics.snapshot()}
+                return Reply(text(measured(snapshots)), KIND)
             case _:
-                return said("expected /alive, /ready or /metrics", HTTPStatus.NOT_FOUND)
+                return said("Not found. The available paths are /alive, /ready and /metrics.", HTTPStatus.NOT_FOUND)
 
 
-_own: Own | None = None
+_probes: Own | None = None
 
 
 def own_of_process(key: Key | None, insecure: bool | None = None) -> Own:
-    """What answers at the address that PS_HTTP names, from the first call until this process ends: a script goes on
-    after it has left its job. insecure: see `check_reach`. Raises: ConfigError naming the variable."""
-    global _own
-    if _own is None:
-        own, guard, pid = Own(), Guard(key), os.getpid()
+    """Return this process's probe state. The first call starts serving it at PS_HTTP, if that is set.
+
+    The server runs until the process exits, because a script may keep running after it has left its job.
+
+    Args:
+        insecure: The value of `--insecure`, or None if the program has no such flag.
+
+    Raises:
+        ConfigError: PS_HTTP is malformed, cannot be bound, or would expose the process without a key.
+    """
+    global _probes
+    if _probes is None:
+        probes, authenticator, pid = Own(), Guard(key), os.getpid()
         if address := os.environ.get(VARIABLE):
             check_reach(VARIABLE, split_address(VARIABLE, address)[0], insecure, key)
-            server = HttpServer(address, lambda request: own.answer(request, guard), VARIABLE)
+            server = HttpServer(address, lambda request: probes.answer(request, authenticator), VARIABLE)
             print(f"ps: probes and metrics: http://{server.address}/", file=sys.stderr, flush=True)
             os.register_at_fork(after_in_child=server.forget)
-            atexit.register(lambda: server.close() if os.getpid() == pid else None)  # not of a forked child's
-        _own = own
-    return _own
+            atexit.register(lambda: server.close() if os.getpid() == pid else None)  # not in forked children
+        _probes = probes
+    return _probes

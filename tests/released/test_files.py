@@ -1,4 +1,4 @@
-"""Files that an earlier release has written open, whole. One small script has made them; the key guards nothing."""
+"""Files written by earlier releases can still be read in full. The stored cluster key protects nothing."""
 
 from __future__ import annotations
 
@@ -23,36 +23,36 @@ def each_release_with(stored: str) -> Any:
 
 
 @each_release_with("recording")
-def test_a_recording_is_replayed_to_its_bytes(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
+def test_recording_replays_bitwise_identically(release: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(["replay", str(release / "recording")])
-    assert not ended.value.code
-    assert "12 commits" in (said := capsys.readouterr().out) and ": equal" in said
+    assert not exit_info.value.code
+    assert "12 commits" in (output := capsys.readouterr().out) and ": equal" in output
 
 
 @each_release_with("profile.json")
-def test_a_profile_has_all_that_was_measured(release: Path) -> None:
+def test_profile_loads_with_all_measurements(release: Path) -> None:
     profile = read_profile(release / "profile.json")
     assert [parameter.name for parameter in profile.parameters] == ["w", "b"]
     assert len(profile.compute_s) == 9 and 0.4 < min(profile.compute_s) < max(profile.compute_s) < 0.42
 
 
 @each_release_with("sweep")
-def test_a_sweep_has_its_runs(release: Path) -> None:
+def test_sweep_loads_with_all_runs(release: Path) -> None:
     results = read_results(release / "sweep")
     assert (results.arms, results.missing, results.foreign) == (["bsp", "async"], 0, 0)
     assert [run.problem for run in results.runs] == [None, None]
 
 
 @each_release_with("cluster.key")
-def test_a_key_is_one(release: Path, tmp_path: Path) -> None:
+def test_cluster_key_loads(release: Path, tmp_path: Path) -> None:
     shutil.copy(release / "cluster.key", tmp_path)
-    (tmp_path / "cluster.key").chmod(0o600)  # which git does not keep
+    (tmp_path / "cluster.key").chmod(0o600)  # Git does not store this permission
     assert read_key(str(tmp_path / "cluster.key"))
 
 
 def train(client: ps.Client, clocks: int) -> tuple[dict[str, np.ndarray], list[int]]:
-    """What has written the stored checkpoint, with clocks=8."""
+    """Train as in the run that wrote the stored checkpoint, which used clocks=8."""
     client.register({"w": np.linspace(-1, 1, 24, dtype=np.float32).reshape(4, 6), "b": np.zeros(3, np.float32)})
     seen: list[int] = []
     client.register_state("seen", lambda: list(seen), seen.extend)
@@ -65,22 +65,22 @@ def train(client: ps.Client, clocks: int) -> tuple[dict[str, np.ndarray], list[i
 
 
 @each_release_with("checkpoint")
-def test_a_checkpoint_goes_on_to_where_the_whole_run_ends(release: Path, tmp_path: Path) -> None:
-    """At clock 6 it has moments, what 1 bit left out of pushes and pulls, and a state of the script's own."""
+def test_resumed_checkpoint_matches_uninterrupted_run(release: Path, tmp_path: Path) -> None:
+    """The checkpoint at clock 6 holds Adam moments, 1-bit push and pull residuals, and custom script state."""
     shutil.copytree(release / "checkpoint", tmp_path / "stored")
     options: dict[str, Any] = dict(workers=2, servers=2, optimizer="adam:lr=0.1", compression="onebit:min_elements=1")
-    with ps.LocalCluster(seed=1, **options) as whole:
-        expected = whole.run(partial(train, clocks=12))
+    with ps.LocalCluster(seed=1, **options) as uninterrupted:
+        expected = uninterrupted.run(partial(train, clocks=12))
     with ps.LocalCluster(seed=1, **options, checkpoint_dir=str(tmp_path / "stored"), resume="must") as resumed:
-        ended = resumed.run(partial(train, clocks=12))
-    for (values, seen), (wanted, _) in zip(ended, expected, strict=True):
+        actual = resumed.run(partial(train, clocks=12))
+    for (values, seen), (expected_values, _) in zip(actual, expected, strict=True):
         assert seen == list(range(12))
-        for name in wanted:
-            np.testing.assert_allclose(values[name], wanted[name], rtol=1e-6)
+        for name in expected_values:
+            np.testing.assert_allclose(values[name], expected_values[name], rtol=1e-6)
 
 
 def train_rows(client: ps.Client, clocks: int) -> dict[str, np.ndarray]:
-    """What has written the stored tables, with clocks=8."""
+    """Train as in the run that wrote the stored tables, which used clocks=8."""
     client.register({"t": ps.Table(3, init="uniform:bound=0.5", buckets=4), "b": np.zeros(2, np.float32)})
     while client.clock < clocks:
         ids = np.arange(client.clock, client.clock + 9) * (1 + client.rank)
@@ -91,14 +91,14 @@ def train_rows(client: ps.Client, clocks: int) -> dict[str, np.ndarray]:
 
 
 @each_release_with("tables")
-def test_tables_go_on_to_where_the_whole_run_ends(release: Path, tmp_path: Path) -> None:
-    """At clock 6, where half of the rows have not been met."""
+def test_resumed_tables_match_uninterrupted_run(release: Path, tmp_path: Path) -> None:
+    """At clock 6, where the checkpoint was taken, half of the rows do not exist yet."""
     shutil.copytree(release / "tables", tmp_path / "stored")
     options: dict[str, Any] = dict(workers=2, servers=2, optimizer="adagrad:lr=0.1")
-    with ps.LocalCluster(seed=1, **options) as whole:
-        expected = whole.run(partial(train_rows, clocks=12))
+    with ps.LocalCluster(seed=1, **options) as uninterrupted:
+        expected = uninterrupted.run(partial(train_rows, clocks=12))
     with ps.LocalCluster(seed=1, **options, checkpoint_dir=str(tmp_path / "stored"), resume="must") as resumed:
-        ended = resumed.run(partial(train_rows, clocks=12))
-    for values, wanted in zip(ended, expected, strict=True):
+        actual = resumed.run(partial(train_rows, clocks=12))
+    for values, expected_values in zip(actual, expected, strict=True):
         for name in ("t", "b"):
-            np.testing.assert_allclose(values[name], wanted[name], rtol=1e-6)
+            np.testing.assert_allclose(values[name], expected_values[name], rtol=1e-6)

@@ -1,4 +1,4 @@
-"""Consistency models as authors wrote them for earlier releases train as they did."""
+"""Custom consistency models written for earlier releases still train the same way."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ps.consistency.ssp import StaleSynchronous
 
 
 @dataclass(frozen=True)
-class WholeNumber(Consistency):
-    """Its rate is an int, its gate one answer for all slices."""
+class IntegerRate(Consistency):
+    """A model with an integer learning-rate multiplier and a scalar gate result for all slices."""
 
     def gate(self, clock_E: Any, min_clock_E: Any, version_E: Any, first: bool) -> Any:
         return np.bool_(True)
@@ -25,8 +25,8 @@ class WholeNumber(Consistency):
 
 
 @dataclass(frozen=True)
-class Warm(StaleSynchronous):
-    """As `ssp`, once the first worker has done four steps."""
+class WarmStart(StaleSynchronous):
+    """SSP with a warm start: the other workers wait until the first has taken four steps."""
 
     cadence = Cadence()
 
@@ -34,20 +34,20 @@ class Warm(StaleSynchronous):
         return (first | (version_E >= 4)) & super().gate(clock_E, min_clock_E, version_E, first)
 
 
-def steps(client: Any) -> tuple[float, float]:
-    """The first value at the end, and the longest wait for others."""
+def train(client: Any) -> tuple[float, float]:
+    """Train, and return the first weight and the longest wait for other workers."""
     client.register({"w": np.zeros(30, np.float32)})
     for _ in range(0 if client.rank else 4):
         client.push_pull({"w": np.ones(30, np.float32)})
     value = float(client.pull()["w"][0])
-    waits = [one.max for (name, _), one in client.metrics.snapshot().histograms.items() if name == "wait"]
+    waits = [histogram.max for (name, _), histogram in client.metrics.snapshot().histograms.items() if name == "wait"]
     client.barrier()
     return value, max(waits)
 
 
-@pytest.mark.parametrize(("spec", "end"), [("WholeNumber", -0.4), ("Warm:staleness=9", -0.4 / 3)])
-def test_a_model_of_ones_own(spec: str, end: float) -> None:
+@pytest.mark.parametrize(("spec", "final_weight"), [("IntegerRate", -0.4), ("WarmStart:staleness=9", -0.4 / 3)])
+def test_custom_consistency_model_trains_as_released(spec: str, final_weight: float) -> None:
     with ps.LocalCluster(workers=3, consistency=f"{__name__}:{spec}", optimizer="sgd:lr=0.1", seed=1) as cluster:
-        found = cluster.run(steps)
-        assert found[0][0] == pytest.approx(end)
-        assert max(waited_s for _, waited_s in found) < cluster.config.resend_s / 2, "nobody had to ask again"
+        results = cluster.run(train)
+        assert results[0][0] == pytest.approx(final_weight)
+        assert max(waited_s for _, waited_s in results) < cluster.config.resend_s / 2, "no request should need a resend"

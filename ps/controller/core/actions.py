@@ -1,4 +1,4 @@
-"""What the controller tells its runtime to do."""
+"""Actions that the controller core returns for its runtime to perform."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ps.types import PeerId
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """A message to a peer."""
+    """An instruction to send a message to a peer."""
 
     to: PeerId
     body: Any

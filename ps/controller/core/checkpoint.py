@@ -1,4 +1,4 @@
-"""When a checkpoint is made, of which clock, and whether all its parts are there. No I/O."""
+"""Checkpoint coordination: when to start one, at which clock to cut, and whether all files have been written."""
 
 from __future__ import annotations
 
@@ -14,85 +14,98 @@ from ps.intervals import Spans
 from ps.messages import Cut, KeepState, Written
 from ps.types import Clock, PeerId, server_peer, worker_peer
 
-LAST_S = 300.0  # that the end of a run waits for one
-RETRY_S = 1.0  # before the first clock there is nothing to keep
+LAST_S = 300.0  # maximum time that a finished job waits for its final checkpoint
+RETRY_S = 1.0  # retry delay if a checkpoint cannot start yet
 
 
 @dataclass
 class Made:
-    """One checkpoint, complete or on its way. clock: of the cut; 0: each worker has one of its own, see `clocks`."""
+    """A checkpoint that is in progress or finished."""
 
-    cut: int
+    cut: int  # id of this attempt; a retry keeps the checkpoint number but gets a new id
     number: int
-    clock: int
+    clock: int  # clock of the cut, or 0 if each worker has its own (see `clocks`)
     began: float
-    leased: Mapping[str, Spans]  # what was done of each data set when it began, also by who is gone
-    clocks: dict[int, int] = field(default_factory=dict)  # of each worker whose state is in it
+    leased: Mapping[str, Spans]  # completed ranges per dataset at the start, including those of departed workers
+    clocks: dict[int, int] = field(default_factory=dict)  # rank -> clock of its saved state
     parts: dict[str, Written] = field(default_factory=dict)
     seconds: float = 0.0
-    why: str = ""  # it has failed
+    why: str = ""  # empty unless the checkpoint failed
 
     @property
     def nbytes(self) -> int:
-        """Of all parts."""
-        return sum(part.nbytes for part in self.parts.values())
+        """The total size of the files written so far."""
+        return sum(file.nbytes for file in self.parts.values())
 
 
 class Run(Protocol):
-    """What it has to know of the job."""
+    """The job state and messaging that checkpoint coordination needs from the controller."""
 
-    def clocks(self) -> dict[int, int]: ...  # of the workers that run; empty once the job ends
-    def holders(self) -> list[int]: ...  # shards that hold slices; empty before there are values
-    def leased(self) -> Mapping[str, Spans]: ...  # what is done of each data set
+    def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
+    def holders(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
+    def leased(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
     def post(self, to: PeerId, body: object) -> None: ...
 
 
 class Checkpoints:
-    """One at a time. The cut lies ahead of all workers, and is tried again where somebody was faster.
+    """The state machine that takes one checkpoint at a time while training continues.
 
-    exact: servers commit clock by clock, so all states are of one clock, a multiple of `stretch`. Else each worker says
-    at which it has kept its state, and each slice waits for these; the `parts` of a replica keep theirs at one clock.
-    finish: makes one of the parts that are there, or lets go of them, sets `last` and `failed`, and `number` to that of
-    the next one, by any thread.
+    It chooses a cut ahead of all workers and retries with a later one if a worker or shard has already passed it.
+
+    Args:
+        every: The checkpoint interval, in seconds or clocks.
+        exact: Servers commit clock by clock, so all state is saved at one clock. Otherwise each worker reports the
+            clock of its saved state, and each slice is saved once it has reached those clocks.
+        exchange_period: Clocks between a worker's exchanges with the servers. State is saved only at an exchange.
+        number: Number of the first checkpoint to write.
+        finish: Commits a checkpoint's files and sets `last`, or discards them after a failure. It must then call
+            `on_finalized`, from any thread.
+        stages: Number of pipeline stages. All stages of a pipeline save their state at the same clock.
     """
 
     def __init__(
         self,
-        run: Run,
+        job: Run,
         every: Every,
         exact: bool,
-        stretch: int,
+        exchange_period: int,
         number: int,
         finish: Callable[[Made], None],
-        parts: int = 1,
+        stages: int = 1,
     ) -> None:
-        self._run, self._every, self._exact, self._stretch, self._parts = run, every, exact, stretch, parts
-        self.every_s = every.seconds  # 0: it counts clocks
-        self.began_from = 0  # the number of the one that the run goes on from
-        self.number, self._finish = number, finish  # 0: the last one is still being finished
+        self._job, self._every, self._exact, self._exchange_period, self._stages = (
+            job,
+            every,
+            exact,
+            exchange_period,
+            stages,
+        )
+        self.every_s = every.seconds  # 0 if the interval is measured in clocks
+        self.began_from = 0  # number of the checkpoint that the job resumed from
+        self.number, self._finish = number, finish  # `number` is 0 while the previous checkpoint is finalized
         self._cut = 0
-        self._made: Made | None = None  # under way
-        self._awaited: set[int] = set()  # workers that have not said at which clock
-        self._asked: dict[int, int] = {}  # the clock that each was told; 0: any
-        self._owed: set[str] = set()  # files that are to come
-        self._ahead = 1  # clocks by which the cut lies ahead of what is known
+        self._attempt: Made | None = None  # the checkpoint in progress
+        self._awaited: set[int] = set()  # workers that have not reported the clock of their saved state
+        self._requested_clocks: dict[int, int] = {}  # by rank; 0 means any clock
+        self._missing_files: set[str] = set()
+        self._lead_clocks = 1  # margin between the latest reported clock and the cut
         self._due_at = float("inf")
         self._due_clock = every.clocks
         self._now = 0.0
-        self.last: Made | None = None  # that is whole
-        self.failed = ""  # why the last one could not be made
+        self.last: Made | None = None  # the latest complete checkpoint
+        self.failed = ""  # why the latest attempt failed, if it did
         self._is_finalizing = False
-        self._through_at = float("inf")  # when all workers were
+        self._workers_done_at = float("inf")
 
-    # ---- when -------------------------------------------------------------------------------------------------------
+    # Scheduling
 
     def begin(self, now: float) -> None:
-        """The first clock is finished: the time until the first checkpoint runs."""
+        """Start a time-based interval. Called when the job completes its first clock."""
         if not self._every.clocks:
             self._due_at = min(self._due_at, now + self._every.seconds)
 
     def begin_again(self, now: float) -> None:
-        """In a controller that was started again: its cuts have numbers that servers and workers have not seen."""
+        """Restart the interval after controller recovery, with attempt ids that no server or worker has seen."""
         self._cut = int(now * 1e6)
         self.begin(now)
 
@@ -102,123 +115,130 @@ class Checkpoints:
             self._due_clock = _round_up(clock + 1, self._every.clocks)
 
     def next_timer(self) -> float:
-        """When `on_timer` has something to do."""
+        """Return the time at which `on_timer` should next be called."""
         return self._due_at
 
     def on_timer(self, now: float) -> None:
-        """Begins one that is due."""
+        """Start a checkpoint if one is due."""
         self._now = now
         if now >= self._due_at:
             self.make()
 
     def on_clock(self, now: float) -> None:
-        """A worker has told its clock. Where all states are of one clock the cut is told well ahead."""
+        """Check a clock-based interval after a progress report.
+
+        A cut at a common clock is announced well in advance.
+        """
         self._now = now
-        if not self._every.clocks or self._made is not None:
+        if not self._every.clocks or self._attempt is not None:
             return
-        if self._exact or min(self._run.clocks().values(), default=0) >= self._due_clock:
+        if self._exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
             self.make()
 
     def hurry(self, now: float) -> None:
-        """One of the next clock that can be had: the run is about to end."""
-        self._now, self._every, self._ahead = now, Every(seconds=float("inf")), 1
-        if self._made is None or not self._made.parts:  # else none can be there sooner than this one
+        """Take a final checkpoint at the earliest possible clock, because the job is about to end."""
+        self._now, self._every, self._lead_clocks = now, Every(seconds=float("inf")), 1
+        if self._attempt is None or not self._attempt.parts:  # a checkpoint that is being written finishes sooner
             self.make()
 
-    def make(self, at: int = 0) -> None:
-        """Begins one, of this clock or a later one; 0: soon. One that is under way is given up."""
-        clocks, holders = self._run.clocks(), self._run.holders()
-        self._made, self._due_at = None, float("inf")
+    def make(self, min_clock: int = 0) -> None:
+        """Start a checkpoint at `min_clock` or later, abandoning any attempt in progress."""
+        clocks, holders = self._job.clocks(), self._job.holders()
+        self._attempt, self._due_at = None, float("inf")
         if not clocks or not holders or not self.number:
             self._due_at = self._now + RETRY_S
             return
-        clock = self._cut_from(max(at, max(clocks.values()) + self._ahead)) if self._exact else 0
+        clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
         self._cut += 1
-        self._made = Made(self._cut, self.number, clock, self._now, self._run.leased())
-        self._awaited, self._asked = set(clocks), self._clocks_asked(clocks, clock)
-        self._owed = {worker_file(self.number, rank) for rank in clocks}
-        self._owed |= {shard_file(self.number, shard) for shard in holders}
+        self._attempt = Made(self._cut, self.number, clock, self._now, self._job.leased())
+        self._awaited, self._requested_clocks = set(clocks), self._choose_worker_clocks(clocks, clock)
+        self._missing_files = {worker_file(self.number, rank) for rank in clocks}
+        self._missing_files |= {shard_file(self.number, shard) for shard in holders}
         for rank in sorted(clocks):
-            self._run.post(worker_peer(rank), KeepState(self._cut, self.number, Clock(self._asked[rank])))
+            self._job.post(worker_peer(rank), KeepState(self._cut, self.number, Clock(self._requested_clocks[rank])))
         if self._exact:
-            self._tell_shards([clock])
+            self._announce_cut([clock])
 
-    def _clocks_asked(self, clocks: Mapping[int, int], clock: int) -> dict[int, int]:
-        """clock: that of all; 0: each has its own, but parts of one replica the same."""
-        if clock or self._parts == 1:
+    def _choose_worker_clocks(self, clocks: Mapping[int, int], clock: int) -> dict[int, int]:
+        """Return the clock at which each worker should save its state, where 0 lets the worker choose.
+
+        Args:
+            clock: The common clock of the cut, or 0 if only the stages of each pipeline must agree.
+        """
+        if clock or self._stages == 1:
             return dict.fromkeys(clocks, clock)
         latest: dict[int, int] = {}
         for rank, reached in clocks.items():
-            latest[rank // self._parts] = max(latest.get(rank // self._parts, 0), reached)
-        step = self._stretch  # workers keep their state between two exchanges alone
-        return {rank: _round_up(latest[rank // self._parts] + self._ahead, step) for rank in clocks}
+            latest[rank // self._stages] = max(latest.get(rank // self._stages, 0), reached)
+        step = self._exchange_period  # workers can save their state only at an exchange
+        return {rank: _round_up(latest[rank // self._stages] + self._lead_clocks, step) for rank in clocks}
 
-    def _cut_from(self, clock: int) -> int:
+    def _next_cut(self, clock: int) -> int:
         """Return the earliest cut at or after `clock`: the first exchange at or after the end of an interval."""
-        previous_exchange = _round_up(clock, self._stretch) - self._stretch
-        return _round_up(_round_up(previous_exchange + 1, self._every.clocks or 1), self._stretch)
+        previous_exchange = _round_up(clock, self._exchange_period) - self._exchange_period
+        return _round_up(_round_up(previous_exchange + 1, self._every.clocks or 1), self._exchange_period)
 
-    def _tell_shards(self, clock_W: list[int]) -> None:
-        for shard in self._run.holders():
-            self._run.post(server_peer(shard), Cut(self._cut, self.number, np.array(clock_W)))
+    def _announce_cut(self, clock_W: list[int]) -> None:
+        for shard in self._job.holders():
+            self._job.post(server_peer(shard), Cut(self._cut, self.number, np.array(clock_W)))
 
-    # ---- what comes back --------------------------------------------------------------------------------------------
+    # Events
 
     def kept(self, rank: int, cut: int, clock: int, now: float) -> None:
-        """A worker has taken its state."""
-        self._now, made = now, self._made
-        if made is None or cut != made.cut:
+        """Record the clock at which a worker saved its state. Retry further ahead if it missed the requested clock."""
+        self._now, attempt = now, self._attempt
+        if attempt is None or cut != attempt.cut:
             return
-        if (asked := self._asked[rank]) and clock != asked:
-            self._ahead = 2 * self._ahead + clock - asked
-            self.make(clock + self._ahead)
+        if (requested := self._requested_clocks[rank]) and clock != requested:
+            self._lead_clocks = 2 * self._lead_clocks + clock - requested
+            self.make(clock + self._lead_clocks)
             return
-        made.clocks[rank] = clock
+        attempt.clocks[rank] = clock
         self._awaited.discard(rank)
-        if not self._awaited and not self._exact:  # now servers can know which clocks they wait for
-            self._tell_shards([made.clocks.get(other, 0) for other in range(max(made.clocks) + 1)])
+        if not self._awaited and not self._exact:  # all worker clocks are known, so shards can cut
+            self._announce_cut([attempt.clocks.get(other, 0) for other in range(max(attempt.clocks) + 1)])
 
     def passed(self, cut: int, now: float) -> None:
-        """A shard has gone beyond the cut, or has got new slices."""
+        """Retry further ahead, because a shard has already passed the cut or has received new slices."""
         self._now = now
-        if self._made is not None and cut == self._made.cut:
-            self._ahead *= 2
+        if self._attempt is not None and cut == self._attempt.cut:
+            self._lead_clocks *= 2
             self.make()
 
     def again(self) -> None:
-        """One that is under way is given up for another."""
-        if self._made is not None:
+        """Replace the checkpoint in progress, if any, with a new attempt."""
+        if self._attempt is not None:
             self.make()
 
     def met(self) -> None:
-        """All workers have been at a barrier: states from before it do not go with those from behind it."""
+        """Restart an attempt that would otherwise mix worker states from before and after a barrier."""
         if self._awaited and not self._exact:
             self.again()
 
     def outlasts(self, now: float) -> bool:
-        """All workers are through, and one that has their states is not whole yet."""
-        self._through_at = min(self._through_at, now)
-        is_under_way = self._made is not None or self._is_finalizing
-        return is_under_way and now < self._through_at + LAST_S
+        """Return whether a job whose workers have all finished should still wait for a checkpoint to complete."""
+        self._workers_done_at = min(self._workers_done_at, now)
+        in_progress = self._attempt is not None or self._is_finalizing
+        return in_progress and now < self._workers_done_at + LAST_S
 
     def gone(self, rank: int) -> None:
-        """This worker is done, or lost. What is under way goes on if it has its state, else another begins without."""
-        if self._made is not None and worker_file(self._made.number, rank) not in self._made.parts:
+        """Restart the checkpoint without a finished or lost worker, unless its file has already been written."""
+        if self._attempt is not None and worker_file(self._attempt.number, rank) not in self._attempt.parts:
             self.make()
 
-    def written(self, part: Written, now: float) -> None:
-        """A part is there, or cannot be."""
-        self._now, made = now, self._made
-        if made is None or part.cut != made.cut:
+    def written(self, file: Written, now: float) -> None:
+        """Record that a checkpoint file was written or failed, and end the attempt after the last file or a failure."""
+        self._now, attempt = now, self._attempt
+        if attempt is None or file.cut != attempt.cut:
             return
-        if part.why:
-            self._leave(made, f"checkpoint {made.number}: {part.name}: {part.why}")
+        if file.why:
+            self._end_attempt(attempt, f"checkpoint {attempt.number}: {file.name}: {file.why}")
             return
-        made.parts[part.name] = part
-        self._owed.discard(part.name)
-        if not self._owed:
-            made.seconds = self._now - made.began
-            self._leave(made)
+        attempt.parts[file.name] = file
+        self._missing_files.discard(file.name)
+        if not self._missing_files:
+            attempt.seconds = self._now - attempt.began
+            self._end_attempt(attempt)
 
     def on_finalized(self, next_number: int, error: str) -> None:
         """Record that the `finish` callback has completed its I/O. May be called from any thread.
@@ -230,14 +250,14 @@ class Checkpoints:
         self.failed, self._is_finalizing = error, False
         self.number = next_number  # set last, because it allows the next checkpoint to start
 
-    def _leave(self, made: Made, why: str = "") -> None:
-        """Nothing more comes of its parts, and the next one is due. why: it has failed."""
-        self._made, self.number, made.why = None, 0, why
-        self._ahead = max(self._ahead // 2, 1)  # steps may take longer now
+    def _end_attempt(self, attempt: Made, error: str = "") -> None:
+        """Hand a complete or failed checkpoint to the `finish` callback and schedule the next one."""
+        self._attempt, self.number, attempt.why = None, 0, error
+        self._lead_clocks = max(self._lead_clocks // 2, 1)  # steps may take longer now
         self._is_finalizing = True
-        self._finish(made)
+        self._finish(attempt)
         if self._every.clocks:
-            self.schedule_after(made.clock or min(made.clocks.values(), default=0))
+            self.schedule_after(attempt.clock or min(attempt.clocks.values(), default=0))
         else:
             self._due_at = self._now + self._every.seconds
 

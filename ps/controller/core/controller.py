@@ -1,6 +1,7 @@
-"""The controller's decisions: who takes part, where slices live, when the job ends. No I/O.
+"""The controller state machine: it decides membership, slice placement and the end of the job, without I/O.
 
-It is asked rarely; training goes on without it. Control links are reliable and ordered (one process, or gRPC).
+The controller is not on the push and pull path, so training continues while it is down. It assumes reliable, ordered
+control connections (in-process queues or gRPC).
 """
 
 from __future__ import annotations
@@ -65,12 +66,29 @@ from ps.messages import (
 )
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
-TELL_S = 0.05  # at the end it is looked so often whether the last checkpoint is whole
-ASLEEP_S = 1.0  # a timer that comes so much too late says that nobody was there to hear
+TELL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
+ASLEEP_S = 1.0  # a timer that fires this late indicates that the controller was suspended
 
 
 class Controller:
-    """Membership, registration, barriers, epochs, the end."""
+    """The coordinator of a job's membership, parameter registration, barriers, data epochs and shutdown.
+
+    Each event method takes the current time and returns the messages for the runtime to send.
+
+    Args:
+        workers: Initial number of workers.
+        config: The run configuration as JSON, sent to each worker that enrolls.
+        on_worker_loss: Whether to wait for a lost worker's replacement or continue without it.
+        epoch_share: Fraction of the live workers that must finish a data epoch for it to end.
+        lease_s: Seconds without progress after which a worker is lost.
+        restart_s: Seconds to wait for a lost worker's replacement.
+        reports_idle: Tell shards which workers are blocked, as quorum commits require.
+        choose_codecs: Resolves `compression=auto` for newly registered parameters.
+        check_optimizer: Raises ConfigError if the optimizer requested by a script is not allowed.
+        workers_max: Maximum size of an elastic job, whose minimum is then `workers`. 0 means no limits.
+        stages: Number of pipeline stages.
+        all_to_all: Every worker connects to all others, to broadcast factored gradients.
+    """
 
     def __init__(
         self,
@@ -91,8 +109,8 @@ class Controller:
         self.size, self.config = workers, config
         self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
         self.workers_max = workers_max or sys.maxsize
-        least = workers if workers_max else 0
-        self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", least)
+        min_workers = workers if workers_max else 0
+        self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", min_workers)
         self.parts = Parts(self.members, parts, all_meet)
         self.context = ControllerContext(self.members, shards, tells_rest)
         self.readers = self.context.readers
@@ -101,116 +119,121 @@ class Controller:
         self.committed_by_all = 0
         self.leases = Leases()
         self.minimiser = Minimiser(self.context)
-        self.idle: set[int] = set()  # ranks that push nothing until they are lent something
+        self.idle: set[int] = set()  # ranks that push nothing until they get a data lease
         self.knots = Knots()
         self.barrier_opened = 0
-        self._awaited = 0  # a rank that the next barrier waited for when somebody last looked
+        self._awaited = 0  # the rank last found missing at the next barrier
         self.epoch_ended = -1
-        self.skipped: dict[int, int] = {}  # data epoch -> examples left out
-        self.began_at: float | None = None  # when the first clock of all was finished
+        self.skipped: dict[int, int] = {}  # data epoch -> number of skipped examples
+        self.began_at: float | None = None  # when the first worker completed a clock
         self.checkpoints: Checkpoints | None = None
-        self.places: dict[int, str] = {}  # shard -> where its present server listens, if another began
+        self.places: dict[int, str] = {}  # shard -> address of its current primary, after a failover
         self.seats = Seats()
 
-    # ---- events -----------------------------------------------------------------------------------------------------
+    # Events
 
     def handle(self, sender: PeerId, message: Any, now: float) -> list[Send]:
-        """One message of a worker, reader or shard."""
+        """Process one message from a worker, reader or server."""
         self.context.now = now
         rank = getattr(message, "worker", None) if hasattr(message, "incarnation") else None
         if rank is None:
-            self._of_anyone(sender, message)
+            self._handle_peer_message(sender, message)
         elif rank in self.members and message.incarnation == self.members[rank].incarnation:
             self.members[rank].heard = now
             if self.members[rank].is_kept:
-                self.members.move(rank, "running")  # it was only slow
-                self._cut_anew()
-            if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # the others go on without it
-                self._of_worker(self.members[rank], message)
+                self.members.move(rank, "running")  # it was slow, not dead
+                self._restart_checkpoint()
+            if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # ignore a dropped worker
+                self._handle_worker_message(self.members[rank], message)
         else:
-            reason = f"worker {rank}: expected its current incarnation, got {message.incarnation}; it was restarted"
+            reason = f"worker {rank}: This process (incarnation {message.incarnation}) was replaced by a restart."
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
         return self.context.take_outgoing()
 
     def on_timer(self, now: float) -> list[Send]:
-        """Looks for workers without progress, and for lost ones that did not come back."""
+        """Start due checkpoints, expire worker leases, and fail the job if a lost worker was not replaced in time."""
         self.context.now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
         if self.checkpoints is not None and self.stopped is None:
             self.checkpoints.on_timer(now)
-            self._end()
-        if now - self.members.next_due() > ASLEEP_S:  # this machine has slept, and perhaps the workers, too
+            self._stop_if_done()
+        if now - self.members.next_due() > ASLEEP_S:  # this host was suspended, and perhaps the workers too
             self.members.excuse(now)
         for rank, member in self.members.items():
             if member.state == "running" and now - member.heard > lease_s:
-                self._lose(rank, f"no progress for {now - member.heard:.1f} s, last at clock {member.clock}")
+                self._mark_lost(rank, f"no progress for {now - member.heard:.1f} s, last at clock {member.clock}")
             elif member.is_kept and now - member.heard > restart_s:
-                reason = f"worker {rank} was lost at clock {member.clock} and not back in {restart_s:g} s"
+                reason = f"worker {rank} was lost at clock {member.clock} and was not replaced within {restart_s:g} s"
                 self.context.stop(reason, True, worker_peer(rank))
         return self.context.take_outgoing()
 
     def next_timer(self) -> float:
-        """When `on_timer` may have something to do."""
-        failed = self.stopped is not None and self.stopped.failed  # else the others finish their clock, and wait
+        """Return the time at which `on_timer` should next be called."""
+        failed = self.stopped is not None and self.stopped.failed  # a graceful stop still needs worker leases
         if failed:
             return float("inf")
         if self.checkpoints is None or self.stopped is not None:
             return self.members.next_due()
-        soon = (
-            self.context.now + TELL_S if self._is_through else float("inf")
-        )  # a thread of its own ends the checkpoint
-        return min(self.members.next_due(), self.checkpoints.next_timer(), soon)
+        # Checkpoints are finalized in the background, so a finished job polls for completion.
+        poll_at = self.context.now + TELL_S if self._all_workers_done else float("inf")
+        return min(self.members.next_due(), self.checkpoints.next_timer(), poll_at)
 
-    def worker_lost(self, rank: int, why: str, now: float) -> list[Send]:
-        """The runtime knows that a worker is gone (its process or thread ended without a word)."""
+    def worker_lost(self, rank: int, reason: str, now: float) -> list[Send]:
+        """Handle a worker whose process, thread or connection ended unexpectedly."""
         self.context.now = now
-        self._lose(rank, why)
+        self._mark_lost(rank, reason)
         return self.context.take_outgoing()
 
     def follow(self, shard: int, now: float) -> tuple[int, list[Send]]:
-        """Another server follows the one that leads this shard. Its seat."""
+        """Add a follower to a shard. Return its replica id and the messages to send."""
         self.context.now = now
-        seat = self.seats.follow(shard)
-        self.post(server_peer(shard), Followed(shard, seat))
-        return seat, self.context.take_outgoing()
+        replica_id = self.seats.follow(shard)
+        self.post(server_peer(shard), Followed(shard, replica_id))
+        return replica_id, self.context.take_outgoing()
 
     def follower_lost(self, shard: int, now: float) -> list[Send]:
-        """First it may not lead any more, then nobody waits for it."""
+        """Make a shard's follower ineligible for promotion, then tell the primary to stop waiting for it."""
         self.context.now = now
         self.seats.leave(shard)
         self.post(server_peer(shard), Followed(shard, 0))
         return self.context.take_outgoing()
 
-    def lead(self, shard: int, now: float, place: str = "") -> tuple[list[Any], list[Send]]:
-        """The follower of this shard leads it from now on. What it has to hear before anybody else, as its ledger does
-        not have it; then what the others hear."""
-        self.context.now = now
-        seat = self.seats.lead(shard)
-        told: list[Any] = [batch.place for batch in self.batches.all]
-        gone = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
-        told += [Lost(WorkerId(rank), member.incarnation, member.is_kept) for rank, member in gone]
-        told += self.context.commands_to_resend(shard)
-        if self.committed_by_all:
-            told.append(CommittedByAll(self.committed_by_all))
-        for peer in [*map(worker_peer, sorted(self.members)), *self.readers]:
-            self.post(peer, Led(shard, seat, place))
-        self.places[shard] = place
-        self._cut_anew()
-        return told, self.context.take_outgoing()
+    def lead(self, shard: int, now: float, address: str = "") -> tuple[list[Any], list[Send]]:
+        """Promote a shard's follower to primary.
 
-    def server_lost(self, shard: int, why: str, now: float) -> list[Send]:
-        """A server is gone, and with it the only copy of its slices."""
+        Returns:
+            The control messages that its ledger lacks, which it must process before any request, and the failover
+                notifications for the other peers.
+        """
+        self.context.now = now
+        replica_id = self.seats.lead(shard)
+        catch_up: list[Any] = [registration.place for registration in self.batches.all]
+        lost = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
+        catch_up += [Lost(WorkerId(rank), member.incarnation, member.is_kept) for rank, member in lost]
+        catch_up += self.context.commands_to_resend(shard)
+        if self.committed_by_all:
+            catch_up.append(CommittedByAll(self.committed_by_all))
+        for peer in [*map(worker_peer, sorted(self.members)), *self.readers]:
+            self.post(peer, Led(shard, replica_id, address))
+        self.places[shard] = address
+        self._restart_checkpoint()
+        return catch_up, self.context.take_outgoing()
+
+    def server_lost(self, shard: int, reason: str, now: float) -> list[Send]:
+        """Fail the job, because a server was lost with the only copy of its slices."""
         self.context.now = now
         ids = self.batches.map.of_shard(shard)
-        held = ", ".join(self.batches.keyspace.describe(int(i)) for i in ids[:3])
+        names = ", ".join(self.batches.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
-        what = f"with the only copy of {held}{more}" if held else "before it held any values"
-        self.context.stop(f"server {shard} was lost ({why}) {what}; start the run again", True, server_peer(shard))
+        consequence = f"with the only copy of {names}{more}" if names else "before it held any parameters"
+        self.context.stop(
+            f"server {shard} was lost ({reason}) {consequence}; restart the job", True, server_peer(shard)
+        )
         return self.context.take_outgoing()
 
     def hurry(self, now: float) -> list[Send]:
-        """The run is about to end: a last checkpoint, if the run has any."""
+        """Request a final checkpoint, if checkpointing is enabled, because the job is about to end."""
         self.context.now = now
-        self.minimiser.hurry()  # its clock may be hours long
+        self.minimiser.hurry()  # an L-BFGS call is a single clock that may take hours
         if self.checkpoints is not None:
             self.checkpoints.hurry(now)
         return self.context.take_outgoing()
@@ -222,49 +245,51 @@ class Controller:
 
     @property
     def live(self) -> list[int]:
-        """Ranks that others may have to wait for, ascending."""
+        """The ranks that other workers may have to wait for, in ascending order."""
         return self.members.live
 
-    # ---- messages ---------------------------------------------------------------------------------------------------
+    # Message handlers
 
-    def _of_anyone(self, sender: PeerId, message: Any) -> None:
+    def _handle_peer_message(self, sender: PeerId, message: Any) -> None:
         match message:
             case Enroll():
                 self._enroll(sender, message)
             case Placed(shard, epoch):
                 self.batches.placed(shard, epoch)
             case Written():
-                if self.checkpoints is not None:  # not while the past is gone through
+                if self.checkpoints is not None:  # None during write-ahead log replay
                     self.checkpoints.written(message, self.context.now)
-                    self._end()
+                    self._stop_if_done()
             case Passed(_, cut):
                 if self.checkpoints is not None:
                     self.checkpoints.passed(cut, self.context.now)
             case Committed(shard, clock):
-                self._committed(shard, clock)
+                self._on_committed(shard, clock)
             case Combined():
                 self.minimiser.combined(message)
-            case Copied(shard, seat, whole=True):
-                self.seats.has(shard, seat)
-            case Copied(shard, seat):
-                if self.seats.following.get(shard) == seat:
+            case Copied(shard, replica_id, whole=True):
+                self.seats.has(shard, replica_id)
+            case Copied(shard, replica_id):
+                if self.seats.following.get(shard) == replica_id:
                     self.context.outgoing += self.follower_lost(shard, self.context.now)
-            case Confirmed(shard, order):
-                self.context.on_confirmed(shard, order)
+            case Confirmed(shard, command_id):
+                self.context.on_confirmed(shard, command_id)
             case Rejected():
                 pass  # replying to a rejection could start an endless exchange
             case Stop(reason, failed):
                 self.context.stop(reason, failed)
             case _:
-                self.post(sender, Rejected(0, f"controller: no use for a {type(message).__name__}", fenced=False))
+                self.post(
+                    sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False)
+                )
 
-    def _of_worker(self, member: Member, message: Any) -> None:
+    def _handle_worker_message(self, member: Member, message: Any) -> None:
         match message:
             case Register():
                 known = len(self.batches.all)
                 self.batches.register(message)
                 if len(self.batches.all) > known:
-                    self._cut_anew()
+                    self._restart_checkpoint()
             case BatchReady(rank, _, number):
                 self.batches.ready(number, int(rank))
             case BatchAsked(rank, _, number):
@@ -283,13 +308,13 @@ class Controller:
                 member.logged.update(zip(message.names, message.values, strict=False))
                 member.logged_clock = message.clock
             case Barrier(rank, _, number, begun):
-                asked_again, member.barrier = number == member.barrier, number
+                is_repeat, member.barrier = number == member.barrier, number
                 if not begun and member.incarnation == 1:
                     member.opening = number - member.first_barrier
-                if number <= self.barrier_opened:  # a joiner's or a restarted worker's: long open
+                if number <= self.barrier_opened:  # a new or restarted worker reached a past barrier
                     self.post(worker_peer(rank), BarrierOpen(number))
-                elif asked_again:
-                    self.post(worker_peer(rank), self._who_is_behind(number))
+                elif is_repeat:
+                    self.post(worker_peer(rank), self._barrier_wait_notice(number))
                 else:
                     self.context.set_idle([rank], True)
                 self._open_barriers()
@@ -298,40 +323,42 @@ class Controller:
                 self._end_epochs()
             case SetLr(rank, _, number, lr, at_clock):
                 self.context.command_shards(
-                    lambda order: Rate(order, lr, at_clock), [Send(worker_peer(rank), LrSet(number))]
+                    lambda command_id: Rate(command_id, lr, at_clock), [Send(worker_peer(rank), LrSet(number))]
                 )
             case Skipped(_, _, epoch, examples):
                 self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
             case Lease():
-                self._lease(member, message)
+                self._on_lease_request(member, message)
             case Seek():
                 self.minimiser.seek(message)
             case Summed():
                 self.minimiser.summed(message)
-            case Blocked(rank, _, by, why) | BlockedOnReceive(rank, _, by, why):
-                if by < 0:
+            case Blocked(rank, _, blocked_on, reason) | BlockedOnReceive(rank, _, blocked_on, reason):
+                if blocked_on < 0:
                     self.knots.go_on(int(rank), self.context.now)
                 else:
-                    self.knots.wait(int(rank), int(by), why, self.context.now, isinstance(message, BlockedOnReceive))
-                    self._cut_knot()
-            case Missed(rank, _, by):
-                awaited = self.parts.awaited(int(rank), int(by))
+                    self.knots.wait(
+                        int(rank), int(blocked_on), reason, self.context.now, isinstance(message, BlockedOnReceive)
+                    )
+                    self._check_deadlock()
+            case Missed(rank, _, blocked_on):
+                awaited = self.parts.awaited(int(rank), int(blocked_on))
                 self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
             case Done(rank, _, _, leaves=True):
-                if len(self.live) == 1 and self.members.states["done"]:  # the others are through
-                    self._done(int(rank), member, "")
+                if len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
+                    self._on_worker_done(int(rank), member, "")
                 else:
-                    self._lose(int(rank), self.parts.whys.get(int(rank), "it was asked to leave"))
+                    self._mark_lost(int(rank), self.parts.whys.get(int(rank), "it was asked to leave"))
             case Done(rank, _, error):
-                self._done(int(rank), member, error)
+                self._on_worker_done(int(rank), member, error)
 
     def _enroll(self, sender: PeerId, enroll: Enroll) -> None:
-        if enroll.reader:  # values can be read after the end
+        if enroll.reader:  # readers may also join after the job has stopped
             self.readers.append(sender)
-            for batch in self.batches.all:
-                self.post(sender, batch.place)
+            for registration in self.batches.all:
+                self.post(sender, registration.place)
             self.post(sender, Enrolled(WorkerId(-1), 0, enroll.nonce, self.size, self.config))
-            self._tell_seats(sender)
+            self._send_failovers(sender)
             if self.stopped is not None:
                 self.post(sender, self.stopped)
         elif self.stopped is not None:
@@ -339,18 +366,18 @@ class Controller:
         else:
             rank, members = int(enroll.rank), self.members
             if rank > members.highest + JOIN_AHEAD_MAX:
-                why = f"rank: expected one below {members.highest + JOIN_AHEAD_MAX + 1}, got {rank}; see PS_RANK"
-                self.post(sender, Rejected(0, why, fenced=False))
+                reason = f"rank: expected less than {members.highest + JOIN_AHEAD_MAX + 1}, got {rank}; check PS_RANK"
+                self.post(sender, Rejected(0, reason, fenced=False))
                 return
             rank = rank if rank >= 0 else members.free()
             if members.states["running"] >= self.workers_max and not (rank in members and members[rank].is_kept):
-                why = f"workers: expected at most {self.workers_max}, got one more; see the range of --workers"
-                self.post(sender, Rejected(0, why, fenced=False))
+                reason = f"workers: The job already has its maximum of {self.workers_max}. Widen the --workers range."
+                self.post(sender, Rejected(0, reason, fenced=False))
                 return
-            if why := self.parts.is_refused(rank, enroll.place):
-                self.post(sender, Rejected(0, why, fenced=False))
+            if reason := self.parts.is_refused(rank, enroll.place):
+                self.post(sender, Rejected(0, reason, fenced=False))
                 return
-            self._tell_replaced(rank, sender)
+            self._fence_previous_process(rank, sender)
             member = members.move(rank, "running")
             member.incarnation += 1
             member.peer, member.heard, member.barrier = sender, self.context.now, 0
@@ -358,42 +385,42 @@ class Controller:
                 member.first_barrier = self.barrier_opened
             passed = min(member.opening, self.barrier_opened - member.first_barrier)
             size = max(self.size, len(members) - members.states["done"])
-            about = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
-            self.post(worker_peer(rank), Enrolled(*about, self.barrier_opened, self.epoch_ended + 1, passed))
-            self._tell_seats(worker_peer(rank))
+            identity = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
+            self.post(worker_peer(rank), Enrolled(*identity, self.barrier_opened, self.epoch_ended + 1, passed))
+            self._send_failovers(worker_peer(rank))
             self.context.outgoing += self.parts.begin(rank, enroll.place)
             self.batches.forget(rank)
-            self._take_back(rank)
-            self._cut_anew()
+            self._reclaim_work(rank)
+            self._restart_checkpoint()
 
-    def _cut_anew(self) -> None:
-        """Another worker runs, another server leads, or slices have come: what is under way would be without them."""
+    def _restart_checkpoint(self) -> None:
+        """Restart the checkpoint in progress, which would miss a new worker, primary or slice."""
         if self.checkpoints is not None:
             self.checkpoints.again()
 
-    def _tell_seats(self, peer: PeerId) -> None:
-        """What has changed between its start and its place here."""
-        for shard, seat in sorted(self.seats.leading.items()):
-            self.post(peer, Led(shard, seat, self.places[shard]))
+    def _send_failovers(self, peer: PeerId) -> None:
+        """Tell a newly enrolled peer about all failovers, since some may have happened after its handshake."""
+        for shard, replica_id in sorted(self.seats.leading.items()):
+            self.post(peer, Led(shard, replica_id, self.places[shard]))
 
-    def _tell_replaced(self, rank: int, sender: PeerId) -> None:
-        """A process that is still there hears that another one has its rank: it need not find out by its silence."""
+    def _fence_previous_process(self, rank: int, sender: PeerId) -> None:
+        """Tell a running worker that another process has taken its rank, so that it exits without a timeout."""
         member = self.members.get(rank)
         if member is not None and member.state == "running" and member.peer not in (None, sender):
-            why = (
-                f"worker {rank}: expected one process of this rank, got another one that has joined as rank {rank} and "
-                f"takes its place; give each worker a PS_RANK of its own"
+            reason = (
+                f"worker {rank}: Another process has joined as rank {rank} and replaced this one. "
+                "Give each worker a unique PS_RANK."
             )
-            self.post(member.peer, Rejected(member.incarnation, why, fenced=True))
+            self.post(member.peer, Rejected(member.incarnation, reason, fenced=True))
 
-    def _committed(self, shard: int, clock: int) -> None:
+    def _on_committed(self, shard: int, clock: int) -> None:
         self.committed[shard] = max(clock, self.committed.get(shard, 0))
         holders = {int(s) for s in np.unique(self.batches.map.shard_S)}
-        least = min((self.committed.get(s, 0) for s in holders), default=0)
-        if least > self.committed_by_all:
-            self.committed_by_all = least
+        min_clock = min((self.committed.get(s, 0) for s in holders), default=0)
+        if min_clock > self.committed_by_all:
+            self.committed_by_all = min_clock
             for s in sorted(holders):
-                self.post(server_peer(s), CommittedByAll(least))
+                self.post(server_peer(s), CommittedByAll(min_clock))
 
     def _open_barriers(self) -> None:
         self._awaited = self.members.behind(self._awaited, lambda member: member.barrier <= self.barrier_opened)
@@ -404,34 +431,34 @@ class Controller:
             if self.checkpoints is not None:
                 self.checkpoints.met()
 
-    def _who_is_behind(self, barrier: int) -> Waiting:
+    def _barrier_wait_notice(self, barrier: int) -> Waiting:
         return self.context.waiting_for(
             self.members.behind(self._awaited, lambda member: member.barrier < barrier), barrier
         )
 
     def _end_epochs(self) -> None:
-        """Project Adam's rule: an epoch ends when this share of the workers has been through it (OSDI 2014)."""
+        """End a data epoch once `epoch_share` of the live workers have finished it (Project Adam, OSDI 2014)."""
         needed = max(math.ceil(self.epoch_share * len(self.live)), 1)
-        if (through := self.members.epoch_of(needed)) > self.epoch_ended:
-            self.epoch_ended = through
+        if (epoch := self.members.epoch_of(needed)) > self.epoch_ended:
+            self.epoch_ended = epoch
             for rank in self.live:
                 self.post(worker_peer(rank), EpochEnd(self.epoch_ended))
 
-    def _lease(self, member: Member, message: Lease) -> None:
-        rank, what = int(message.worker), f"data set {message.data!r}: "
-        if member.state != "running":  # nobody would take back what it got
-            why = f"worker {rank}: {what}the others go on without it, it was lost at clock {member.clock}"
-            self.post(worker_peer(rank), Rejected(message.incarnation, why, fenced=True))
-        elif wrong := self.leases.check(message, member.clock):
-            self.post(worker_peer(rank), Rejected(message.incarnation, f"worker {rank}: {what}{wrong}", fenced=False))
+    def _on_lease_request(self, member: Member, message: Lease) -> None:
+        rank, prefix = int(message.worker), f"dataset {message.data!r}: "
+        if member.state != "running":  # a lease granted to a dropped worker would never be reclaimed
+            reason = f"worker {rank}: {prefix}This worker was declared lost at clock {member.clock} and dropped."
+            self.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=True))
+        elif error := self.leases.check(message, member.clock):
+            self.post(worker_peer(rank), Rejected(message.incarnation, f"worker {rank}: {prefix}{error}", fenced=False))
         else:
             self.leases.ask(message)
-            self._lend()
+            self._grant_leases()
             if rank in self.leases.sets[message.data].open:
-                self._withhold(rank, message)
+                self._defer_lease(rank, message)
 
-    def _withhold(self, rank: int, message: Lease) -> None:
-        """It waits for others: where that matters, the shards must not wait for it."""
+    def _defer_lease(self, rank: int, message: Lease) -> None:
+        """Tell a worker that others hold all remaining data, and mark it idle if it blocks until some is free."""
         if not message.waits:
             self.idle.discard(rank)
             self.leases.sets[message.data].let(rank, message.clock + 1)
@@ -439,57 +466,57 @@ class Controller:
             self.idle.add(rank)
             self.context.set_idle([rank], True)
         holder = WorkerId(self.leases.holder(message.data))
-        note = self.context.waiting_for(holder, message.id)
+        notice = self.context.waiting_for(holder, message.id)
         self.post(
-            worker_peer(rank), Withheld(message.data, message.id, message.clock, holder, note.clock, note.silent_s)
+            worker_peer(rank), Withheld(message.data, message.id, message.clock, holder, notice.clock, notice.silent_s)
         )
 
-    def _lend(self) -> None:
-        for rank, answer in self.leases.answers():
+    def _grant_leases(self) -> None:
+        for rank, grant in self.leases.answers():
             if rank in self.idle:
                 self.idle.discard(rank)
-                self.context.set_idle([rank], False, [Send(worker_peer(rank), answer)])
+                self.context.set_idle([rank], False, [Send(worker_peer(rank), grant)])
             else:
-                self.post(worker_peer(rank), answer)
+                self.post(worker_peer(rank), grant)
 
-    def _cut_knot(self) -> None:
-        """Where all wait for each other each one's call fails, and says so."""
-        if tied := self.knots.tied(self.live):
+    def _check_deadlock(self) -> None:
+        """If the workers are deadlocked, fail each one's pending call with a description of the deadlock."""
+        if deadlock := self.knots.tied(self.live):
             for rank in self.live:
-                self.post(worker_peer(rank), Rejected(self.members[rank].incarnation, tied, fenced=False))
+                self.post(worker_peer(rank), Rejected(self.members[rank].incarnation, deadlock, fenced=False))
 
-    def _take_back(self, rank: int) -> None:
+    def _reclaim_work(self, rank: int) -> None:
         self.idle.discard(rank)
         self.knots.go_on(rank, self.context.now)
         self.leases.give_back(rank)
-        self._lend()
+        self._grant_leases()
         self.minimiser.give_back(rank)
 
-    # ---- ends -------------------------------------------------------------------------------------------------------
+    # Worker exit and job completion
 
-    def _done(self, rank: int, member: Member, error: str) -> None:
+    def _on_worker_done(self, rank: int, member: Member, error: str) -> None:
         self.members.move(rank, "done")
-        self.context.outgoing += self.parts.end(rank, f"its training has ended at clock {member.clock}", is_lost=False)
+        self.context.outgoing += self.parts.end(rank, f"it finished training at clock {member.clock}", is_lost=False)
         if error:
             self.context.announce_loss(rank, wait=False)
             self.context.stop(
                 f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank)
             )
-        self._after_loss(rank)
-        self._end()
+        self._on_worker_exit(rank)
+        self._stop_if_done()
 
-    def _end(self) -> None:
-        """Where all workers are done the job is, once a checkpoint of their last clock is whole."""
-        if not self._is_through or self.stopped is not None:
+    def _stop_if_done(self) -> None:
+        """Stop the job once all workers are done and any checkpoint in progress is complete."""
+        if not self._all_workers_done or self.stopped is not None:
             return
         if self.checkpoints is None or not self.checkpoints.outlasts(self.context.now):
             self.context.stop("all workers are done", failed=False)
 
     @property
-    def _is_through(self) -> bool:
+    def _all_workers_done(self) -> bool:
         return not self.live and bool(self.members.states["done"])
 
-    def _lose(self, rank: int, why: str) -> None:
+    def _mark_lost(self, rank: int, reason: str) -> None:
         member = self.members.get(rank)
         if member is None or member.state not in ("running", "expected"):
             return
@@ -497,38 +524,38 @@ class Controller:
         self.members.move(rank, "lost")
         self.context.announce_loss(rank, wait=member.is_kept)
         if not member.is_kept:
-            self.context.outgoing += self.parts.end(rank, why, is_lost=True)
+            self.context.outgoing += self.parts.end(rank, reason, is_lost=True)
         if not self.live:
             self.context.stop(
-                f"worker {rank} was lost ({why}), and no other is left", failed=True, culprit=worker_peer(rank)
+                f"worker {rank} was lost ({reason}), and no workers remain", failed=True, culprit=worker_peer(rank)
             )
-        self._after_loss(rank)
+        self._on_worker_exit(rank)
 
-    def _after_loss(self, rank: int) -> None:
+    def _on_worker_exit(self, rank: int) -> None:
         self.batches.forget(rank)
         if self.checkpoints is not None:
             self.checkpoints.gone(rank)
         self._open_barriers()
         self._end_epochs()
-        self._take_back(rank)
+        self._reclaim_work(rank)
 
     def post(self, to: PeerId, body: Any) -> None:
-        """A message to a peer, among the actions of the event at hand."""
+        """Add a message to the actions of the current event."""
         self.context.post(to, body)
 
     def clocks(self) -> dict[int, int]:
-        """Of the running workers, as far as they have said; empty once the job ends."""
+        """Return the last reported clock of each running worker, or nothing once the job has stopped."""
         running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
         return {rank: member.clock for rank, member in running} if self.stopped is None else {}
 
     def holders(self) -> list[int]:
-        """Shards that hold slices, once these have values."""
+        """Return the shards that hold slices, or an empty list until all parameters are initialized."""
         return sorted(set(self.batches.map.shard_S.tolist())) if all(b.ready for b in self.batches.all) else []
 
     def leased(self) -> dict[str, Spans]:
-        """What is done of each leased data set, as far as workers have said."""
+        """Return the ranges of each leased dataset that workers have reported as completed."""
         return {data.name: data.done for data in self.leases.sets.values()}
 
     def clock(self) -> Clock:
-        """The least clock of the running workers, as far as they have said."""
+        """Return the lowest reported clock among the running workers."""
         return Clock(min((m.clock for m in self.members.values() if m.state == "running"), default=0))

@@ -1,58 +1,61 @@
-"""Workers that all wait for each other: found once every one of them has said so again, and nothing has moved since."""
+"""Deadlock detection: all live workers keep reporting that they are blocked on each other, and none makes progress."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-SETTLE_S = 3.0  # what was under way has arrived by then
-NAMED = 4
+SETTLE_S = 3.0  # time allowed for in-flight messages to unblock a worker
+NAMED = 4  # maximum number of workers listed in the error
 
 REMEDY = (
-    "each worker has to come through as many clocks and barriers as the others: share batches by ps.data.leased or "
-    "ps.data.shard, or leave the barrier out"
+    "Every worker must call tick() and barrier() the same number of times. Split the data with ps.data.leased or "
+    "ps.data.shard, or remove the barrier."
 )
 MAIL_REMEDY = (
-    "what one part of a model receives another one has to send, in the same clock and to a mailbox of the same name; "
-    "all parts call the methods of a Pipeline alike"
+    "Every receive() needs a matching send() from another pipeline stage, in the same clock and to the same mailbox. "
+    "All stages must make the same Pipeline calls."
 )
 
 
 class Knots:
-    """Who waits for another worker. A worker that says something costs the same, however many there are."""
+    """A wait-for graph of the workers. The cost of a report does not depend on the number of workers."""
 
     def __init__(self) -> None:
-        self._why: dict[int, tuple[int, str, bool]] = {}  # rank -> (blocking rank, description, in `receive`)
-        self._since = 0.0  # when somebody last began or ended
-        self._again: set[int] = set()  # who has said it again, SETTLE_S later or more
+        self._waits: dict[int, tuple[int, str, bool]] = {}  # rank -> (blocking rank, description, in `receive`)
+        self._changed_at = 0.0  # when a worker last became blocked or unblocked
+        self._confirmed: set[int] = set()  # ranks that were still blocked at least SETTLE_S after that
 
-    def wait(self, rank: int, by: int, why: str, now: float, in_receive: bool = False) -> None:
-        """This worker waits for that one."""
-        if rank not in self._why:
-            self._since = now
-            self._again.clear()
-        elif now - self._since >= SETTLE_S:
-            self._again.add(rank)
-        self._why[rank] = by, why, in_receive
+    def wait(self, rank: int, blocked_on: int, description: str, now: float, in_receive: bool = False) -> None:
+        """Record that worker `rank` is waiting for worker `blocked_on`."""
+        if rank not in self._waits:
+            self._changed_at = now
+            self._confirmed.clear()
+        elif now - self._changed_at >= SETTLE_S:
+            self._confirmed.add(rank)
+        self._waits[rank] = blocked_on, description, in_receive
 
     def go_on(self, rank: int, now: float) -> None:
-        """This one does not, or no longer."""
-        if self._why.pop(rank, None) is not None:
-            self._since = now
-            self._again.clear()
+        """Record that a worker is not blocked."""
+        if self._waits.pop(rank, None) is not None:
+            self._changed_at = now
+            self._confirmed.clear()
 
     def whom(self, rank: int) -> int:
-        """For whom this worker waits; -1: it has not said so."""
-        return self._why.get(rank, (-1, ""))[0]
+        """Return the rank that a worker is waiting for, or -1 if it has reported none."""
+        return self._waits.get(rank, (-1, ""))[0]
 
     def tied(self, live: Sequence[int]) -> str:
-        """What is wrong where none of the live workers will ever go on; empty else. Said once."""
-        if not live or len(self._again) < len(live) or not self._again.issuperset(live):
+        """Return an error message if all live workers are deadlocked, else an empty string.
+
+        Each deadlock is reported once.
+        """
+        if not live or len(self._confirmed) < len(live) or not self._confirmed.issuperset(live):
             return ""
-        if not {self._why[rank][0] for rank in live} <= set(live):
-            return ""  # a server has not heard yet that one of them is gone
-        where = [f"worker {rank}: {self._why[rank][1]}" for rank in live[:NAMED]]
+        if not {self._waits[rank][0] for rank in live} <= set(live):
+            return ""  # a server has not yet learned that the awaited worker has left
+        waits = [f"worker {rank}: {self._waits[rank][1]}" for rank in live[:NAMED]]
         more = f"; and {len(live) - NAMED} more" if len(live) > NAMED else ""
-        remedy = MAIL_REMEDY if any(self._why[rank][2] for rank in live) else REMEDY
-        self._why.clear()
-        self._again.clear()
-        return f"all workers wait for each other, and none is at work: {'; '.join(where)}{more}; {remedy}"
+        remedy = MAIL_REMEDY if any(self._waits[rank][2] for rank in live) else REMEDY
+        self._waits.clear()
+        self._confirmed.clear()
+        return f"Deadlock: all workers are blocked: {'; '.join(waits)}{more}. {remedy}"

@@ -1,4 +1,4 @@
-"""Workers that dial each other: who and where; and that those which share a replica of the model end together."""
+"""Peer discovery for workers that connect directly, and joint shutdown of the stages of a pipeline."""
 
 from __future__ import annotations
 
@@ -9,72 +9,73 @@ from ps.controller.core.members import Members
 from ps.messages import Partner, PartnerOver
 from ps.types import Clock, WorkerId, worker_peer
 
-HERE = "ipc:"  # begins places that only the controller's own machine reaches
+HERE = "ipc:"  # prefix of addresses that are reachable only on the controller's host
 
 
 class Parts:
-    """The replicas of a job: ranks r * parts up to (r + 1) * parts are one.
+    """The groups of directly connected workers. Pipeline p consists of ranks p * stages to (p + 1) * stages - 1.
 
-    all_meet: each worker is one, and sends something to all others.
+    Args:
+        all_to_all: Each worker holds the whole model and connects to all others, to broadcast factored gradients.
     """
 
-    def __init__(self, members: Members, parts: int, all_meet: bool) -> None:
-        self.members, self.parts, self._all_meet = members, parts, all_meet
-        self._places: dict[int, str] = {}  # by rank
-        self._through: dict[int, PartnerOver] = {}  # by rank
-        self.whys: dict[int, str] = {}  # rank -> the loss for which it was asked to leave
+    def __init__(self, members: Members, stages: int, all_to_all: bool) -> None:
+        self.members, self.parts, self._all_to_all = members, stages, all_to_all
+        self._addresses: dict[int, str] = {}  # by rank
+        self._finished: dict[int, PartnerOver] = {}  # by rank
+        self.whys: dict[int, str] = {}  # rank -> the failure that caused it to be shut down
 
-    def _replica(self, rank: int) -> range:
-        """The ranks of this one's replica."""
+    def _pipeline(self, rank: int) -> range:
+        """Return the ranks of the pipeline that contains `rank`."""
         first = rank - rank % self.parts
         return range(first, first + self.parts)
 
     def beside(self, rank: int) -> list[int]:
-        """The other parts of this one's replica that are there; all others, where all meet."""
-        ranks: Iterable[int] = sorted(self.members) if self._all_meet else self._replica(rank)
-        return [one for one in ranks if one != rank and self.members[one].state == "running"]
+        """Return the running workers that `rank` connects to: its pipeline's other stages, or all with `all_to_all`."""
+        ranks: Iterable[int] = sorted(self.members) if self._all_to_all else self._pipeline(rank)
+        return [other for other in ranks if other != rank and self.members[other].state == "running"]
 
-    def is_refused(self, rank: int, place: str) -> str:
-        """Why this rank cannot begin now, and listen there, in words; empty: it can."""
+    def is_refused(self, rank: int, address: str) -> str:
+        """Return why a worker cannot join with this rank and listening address, or an empty string if it can."""
         member = self.members.get(rank)
-        is_known = self._all_meet or rank in self.members
-        others = [self._places[other] for other in self.beside(rank)] if is_known else []
-        if any(other.startswith(HERE) != place.startswith(HERE) for other in others):
+        is_known = self._all_to_all or rank in self.members
+        others = [self._addresses[other] for other in self.beside(rank)] if is_known else []
+        if any(other.startswith(HERE) != address.startswith(HERE) for other in others):
             return (
-                f"worker {rank}: expected all workers that dial each other to reach the controller at its own "
-                f"machine's loopback address, or none of them, got {place} beside {others[0]}; give each an address "
-                "that all machines reach"
+                f"worker {rank}: Workers at {address} and {others[0]} cannot connect to each other, because only one "
+                "of them reaches the controller through loopback. Give every worker a controller address that all "
+                "hosts can reach."
             )
         if self.parts == 1 or (member is not None and (member.state in ("expected", "running") or member.is_kept)):
             return ""
         return (
-            f"workers: expected one of the run's {len(self.members)} ranks that others wait for, got {rank}: a part "
-            "joins no replica that has begun; give --max-restarts, so that lost ones are waited for"
+            f"workers: Rank {rank} cannot join, because a running pipeline cannot gain stages and it is not a vacant "
+            f"one of the job's {len(self.members)} ranks. Use --max-restarts to let lost stages be replaced."
         )
 
-    def begin(self, rank: int, place: str) -> list[Send]:
-        """This worker is there, and is dialled at that place: it hears of the others, and they of it."""
-        self._places[rank] = place
-        through = [over for other, over in self._through.items() if other in self._replica(rank)]
-        sends = [Send(worker_peer(rank), over) for over in through]
+    def begin(self, rank: int, address: str) -> list[Send]:
+        """Record a worker's address and introduce it and its peers to each other."""
+        self._addresses[rank] = address
+        notices = [notice for other, notice in self._finished.items() if other in self._pipeline(rank)]
+        sends = [Send(worker_peer(rank), notice) for notice in notices]
         for other in self.beside(rank):
-            sends += [self._known(other, to=rank), self._known(rank, to=other)]
+            sends += [self._introduce(other, to=rank), self._introduce(rank, to=other)]
         return sends
 
-    def _known(self, rank: int, to: int) -> Send:
-        return Send(worker_peer(to), Partner(WorkerId(rank), self.members[rank].incarnation, self._places[rank]))
+    def _introduce(self, rank: int, to: int) -> Send:
+        return Send(worker_peer(to), Partner(WorkerId(rank), self.members[rank].incarnation, self._addresses[rank]))
 
-    def end(self, rank: int, why: str, is_lost: bool) -> list[Send]:
-        """This one sends nothing more; where it was a part, and lost for good, its replica leaves."""
-        others, is_lost = self.beside(rank), is_lost and not self._all_meet
-        over = PartnerOver(WorkerId(rank), Clock(self.members[rank].clock), why, is_lost)
+    def end(self, rank: int, reason: str, is_lost: bool) -> list[Send]:
+        """Tell a worker's peers that it has stopped. If a stage is permanently lost, its whole pipeline shuts down."""
+        others, is_lost = self.beside(rank), is_lost and not self._all_to_all
+        notice = PartnerOver(WorkerId(rank), Clock(self.members[rank].clock), reason, is_lost)
         if is_lost:
-            self.whys |= dict.fromkeys(others, f"worker {rank}, a part of its replica, was lost: {why}")
+            self.whys |= dict.fromkeys(others, f"worker {rank}, a stage of its pipeline, was lost: {reason}")
         elif self.parts > 1:
-            self._through[rank] = over
-        return [Send(worker_peer(other), over) for other in others]
+            self._finished[rank] = notice
+        return [Send(worker_peer(other), notice) for other in others]
 
-    def awaited(self, rank: int, by: int) -> int:
-        """For whose mail this one waits. by: what it says; -1: whoever is furthest behind."""
-        others = [one for one in self._replica(rank) if one != rank]
-        return by if by in others or not others else min(others, key=lambda one: self.members[one].clock)
+    def awaited(self, rank: int, sender: int) -> int:
+        """Return the stage whose p2p message `rank` is waiting for: `sender`, or the slowest stage if that is -1."""
+        others = [other for other in self._pipeline(rank) if other != rank]
+        return sender if sender in others or not others else min(others, key=lambda other: self.members[other].clock)

@@ -1,4 +1,4 @@
-"""Batches of parameters: placed on shards, given their first values by one worker, told to everybody."""
+"""Parameter registration: place the slices on shards, have one worker initialize them, then release all workers."""
 
 from __future__ import annotations
 
@@ -15,253 +15,284 @@ from ps.messages import Place, Register, Registered, Rejected, Spec
 from ps.tables.initializers import first
 from ps.types import server_peer, worker_peer
 
-Settle = Callable[[list[Parameter], float], tuple[Decision, list[Parameter]]]  # of a batch, over a link of bytes/s
+Settle = Callable[[list[Parameter], float], tuple[Decision, list[Parameter]]]  # second argument: bytes/s
 
 
 @dataclass(slots=True)
 class Batch:
-    """One registered batch of parameters and who waits for its placement and initial values."""
+    """The parameters of one `register` call, and the workers that wait for their placement and initialization."""
 
-    claims: Claims  # what each worker has asked for; it was placed as the first did
+    claims: Claims  # each worker's request; placement follows the first
     place: Place
     decision: Decision
-    unconfirmed: set[int]  # shards that do not know it yet
-    initialiser: int = -1  # the worker that was told to send the initial values
-    ready: bool = False  # the shards have them
-    is_resumed: bool = False  # from a checkpoint: what it says holds, however many workers say something else
+    unconfirmed: set[int]  # shards that have not confirmed the placement
+    initialiser: int = -1  # the rank chosen to send the initial values
+    ready: bool = False  # the shards have the initial values
+    is_resumed: bool = False  # restored from a checkpoint, so a majority of workers cannot override it
     waiting: set[int] = field(default_factory=set)  # worker ranks
-    without: set[int] = field(default_factory=set)  # ranks whose part of the model has other parameters
+    without: set[int] = field(default_factory=set)  # ranks whose pipeline stage does not own these parameters
 
     @property
     def heard(self) -> set[int]:
-        """Ranks that have registered it, in whatever words."""
+        """The ranks that have made this registration, whether or not their requests agree."""
         return self.claims.heard | self.without
 
 
 class Batches:
-    """All batches of the job. settle: gives parameters their codecs, where the run leaves that to the controller;
-    check_optimizer raises ConfigError for one that a script cannot have."""
+    """All parameter registrations of a job, and the resulting placement of slices.
+
+    Args:
+        choose_codecs: Assigns codecs to parameters if the run uses `compression=auto`.
+        check_optimizer: Raises ConfigError if the optimizer requested by a script is not allowed.
+    """
 
     def __init__(
-        self, context: ControllerContext, stages: int, settle: Settle | None, check_optimizer: Callable[[str], object]
+        self,
+        context: ControllerContext,
+        stages: int,
+        choose_codecs: Settle | None,
+        check_optimizer: Callable[[str], object],
     ) -> None:
         self._context, self._shards, self._stages = context, context.shards, stages
-        self._settle, self._check_optimizer = settle, check_optimizer
+        self._choose_codecs, self._check_optimizer = choose_codecs, check_optimizer
         self.keyspace = Keyspace()
         self.map = empty_map(self._shards)
         self.all: list[Batch] = []
-        self.optimizer = ""  # the script's, where it has asked for one
-        self._confirmed = [0] * self._shards  # batches that each shard knows
-        self.like = ""  # names the checkpoint that the run goes on from
-        self._open: set[int] = set()  # batches that somebody waits for
-        self._early: dict[int, set[int]] = {}  # batch -> ranks without it that have asked before it was there
-        self._absent = 0  # a rank that had not registered the first batch when somebody last looked
+        self.optimizer = ""  # the optimizer requested by the script, if any
+        self._confirmed = [0] * self._shards  # number of registrations that each shard has confirmed
+        self.like = ""  # phrase that names the resumed checkpoint in mismatch errors
+        self._pending: set[int] = set()  # registrations that a worker is waiting for
+        self._early: dict[int, set[int]] = {}  # registration -> ranks of other stages that arrived before its owner
+        self._absent = 0  # the rank last found not to have made the first registration
 
-    def resume(self, made: Sequence[tuple[Claim, tuple[Spec, ...], Decision]], like: str) -> None:
-        """Before anybody registers: all batches of a checkpoint, each as it was asked for and as it was settled. Their
-        values are there once every shard has confirmed them. like: names the checkpoint to a worker that differs."""
-        self.like = like
-        for claim, settled, decision in made:
-            self._place(claim, [spec.parameter() for spec in settled], settled, decision)
+    def resume(self, saved: Sequence[tuple[Claim, tuple[Spec, ...], Decision]], reference: str) -> None:
+        """Restore a checkpoint's registrations before any worker registers.
+
+        The shards load the values before they confirm the placement.
+
+        Args:
+            saved: For each registration, the original request, the final specs and the compression decision.
+            reference: Phrase that names the checkpoint in mismatch errors.
+        """
+        self.like = reference
+        for request, resolved, decision in saved:
+            self._place(request, [spec.parameter() for spec in resolved], resolved, decision)
             self.all[-1].ready = self.all[-1].is_resumed = True
 
     def ready(self, number: int, rank: int) -> None:
-        """The initial values of this batch are in."""
+        """Record that the initial values of a registration have reached the shards."""
         if number < len(self.all):
             self.all[number].ready = True
             self._wait_for(number, rank)
 
     def register(self, register: Register) -> None:
-        """A worker's batch: the first that asks has it placed, the others must ask for the same."""
+        """Handle a worker's registration. The first request determines the placement, and later ones must match it."""
         rank, number = int(register.worker), register.batch
         if not register.specs:
             self._early.setdefault(number, set()).add(rank)
-            self._tell_those_without(number)
+            self._notify_other_stages(number)
             return
         try:
             if number > len(self.all):
-                raise ConfigError(f"register: expected batch {len(self.all)}, got {number}")
+                raise ConfigError(f"register: expected registration number {len(self.all)}, got {number}")
             if number == len(self.all):
                 self._add(register)
         except ConfigError as error:
             self._context.post(worker_peer(rank), Rejected(register.incarnation, str(error), fenced=False))
             return
-        claims = self.all[number].claims
-        if self.all[number].is_resumed and (why := claims.wrong(Claim(register.specs, register.optimizer), self.like)):
-            self._context.post(worker_peer(rank), Rejected(register.incarnation, why, fenced=False))
+        votes = self.all[number].claims
+        if self.all[number].is_resumed and (
+            reason := votes.wrong(Claim(register.specs, register.optimizer), self.like)
+        ):
+            self._context.post(worker_peer(rank), Rejected(register.incarnation, reason, fenced=False))
             return
-        if claims.take(rank, Claim(register.specs, register.optimizer)):
+        if votes.take(rank, Claim(register.specs, register.optimizer)):
             self._context.members[rank].registered = True
             self._wait_for(number, rank)
-        if claims.differ:
-            self._open.add(number)
-            self._judge(number)
+        if votes.differ:
+            self._pending.add(number)
+            self._resolve_conflict(number)
 
-    def _tell_those_without(self, number: int) -> None:
-        """Workers that hold another part of the model hear what this batch is, and wait for it like the others."""
+    def _notify_other_stages(self, number: int) -> None:
+        """Send the placement to the workers of other pipeline stages, which then wait for initialization too."""
         if number >= len(self.all):
             return
-        batch = self.all[number]
+        registration = self.all[number]
         for rank in sorted(self._early.pop(number, ())):
-            batch.without.add(rank)
+            registration.without.add(rank)
             self._context.members[rank].registered = True
-            self._context.post(worker_peer(rank), batch.place)
+            self._context.post(worker_peer(rank), registration.place)
             self._wait_for(number, rank)
 
     def _add(self, register: Register) -> None:
         if register.optimizer != self.optimizer:
             if self.all:
                 expected, got = self.optimizer or "none", register.optimizer or "none"
-                raise ConfigError(f"register: optimizer: expected {expected} as in the first batch, got {got}")
+                raise ConfigError(f"register: optimizer: expected {expected} as in the first call, got {got}")
             self._check_optimizer(register.optimizer)
-        specs, link = register.specs, register.link
-        known = next((spec.name for spec in specs if spec.name in self.keyspace.index_of), None)
-        if known is not None and self._stages > 1:
+        specs, bandwidth = register.specs, register.link
+        duplicate = next((spec.name for spec in specs if spec.name in self.keyspace.index_of), None)
+        if duplicate is not None and self._stages > 1:
             raise ConfigError(
-                f"register: parameter {known!r}: expected those of this part of the model alone, got one that another "
-                f"part has registered; see ps.torch.Pipeline, or start the run without --parts"
+                f"register: parameter {duplicate!r} is already registered by another pipeline stage. Register only "
+                "this stage's parameters (see ps.torch.Pipeline), or run without --pipeline-stages."
             )
         parameters: list[Parameter] = [spec.parameter() for spec in specs]
-        for table in [one for one in parameters if one.buckets]:
-            first(table.first)  # else it is the servers that fail
+        for table in [other for other in parameters if other.buckets]:
+            first(table.first)  # reject an invalid initializer here, before it fails on the servers
         decision = Decision("", "")
-        if self._settle is not None:
-            if not link > 0:
-                raise ConfigError(f"register: link: expected bytes per second > 0, got {link!r}")
-            decision, parameters = self._settle(parameters, link)
-        settled = specs if self._settle is None else tuple(Spec.of(parameter) for parameter in parameters)
-        self._place(Claim(specs, register.optimizer), parameters, settled, decision)
+        if self._choose_codecs is not None:
+            if not bandwidth > 0:
+                raise ConfigError(f"register: link: expected bytes per second > 0, got {bandwidth!r}")
+            decision, parameters = self._choose_codecs(parameters, bandwidth)
+        resolved = specs if self._choose_codecs is None else tuple(Spec.of(parameter) for parameter in parameters)
+        self._place(Claim(specs, register.optimizer), parameters, resolved, decision)
 
-    def _place(self, claim: Claim, parameters: list[Parameter], settled: tuple[Spec, ...], decision: Decision) -> None:
+    def _place(
+        self, request: Claim, parameters: list[Parameter], resolved: tuple[Spec, ...], decision: Decision
+    ) -> None:
         ids = self.keyspace.extend(parameters)
         self.map = place(self.keyspace.slices, self.map)
         number = len(self.all)
-        self.optimizer = claim.optimizer
-        where = (self.map.epoch, self.map.shard_S[ids.start :])
-        placed = Place(number, settled, *where, self.optimizer)
-        self.all.append(Batch(Claims(claim), placed, decision, set(range(self._shards))))
+        self.optimizer = request.optimizer
+        placement = (self.map.epoch, self.map.shard_S[ids.start :])
+        placed = Place(number, resolved, *placement, self.optimizer)
+        self.all.append(Batch(Claims(request), placed, decision, set(range(self._shards))))
         for shard in range(self._shards):
             self._context.post(server_peer(shard), placed)
         for reader in self._context.readers:
             self._context.post(reader, placed)
-        self._tell_those_without(number)
+        self._notify_other_stages(number)
 
     def placed(self, shard: int, epoch: int) -> None:
-        """A shard knows all batches up to this placement map."""
+        """Record that a shard has confirmed all registrations up to this placement epoch."""
         while (number := self._confirmed[shard]) < len(self.all) and self.all[number].place.epoch <= epoch:
             self._confirmed[shard] += 1
             self.all[number].unconfirmed.discard(shard)
-            self._go_on(number)
+            self._advance(number)
 
-    # ---- who waits --------------------------------------------------------------------------------------------------
+    # Waiting workers
 
     def ask(self, number: int, rank: int) -> None:
-        """The worker still waits for this batch, and hears for whom."""
+        """Tell a worker that is blocked in `register` which worker it is waiting for."""
         if rank in self._early.get(number, ()):
-            self._ask_for_part(number, rank)
+            self._report_awaited_stage(number, rank)
         if number >= len(self.all) or self.all[number].unconfirmed:
             return
         if rank in self.all[number].waiting:
-            self._tell_awaited(number, rank)
-        elif (heard := self.all[number].heard) and self.all[number].claims.differ:  # whoever is right
-            absent = next((other for other in self._context.members.live if other not in heard), rank)
+            self._report_awaited(number, rank)
+        elif (arrived := self.all[number].heard) and self.all[number].claims.differ:  # conflict still undecided
+            absent = next((other for other in self._context.members.live if other not in arrived), rank)
             self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
 
-    def _ask_for_part(self, number: int, rank: int) -> None:
-        """Parts register in turns: so it is known who has to, though nobody has yet."""
-        context, parts = self._context, self._stages
-        part = number % parts
-        there, own = [one for one in context.members.live if one % parts == part], rank - rank % parts + part
-        if there:
-            context.post(worker_peer(rank), context.waiting_for(own if own in there else there[0], number))
-        else:
-            self._end_without(number)
+    def _report_awaited_stage(self, number: int, rank: int) -> None:
+        """Report the awaited worker for a registration that has not arrived.
 
-    def _end_without(self, number: int) -> None:
-        """All that could have given this batch its values are gone."""
-        part = number % self._stages
-        self._context.stop(f"part {part} of the model: all workers that have it were lost before it had values", True)
+        Stages register in turn, so its owner is known.
+        """
+        context, stages = self._context, self._stages
+        stage = number % stages
+        owners, own_peer = (
+            [other for other in context.members.live if other % stages == stage],
+            rank - rank % stages + stage,
+        )
+        if owners:
+            context.post(worker_peer(rank), context.waiting_for(own_peer if own_peer in owners else owners[0], number))
+        else:
+            self._fail_uninitialized(number)
+
+    def _fail_uninitialized(self, number: int) -> None:
+        """Fail the job, because every worker that could initialize this registration is gone."""
+        stage = number % self._stages
+        self._context.stop(f"all workers of pipeline stage {stage} were lost before initializing its parameters", True)
 
     def _wait_for(self, number: int, rank: int) -> None:
-        """The worker rests until the batch is ready."""
-        batch = self.all[number]
-        batch.waiting.add(rank)
-        self._open.add(number)
+        """Mark a worker as blocked until the registration is initialized."""
+        registration = self.all[number]
+        registration.waiting.add(rank)
+        self._pending.add(number)
         self._context.set_idle([rank], True)
-        self._go_on(number)
-        if rank in batch.waiting and not batch.unconfirmed:
-            self._tell_awaited(number, rank)
+        self._advance(number)
+        if rank in registration.waiting and not registration.unconfirmed:
+            self._report_awaited(number, rank)
 
-    def _go_on(self, number: int) -> None:
-        """Once a batch is placed, the lowest live rank is to send its values; all are answered after that.
+    def _advance(self, number: int) -> None:
+        """Once a registration is placed, ask its lowest live rank for initial values; once those arrive, release all.
 
-        Of the first batch when all that the run began with have registered it: clock 0 opens for everybody at once.
+        The first registration also waits for all initial workers, so that they start clock 0 together.
         """
-        batch = self.all[number]
-        if batch.unconfirmed:
+        registration = self.all[number]
+        if registration.unconfirmed:
             return
-        if not batch.ready:
-            first = self._first(batch)
-            if batch.initialiser < 0 and first in batch.waiting:
-                batch.initialiser = first
-                self._answer(number, first)
+        if not registration.ready:
+            first = self._lowest_owner(registration)
+            if registration.initialiser < 0 and first in registration.waiting:
+                registration.initialiser = first
+                self._reply(number, first)
             elif first < 0 and self._context.members.live:
-                self._end_without(number)
+                self._fail_uninitialized(number)
         elif self._awaited(number) < 0:
-            for rank in sorted(batch.waiting):
-                self._answer(number, rank)
-            if not batch.claims.differ:
-                self._open.discard(number)
+            for rank in sorted(registration.waiting):
+                self._reply(number, rank)
+            if not registration.claims.differ:
+                self._pending.discard(number)
 
-    def _first(self, batch: Batch) -> int:
-        """The lowest live rank that has these parameters; -1: nobody."""
-        return next((rank for rank in self._context.members.live if rank not in batch.without), -1)
+    def _lowest_owner(self, registration: Batch) -> int:
+        """Return the lowest live rank that owns these parameters, or -1."""
+        return next((rank for rank in self._context.members.live if rank not in registration.without), -1)
 
     def _awaited(self, number: int) -> int:
-        """Whom the others wait for before they go on with this batch; -1: nobody."""
-        batch, context = self.all[number], self._context
-        if not batch.ready:
-            return batch.initialiser if batch.initialiser >= 0 else self._first(batch)
+        """Return the rank that is holding up a registration, or -1."""
+        registration, context = self.all[number], self._context
+        if not registration.ready:
+            return registration.initialiser if registration.initialiser >= 0 else self._lowest_owner(registration)
         if not number:
             self._absent = context.members.behind(self._absent, lambda member: not member.registered)
             return self._absent
         return -1
 
-    def _tell_awaited(self, number: int, rank: int) -> None:
+    def _report_awaited(self, number: int, rank: int) -> None:
         if (awaited := self._awaited(number)) >= 0:
             self._context.post(worker_peer(rank), self._context.waiting_for(awaited, number))
 
-    def _answer(self, number: int, rank: int) -> None:
-        batch = self.all[number]
-        batch.waiting.discard(rank)
-        where = (batch.place.epoch, batch.place.shard_E, *batch.decision, batch.claims.order_of(rank))
-        self._context.set_idle([rank], False, [Send(worker_peer(rank), Registered(number, not batch.ready, *where))])
+    def _reply(self, number: int, rank: int) -> None:
+        registration = self.all[number]
+        registration.waiting.discard(rank)
+        placement = (
+            registration.place.epoch,
+            registration.place.shard_E,
+            *registration.decision,
+            registration.claims.order_of(rank),
+        )
+        self._context.set_idle(
+            [rank], False, [Send(worker_peer(rank), Registered(number, not registration.ready, *placement))]
+        )
 
     def forget(self, rank: int) -> None:
-        """The worker is gone, or has started again: what it was to send, the lowest live rank sends."""
+        """Stop waiting for a worker that has left or restarted. The lowest live rank takes over its initialization."""
         for ranks in self._early.values():
             ranks.discard(rank)
-        for number in sorted(self._open):
-            batch = self.all[number]
-            batch.waiting.discard(rank)
-            if batch.initialiser == rank:
-                batch.initialiser = -1
-            self._go_on(number)
-            if batch.claims.differ:
-                self._judge(number)
+        for number in sorted(self._pending):
+            registration = self.all[number]
+            registration.waiting.discard(rank)
+            if registration.initialiser == rank:
+                registration.initialiser = -1
+            self._advance(number)
+            if registration.claims.differ:
+                self._resolve_conflict(number)
 
-    def _judge(self, number: int) -> None:
-        """Tells the odd ones out, as soon as it is known who they are. Where their batch was placed, the job ends."""
-        context, claims = self._context, self.all[number].claims
-        heard = self.all[number].heard
-        winner = claims.winner(all(rank in heard for rank in context.members.live))
+    def _resolve_conflict(self, number: int) -> None:
+        """Reject the minority's requests once a majority is known. Fail the job if a minority request was placed."""
+        context, votes = self._context, self.all[number].claims
+        arrived = self.all[number].heard
+        winner = votes.winner(all(rank in arrived for rank in context.members.live))
         if winner < 0:
             return
-        losers = sorted(set().union(*claims.ranks[:winner], *claims.ranks[winner + 1 :]) - claims.ranks[winner])
-        reasons = {rank: claims.against(rank, winner) for rank in losers}
-        for rank, why in reasons.items():
+        losers = sorted(set().union(*votes.ranks[:winner], *votes.ranks[winner + 1 :]) - votes.ranks[winner])
+        reasons = {rank: votes.against(rank, winner) for rank in losers}
+        for rank, reason in reasons.items():
             incarnation = context.members[rank].incarnation
-            context.post(worker_peer(rank), Rejected(incarnation, why, fenced=False))
-        claims.drop_others()
+            context.post(worker_peer(rank), Rejected(incarnation, reason, fenced=False))
+        votes.drop_others()
         if winner:
             context.stop(reasons[losers[0]], failed=True)

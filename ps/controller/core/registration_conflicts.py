@@ -1,4 +1,4 @@
-"""What workers say of one batch of parameters, who is the odd one out, and where two of them part, in words."""
+"""Conflicts between workers that register different parameters: majority voting and error messages."""
 
 from __future__ import annotations
 
@@ -10,112 +10,121 @@ import numpy as np
 from ps.messages import IN_ORDER, Spec
 from ps.types import Int64
 
-SAID = {"first": "init"}  # fields whose name scripts do not know
+SAID = {"first": "init"}  # Spec field -> its name in the user-facing API
 
 
 class Claim(NamedTuple):
-    """Parameters and the optimizer for them, as one worker asks for them."""
+    """The parameters and optimizer that one worker asks to register."""
 
     specs: tuple[Spec, ...]
     optimizer: str
 
 
 class Claims:
-    """Of one batch: each claim and the ranks that have made it. The first is in force, and can lose by majority."""
+    """The distinct requests for one registration, and the ranks that made each.
+
+    The first request is the active one, but a majority can outvote it.
+    """
 
     def __init__(self, first: Claim) -> None:
         self.all = [first]
         self.ranks: list[set[int]] = [set()]
         self._order: dict[int, Int64] = {}
 
-    def take(self, rank: int, claim: Claim) -> bool:
-        """Notes what this worker says; whether it is what is in force, in whatever order."""
+    def take(self, rank: int, request: Claim) -> bool:
+        """Record a worker's request and return whether it matches the active one, ignoring parameter order."""
         for ranks in self.ranks[1:]:
             ranks.discard(rank)
-        place = next((place for place, known in enumerate(self.all) if _is_same(known, claim)), len(self.all))
-        if place == len(self.all):
-            self.all.append(claim)
+        index = next((index for index, known in enumerate(self.all) if _is_same(known, request)), len(self.all))
+        if index == len(self.all):
+            self.all.append(request)
             self.ranks.append(set())
-        self.ranks[place].add(rank)
-        if not place and claim.specs != self.all[0].specs:
-            places = {spec.name: place for place, spec in enumerate(claim.specs)}
-            self._order[rank] = np.array([places[spec.name] for spec in self.all[0].specs])
-        return not place
+        self.ranks[index].add(rank)
+        if not index and request.specs != self.all[0].specs:
+            indices = {spec.name: index for index, spec in enumerate(request.specs)}
+            self._order[rank] = np.array([indices[spec.name] for spec in self.all[0].specs])
+        return not index
 
-    def wrong(self, claim: Claim, like: str) -> str:
-        """Where this claim parts from what is in force, in words; empty: it does not."""
-        if _is_same(self.all[0], claim):
+    def wrong(self, request: Claim, reference: str) -> str:
+        """Return an error if a request differs from the one restored from a checkpoint, else an empty string."""
+        if _is_same(self.all[0], request):
             return ""
-        anew = "begin anew: --resume never"
-        if any(spec.buckets for spec in claim.specs):
-            anew += "; tables can take their rows along, see psctl checkpoints --export and ps.Table(start=)"
-        return f"register: {difference(self.all[0], claim, like)}, or {anew}"
+        remedy = "use --resume never to start over"
+        if any(spec.buckets for spec in request.specs):
+            remedy += ". To carry over table rows, use psctl checkpoints --export and ps.Table(start=)"
+        return f"register: {difference(self.all[0], request, reference)}, or {remedy}"
 
     def order_of(self, rank: int) -> Int64:
-        """Where in the worker's own batch each parameter stands; empty where it has the order that is in force."""
+        """Return each parameter's index in the worker's own request, or an empty array if the order is the same."""
         return self._order.pop(rank, IN_ORDER)
 
     @property
     def differ(self) -> bool:
-        """Some worker says something else than what is in force."""
+        """Whether any worker's request differs from the active one."""
         return any(self.ranks[1:])
 
     @property
     def heard(self) -> set[int]:
-        """Ranks that have made a claim."""
+        """The ranks that have made a request."""
         return set().union(*self.ranks)
 
-    def winner(self, all_have_come: bool) -> int:
-        """The claim that most have made; -1 while others may still decide. Of equally many the one in force."""
+    def winner(self, all_arrived: bool) -> int:
+        """Return the index of the most common request, or -1 while undecided. A tie goes to the earliest request."""
         counts = [len(ranks) for ranks in self.ranks]
         most = max(counts)
-        return counts.index(most) if all_have_come or (most > 1 and counts.count(most) == 1) else -1
+        return counts.index(most) if all_arrived or (most > 1 and counts.count(most) == 1) else -1
 
     def drop_others(self) -> None:
-        """Who was refused may ask again, for what is in force."""
+        """Forget rejected requests, so that their workers can retry with the active one."""
         for ranks in self.ranks[1:]:
             ranks.clear()
 
     def against(self, rank: int, winner: int) -> str:
-        """What this worker, whose claim has lost, is to hear."""
-        mine = next(place for place, ranks in enumerate(self.ranks) if rank in ranks and place != winner)
+        """Return the error message for a worker whose request was outvoted."""
+        loser = next(index for index, ranks in enumerate(self.ranks) if rank in ranks and index != winner)
         others = sorted(self.ranks[winner] - {rank})
-        like = f"like worker {others[0]}" if len(others) == 1 else "like the other workers" if others else "as before"
-        return f"worker {rank}: register: {difference(self.all[winner], self.all[mine], like)}"
+        reference = (
+            f"like worker {others[0]}" if len(others) == 1 else "like the other workers" if others else "as before"
+        )
+        return f"worker {rank}: register: {difference(self.all[winner], self.all[loser], reference)}"
 
 
-def _is_same(known: Claim, got: Claim) -> bool:
-    if known.optimizer != got.optimizer or len(known.specs) != len(got.specs):
+def _is_same(known: Claim, actual: Claim) -> bool:
+    if known.optimizer != actual.optimizer or len(known.specs) != len(actual.specs):
         return False
-    return known.specs == got.specs or {s.name: s for s in known.specs} == {s.name: s for s in got.specs}
+    return known.specs == actual.specs or {s.name: s for s in known.specs} == {s.name: s for s in actual.specs}
 
 
-def difference(known: Claim, got: Claim, like: str) -> str:
-    """Where two claims part, in words. like: who has made the known one."""
-    if known.optimizer != got.optimizer:
-        return f"optimizer: expected {known.optimizer or 'none'} {like}, got {got.optimizer or 'none'}"
-    theirs = {spec.name: spec for spec in got.specs}
-    for mine in known.specs:
-        spec = theirs.get(mine.name, mine)
-        if (mine.shape, mine.dtype) != (spec.shape, spec.dtype):
-            both = (f"shape {one.shape} {one.dtype}" for one in (mine, spec))
-            return _told(f"parameter {mine.name!r}", like, *both)
-        if mine != spec:
-            unlike = [f.name for f in fields(Spec) if getattr(mine, f.name) != getattr(spec, f.name)]
-            both = (", ".join(f"{SAID.get(n, n)}={getattr(one, n)!r}" for n in unlike) for one in (mine, spec))
-            return _told(f"parameter {mine.name!r}: options", like, *both)
-    names = {spec.name for spec in known.specs}
-    missing = [repr(spec.name) for spec in known.specs if spec.name not in theirs]
-    more = [repr(spec.name) for spec in got.specs if spec.name not in names]
-    if missing and more:
-        return _told("batch", like, _some(missing), _some(more))
-    what = f"without {_some(missing)}" if missing else f"with {_some(more)} on top"
-    return _told("batch", like, f"{len(known.specs)} parameters", f"{len(got.specs)}, {what}")
+def difference(expected: Claim, actual: Claim, reference: str) -> str:
+    """Describe the first difference between two requests. `reference` is a phrase naming the source of `expected`."""
+    if expected.optimizer != actual.optimizer:
+        return f"optimizer: expected {expected.optimizer or 'none'} {reference}, got {actual.optimizer or 'none'}"
+    actual_specs = {spec.name: spec for spec in actual.specs}
+    for expected_spec in expected.specs:
+        spec = actual_specs.get(expected_spec.name, expected_spec)
+        if (expected_spec.shape, expected_spec.dtype) != (spec.shape, spec.dtype):
+            descriptions = (f"shape {side.shape} {side.dtype}" for side in (expected_spec, spec))
+            return _format_mismatch(f"parameter {expected_spec.name!r}", reference, *descriptions)
+        if expected_spec != spec:
+            differing = [f.name for f in fields(Spec) if getattr(expected_spec, f.name) != getattr(spec, f.name)]
+            descriptions = (
+                ", ".join(f"{SAID.get(n, n)}={getattr(side, n)!r}" for n in differing) for side in (expected_spec, spec)
+            )
+            return _format_mismatch(f"parameter {expected_spec.name!r}: options", reference, *descriptions)
+    names = {spec.name for spec in expected.specs}
+    missing = [repr(spec.name) for spec in expected.specs if spec.name not in actual_specs]
+    extra = [repr(spec.name) for spec in actual.specs if spec.name not in names]
+    if missing and extra:
+        return _format_mismatch("parameters", reference, _abbreviate(missing), _abbreviate(extra))
+    detail = f"without {_abbreviate(missing)}" if missing else f"with extra {_abbreviate(extra)}"
+    return _format_mismatch(
+        "parameters", reference, f"{len(expected.specs)} parameters", f"{len(actual.specs)}, {detail}"
+    )
 
 
-def _some(names: list[str]) -> str:
+def _abbreviate(names: list[str]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
-def _told(what: str, like: str, expected: str, got: str) -> str:
-    return f"{what}: expected {expected} {like}, got {got}; register the same parameters everywhere"
+def _format_mismatch(subject: str, reference: str, expected: str, actual: str) -> str:
+    return f"{subject}: expected {expected} {reference}, got {actual}; register the same parameters on every worker"

@@ -1,41 +1,41 @@
-"""Which server leads each shard, and which one follows it. No I/O.
+"""The primary and follower of each shard.
 
-Each server sits in a seat of its own. The first of a shard has seat 0; whoever follows gets a number that nobody had
-before, and keeps it when it leads. So what is said of a seat is never taken for another server.
+A shard's first server has replica id 0. Each follower gets a new, unique id and keeps it when promoted, so a delayed
+message about one replica is never attributed to another.
 """
 
 from __future__ import annotations
 
 
 class Seats:
-    """By shard."""
+    """The replica ids of each shard's primary and follower."""
 
     def __init__(self) -> None:
-        self.leading: dict[int, int] = {}  # where it is no longer the first server
+        self.leading: dict[int, int] = {}  # only shards that have failed over
         self.following: dict[int, int] = {}
-        self.whole: set[int] = set()  # shards whose follower could lead
-        self._last = 0
+        self.whole: set[int] = set()  # shards whose follower is synced and can be promoted
+        self._last_id = 0
 
     def follow(self, shard: int) -> int:
-        """The seat of a new follower, which has nothing yet."""
-        self._last += 1
+        """Add an unsynced follower to a shard and return its replica id."""
+        self._last_id += 1
         self.whole.discard(shard)
-        self.following[shard] = self._last
-        return self._last
+        self.following[shard] = self._last_id
+        return self._last_id
 
-    def has(self, shard: int, seat: int) -> None:
-        """The follower in this seat has everything, as long as it is the one."""
-        if self.following.get(shard) == seat:
+    def has(self, shard: int, replica_id: int) -> None:
+        """Record that a replica has finished its initial sync, if it is still the shard's follower."""
+        if self.following.get(shard) == replica_id:
             self.whole.add(shard)
 
     def leave(self, shard: int) -> None:
-        """Nobody follows this shard any more."""
+        """Remove a shard's follower."""
         self.whole.discard(shard)
         self.following.pop(shard, None)
 
     def lead(self, shard: int) -> int:
-        """The follower leads from now on; its seat."""
-        assert shard in self.whole, f"shard {shard}: its follower does not have all that was acknowledged"
-        self.leading[shard] = seat = self.following[shard]
+        """Promote a shard's follower to primary and return its replica id."""
+        assert shard in self.whole, f"shard {shard}: cannot promote a follower that is not synced"
+        self.leading[shard] = replica_id = self.following[shard]
         self.leave(shard)
-        return seat
+        return replica_id

@@ -88,7 +88,7 @@ class ConnectionTable:
         if connection.outbox.takes(len(raw)):
             connection.outbox.put(raw)
         else:
-            connection.why = "it does not take what it is sent"
+            connection.why = "it stopped reading control messages"
             connection.cut.set()  # control messages must not be dropped, so drop the stalled peer instead
 
     def refuse(self, connection: Line, refusal: Refusal) -> None:

@@ -28,7 +28,7 @@ class JobControl(Protocol):
     outcome: tuple[str, bool] | None
 
     def dispatch(self, event: Callable[[float], list[Send]]) -> None: ...
-    def server_lost(self, shard: int, why: str) -> None: ...
+    def server_lost(self, shard: int, reason: str) -> None: ...
 
 
 class Failover:
@@ -44,7 +44,7 @@ class Failover:
         """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
         assignment = self._servers.place(connection, hello)
         if assignment is None:
-            reason = "all servers are there: this one waits until it is needed"
+            reason = "the job has enough servers; this one is on standby until it is needed"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
             return False
         if isinstance(assignment, Refusal):
@@ -104,7 +104,9 @@ class Failover:
         elif shard in self._core.seats.whole and not failed:
             self._promote(self._servers.following.pop(shard))
             if not self._config.server_machines:
-                self.events.append(f"server {shard} was lost ({connection.why}); its follower leads, and nothing is lost")
+                self.events.append(
+                    f"server {shard} was lost ({connection.why}); failed over to its follower without data loss"
+                )
         else:
             self._job.server_lost(shard, connection.why)
 
@@ -122,7 +124,7 @@ class Failover:
         connection.why = reason
         with self._recovery.event("gave up", connection.number, reason):
             self.on_server_lost(connection)
-            text = f"server {connection.shard}: another one has taken its place ({reason})"
+            text = f"server {connection.shard} was replaced by another server ({reason})"
             self._connections.close(connection, Goodbye(text, failed=False, again=True))
 
     def check_followers(self) -> None:
@@ -131,7 +133,7 @@ class Failover:
             return
         for shard, follower in list(self._servers.following.items()):
             if follower.seat and self._core.seats.following.get(shard) != follower.seat:
-                self.evict(follower, "it has lost something, or confirms nothing")
+                self.evict(follower, "it missed replicated updates or stopped acknowledging them")
             elif self._config.server_machines and shard in self._core.seats.whole:
                 primary = self._connections.routes[server_peer(shard)]
                 self.evict(primary, f"its shard moves to {follower.machine.partition('/')[0]}")

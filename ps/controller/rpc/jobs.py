@@ -1,4 +1,4 @@
-"""The agents of a cluster, and the one job that is submitted to it: who runs which worker. For the loop's thread."""
+"""Job submission: accept one job and assign its ranks to connected agents. Runs on the event loop thread."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ps.controller.rpc.router import Hub
 from ps.version import __version__
 from ps.wire import WIRE_VERSION
 
-JOB_BYTES_MAX = 64 << 10  # of a script's name and its arguments
+JOB_BYTES_MAX = 64 << 10  # limit for the script name and arguments together
 ARGS_MAX = 1000
 
 Write = Callable[[bytes], Awaitable[None]]
@@ -27,25 +27,25 @@ Write = Callable[[bytes], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class WorkerEnd:
-    """What became of a worker that an agent was given."""
+    """The outcome of a worker that was assigned to an agent."""
 
     rank: int
-    agent: str  # who it was
-    lost: bool = False  # its stream has ended without a word
-    refused: str = ""  # why it has not started the script
-    code: int = 0  # of the process; below 0: the signal that killed it
-    asked: bool = False  # the agent ended it
+    agent: str  # the agent's host and pid
+    lost: bool = False  # the agent disconnected without reporting an exit
+    refused: str = ""  # why the agent could not start the script
+    code: int = 0  # exit code, or the negated signal number
+    asked: bool = False  # the agent terminated the process
     cpu_s: float = 0.0
     tail: tuple[str, ...] = ()
 
 
 class Agent:
-    """One agent's stream."""
+    """The controller's state for one agent connection."""
 
     def __init__(self) -> None:
         self.hello = pb.AgentHello()
         self.outbox = Outbox()
-        self.rank = -1  # of its worker
+        self.rank = -1  # the rank assigned to it, if any
         self.exited = self.over = False
 
     @property
@@ -65,68 +65,84 @@ class Agent:
 
 
 class Jobs:
-    """takes: this controller hands out submitted jobs; else it has its workers from elsewhere, and refuses."""
+    """The scheduler that matches a submitted job to agents and streams its progress to the submitter.
 
-    def __init__(self, hub: Hub, takes: bool) -> None:
-        self._hub, self._takes = hub, takes
+    Args:
+        accepts_jobs: False if the launcher starts the workers itself. Agents and submissions are then refused.
+    """
+
+    def __init__(self, router: Hub, accepts_jobs: bool) -> None:
+        self._router, self._accepts_jobs = router, accepts_jobs
         self.submitted: pb.SubmitRequest | None = None
-        self._at = 0.0
-        self._open: list[int] | None = None  # ranks that need an agent; None: the job has not begun
+        self._submitted_at = 0.0
+        self._unfilled_ranks: list[int] | None = None  # ranks that need an agent; None until the job starts
         self._agents: list[Agent] = []
-        self._followers: list[Outbox] = []
-        self._ends: list[WorkerEnd] = []
-        self._over = False
+        self._subscribers: list[Outbox] = []
+        self._exits: list[WorkerEnd] = []
+        self._has_ended = False
 
-    # ---- for the owner of the run -----------------------------------------------------------------------------------
+    # Launcher interface
 
     def look(self) -> list[WorkerEnd]:
-        """Begins the job once everybody is there, refuses it when they are not in time. Returns: ends of workers."""
-        self._match()
-        wait_s = self._hub.config.timeout_s
-        if self.submitted is not None and self._open is None and time.monotonic() - self._at > wait_s:
+        """Return the worker exits since the last call.
+
+        Also starts the job once all servers and agents have connected, or rejects it if they do not connect in time.
+        """
+        self._assign_ranks()
+        wait_s = self._router.config.timeout_s
+        if (
+            self.submitted is not None
+            and self._unfilled_ranks is None
+            and time.monotonic() - self._submitted_at > wait_s
+        ):
             remedy = "start them (psctl worker --controller ...), then submit again"
-            self._give_up(
-                Refusal("agents", f"{self._hub.config.workers}", f"{self.missing()} after {wait_s:g} s", remedy)
+            self._withdraw(
+                Refusal("agents", f"{self._router.config.workers}", f"{self.missing()} after {wait_s:g} s", remedy)
             )
-        ends, self._ends = self._ends, []
-        return ends
+        exits, self._exits = self._exits, []
+        return exits
 
     def reopen(self, rank: int) -> None:
-        """This worker is lost, and waited for: the next free agent takes its place."""
-        if self._open is not None and rank not in self._open:
-            self._open.append(rank)
+        """Queue a lost worker's rank for the next idle agent."""
+        if self._unfilled_ranks is not None and rank not in self._unfilled_ranks:
+            self._unfilled_ranks.append(rank)
 
     def tell(self, text: str, progress: bool) -> None:
-        """A line for those who follow the job."""
-        if self._over:
+        """Send a progress line or a notice to the submitter."""
+        if self._has_ended:
             return
         frame = pb.SubmitReply(progress=text) if progress else pb.SubmitReply(note=text)
         raw = frame.SerializeToString()
-        for follower in self._followers:
-            if follower.takes(len(raw)):
-                follower.put(raw)
+        for subscriber in self._subscribers:
+            if subscriber.takes(len(raw)):
+                subscriber.put(raw)
 
     def end(self, end: pb.JobEnd, failed: bool) -> None:
-        """The job is over: followers hear how, agents end what is left of it. The second does nothing."""
-        if self._over:
+        """Report the job's outcome to the submitter and tell agents to stop their workers.
+
+        Repeated calls do nothing.
+        """
+        if self._has_ended:
             return
-        if self.submitted is not None and self._open is None:
-            why = end.reason.partition("\n")[0]
-            self._give_up(Refusal("job", "a cluster that waits for its agents", f"its end ({why})", "start it again"))
-        self._over = True
-        for follower in self._followers:
-            follower.put(pb.SubmitReply(ended=end).SerializeToString())
-            follower.end()
+        if self.submitted is not None and self._unfilled_ranks is None:
+            reason = end.reason.partition("\n")[0]
+            self._withdraw(
+                Refusal("job", "a running controller", f"one that has stopped ({reason})", "restart it and resubmit")
+            )
+        self._has_ended = True
+        for subscriber in self._subscribers:
+            subscriber.put(pb.SubmitReply(ended=end).SerializeToString())
+            subscriber.end()
         for agent in list(self._agents):
             agent.put(pb.ToAgent(goodbye=pb.Goodbye(reason=end.reason, failed=failed)), last=True)
 
     @property
     def is_running(self) -> bool:
-        """A submitted job has begun."""
-        return self._open is not None
+        """Whether a submitted job has started."""
+        return self._unfilled_ranks is not None
 
     def status(self) -> dict[str, object]:
-        """Part of ControlServer.status."""
+        """Return the `agents` and `submitted` fields of `ControlServer.status`."""
         agents = [
             {
                 "host": agent.hello.host,
@@ -146,21 +162,21 @@ class Jobs:
         }
 
     def missing(self) -> str:
-        """Who a job still needs, in words; empty: nobody."""
-        config, there = self._hub.config, [agent for agent in self._agents if agent.rank < 0]
-        names = [f"server {shard}" for shard in self._hub.missing()]
-        if len(there) < config.workers:
-            who = f" ({'; '.join(agent.title for agent in there)})" if there else ""
-            absent = ", ".join(f"worker {rank}" for rank in range(len(there), config.workers))
-            names.append(f"{len(there)} of {config.workers} agents{who}, none for {absent}")
+        """Describe the servers and agents that the job is waiting for, or return an empty string if there are none."""
+        config, idle = self._router.config, [agent for agent in self._agents if agent.rank < 0]
+        names = [f"server {shard}" for shard in self._router.missing()]
+        if len(idle) < config.workers:
+            listing = f" ({'; '.join(agent.title for agent in idle)})" if idle else ""
+            absent = ", ".join(f"worker {rank}" for rank in range(len(idle), config.workers))
+            names.append(f"{len(idle)} of {config.workers} agents{listing}, none for {absent}")
         elif names:
-            names.append("all agents")
+            names.append("all agents connected")
         return f"{', '.join(names[:-1])} missing and {names[-1]}" if len(names) > 1 else "".join(names)
 
-    # ---- streams ----------------------------------------------------------------------------------------------------
+    # Streams
 
     async def serve_agent(self, frames: AsyncIterator[bytes], write: Write) -> None:
-        """One agent, from its hello to its goodbye."""
+        """Serve one agent's stream until it closes."""
         agent = Agent()
         tasks = [
             asyncio.create_task(self._read(agent, frames)),
@@ -168,179 +184,195 @@ class Jobs:
         ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if agent.over:  # its last frame is to be written
+            if agent.over:  # flush its final frame
                 await asyncio.wait(tasks[1:], timeout=FLUSH_S)
         finally:
-            self._gone(agent)
+            self._on_disconnect(agent)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def serve_submit(self, raw: bytes, write: Write) -> None:
-        """One who submits, until the job's end, its own, or a refusal."""
-        follower = Outbox()
+        """Serve a submission until the job ends, the submitter disconnects or the job is refused."""
+        subscriber = Outbox()
         try:
             request = pb.SubmitRequest.FromString(raw)
             refusal = self._check(request)
         except DecodeError:
-            refusal = Refusal("job", "a SubmitRequest", "other bytes", f"run release {__version__} everywhere")
+            refusal = Refusal("job", "a SubmitRequest", "malformed bytes", f"install ps {__version__} on all hosts")
         if refusal is not None:
-            await write(_refused(refusal))
+            await write(_refusal_reply(refusal))
             return
-        self.submitted, self._at = request, time.monotonic()
-        self._followers.append(follower)
-        accepted = pb.Accepted(job=self._hub.job, waits_for=self.missing())
-        follower.put(pb.SubmitReply(accepted=accepted).SerializeToString())
+        self.submitted, self._submitted_at = request, time.monotonic()
+        self._subscribers.append(subscriber)
+        accepted = pb.Accepted(job=self._router.job, waits_for=self.missing())
+        subscriber.put(pb.SubmitReply(accepted=accepted).SerializeToString())
         try:
-            await _write(follower, write)
+            await _write(subscriber, write)
         finally:
-            if follower in self._followers:
-                self._followers.remove(follower)
+            if subscriber in self._subscribers:
+                self._subscribers.remove(subscriber)
 
     async def _read(self, agent: Agent, frames: AsyncIterator[bytes]) -> None:
         try:
-            async with asyncio.timeout(self._hub.hello_s):
+            async with asyncio.timeout(self._router.hello_s):
                 first = await anext(aiter(frames))
         except (TimeoutError, StopAsyncIteration):
             first = b""
-        refusal = self._greet(agent, first)
+        refusal = self._admit(agent, first)
         if refusal is not None:
-            self._hub.connections.refused += 1
-            agent.put(pb.ToAgent(refusal=_packed(refusal)), last=True)
-        async for raw in frames:  # of who is refused too: a stream that is dropped in mid-air outlives the loop
-            self._hear(agent, raw)
+            self._router.connections.refused += 1
+            agent.put(pb.ToAgent(refusal=_encode_refusal(refusal)), last=True)
+        async for raw in frames:  # drain refused streams too, or they outlive the event loop
+            self._on_frame(agent, raw)
 
-    def _greet(self, agent: Agent, raw: bytes) -> Refusal | None:
+    def _admit(self, agent: Agent, raw: bytes) -> Refusal | None:
         try:
             frame = pb.FromAgent.FromString(raw)
         except DecodeError:
             frame = pb.FromAgent()
-        hello, remedy = frame.hello, f"run release {__version__} everywhere"
+        hello, remedy = frame.hello, f"install ps {__version__} on all hosts"
         if not frame.HasField("hello"):
             return Refusal("hello", "an AgentHello as the first frame", "something else", remedy)
         if any(len(text.encode()) > TEXT_BYTES_MAX for text in (hello.host, hello.directory, hello.release)):
-            return Refusal("hello", f"texts of at most {TEXT_BYTES_MAX} bytes", "longer ones", "shorten them")
+            return Refusal("hello", f"strings of at most {TEXT_BYTES_MAX} bytes", "longer ones", "shorten them")
         if not hello.wire_version_min <= WIRE_VERSION <= hello.wire_version_max:
-            return Refusal("wire version", f"a range with {WIRE_VERSION}", f"that of {hello.release[:40]!r}", remedy)
-        if hello.job not in (b"", self._hub.job):
-            remedy = "the agent belongs to another job: give it this controller's PS_JOB, or none"
-            return Refusal("job", self._hub.job.hex(), hello.job[:16].hex(), remedy)
-        if not self._takes:
-            return Refusal("agents", "none: `psctl run` starts its workers", "one", "agents belong to psctl controller")
+            return Refusal(
+                "wire version",
+                f"a range that includes {WIRE_VERSION}",
+                f"that of release {hello.release[:40]!r}",
+                remedy,
+            )
+        if hello.job not in (b"", self._router.job):
+            remedy = "the agent belongs to another job, so correct or unset its PS_JOB"
+            return Refusal("job", self._router.job.hex(), hello.job[:16].hex(), remedy)
+        if not self._accepts_jobs:
+            got = "one started by `psctl run`, which launches its own workers"
+            return Refusal("agents", "a controller that accepts agents", got, "start one with `psctl controller`")
         agent.hello = hello
-        if self._over or self._hub.core.stopped is not None:
-            reason = "" if self._hub.core.stopped is None else self._hub.core.stopped.reason
+        if self._has_ended or self._router.core.stopped is not None:
+            reason = "" if self._router.core.stopped is None else self._router.core.stopped.reason
             agent.put(pb.ToAgent(goodbye=pb.Goodbye(reason=reason)), last=True)
             return None
         self._agents.append(agent)
-        agent.put(pb.ToAgent(admitted=pb.Admitted(job=self._hub.job)))
-        self._match()
+        agent.put(pb.ToAgent(admitted=pb.Admitted(job=self._router.job)))
+        self._assign_ranks()
         return None
 
-    def _hear(self, agent: Agent, raw: bytes) -> None:
+    def _on_frame(self, agent: Agent, raw: bytes) -> None:
         try:
             frame = pb.FromAgent.FromString(raw)
         except DecodeError:
             frame = pb.FromAgent()
-        if agent.over:  # what was under way is nobody's mistake
+        if agent.over:  # frames that were in flight at close are not errors
             return
         if not frame.HasField("exited") or agent.rank < 0 or agent.exited:
-            self._hub.rejected += 1
+            self._router.rejected += 1
             return
         agent.exited, end = True, frame.exited
-        found = WorkerEnd(
+        worker_exit = WorkerEnd(
             agent.rank, agent.title, False, end.refused, end.code, end.asked, end.cpu_s, tuple(end.tail)
-        )  # fmt: skip
-        self._ends.append(found)
+        )
+        self._exits.append(worker_exit)
 
-    def _gone(self, agent: Agent) -> None:
+    def _on_disconnect(self, agent: Agent) -> None:
         if agent in self._agents:
             self._agents.remove(agent)
             if agent.rank >= 0 and not agent.exited:
-                self._ends.append(WorkerEnd(agent.rank, agent.title, lost=True))
+                self._exits.append(WorkerEnd(agent.rank, agent.title, lost=True))
         agent.over = True
 
-    # ---- the job ----------------------------------------------------------------------------------------------------
+    # Scheduling
 
     def _check(self, request: pb.SubmitRequest) -> Refusal | None:
-        """Why this job is not taken; None: it is."""
+        """Return why a submission cannot be accepted, or None if it can."""
         nbytes = len(request.script.encode()) + sum(len(arg.encode()) for arg in request.args)
         if nbytes > JOB_BYTES_MAX or len(request.args) > ARGS_MAX:
             got = f"{len(request.args)} arguments, {nbytes} bytes"
-            return Refusal("ARGS", f"at most {ARGS_MAX} arguments and {JOB_BYTES_MAX} bytes", got, "put it in a file")
-        if not request.script or any("\0" in text for text in (request.script, *request.args)):
-            return Refusal("SCRIPT", "a file's name and arguments without NUL", repr(request.script[:80]), "name one")
-        if len(request.host.encode()) > TEXT_BYTES_MAX:
-            return Refusal("host", f"at most {TEXT_BYTES_MAX} bytes", "more", "shorten it")
-        if not self._takes:
             return Refusal(
-                "job", "a cluster of psctl controller", "one of psctl run, which has its job", "start another"
+                "ARGS", f"at most {ARGS_MAX} arguments and {JOB_BYTES_MAX} bytes", got, "pass large inputs in a file"
+            )
+        if not request.script or any("\0" in text for text in (request.script, *request.args)):
+            return Refusal(
+                "SCRIPT", "a file name and arguments without NUL", repr(request.script[:80]), "pass the script to run"
+            )
+        if len(request.host.encode()) > TEXT_BYTES_MAX:
+            return Refusal("host", f"at most {TEXT_BYTES_MAX} bytes", "a longer name", "shorten it")
+        if not self._accepts_jobs:
+            return Refusal(
+                "job",
+                "a controller that accepts jobs",
+                "one started by `psctl run`",
+                "start one with `psctl controller`",
             )
         if self.submitted is not None:
             first = self.submitted
-            got = f"one that has {words(first)!r}, submitted {time.monotonic() - self._at:.0f} s ago by {by(first)}"
-            return Refusal("job", "a cluster without a job", got, "wait for its end, or end it: psctl stop")
-        if self._hub.core.stopped is not None:
-            got = f"one whose job is over ({self._hub.core.stopped.reason.partition(chr(10))[0]})"
-            return Refusal("job", "a cluster that waits for one", got, "start another controller")
-        by_hand = [rank for rank, member in self._hub.core.members.items() if member.state != "expected"]
-        if by_hand:
-            got = f"one whose worker {by_hand[0]} was started with a script of its own (psctl worker SCRIPT)"
-            return Refusal("job", "a cluster without a job", got, "wait for its end, or end it: psctl stop")
+            age_s = time.monotonic() - self._submitted_at
+            got = f"one running {words(first)!r}, submitted {age_s:.0f} s ago by {by(first)}"
+            return Refusal("job", "an idle cluster", got, "wait for that job to finish or run `psctl stop`")
+        if self._router.core.stopped is not None:
+            got = f"one whose job has ended ({self._router.core.stopped.reason.partition(chr(10))[0]})"
+            return Refusal("job", "a cluster that accepts jobs", got, "start another controller")
+        manual_ranks = [rank for rank, member in self._router.core.members.items() if member.state != "expected"]
+        if manual_ranks:
+            got = f"one whose worker {manual_ranks[0]} was started manually (psctl worker SCRIPT)"
+            return Refusal("job", "an idle cluster", got, "wait for that job to finish or run `psctl stop`")
         return None
 
-    def _match(self) -> None:
-        """Gives open ranks to agents that wait."""
-        if self.submitted is None or self._over or self._hub.core.stopped is not None:
+    def _assign_ranks(self) -> None:
+        """Assign unfilled ranks to idle agents."""
+        if self.submitted is None or self._has_ended or self._router.core.stopped is not None:
             return
-        if self._open is None:
+        if self._unfilled_ranks is None:
             if self.missing():
                 return
-            self._open = list(range(self._hub.config.workers))
+            self._unfilled_ranks = list(range(self._router.config.workers))
         idle = [agent for agent in self._agents if agent.rank < 0]
-        chosen = list(zip(idle, self._open, strict=False))
-        del self._open[: len(chosen)]
+        chosen = list(zip(idle, self._unfilled_ranks, strict=False))
+        del self._unfilled_ranks[: len(chosen)]
         for agent, rank in chosen:
             agent.rank = rank
         hosts = Counter(agent.hello.host for agent in self._agents if agent.state == "running")
         for agent, rank in chosen:
-            before = [one for one in self._agents if one.hello.host == agent.hello.host and -1 < one.rank < rank]
+            lower_local = [
+                other for other in self._agents if other.hello.host == agent.hello.host and -1 < other.rank < rank
+            ]
             start = pb.Start(
                 script=self.submitted.script,
                 args=self.submitted.args,
                 rank=rank,
-                size=self._hub.config.workers,
-                local_rank=len(before),
-                local_size=max(hosts[agent.hello.host], len(before) + 1),
+                size=self._router.config.workers,
+                local_rank=len(lower_local),
+                local_size=max(hosts[agent.hello.host], len(lower_local) + 1),
             )
             agent.put(pb.ToAgent(start=start))
 
-    def _give_up(self, refusal: Refusal) -> None:
-        """The job never began, and another may be submitted."""
-        self.submitted, followers = None, self._followers
-        self._followers = []
-        for follower in followers:
-            follower.put(_refused(refusal))
-            follower.end()
+    def _withdraw(self, refusal: Refusal) -> None:
+        """Reject a job that never started, so that another one can be submitted."""
+        self.submitted, subscribers = None, self._subscribers
+        self._subscribers = []
+        for subscriber in subscribers:
+            subscriber.put(_refusal_reply(refusal))
+            subscriber.end()
 
 
 def words(job: pb.SubmitRequest) -> str:
-    """As one types it."""
+    """Format a job as a shell command, truncated to 200 characters."""
     text = shlex.join([job.script, *job.args])
     return text if len(text) <= 200 else f"{text[:200]} ..."
 
 
 def by(job: pb.SubmitRequest) -> str:
-    """Who has submitted it."""
+    """Return the host and pid of a job's submitter."""
     return f"{job.host}, pid {job.pid}"
 
 
-def _packed(refusal: Refusal) -> pb.Refusal:
+def _encode_refusal(refusal: Refusal) -> pb.Refusal:
     return pb.Refusal(field=refusal.field, expected=refusal.expected, got=refusal.got, remedy=refusal.remedy)
 
 
-def _refused(refusal: Refusal) -> bytes:
-    return pb.SubmitReply(refusal=_packed(refusal)).SerializeToString()  # type: ignore[no-any-return]
+def _refusal_reply(refusal: Refusal) -> bytes:
+    return pb.SubmitReply(refusal=_encode_refusal(refusal)).SerializeToString()  # type: ignore[no-any-return]
 
 
 async def _write(outbox: Outbox, write: Write) -> None:

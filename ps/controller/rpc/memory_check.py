@@ -1,4 +1,4 @@
-"""Whether the machines of a job have the memory that it is about to take, as far as they have said what is free."""
+"""A check that each machine has enough free memory for the registered parameters, before they are allocated."""
 
 from __future__ import annotations
 
@@ -13,74 +13,77 @@ from ps.units import format_memory
 
 
 class Rooms:
-    """The bill of what is registered, and who of the peers has to pay which part of it."""
+    """The job's running memory estimate, compared per machine with the free memory that peers reported."""
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
-        self._slices = 0  # that the bill is of
-        self._running = 0  # workers when all machines were looked at
+        self._slices = 0  # number of slices included in the estimate
+        self._running = 0  # number of running workers at the last check
         self.bill: Bill | None = None
 
-    def look(self, core: Controller, lines: Iterable[Line]) -> str:
-        """Why the job cannot go on; empty where nothing is known against it. Call it when a worker has registered."""
-        batches = core.batches
-        if not batches.all or not (self._has_grown(core) or self._has_more(core)) or batches.all[-1].ready:
-            return ""  # whoever comes once the values are in takes the place of one who had room
+    def look(self, core: Controller, connections: Iterable[Line]) -> str:
+        """Return an error if a machine has too little memory, else an empty string. Call it after each registration."""
+        registry = core.batches
+        if not registry.all or not (self._add_new_slices(core) or self._needs_recheck(core)) or registry.all[-1].ready:
+            return ""  # a worker that joins after initialization replaces one that had enough memory
         self._running = core.members.states["running"]
-        there: dict[str, list[Line]] = {}
-        for line in lines:
-            if line.memory_available:
-                there.setdefault(line.machine, []).append(line)
-        for _, peers in sorted(there.items()):
-            needed, free = self._needed(peers), max(line.memory_available for line in peers)
+        by_machine: dict[str, list[Line]] = {}
+        for connection in connections:
+            if connection.memory_available:
+                by_machine.setdefault(connection.machine, []).append(connection)
+        for _, peers in sorted(by_machine.items()):
+            needed, free = self._machine_bytes(peers), max(connection.memory_available for connection in peers)
             if needed > free:
-                return _told(peers, needed, free)
+                return _shortage_message(peers, needed, free)
         return ""
 
-    def _has_grown(self, core: Controller) -> bool:
-        """Takes new slices into the bill, if there are any."""
-        batches, known = core.batches, self._slices
-        self._slices = len(batches.keyspace.slices)
+    def _add_new_slices(self, core: Controller) -> bool:
+        """Add newly registered slices to the estimate and return whether there were any."""
+        registry, known = core.batches, self._slices
+        self._slices = len(registry.keyspace.slices)
         if known == self._slices:
             return False
-        config = self._config.with_optimizer(batches.optimizer) if batches.optimizer else self._config
-        new = bill_of(config, batches.keyspace.slices[known:], batches.map.shard_S[known:].tolist())
+        config = self._config.with_optimizer(registry.optimizer) if registry.optimizer else self._config
+        new = bill_of(config, registry.keyspace.slices[known:], registry.map.shard_S[known:].tolist())
         self.bill = new if self.bill is None else self.bill + new
         return True
 
-    def _has_more(self, core: Controller) -> bool:
-        """Twice as many workers as at the last look, or the last one: a look at all for each would be one too many."""
+    def _needs_recheck(self, core: Controller) -> bool:
+        """Return whether the worker count has doubled or is now complete. Checking on every join would be quadratic."""
         states = core.members.states
         return states["running"] >= 2 * self._running or (not states["expected"] and states["running"] != self._running)
 
     def status(self) -> dict[str, Any] | None:
-        """Part of ControlServer.status: bytes, and the same in words; None before anything is registered."""
+        """Return the `memory` status field: byte counts plus a summary in `words`. None before any registration."""
         if self.bill is None:
             return None
-        bill = self.bill
-        of_shards = {"servers": list(bill.servers), "tables": list(bill.tables)}
-        return {"values": bill.values, **of_shards, "worker": bill.worker, "words": str(bill)}
+        estimate = self.bill
+        per_shard = {"servers": list(estimate.servers), "tables": list(estimate.tables)}
+        return {"values": estimate.values, **per_shard, "worker": estimate.worker, "words": str(estimate)}
 
-    def _needed(self, peers: list[Line]) -> int:
-        """By these of one machine."""
+    def _machine_bytes(self, peers: list[Line]) -> int:
+        """Return the bytes that the peers on one machine need together."""
         assert self.bill is not None
-        workers, shards = sum(line.rank >= 0 for line in peers), [line.shard for line in peers if line.shard >= 0]
-        return sum(map(self._part, peers)) - workers * sum(self.bill.frames[shard] for shard in shards)
+        workers, shards = (
+            sum(connection.rank >= 0 for connection in peers),
+            [connection.shard for connection in peers if connection.shard >= 0],
+        )
+        return sum(map(self._process_bytes, peers)) - workers * sum(self.bill.frames[shard] for shard in shards)
 
-    def _part(self, line: Line) -> int:
+    def _process_bytes(self, connection: Line) -> int:
         assert self.bill is not None
-        if line.shard >= 0:
-            return self.bill.servers[line.shard]
-        return self.bill.worker if line.rank >= 0 else 0
+        if connection.shard >= 0:
+            return self.bill.servers[connection.shard]
+        return self.bill.worker if connection.rank >= 0 else 0
 
 
-def _told(lines: list[Line], needed: int, free: int) -> str:
-    names = sorted(line.title for line in lines if line.shard >= 0 or line.rank >= 0)
+def _shortage_message(connections: list[Line], needed: int, free: int) -> str:
+    names = sorted(connection.title for connection in connections if connection.shard >= 0 or connection.rank >= 0)
     more = f" and {len(names) - 4} more" if len(names) > 4 else ""
-    who = ", ".join(str(name).replace(":", " ") for name in names[:4]) + more
-    host = lines[0].machine.partition("/")[0]
+    processes = ", ".join(str(name).replace(":", " ") for name in names[:4]) + more
+    host = connections[0].machine.partition("/")[0]
     return (
-        f"memory of {host}: expected {format_memory(needed)} for {who}, beside what the scripts take for themselves, "
-        f"got {format_memory(free)} free; use larger or more machines, or an optimizer and a compression that keep "
-        "less (docs/memory.md)"
+        f"Not enough memory on {host}: {format_memory(needed)} is needed for {processes}, excluding the scripts' own "
+        f"memory, but only {format_memory(free)} is free. Use larger or more machines, or an optimizer and codec with "
+        "less state (docs/memory.md)."
     )

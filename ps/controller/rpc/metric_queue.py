@@ -1,4 +1,4 @@
-"""What workers have logged, until the owner of the run takes it."""
+"""A buffer for the metrics that workers log, drained by the launcher."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-LOGS_MAX = 1 << 16  # of `Logged`: some minutes of a thousand workers, should nobody take them
+LOGS_MAX = 1 << 16  # entries: a few minutes of logs from a thousand workers
 
 
 class Logged(NamedTuple):
-    """One `client.log` call."""
+    """The values of one `client.log` call."""
 
     at: float  # when it was logged, by time.monotonic() of the controller's process
     rank: int
@@ -19,21 +19,21 @@ class Logged(NamedTuple):
 
 
 class Logs:
-    """A bounded queue. When nobody takes what is logged, the oldest goes first, and is counted."""
+    """A bounded queue of logged metrics that drops, and counts, its oldest entries when full."""
 
     def __init__(self) -> None:
         self.dropped = 0
         self._queue: deque[Logged] = deque()
 
-    def put(self, logged: Logged) -> None:
-        """Takes one in; never waits."""
+    def put(self, entry: Logged) -> None:
+        """Append an entry without blocking."""
         if len(self._queue) >= LOGS_MAX:
             self._queue.popleft()
             self.dropped += 1
-        self._queue.append(logged)
+        self._queue.append(entry)
 
     def take(self) -> list[Logged]:
-        """All that came since the last call, in that order."""
-        taken = list(self._queue)
+        """Remove and return all entries in arrival order."""
+        entries = list(self._queue)
         self._queue.clear()
-        return taken
+        return entries

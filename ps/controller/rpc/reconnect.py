@@ -50,7 +50,7 @@ class Reconnect:
         if time.monotonic() < deadline and not self._is_replaceable(connection):
             self._recovery.call_later(BACK_S, self._expire, connection, deadline)
             return
-        connection.why = "it has not come back to the controller, which was started again"
+        connection.why = "it did not reconnect after the controller restarted"
         self._on_closed(connection)
 
     def _is_replaceable(self, connection: Line) -> bool:
@@ -102,8 +102,10 @@ class Reconnect:
     def _reject(self, connection: Line, hello: Hello) -> None:
         connection.hello = hello
         if hello.role == "server" and hello.job == self._connections.job and self._config.replicas > 1:
-            reason = "its connection had ended, and it was given up"
+            reason = "this server was evicted after it lost its connection"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
         else:
-            refusal = Refusal("line", "a peer of this controller", "one that is not known any more", "start it again")
+            refusal = Refusal(
+                "line", "a known connection to resume", "an unknown or expired one", "restart the process"
+            )
             self._connections.refuse(connection, refusal)

@@ -1,7 +1,7 @@
-"""How a hub outlives its process: its events are written down, and a new one goes through them.
+"""Controller crash recovery: append each event to a write-ahead log and replay it on restart.
 
-Nothing here knows what an event means. Numbers of messages come out the same when the events are gone through again, so
-a peer that comes back can say what it has got.
+Events are opaque to this module. Replay reproduces the sequence numbers of outgoing messages, so a reconnecting peer
+can identify the last message that it received.
 """
 
 from __future__ import annotations
@@ -14,25 +14,29 @@ from typing import Any
 
 from ps.controller.rpc.wal import EventLog
 
-AGAIN = "again"  # another process has begun
-SENT_BITS = 20  # of a number: messages of one event
+AGAIN = "again"  # name of the event that marks a controller restart
+SENT_BITS = 20  # low bits of a sequence number, which count the messages of one event
 TIMER_S_MAX = 3600.0
 
 
 class Lasting:
-    """log: None for a run that ends with its controller."""
+    """Event logging, replay, and a clock and message numbering that continue across controller restarts.
+
+    Args:
+        log: The write-ahead log, or None if the job ends with its controller.
+    """
 
     def __init__(self, log: EventLog | None) -> None:
         self.log = log
-        self.shift = 0.0  # of its time against that of this process
-        self.repeats = False  # events of before happen again
-        self.failed = ""  # why it is not written down any more
-        self._at: float | None = None  # the moment of the event that happens: its time stands still
+        self.shift = 0.0  # job time minus this process's monotonic time
+        self.repeats = False
+        self.failed = ""  # why logging was disabled, if it was
+        self._event_time: float | None = None  # the clock is frozen at this time while an event is handled
         self._events = self._sent = self._depth = 0
 
     def now(self) -> float:
-        """Seconds since some moment, also across processes."""
-        return time.monotonic() + self.shift if self._at is None else self._at
+        """Return the job's monotonic time in seconds, which continues across restarts."""
+        return time.monotonic() + self.shift if self._event_time is None else self._event_time
 
     def call_later(self, seconds: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
         """Schedule a callback. During replay the timer never fires, because its effects are already in the log."""
@@ -42,52 +46,58 @@ class Lasting:
         return timer
 
     @contextmanager
-    def event(self, name: str, *what: Any) -> Iterator[None]:
-        """Around all that follows from it. One that happens in another one follows from that."""
+    def event(self, name: str, *args: Any) -> Iterator[None]:
+        """Log an event before the `with` block handles it.
+
+        Nested events are not logged, since replay reproduces them.
+        """
         if not self._depth and self.log is not None:
             self._events, self._sent = self._events + 1, 0
             if not self.repeats:
-                self._at = self.now()
-                self._write(name, *what)
+                self._event_time = self.now()
+                self._write(name, *args)
         self._depth += 1
         try:
             yield
         finally:
             self._depth -= 1
             if not self._depth and not self.repeats:
-                self._at = None
+                self._event_time = None
 
-    def _write(self, name: str, *what: Any) -> None:
-        """On a full disk the run goes on, and ends with this controller as others do."""
+    def _write(self, name: str, *args: Any) -> None:
+        """Append an event. If the write fails, as on a full disk, the job continues without crash recovery."""
         assert self.log is not None
         try:
-            self.log.write(self.now(), name, *what)
+            self.log.write(self.now(), name, *args)
         except OSError as error:
-            self.failed = f"{self.log.path}: {error.strerror or error}; from now on the run ends with its controller"
+            self.failed = (
+                f"Cannot write {self.log.path}: {error.strerror or error}. "
+                "The job continues but can no longer survive a controller restart."
+            )
             self.log.remove()
             self.log = None
 
     def knows(self, number: int) -> bool:
-        """Whether a message of this number can have left: not if the log is an older copy."""
+        """Return whether a message with this sequence number may have been sent. False indicates an outdated log."""
         return number >> SENT_BITS <= self._events
 
     def number(self) -> int:
-        """Of the next message to anybody."""
+        """Return the sequence number for the next outgoing message."""
         self._sent += 1
         return self._events << SENT_BITS | self._sent
 
-    def repeat(self, happen: Callable[..., None]) -> None:
-        """Goes through all events of before; time goes on where they end."""
+    def repeat(self, apply: Callable[..., None]) -> None:
+        """Call `apply(name, *args)` for each logged event, then continue the clock from the last event's time."""
         assert self.log is not None
         self.repeats = True
-        last = 0.0
-        for last, name, *what in self.log.entries:
-            self._at = last
+        timestamp = 0.0
+        for timestamp, name, *args in self.log.entries:
+            self._event_time = timestamp
             if name == AGAIN:
                 self._events, self._sent = self._events + 1, 0
             else:
-                happen(name, *what)
-        self.repeats, self._at, self.shift = False, None, last - time.monotonic()
+                apply(name, *args)
+        self.repeats, self._event_time, self.shift = False, None, timestamp - time.monotonic()
         self.log.entries.clear()
-        with self.event(AGAIN):  # what leaves from now on has numbers of its own
+        with self.event(AGAIN):  # new messages must not reuse the previous process's sequence numbers
             pass

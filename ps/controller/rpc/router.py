@@ -1,4 +1,4 @@
-"""The controller core among its peers' streams: who joins, what goes where, when it is over. In the loop's thread."""
+"""The router between control connections and the controller core. Runs on the event loop thread."""
 
 from __future__ import annotations
 
@@ -42,17 +42,21 @@ from ps.messages import Committed, Enroll, Enrolled, Log, Progress, Register, Re
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
-PASSING = (Progress, Log, Committed)  # messages that come again and again: the next one says all that the last one did
-LEAVE_S = 2.0  # after a failure the others have so long for their last words
+PASSING = (Progress, Log, Committed)  # periodic messages that supersede each other and are not logged
+LEAVE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
 class Hub:
-    """Brings frames to the core and its answers to the streams.
+    """The handler of handshakes, message delivery and shutdown for all control connections of a job.
 
-    on_over: called when the job is over and every stream has ended; again after streams of who comes later still.
-    hold: at an end that is no failure servers and readers stay until `release`, so that the values can be saved; when
-    all workers are lost they do for LEAVE_S, in which the owner may say `interrupt`.
-    log: of a run that goes on when its controller has died: see `ps.controller.rpc.reconnect`.
+    It delegates server roles to `Failover` and returning peers to `Reconnect`.
+
+    Args:
+        hello_s: Timeout for a peer's Hello, and then again for all servers to connect.
+        on_finished: Called when the job has ended and all streams are closed, and again after any later stream closes.
+        hold: After a successful job, keep servers and readers until `release` so that the weights can be saved. If all
+            workers are lost, keep them for SHUTDOWN_GRACE_S, during which the launcher may call `interrupt`.
+        log: The write-ahead log, if the job should survive a controller crash.
     """
 
     def __init__(
@@ -60,179 +64,183 @@ class Hub:
         config: RunConfig,
         job: bytes,
         hello_s: float,
-        on_over: Callable[[], None],
+        on_finished: Callable[[], None],
         hold: bool = False,
         log: EventLog | None = None,
     ) -> None:
-        self.config, self.job, self.hello_s, self._on_over = config, job, hello_s, on_over
+        self.config, self.job, self.hello_s, self._on_finished = config, job, hello_s, on_finished
         self.core: Controller = build_controller(config, BackgroundFinalizer())
-        self.outcome: tuple[str, bool] | None = None  # reason, failed; once the job is over
-        self.rejected = 0  # frames that were none, or not the sender's to say
+        self.outcome: tuple[str, bool] | None = None  # (reason, failed) once the job has ended
+        self.rejected = 0  # number of malformed or disallowed frames
         self.logs = Logs()
-        self._rooms = Rooms(config)
+        self._memory_check = Rooms(config)
         self._hold = hold
-        self._readers = 0
-        self._lasting = Lasting(log)
-        self.connections = ConnectionTable(job, config.servers, self._lasting)
+        self._reader_count = 0
+        self._recovery = Lasting(log)
+        self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = Servers(config, self.core.seats, self.connections.routes, config.server_lease_s)
-        self._failover = Failover(self, self.connections, self._servers, self._lasting)
-        self._reconnect = Reconnect(self.connections, self._servers, self._lasting, self.closed)
+        self._failover = Failover(self, self.connections, self._servers, self._recovery)
+        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.closed)
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._grace: asyncio.TimerHandle | None = None
+        self._shutdown_timer: asyncio.TimerHandle | None = None
 
-    # ---- streams ----------------------------------------------------------------------------------------------------
+    # Streams
 
     def open(self) -> Line:
-        """A stream has begun; it has `hello_s` to say who it is."""
-        line = self.connections.add()
-        line.set_late(self._lasting.call_later(self.hello_s, self._late, line))
-        return line
+        """Register a new stream, which must send its Hello within `hello_s`."""
+        connection = self.connections.add()
+        connection.set_late(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
+        return connection
 
-    def receive(self, line: Line, raw: bytes) -> None:
-        """One frame of a peer; what does not hold is counted and passed over."""
-        line.heard_at = time.monotonic()
+    def receive(self, connection: Line, raw: bytes) -> None:
+        """Process one frame from a peer. Invalid frames are counted and ignored."""
+        connection.heard_at = time.monotonic()
         try:
             frame = read_to_controller(raw)
         except FrameError as error:
-            if line.state == "new":
+            if connection.state == "new":
                 self.connections.refuse(
-                    line, Refusal("hello", "a Hello of this release", str(error), "run one release everywhere")
+                    connection, Refusal("hello", "a valid Hello", str(error), "use the same ps release on all hosts")
                 )
             else:
                 self.rejected += 1
             return
         match frame:
-            case Hello() if line.state == "new":
-                self._greet(line, frame)
+            case Hello() if connection.state == "new":
+                self._on_hello(connection, frame)
             case Alive():
                 pass
             case Got(number):
-                line.kept.got(number)
-            case Body(encoded, number) if line.state == "joined":
-                self._hear(line, encoded, number)
-            case MetricsJson(text) if line.state == "joined":
-                self._note(line, text)
-            case Leaving(why) if line.state == "joined":
-                self._is_left(line, why)
-            case _ if line.state == "new":
+                connection.kept.got(number)
+            case Body(encoded, number) if connection.state == "joined":
+                self._on_messages(connection, encoded, number)
+            case MetricsJson(text) if connection.state == "joined":
+                self._store_metrics(connection, text)
+            case Leaving(reason) if connection.state == "joined":
+                self._on_leaving(connection, reason)
+            case _ if connection.state == "new":
                 got = type(frame).__name__
                 self.connections.refuse(
-                    line, Refusal("hello", "a Hello as the first frame", got, "say first who you are")
+                    connection, Refusal("hello", "a Hello as the first frame", got, "send Hello right after connecting")
                 )
-            case _ if line.state != "over":  # what was under way when it ended is nobody's mistake
+            case _ if connection.state != "over":  # frames that were in flight at close are not errors
                 self.rejected += 1
-        if line.state == "over":
-            self._servers.heard_late(line)
+        if connection.state == "over":
+            self._servers.heard_late(connection)
 
-    def closed(self, line: Line) -> None:
-        """A stream has ended, whoever ended it."""
-        gone = self.connections.remove(line)
-        was_there, line.state = line.state == "joined", "over"
-        if self.outcome is None and was_there:
-            with self._lasting.event("closed", line.number, line.why):
-                self._lose(line, gone)
+    def closed(self, connection: Line) -> None:
+        """Handle a stream that either side has closed."""
+        peer_ids = self.connections.remove(connection)
+        had_joined, connection.state = connection.state == "joined", "over"
+        if self.outcome is None and had_joined:
+            with self._recovery.event("closed", connection.number, connection.why):
+                self._on_peer_lost(connection, peer_ids)
         if self.outcome is not None and not self.connections.by_number:
-            self._on_over()
+            self._on_finished()
 
-    def _is_left(self, line: Line, why: str) -> None:
-        with self._lasting.event("leaves", line.number, why):
-            line.why = why
-            if line.shard >= 0:
-                self._failover.on_leaving(line, self._hold)
+    def _on_leaving(self, connection: Line, reason: str) -> None:
+        with self._recovery.event("leaves", connection.number, reason):
+            connection.why = reason
+            if connection.shard >= 0:
+                self._failover.on_leaving(connection, self._hold)
 
-    def _lose(self, line: Line, gone: list[PeerId]) -> None:
-        if line.shard >= 0:
-            if line.follows or server_peer(line.shard) in gone:  # else another one is in its place
-                self._failover.on_server_lost(line)
-        elif line.rank >= 0 and worker_peer(line.rank) in gone:  # else a later stream has taken its place
-            self.worker_lost(line.rank, line.why)
-        elif line.name in self.core.readers:
-            self.core.readers.remove(line.name)
+    def _on_peer_lost(self, connection: Line, peer_ids: list[PeerId]) -> None:
+        if connection.shard >= 0:
+            if connection.follows or server_peer(connection.shard) in peer_ids:  # otherwise already replaced
+                self._failover.on_server_lost(connection)
+        elif connection.rank >= 0 and worker_peer(connection.rank) in peer_ids:  # otherwise already replaced
+            self.worker_lost(connection.rank, connection.why)
+        elif connection.name in self.core.readers:
+            self.core.readers.remove(connection.name)
 
-    # ---- what the owner of the run says -----------------------------------------------------------------------------
+    # Launcher interface
 
     def stop(self, reason: str, failed: bool) -> None:
-        """Ends the job; the second does nothing."""
-        with self._lasting.event("stop", reason, failed):
+        """Stop the job. Repeated calls do nothing."""
+        with self._recovery.event("stop", reason, failed):
             self.dispatch(lambda now: self.core.handle(CONTROLLER, Stop(reason, failed), now))
 
-    def worker_lost(self, rank: int, why: str) -> None:
-        """This worker is gone. Nothing happens when it has finished."""
-        with self._lasting.event("worker_lost", rank, why):
-            self.dispatch(lambda now: self.core.worker_lost(rank, why, now))
+    def worker_lost(self, rank: int, reason: str) -> None:
+        """Report that a worker has died. This is ignored if it had already finished."""
+        with self._recovery.event("worker_lost", rank, reason):
+            self.dispatch(lambda now: self.core.worker_lost(rank, reason, now))
 
-    def server_lost(self, shard: int, why: str) -> None:
-        """This server is gone, and the job with it."""
-        if self._is_held:  # the core has ended already, but not in order after all
-            self.core.context.stopped = Stop(f"server {shard} was lost ({why}) before its values were let go", True)
+    def server_lost(self, shard: int, reason: str) -> None:
+        """Fail the job because a server has died."""
+        if self._is_held:  # training succeeded, but its weights can no longer be saved
+            self.core.context.stopped = Stop(f"server {shard} was lost ({reason}) before the weights were saved", True)
             self.core.context.culprit = server_peer(shard)
         elif self.outcome is None and self.core.stopped is not None:
-            self._hurry()  # workers that finish their clock would wait for it
-        with self._lasting.event("server_lost", shard, why):
-            self.dispatch(lambda now: self.core.server_lost(shard, why, now))
+            self._start_shutdown_timer()  # workers would block on the lost server while finishing their clock
+        with self._recovery.event("server_lost", shard, reason):
+            self.dispatch(lambda now: self.core.server_lost(shard, reason, now))
 
     def interrupt(self, reason: str) -> None:
-        """The owner was asked to end: the job ends in order, though all workers may be lost, by the same signal."""
-        with self._lasting.event("interrupt", reason):
+        """Stop the job gracefully after a signal to the launcher, even if the same signal has killed all workers."""
+        with self._recovery.event("interrupt", reason):
             if self.outcome is None and self.core.stopped is not None and self._may_be_interrupted:
                 self.core.context.stopped, self.core.context.culprit = Stop(reason, False), None
-                if self._grace is not None:
-                    self._grace.cancel()
-                    self._grace = None
+                if self._shutdown_timer is not None:
+                    self._shutdown_timer.cancel()
+                    self._shutdown_timer = None
             self.stop(reason, False)
 
     def hurry(self) -> None:
-        """A last checkpoint is to be made: see `status`."""
-        with self._lasting.event("hurry"):
+        """Request a final checkpoint. Its completion shows in `status`."""
+        with self._recovery.event("hurry"):
             self.dispatch(self.core.hurry)
 
     def release(self) -> None:
-        """Nobody needs the values any more: servers and readers leave at the end, or now if it has been."""
+        """Stop holding the weights, so that servers and readers exit as soon as the job has ended."""
         self._hold = False
         self.dispatch(lambda now: [])
 
     def finish(self) -> None:
-        """Says goodbye to all; what they say from now on is not heard."""
+        """Record the job's outcome, send Goodbye to all peers and ignore their further messages."""
         if self.outcome is not None:
             return
         assert self.core.stopped is not None
-        if self._lasting.log is not None:
-            self._lasting.log.remove()
-            self._lasting.log = None
+        if self._recovery.log is not None:
+            self._recovery.log.remove()
+            self._recovery.log = None
         self.outcome = (self.core.stopped.reason, self.core.stopped.failed)
-        for timer in (self._timer, self._grace):
+        for timer in (self._timer, self._shutdown_timer):
             if timer is not None:
                 timer.cancel()
-        for line in self.connections.all():
-            if line.state != "over":
-                self.connections.close(line, Goodbye(*self.outcome))
+        for connection in self.connections.all():
+            if connection.state != "over":
+                self.connections.close(connection, Goodbye(*self.outcome))
         self._reconnect.shorten_deadlines()
         if not self.connections.by_number:
-            self._on_over()
+            self._on_finished()
 
     def status(self) -> dict[str, Any]:
-        """See ControlServer.status."""
-        now, core = self._lasting.now(), self.core
+        """Return the router's fields of `ControlServer.status`."""
+        now, core = self._recovery.now(), self.core
         job = of_job(core)
         for worker in job["workers"]:
             member = core.members[worker["rank"]]
             worker["silent_s"] = now - member.heard if member.incarnation else -1.0
             worker["waits_for"] = core.knots.whom(worker["rank"])
-            line = self.connections.routes.get(worker_peer(worker["rank"]))
-            worker["host"] = "" if line is None or line.hello is None else line.hello.host
+            connection = self.connections.routes.get(worker_peer(worker["rank"]))
+            worker["host"] = "" if connection is None or connection.hello is None else connection.hello.host
         return job | {
             "servers": self._servers.status(self.outcome is not None),
-            "given_up": [(line.hello.host, line.hello.pid) for line in self._servers.given_up if line.hello],
-            "given_up_names": [line.hello.process for line in self._servers.given_up if line.hello],
-            "events": [*self._failover.events, *filter(None, [self._lasting.failed])],
+            "given_up": [
+                (connection.hello.host, connection.hello.pid)
+                for connection in self._servers.given_up
+                if connection.hello
+            ],
+            "given_up_names": [connection.hello.process for connection in self._servers.given_up if connection.hello],
+            "events": [*self._failover.events, *filter(None, [self._recovery.failed])],
             "failovers": len(self._failover.events),
             "failed": core.stopped is not None and core.stopped.failed,
             "culprit": core.context.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
-            "began_at": None if core.began_at is None else core.began_at - self._lasting.shift,
+            "began_at": None if core.began_at is None else core.began_at - self._recovery.shift,
             "minimises": core.minimiser.is_at_work,
             "metrics": dict(self._metrics),
-            "memory": self._rooms.status(),
+            "memory": self._memory_check.status(),
             "refused": self.connections.refused,
             "rejected": self.rejected,
             "dropped_logs": self.logs.dropped,
@@ -241,77 +249,85 @@ class Hub:
             "unix_time": time.time(),
         }
 
-    # ---- joining ----------------------------------------------------------------------------------------------------
+    # Handshake
 
-    def _greet(self, line: Line, hello: Hello) -> None:
-        if not self.core.batches.all and not self._lasting.repeats:
+    def _on_hello(self, connection: Line, hello: Hello) -> None:
+        if not self.core.batches.all and not self._recovery.repeats:
             hello = self._reconnect.match_repeated_hello(hello)
         if not hello.line:
-            with self._lasting.event("hello", line.number, to_controller(hello)):
-                self._judge(line, hello)
-        elif self._reconnect.resume(line, hello, self.outcome):
-            self.connections.send(line, self._welcome_of(line))
-            for raw in line.kept.left():
-                line.outbox.put(raw)
+            with self._recovery.event("hello", connection.number, to_controller(hello)):
+                self._admit(connection, hello)
+        elif self._reconnect.resume(connection, hello, self.outcome):
+            self.connections.send(connection, self._build_welcome(connection))
+            for raw in connection.kept.left():
+                connection.outbox.put(raw)
 
-    def _judge(self, line: Line, hello: Hello) -> None:
-        line.hello = hello
+    def _admit(self, connection: Line, hello: Hello) -> None:
+        connection.hello = hello
         if (refusal := check(hello, self.job)) is not None:
-            self.connections.refuse(line, refusal)
+            self.connections.refuse(connection, refusal)
         elif self.core.stopped is not None and (
             self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
         ):
-            self.connections.close(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+            self.connections.close(connection, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
         elif hello.role == "server":
-            self._greet_server(line, hello)
+            self._admit_server(connection, hello)
         else:
-            line.state = "waiting"
-            line.set_late(self._lasting.call_later(self.hello_s, self._late, line))
+            connection.state = "waiting"
+            connection.set_late(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
             self._welcome_waiting()
 
-    def _greet_server(self, line: Line, hello: Hello) -> None:
-        if self._failover.admit(line, hello):
-            self._welcome(line)
-            if not line.follows:
-                self.connections.send_backlog(line)
+    def _admit_server(self, connection: Line, hello: Hello) -> None:
+        if self._failover.admit(connection, hello):
+            self._welcome(connection)
+            if not connection.follows:
+                self.connections.send_backlog(connection)
             self._failover.monitor_heartbeats()
             self._welcome_waiting()
 
     def _welcome_waiting(self) -> None:
         if not self.missing():
-            waiting = [line for line in self.connections.by_number.values() if line.state == "waiting"]
-            for line in waiting:
-                self._welcome(line)
+            waiting = [
+                connection for connection in self.connections.by_number.values() if connection.state == "waiting"
+            ]
+            for connection in waiting:
+                self._welcome(connection)
 
-    def _welcome(self, line: Line) -> None:
-        line.set_late(None)
-        line.state = "joined"
-        if line.role == "reader":
-            self.connections.routes[PeerId(f"reader:{self._readers}")] = line
-            del self.connections.routes[line.name]
-            line.name = PeerId(f"reader:{self._readers}")
-            self._readers += 1
-        self.connections.send(line, self._welcome_of(line))
+    def _welcome(self, connection: Line) -> None:
+        connection.set_late(None)
+        connection.state = "joined"
+        if connection.role == "reader":
+            self.connections.routes[PeerId(f"reader:{self._reader_count}")] = connection
+            del self.connections.routes[connection.name]
+            connection.name = PeerId(f"reader:{self._reader_count}")
+            self._reader_count += 1
+        self.connections.send(connection, self._build_welcome(connection))
 
-    def _welcome_of(self, line: Line) -> Welcome:
-        place = (line.shard, self._servers.there(), line.seat)
-        return Welcome(self.job, self.config, *place, line.number, self._lasting.log is not None, line.got)
+    def _build_welcome(self, connection: Line) -> Welcome:
+        assignment = (connection.shard, self._servers.there(), connection.seat)
+        return Welcome(
+            self.job, self.config, *assignment, connection.number, self._recovery.log is not None, connection.got
+        )
 
-    def _late(self, line: Line) -> None:
-        """Its deadline has come before its Hello, or before all servers."""
-        if line.state == "waiting":
-            wanted, missing, followers = self.config.servers, len(self._servers.absent()), ""
+    def _on_handshake_timeout(self, connection: Line) -> None:
+        """Refuse a peer that has not sent its Hello in time or has waited too long for the servers."""
+        if connection.state == "waiting":
+            required, missing, followers = self.config.servers, len(self._servers.absent()), ""
             if self.config.replicas > 1 and not self._had_workers():
-                wanted, missing, followers = 2 * wanted, missing + len(self._servers.alone()), ", half as followers"
-            got = f"{wanted - missing} after {self.hello_s:g} s, {missing} missing"
-            remedy = "start the missing servers, then this again"
-            self.connections.refuse(line, Refusal("servers", f"{wanted} servers{followers}", got, remedy))
-        elif line.state == "new":
+                required, missing, followers = (
+                    2 * required,
+                    missing + len(self._servers.alone()),
+                    " including followers",
+                )
+            got = f"{required - missing} after {self.hello_s:g} s, {missing} missing"
+            remedy = "start the missing servers, then retry"
+            self.connections.refuse(connection, Refusal("servers", f"{required} servers{followers}", got, remedy))
+        elif connection.state == "new":
             expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
-            self.connections.refuse(line, Refusal("hello", expected, got, "say first who you are"))
+            self.connections.refuse(connection, Refusal("hello", expected, got, "send Hello right after connecting"))
 
     def missing(self) -> list[int]:
-        """Shards whose servers are not there; before the first worker, those without a follower, too."""
+        """Return the shards that lack a primary or, before the first worker has joined, a follower."""
         missing = self._servers.absent()
         if not self._had_workers():
             missing += [shard for shard in self._servers.alone() if shard not in missing]
@@ -320,134 +336,137 @@ class Hub:
     def _had_workers(self) -> bool:
         return any(member.incarnation for member in self.core.members.values())
 
-    # ---- messages ---------------------------------------------------------------------------------------------------
+    # Messages
 
-    def _hear(self, line: Line, encoded: bytes, number: int) -> None:
-        line.got = number
+    def _on_messages(self, connection: Line, encoded: bytes, number: int) -> None:
+        connection.got = number
         if number and number % GOT_EVERY == 0:
-            self.connections.send(line, Got(number))
+            self.connections.send(connection, Got(number))
         try:
             bodies = wire.decode(encoded, self.job)
         except FrameError:
             self.rejected += 1
             return
-        member = self.core.members.get(line.rank)
-        is_kept = member is not None and member.is_kept  # then any word of it brings it back
-        if all(isinstance(body, PASSING) for body in bodies) and not is_kept:
+        member = self.core.members.get(connection.rank)
+        is_reserved = member is not None and member.is_kept  # any message revives it, so it must be logged
+        if all(isinstance(body, PASSING) for body in bodies) and not is_reserved:
             for body in bodies:
-                self._take(line, body)
+                self._deliver(connection, body)
         else:
-            with self._lasting.event("heard", line.number, encoded, number):
+            with self._recovery.event("heard", connection.number, encoded, number):
                 for body in bodies:
-                    self._take(line, body)
+                    self._deliver(connection, body)
 
-    def _take(self, line: Line, body: Any) -> None:
-        if (why := misplaced(line, body)) is not None:
+    def _deliver(self, connection: Line, body: Any) -> None:
+        if (reason := misplaced(connection, body)) is not None:
             self.rejected += 1
-            self.connections.route([Send(line.name, Rejected(0, why, fenced=False))])
+            self.connections.route([Send(connection.name, Rejected(0, reason, fenced=False))])
         elif isinstance(body, Enroll):
-            self.dispatch(lambda now: self._bind(line, body, self.core.handle(line.name, body, now)))
+            self.dispatch(lambda now: self._bind_rank(connection, body, self.core.handle(connection.name, body, now)))
         else:
-            if isinstance(body, Log) and body.incarnation == self.core.members[line.rank].incarnation:
+            if isinstance(body, Log) and body.incarnation == self.core.members[connection.rank].incarnation:
                 values = dict(zip(body.names, body.values, strict=False))
-                self.logs.put(Logged(time.monotonic() - max(body.ago, 0.0), line.rank, int(body.clock), values))
-            self.dispatch(lambda now: self.core.handle(line.name, body, now))
+                self.logs.put(Logged(time.monotonic() - max(body.ago, 0.0), connection.rank, int(body.clock), values))
+            self.dispatch(lambda now: self.core.handle(connection.name, body, now))
             if isinstance(body, Register):
-                self.dispatch(self._look_at_memory)
+                self.dispatch(self._check_memory)
 
-    def _look_at_memory(self, now: float) -> list[Send]:
-        why = self._rooms.look(self.core, self.connections.by_number.values())
-        return self.core.handle(CONTROLLER, Stop(why, True), now) if why else []
+    def _check_memory(self, now: float) -> list[Send]:
+        reason = self._memory_check.look(self.core, self.connections.by_number.values())
+        return self.core.handle(CONTROLLER, Stop(reason, True), now) if reason else []
 
-    def _bind(self, line: Line, enroll: Enroll, sends: list[Send]) -> list[Send]:
-        """The stream that asked becomes that of the rank it got; an older one of that rank keeps its own name only."""
+    def _bind_rank(self, connection: Line, enroll: Enroll, sends: list[Send]) -> list[Send]:
+        """Route a newly assigned rank to the enrolling connection, replacing any older route for that rank."""
         for send in sends:
             match send.body:
                 case Enrolled(worker, _, nonce) if worker >= 0 and nonce == enroll.nonce:
-                    line.rank = int(worker)
-                    self.connections.routes[worker_peer(line.rank)] = line
+                    connection.rank = int(worker)
+                    self.connections.routes[worker_peer(connection.rank)] = connection
         return sends
 
-    def _note(self, line: Line, text: str) -> None:
+    def _store_metrics(self, connection: Line, text: str) -> None:
         try:
             if len(text.encode()) > METRICS_BYTES_MAX:
                 raise ValueError
-            self._metrics[line.title] = json.loads(text)
+            self._metrics[connection.title] = json.loads(text)
         except (ValueError, RecursionError):
             self.rejected += 1
 
     def dispatch(self, event: Callable[[float], list[Send]]) -> None:
-        """Asks the core and performs its answer; then looks at the timers and whether the job is over."""
+        """Run an event on the core and send its messages, then reset the timer and check whether the job has ended."""
         if self.outcome is not None:
             return
         try:
-            self.connections.route(event(self._lasting.now()))
-        except Exception:  # a bug of ours must not become a hang of the user's
+            self.connections.route(event(self._recovery.now()))
+        except Exception:  # a controller bug must fail the job rather than hang it
             self.core.context.stopped = self.core.stopped or Stop(
                 f"the controller failed:\n{traceback.format_exc()}", True
             )
-            self._hurry()
+            self._start_shutdown_timer()
         if self._timer is not None:
             self._timer.cancel()
-        wait = float("inf") if self._is_held else self.core.next_timer() - self._lasting.now()
-        self._timer = None if wait == float("inf") else self._lasting.call_later(max(wait, 0.001), self._on_timer)
+        wait = float("inf") if self._is_held else self.core.next_timer() - self._recovery.now()
+        self._timer = None if wait == float("inf") else self._recovery.call_later(max(wait, 0.001), self._on_timer)
         self._failover.check_followers()
         if self.core.stopped is not None:
             if self._is_held:
                 self._dismiss_workers()
-            elif not self._anybody_runs and not self._may_be_interrupted:
+            elif not self._has_running_workers and not self._may_be_interrupted:
                 self.finish()
             elif self.core.stopped.failed:
-                self._hurry()
+                self._start_shutdown_timer()
 
     @property
-    def _anybody_runs(self) -> bool:
+    def _has_running_workers(self) -> bool:
         return any(member.state == "running" for member in self.core.members.values())
 
     @property
     def _is_held(self) -> bool:
-        """Training has ended well, and servers and readers are still to stay."""
+        """Whether training has succeeded and the servers and readers are being kept until `release`."""
         stopped = self.core.stopped
         ended = self.outcome is None and stopped is not None and not stopped.failed
-        return ended and self._hold and not self._anybody_runs
+        return ended and self._hold and not self._has_running_workers
 
     @property
     def _may_be_interrupted(self) -> bool:
-        """What has ended the workers may have been a signal to all processes, and the owner's word still to come."""
+        """Whether the workers may have been killed by a job-wide signal that the launcher has yet to report."""
         lost = any(member.state == "lost" for member in self.core.members.values())
         return lost and self._hold and not self.missing()
 
     def _dismiss_workers(self) -> None:
         assert self.core.stopped is not None
-        for line in self.connections.all():
-            if line.role == "worker" and line.state != "over":
-                self.connections.close(line, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
+        for connection in self.connections.all():
+            if connection.role == "worker" and connection.state != "over":
+                self.connections.close(connection, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
 
-    def _on_timer(self, heard: Sequence[tuple[int, float]] | None = None) -> None:
-        """heard: when each worker was, as not all that they say is written down."""
+    def _on_timer(self, last_seen: Sequence[tuple[int, float]] | None = None) -> None:
+        """Run the core's timer.
+
+        The event logs each worker's last contact time, because progress messages are not logged.
+        """
         members = self.core.members
-        heard = [(rank, member.heard) for rank, member in members.items()] if heard is None else heard
-        with self._lasting.event("timer", heard):
-            for rank, at in heard:
-                members[rank].heard = at
+        last_seen = [(rank, member.heard) for rank, member in members.items()] if last_seen is None else last_seen
+        with self._recovery.event("timer", last_seen):
+            for rank, seen_at in last_seen:
+                members[rank].heard = seen_at
             self.dispatch(self.core.on_timer)
 
-    def _hurry(self) -> None:
-        if self._grace is None:
-            self._grace = self._lasting.call_later(LEAVE_S, self.finish)
+    def _start_shutdown_timer(self) -> None:
+        if self._shutdown_timer is None:
+            self._shutdown_timer = self._recovery.call_later(LEAVE_S, self.finish)
 
     # ---- crash recovery ---------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
         """Rebuild the job's state from the write-ahead log, then wait for its peers to reconnect."""
         checkpoints, self.core.checkpoints = self.core.checkpoints, None  # an interrupted checkpoint starts over
-        self._lasting.repeat(self._replay_event)
+        self._recovery.repeat(self._replay_event)
         self._failover.events.clear()
         self._reconnect.await_peers()
-        for line in self.connections.all():
-            if line.leaves_by:
-                self._lasting.call_later(BACK_S, self._failover.drain, line)
-        now, self._grace = self._lasting.now(), None
+        for connection in self.connections.all():
+            if connection.leaves_by:
+                self._recovery.call_later(BACK_S, self._failover.drain, connection)
+        now, self._shutdown_timer = self._recovery.now(), None
         self.core.members.excuse(now)
         if checkpoints is not None:
             checkpoints.begin_again(now)
@@ -458,9 +477,9 @@ class Hub:
 
     def detach(self) -> None:
         """Stop handling events but keep the write-ahead log, so that the next controller can take over the job."""
-        assert self._lasting.log is not None
-        self._lasting.log.close()
-        self._lasting.log, self.outcome = None, ("its controller has left", False)
+        assert self._recovery.log is not None
+        self._recovery.log.close()
+        self._recovery.log, self.outcome = None, ("the controller exited while the job continues", False)
 
     def _replay_event(self, name: str, *args: Any) -> None:
         """Apply one log entry. The event names are part of the `--state` file format."""
@@ -474,22 +493,22 @@ class Hub:
             "hurry": self.hurry,
         }
         connection_events: dict[str, Callable[..., None]] = {
-            "heard": self._hear,
+            "heard": self._on_messages,
             "closed": self._replay_closed,
             "gave up": self._failover.evict,
-            "leaves": self._is_left,
+            "leaves": self._on_leaving,
         }
         if name in job_events:
             job_events[name](*args)
-        elif (line := self.connections.by_number.get(args[0])) is not None:
-            connection_events[name](line, *args[1:])
+        elif (connection := self.connections.by_number.get(args[0])) is not None:
+            connection_events[name](connection, *args[1:])
 
     def _replay_hello(self, number: int, raw: bytes) -> None:
-        hello, line = read_to_controller(raw), self.connections.add(number)
+        hello, connection = read_to_controller(raw), self.connections.add(number)
         assert isinstance(hello, Hello)
-        line.is_away = True
-        self._greet(line, hello)
+        connection.is_away = True
+        self._on_hello(connection, hello)
 
-    def _replay_closed(self, line: Line, reason: str) -> None:
-        line.why = reason
-        self.closed(line)
+    def _replay_closed(self, connection: Line, reason: str) -> None:
+        connection.why = reason
+        self.closed(connection)

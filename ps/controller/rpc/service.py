@@ -1,4 +1,4 @@
-"""The controller's side of the control plane: a gRPC server around the core."""
+"""The controller's gRPC server, and the thread-safe interface through which a launcher controls the job."""
 
 from __future__ import annotations
 
@@ -28,20 +28,25 @@ from ps.strict_json import json_text
 from ps.transport.key import Key
 from ps.wire import JOB_BYTES
 
-CALL_S = 60.0  # the loop hands over, and reads what is registered: seconds for a million parameters on a busy machine
+CALL_S = 60.0  # timeout for calls into the event loop; registering a million parameters can block it for seconds
 
 T = TypeVar("T")
 
 
 class ControlServer:
-    """One run's controller, reachable by its servers, workers, readers and commands. Thread-safe.
+    """A job's controller, served over gRPC to servers, workers, readers and `psctl`. Thread-safe.
 
-    host: where it listens; port 0: any free one. job: the run's 16-byte id, else a new one. hello_s: a peer has so
-    long to say who it is, and then for all servers to be there. hold: at an end that is no failure servers and readers
-    stay until `release`, so that the values can be saved; workers leave as always. takes_jobs: agents may join, and a
-    job be submitted to them; the owner calls `look_at_job` again and again, and `end_job` at the end. log: of a run
-    that outlives this controller, and goes on with the next one that is given it. http: where the owner shows a page of
-    the job, for the status.
+    Args:
+        host: Address to listen on.
+        port: Port to listen on, or 0 for any free port.
+        job: The 16-byte job id. Random by default.
+        hello_s: Timeout for a peer's Hello, and then again for all servers to connect.
+        hold: After a successful job, keep servers and readers until `release` so that the weights can be saved.
+        accepts_jobs: Accept agents and a submitted job. The caller must then call `poll_job` regularly and `end_job` at
+            the end.
+        key: The cluster key for mutual TLS.
+        log: A write-ahead log from which a later controller can take over the job.
+        http: The dashboard's address, reported in the status.
     """
 
     def __init__(
@@ -65,24 +70,28 @@ class ControlServer:
         self._host, self._port = f"[{host}]" if ":" in host else host, port
         self._key = key
         self._address = ""
-        self._over = threading.Event()
+        self._finished = threading.Event()
         self._log = log
-        self._hub = Hub(config, self.job, hello_s, self._over.set, hold, log)
-        self._jobs = Jobs(self._hub, takes_jobs)
+        self._router = Hub(config, self.job, hello_s, self._finished.set, hold, log)
+        self._jobs = Jobs(self._router, takes_jobs)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._server: aio.Server | None = None
-        self._lock = threading.Lock()  # start and close
-        self._says_goodbye = True
+        self._lock = threading.Lock()  # guards `start` and `close`
+        self._flush_on_close = True
 
-    # ---- for any thread ---------------------------------------------------------------------------------------------
+    # Callable from any thread
 
     def start(self) -> str:
-        """Listens. Returns: "host:port". Raises: ConfigError naming the port when it cannot be had."""
+        """Start listening and return the address as "host:port".
+
+        Raises:
+            ConfigError: The port cannot be bound.
+        """
         with self._lock:
             assert self._loop is None, "started twice"
             loop = loops.enter()
             try:
-                loops.call(loop, self._listen(), CALL_S, f"listening on {self._host}:{self._port}")
+                loops.call(loop, self._listen(), CALL_S, f"binding {self._host}:{self._port}")
             except BaseException:
                 loops.leave()
                 raise
@@ -91,123 +100,141 @@ class ControlServer:
 
     @property
     def address(self) -> str:
-        """ "host:port" once it listens, else empty."""
+        """The listening address as "host:port", or an empty string before `start`."""
         return self._address
 
     @property
     def outcome(self) -> tuple[str, bool] | None:
-        """Why the job ended, and whether it failed; None while it runs."""
-        return self._hub.outcome
+        """The job's `(reason, failed)` once it has ended, or None while it runs."""
+        return self._router.outcome
 
     def status(self) -> dict[str, Any]:
-        """What the cluster is doing, in builtin types.
+        """Return the cluster's status as builtin types. This is the output of `psctl status --json`.
 
-        workers: rank, state, clock, logged, silent_s (-1: never heard), host, waits_for (another's rank, while it says
-        so; else -1). servers: shard, address, state (expected, running, lost, done), host and pid of the process that
-        leads it; with replicas follower (expected, filling, ready). events: lost servers that the run has outlived, in
-        words. given_up, given_up_names: host and pid of servers that were replaced because they were silent, and what
-        their launcher calls them. stopped: why, or None. failed. skipped_examples: data epoch -> examples.
-        began_at: when the first clock of all was finished, by time.monotonic(), or None. minimises: a call of
-        `client.minimise` is under way. metrics: peer -> what it sent last. refused: peers that could not join.
-        rejected: frames that did not hold. dropped_logs: `client.log` calls that nobody took in time. release,
-        wire_version and unix_time (s) of the controller. agents: host, pid, directory, rank (-1: none), state (waiting,
-        running, ended). submitted: script, args, by, begun of the job that was submitted, or None. checkpoint: number,
-        clock, bytes, seconds of the last one, or None; checkpoint_error: why the one after it could not be made, or
-        empty; checkpoint_every_s: from one to the next, 0 where clocks are counted, None in a job without.
-        http: HOST:PORT of the page of the job, or empty.
+        Keys:
+            workers: For each worker: rank, state, clock, logged, host, silent_s (seconds since its last message, or -1
+                if it never joined) and waits_for (the rank that blocks it, or -1).
+            servers: For each shard: shard, address, state (expected, running, lost, done), the primary's host and pid
+                and, with replication, follower (expected, filling, ready).
+            events: Descriptions of failures that the job has survived.
+            failovers: Number of lost primaries that this controller process has replaced with their followers.
+            given_up, given_up_names: The (host, pid) and process names of servers evicted as unresponsive.
+            stopped, failed: The stop reason or None, and whether the job failed.
+            culprit: The worker or server whose failure stopped the job, or None.
+            skipped_examples: Number of skipped examples by data epoch.
+            began_at: The `time.monotonic()` at which the first clock was completed, or None.
+            minimises: Whether a `client.minimize` call is in progress.
+            metrics: Each peer's latest metrics snapshot.
+            memory: The memory estimate, or None before registration.
+            refused, rejected: Numbers of peers that were not admitted and of invalid frames.
+            dropped_logs: Number of `client.log` calls dropped because the queue was full.
+            release, wire_version, unix_time: The controller's versions and current time in seconds.
+            agents: For each agent: host, pid, directory, rank (or -1) and state (waiting, running, ended).
+            submitted: The submitted job's script, args, by (submitter) and begun, or None.
+            checkpoint: The latest checkpoint's number, clock, bytes and seconds, or None.
+            checkpoint_error: Why the latest attempt failed, or an empty string.
+            checkpoint_every_s: The interval in seconds, 0 if it is measured in clocks, or None without checkpoints.
+            http: The dashboard's HOST:PORT, or an empty string.
         """
-        return self._in_loop(self._report)
+        return self._in_loop(self._build_status)
 
     def parameters(self) -> list[Parameter]:
-        """All that were registered so far."""
-        return self._in_loop(lambda: list(self._hub.core.batches.keyspace.parameters))
+        """Return all parameters registered so far."""
+        return self._in_loop(lambda: list(self._router.core.batches.keyspace.parameters))
 
     def script_optimizer(self) -> str:
-        """The server optimizer that the script has brought; empty: none."""
-        return self._in_loop(lambda: self._hub.core.batches.optimizer)
+        """Return the spec string of the server optimizer that the script has set, or an empty string."""
+        return self._in_loop(lambda: self._router.core.batches.optimizer)
 
     def stop(self, reason: str, failed: bool = False) -> None:
-        """Ends the job: workers finish their clock, then everybody is told goodbye. The second does nothing."""
-        self._in_loop(lambda: self._hub.stop(reason, failed))
+        """Stop the job: workers finish their current clock, then all peers disconnect. Repeated calls do nothing."""
+        self._in_loop(lambda: self._router.stop(reason, failed))
 
     def interrupt(self, reason: str) -> None:
-        """As `stop`, for an owner that was asked to end and holds the values: that all workers were lost, maybe by the
-        same signal, is then no failure."""
-        self._in_loop(lambda: self._hub.interrupt(reason))
+        """Stop the job after a signal to the launcher.
+
+        With `hold`, losing all workers is then not a failure, since the same signal may have killed them.
+        """
+        self._in_loop(lambda: self._router.interrupt(reason))
 
     def hurry(self) -> None:
-        """A last checkpoint is to be made, as the run is about to end; `status` tells when it is there."""
-        self._in_loop(self._hub.hurry)
+        """Request a final checkpoint before the job ends. Its completion shows in `status`."""
+        self._in_loop(self._router.hurry)
 
     def release(self) -> None:
-        """Nobody needs the values any more: see `hold`. Before the end: it will then not be held."""
-        self._in_loop(self._hub.release)
+        """Cancel `hold`, so that servers and readers exit as soon as the job has ended."""
+        self._in_loop(self._router.release)
 
     def take_logs(self) -> list[Logged]:
-        """Everything that workers have logged since the last call, in the order in which it came."""
-        return self._in_loop(self._hub.logs.take)
+        """Return the metrics that workers have logged since the last call, in arrival order."""
+        return self._in_loop(self._router.logs.take)
 
-    def worker_lost(self, rank: int, why: str) -> None:
-        """This worker's process is known to be gone. Nothing happens when it has finished."""
-        self._in_loop(lambda: self._hub.worker_lost(rank, why))
+    def worker_lost(self, rank: int, reason: str) -> None:
+        """Report that a worker's process has died. This is ignored if it had already finished."""
+        self._in_loop(lambda: self._router.worker_lost(rank, reason))
 
-    def server_lost(self, shard: int, why: str) -> None:
-        """This server's process is known to be gone: the job ends as failed."""
-        self._in_loop(lambda: self._hub.server_lost(shard, why))
+    def server_lost(self, shard: int, reason: str) -> None:
+        """Report that a server's process has died, which fails the job."""
+        self._in_loop(lambda: self._router.server_lost(shard, reason))
 
     def look_at_job(self) -> list[WorkerEnd]:
-        """What has become of the submitted job's workers since the last call; begins it once everybody is there."""
+        """Start the submitted job once all servers and agents have connected, and return new worker exits."""
         return self._in_loop(self._jobs.look)
 
     def reopen(self, rank: int) -> None:
-        """This worker of the submitted job is lost, and waited for: the next free agent takes its place."""
+        """Queue a lost worker's rank for the next idle agent."""
         self._in_loop(lambda: self._jobs.reopen(rank))
 
     def tell_followers(self, text: str, progress: bool = False) -> None:
-        """A line for those who have submitted the job."""
+        """Send a progress line or a notice to the job's submitter."""
         self._in_loop(lambda: self._jobs.tell(text, progress))
 
     def end_job(self, reason: str, failed: bool, exit_code: int, seconds: float, last_words: list[str]) -> None:
-        """How the submitted job has ended, for those who follow it and for agents."""
+        """Report the submitted job's outcome to the submitter and the agents."""
         end = pb.JobEnd(reason=reason, exit_code=exit_code, seconds=seconds, last_words=last_words)
         self._in_loop(lambda: self._jobs.end(end, failed))
 
     def wait(self, timeout: float) -> bool:
-        """Whether, within `timeout` seconds, the job is over and every peer's stream has ended with its goodbye."""
-        return self._over.wait(timeout)
+        """Wait up to `timeout` seconds for the job to end and all peers to disconnect. Return whether they did."""
+        return self._finished.wait(timeout)
 
     def close(self) -> None:
-        """Ends the job if it runs, says goodbye for at most 2 s, and ends the thread. The second call does nothing."""
+        """Fail the job if it is running, give peers 2 s to disconnect, and shut down. Repeated calls do nothing."""
         with self._lock:
             loop, self._loop = self._loop, None
             if loop is None:
                 return
             try:
-                loops.call(loop, self._shut(), FLUSH_S + CALL_S, f"closing the controller at {self._address}")
+                loops.call(loop, self._shut_down(), FLUSH_S + CALL_S, f"closing the controller at {self._address}")
             finally:
                 loops.leave()
 
-    def _in_loop(self, ask: Callable[[], T]) -> T:
-        """What `ask` says of the hub, asked in its thread. Raises: DeadlineError; ConfigError when it does not run."""
+    def _in_loop(self, function: Callable[[], T]) -> T:
+        """Call `function` on the event loop thread and return its result.
 
-        async def asked() -> T:
-            return ask()
+        Raises:
+            ConfigError: The controller has not been started.
+            DeadlineError: The event loop did not respond.
+        """
+
+        async def invoke() -> T:
+            return function()
 
         loop = self._loop
         if loop is None:
-            if self.outcome is not None:  # it was closed, and nothing changes any more
-                return ask()
-            raise ConfigError("controller: expected a started one, got one that does not run; call start() first")
-        return loops.call(loop, asked(), CALL_S, f"the controller at {self._address}")
-
-    # ---- in the loop's thread ---------------------------------------------------------------------------------------
+            if self.outcome is not None:  # after `close`, no other thread changes the state
+                return function()
+            raise ConfigError("The controller is not running; call start() first.")
+        return loops.call(loop, invoke(), CALL_S, f"waiting for the controller at {self._address}")
 
     def leave(self) -> None:
-        """As `close`, but the job goes on, and with it the next controller that is given the log."""
+        """Shut down without ending the job, so that another controller can take over from the write-ahead log."""
         assert self._log is not None
-        self._says_goodbye = False
-        self._in_loop(self._hub.detach)
+        self._flush_on_close = False
+        self._in_loop(self._router.detach)
         self.close()
+
+    # Event loop thread
 
     async def _listen(self) -> None:
         server = aio.server(options=options(self._host.strip("[]")))
@@ -222,50 +249,50 @@ class ControlServer:
         port = add_port(server, f"{self._host}:{self._port}", self._key)
         if port == 0:
             raise ConfigError(
-                f"port: expected one that is free on {self._host}, got {self._port}, which cannot be listened on "
-                "(another program has it, or the host is not this machine's); choose another, or 0 for any"
+                f"port: Cannot listen on {self._host}:{self._port}. The port is in use, or the address does not belong "
+                "to this host. Choose another port, or 0 for any free one."
             )
         self._server, self._address = server, f"{self._host}:{port}"
         if self._log is not None:
             if self._log.is_new:
-                self._log.begin(self._hub.config, self.job, self._address)
+                self._log.begin(self._router.config, self.job, self._address)
             else:
-                self._hub.recover()
+                self._router.recover()
         await server.start()
 
-    async def _shut(self) -> None:
-        if self._hub.outcome is None:
-            self._hub.stop("the controller was closed", failed=True)
-            self._hub.finish()
-        if self._hub.outcome is not None:
-            reason, failed = self._hub.outcome
+    async def _shut_down(self) -> None:
+        if self._router.outcome is None:
+            self._router.stop("the controller was closed", failed=True)
+            self._router.finish()
+        if self._router.outcome is not None:
+            reason, failed = self._router.outcome
             self._jobs.end(pb.JobEnd(reason=reason, exit_code=int(failed)), failed)
         server, self._server = self._server, None
         assert server is not None
-        await server.stop(FLUSH_S if self._says_goodbye else None)  # else nobody must find it while it ends
+        await server.stop(FLUSH_S if self._flush_on_close else None)  # on detach, peers must not reconnect here
 
     async def _join(self, frames: AsyncIterator[bytes], context: aio.ServicerContext[bytes, bytes]) -> None:
-        line = self._hub.open()
+        connection = self._router.open()
         tasks = [
             asyncio.create_task(work)
-            for work in (self._read(line, frames), self._write(line, context), line.cut.wait())
+            for work in (self._read(connection, frames), self._write(connection, context), connection.cut.wait())
         ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if line.state == "over":  # the peer may have hung up at once; else its last frame is to be written
+            if connection.state == "over":  # flush the final frame, unless the peer has disconnected
                 await asyncio.wait(tasks[1:], return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
-            self._hub.closed(line)
+            self._router.closed(connection)
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _read(self, line: Line, frames: AsyncIterator[bytes]) -> None:
+    async def _read(self, connection: Line, frames: AsyncIterator[bytes]) -> None:
         async for raw in frames:
-            self._hub.receive(line, raw)
+            self._router.receive(connection, raw)
 
-    async def _write(self, line: Line, context: aio.ServicerContext[bytes, bytes]) -> None:
-        while (frame := await line.outbox.take()) is not None:
+    async def _write(self, connection: Line, context: aio.ServicerContext[bytes, bytes]) -> None:
+        while (frame := await connection.outbox.take()) is not None:
             await context.write(frame)
 
     async def _agent(self, frames: AsyncIterator[bytes], context: aio.ServicerContext[bytes, bytes]) -> None:
@@ -274,17 +301,17 @@ class ControlServer:
     async def _submit(self, request: bytes, context: aio.ServicerContext[bytes, bytes]) -> None:
         await self._jobs.serve_submit(request, context.write)
 
-    def _report(self) -> dict[str, Any]:
-        return {**self._hub.status(), **self._jobs.status(), "http": self.http}
+    def _build_status(self) -> dict[str, Any]:
+        return {**self._router.status(), **self._jobs.status(), "http": self.http}
 
     async def _status(self, request: bytes, context: object) -> bytes:
-        reply = pb.StatusReply(json=json_text(self._report()))
+        reply = pb.StatusReply(json=json_text(self._build_status()))
         return reply.SerializeToString()  # type: ignore[no-any-return]
 
     async def _stop(self, request: bytes, context: aio.ServicerContext[bytes, bytes]) -> bytes:
         try:
-            asked = pb.StopRequest.FromString(request)
+            stop_request = pb.StopRequest.FromString(request)
         except DecodeError:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "expected a StopRequest of proto/control.proto")
-        self._hub.stop(asked.reason[:TEXT_MAX], asked.failed)
+        self._router.stop(stop_request.reason[:TEXT_MAX], stop_request.failed)
         return pb.StopReply().SerializeToString()  # type: ignore[no-any-return]

@@ -1,7 +1,8 @@
-"""What a controller was told, written down as it comes: one that is started again reads it, and is where it was.
+"""The controller's write-ahead log (`--state`), from which a restarted controller rebuilds its state.
 
-A MessagePack stream: first what the run is, then an entry for each event. It is handed to the operating system before
-anything leaves that rests on it, so it outlives the process; a power cut only as far as the disk had it.
+The file is a MessagePack stream: a header that describes the job, then one entry per event. Each entry is written
+before any message that depends on it is sent. Writes are not synced, so the log survives a process crash but may lose
+its tail in a power failure.
 """
 
 from __future__ import annotations
@@ -19,31 +20,37 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 
 FORMAT = "ps controller 1"
-ENTRY_BYTES_MAX = 80 << 20  # a message, and what stands around it
+ENTRY_BYTES_MAX = 80 << 20  # the largest message plus its framing
 
-Entry = list[Any]  # seconds, what happened, more of it
+Entry = list[Any]  # [time in seconds, event name, *arguments]
 
 
 class EventLog:
-    """One run's file. A run that is over leaves none.
+    """One job's write-ahead log file, which is locked while open and deleted when the job ends.
 
-    given: the options as they were asked for, which must be the same when the run goes on. config: as they became then.
-    Raises: ConfigError naming the file when it is of another run, or cannot be written.
+    Args:
+        requested: The options that the user passed, which must be the same after a restart. The `config` attribute
+            holds the options as they were resolved at the first start.
+
+    Raises:
+        ConfigError: The file is locked, is not writable, or belongs to a different job.
     """
 
-    def __init__(self, path: Path, given: RunConfig) -> None:
-        self.path, self._given = path, given
-        self.config, self.job, self.address = given, b"", ""  # of the run that goes on
-        self.entries: list[Entry] = []  # that were there
+    def __init__(self, path: Path, requested: RunConfig) -> None:
+        self.path, self._requested = path, requested
+        self.config, self.job, self.address = requested, b"", ""  # replaced by the header of an existing log
+        self.entries: list[Entry] = []  # events read from an existing log
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             self._file = path.open("ab", buffering=0)
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             self._file.close()
-            raise ConfigError(f"state: expected a file that no other controller has, got {str(path)!r}") from None
+            raise ConfigError(
+                f"state: {str(path)!r} is in use by another controller. Stop it or use another file."
+            ) from None
         except OSError as error:
-            raise ConfigError(f"state: expected a file that can be written, got {str(path)!r}: {error}") from None
+            raise ConfigError(f"state: Cannot write {str(path)!r}: {error}") from None
         try:
             if not self.is_new:
                 self._read()
@@ -53,68 +60,68 @@ class EventLog:
 
     @property
     def port(self) -> int:
-        """At which the others look for the controller."""
+        """The port on which the job's peers expect the controller."""
         return int(self.address.rpartition(":")[2])
 
     @property
     def is_new(self) -> bool:
-        """No run goes on."""
+        """Whether the log is empty, so that there is no job to recover."""
         return self._file.tell() == 0
 
     def begin(self, config: RunConfig, job: bytes, address: str) -> None:
-        """A new run. address: where the controller listens, and will again."""
-        head = [FORMAT, job, address, self._given.model_dump_json(), config.model_dump_json()]
-        self._file.write(msgpack.packb(head))
+        """Write the header of a new job. A restarted controller listens at the same `address`."""
+        header = [FORMAT, job, address, self._requested.model_dump_json(), config.model_dump_json()]
+        self._file.write(msgpack.packb(header))
 
-    def write(self, seconds: float, what: str, *more: Any) -> None:
-        """One event. Raises: OSError when the disk is full."""
-        entry = msgpack.packb([seconds, what, *more])
-        begin = self._file.tell()
-        if self._file.write(entry) != len(entry):  # the disk took a part of it
-            self._file.truncate(begin)
+    def write(self, seconds: float, name: str, *args: Any) -> None:
+        """Append one event. Raises OSError if the disk is full."""
+        entry = msgpack.packb([seconds, name, *args])
+        offset = self._file.tell()
+        if self._file.write(entry) != len(entry):  # remove a partial entry
+            self._file.truncate(offset)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def remove(self) -> None:
-        """The run is over. The second call does nothing."""
+        """Close and delete the log after the job has ended. Repeated calls do nothing."""
         self._file.close()
         self.path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """The run goes on when its controller is started again."""
+        """Close the log but keep the file, so that a restarted controller can recover the job."""
         self._file.close()
 
     def _read(self) -> None:
-        rows = _rows(self.path)
-        head = next(rows, None)
-        if not isinstance(head, list) or len(head) != 5 or head[0] != FORMAT:
+        records = _read_records(self.path)
+        header = next(records, None)
+        if not isinstance(header, list) or len(header) != 5 or header[0] != FORMAT:
             raise ConfigError(
-                f"state: expected the file of a controller of this release, got {str(self.path)!r}, which is something "
-                f"else; name another file, or remove it to begin anew"
+                f"state: {str(self.path)!r} is not a controller state file that this release can read. Use another "
+                "file, or delete it to start a new job."
             )
-        _, self.job, self.address, before, config = head
-        then, now = RunConfig.model_validate_json(before).model_dump(), self._given.model_dump()
-        for name, value in now.items():
-            if value != then[name]:
+        _, self.job, self.address, requested_json, config = header
+        saved, current = RunConfig.model_validate_json(requested_json).model_dump(), self._requested.model_dump()
+        for name, value in current.items():
+            if value != saved[name]:
                 raise ConfigError(
-                    f"{name}: expected {then[name]} as in {self.path}, whose run goes on, got {value}; give the same "
-                    f"options, or remove the file to begin anew"
+                    f"{name}: expected {saved[name]} as in {self.path}, got {value}. Pass the same options to recover "
+                    "that job, or delete the file to start a new one."
                 )
         self.config = RunConfig.model_validate_json(config)
-        self.entries = list(rows)
+        self.entries = list(records)
 
 
-def _rows(path: Path) -> Iterator[Any]:
-    """As far as it is whole. What stands behind was just being written, and nobody has heard of it: it goes away."""
-    whole = 0
+def _read_records(path: Path) -> Iterator[Any]:
+    """Yield all complete records, then truncate any partial one. No message can have depended on a partial record."""
+    valid_bytes = 0
     with path.open("rb") as file:
         reader = msgpack.Unpacker(file, max_buffer_size=ENTRY_BYTES_MAX)
         while True:
             try:
-                row = reader.unpack()
+                record = reader.unpack()
             except (msgpack.OutOfData, ValueError, msgpack.UnpackException):
                 break
-            whole = reader.tell()
-            yield row
-    if 0 < whole < path.stat().st_size:
+            valid_bytes = reader.tell()
+            yield record
+    if 0 < valid_bytes < path.stat().st_size:
         with path.open("r+b") as file:
-            file.truncate(whole)
+            file.truncate(valid_bytes)

@@ -1,4 +1,4 @@
-"""A cluster of one real controller whose peers the test plays, message by message."""
+"""A real controller on loopback, with scripted peers that tests drive one message at a time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ps.messages import Done, Enroll, Enrolled, Place, Placed, Spec
 from ps.transport.key import Key
 from ps.types import WorkerId
 
-WAIT_S = 60.0  # a deadline, not a pause: everything here answers within milliseconds
+WAIT_S = 60.0  # timeout only; replies normally take milliseconds
 
 M = TypeVar("M")
 
@@ -25,7 +25,7 @@ SPEC = Spec("w", (3,), "float32", 1.0, None, None, None, False, 1 << 20)
 
 
 class Peer:
-    """One link, and what came over it."""
+    """A control link that queues everything it receives."""
 
     def __init__(
         self, address: str, job: bytes, hello: Hello, timeout_s: float = WAIT_S, key: Key | None = None
@@ -34,26 +34,26 @@ class Peer:
         self.inbox: queue.Queue[Any] = queue.Queue()
         self.ends: queue.Queue[LinkEnd] = queue.Queue()
         self.incarnation = 0
-        self.link = ControlLink(address, hello, self._take, self._end, timeout_s, key)
+        self.link = ControlLink(address, hello, self._on_message, self._on_end, timeout_s, key)
 
-    def _take(self, encoded: bytes) -> None:
+    def _on_message(self, encoded: bytes) -> None:
         for body in wire.decode(encoded, self.job):
             self.inbox.put(body)
 
-    def _end(self, end: LinkEnd) -> None:
+    def _on_end(self, end: LinkEnd) -> None:
         self.ends.put(end)
 
     def say(self, body: Any) -> None:
         self.link.send(wire.encode(self.job, body))
 
     def expect(self, kind: type[M]) -> M:
-        """The next message, which must be of this kind."""
+        """Return the next message, asserting that it has this type."""
         body = self.inbox.get(timeout=WAIT_S)
         assert isinstance(body, kind), body
         return body
 
     def end(self) -> tuple[str, bool]:
-        """Reason and failed of the end that comes."""
+        """Wait for the link to end and return `(reason, failed)`."""
         end = self.ends.get(timeout=WAIT_S)
         return end.reason, end.failed
 
@@ -65,7 +65,7 @@ class Peer:
 
 
 class Cluster:
-    """A controller that listens; closes itself and its peers."""
+    """A running controller and its scripted peers, all closed when the `with` block exits."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class Cluster:
         self.server.start()
 
     def join(self, role: Role, **hello: Any) -> Peer:
-        """A peer of this role; a server gets an address of its own."""
+        """Connect a peer with this role. Each server gets a distinct data address."""
         if role == "server":
             hello.setdefault("data_address", f"tcp://127.0.0.1:{1000 + len(self.peers)}")
         peer = Peer(self.server.address, self.server.job, Hello(role, **hello), key=self.key)
@@ -94,30 +94,32 @@ class Cluster:
         return [self.join("server") for _ in self.server.status()["servers"]]
 
     def workers(self, count: int) -> list[Peer]:
-        """Enrolled, in rank order."""
+        """Connect and enroll workers, and return them in rank order."""
         joined = [self.join("worker") for _ in range(count)]
         for peer in joined:
             peer.enroll()
         return joined
 
-    def until(self, holds: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-        """The first status for which this holds."""
+    def until(self, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        """Poll the status until it satisfies `predicate`, and return it."""
         deadline = time.monotonic() + WAIT_S
-        while not holds(status := self.server.status()):
+        while not predicate(status := self.server.status()):
             assert time.monotonic() < deadline, status
         return status
 
     def __enter__(self) -> Cluster:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         for peer in self.peers:
             peer.link.close()
         self.server.close()
 
 
 def place(server: Peer, shard: int) -> None:
-    """Plays the server's part of a registration."""
+    """Confirm the next placement, as a server does during registration."""
     server.say(Placed(shard, server.expect(Place).epoch))
 
 

@@ -1,4 +1,4 @@
-"""Names that have several addresses."""
+"""Connecting to host names that resolve to several addresses."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ NAME = "host.of.two.networks.invalid"
 
 
 @pytest.fixture(autouse=True)
-def _names(monkeypatch: pytest.MonkeyPatch) -> None:
-    """NAME is this machine, by IPv6 and IPv4; nobody is asked."""
+def _fake_dns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Resolve NAME to the IPv6 and IPv4 loopback addresses, without DNS queries."""
 
     def getaddrinfo(host: str, port: int, *_: Any, **__: Any) -> Sequence[Any]:
         if host != NAME:
@@ -36,21 +36,21 @@ def _names(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
-def test_of_a_names_addresses_the_one_that_is_listened_at_is_dialled(address: str) -> None:
+def test_resolution_picks_the_address_that_is_listening(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as listener:
         assert that_answers(NAME, listener.getsockname()[1]) == address
 
 
 @pytest.mark.parametrize("host", [NAME, "nobody.invalid", "." * 70])
-def test_a_server_that_cannot_be_dialled_is_said_with_the_remedy(host: str, caplog: pytest.LogCaptureFixture) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as gone:
-        place = f"tcp://{host}:{gone.getsockname()[1]}"
-    assert processes._resolve_endpoint(3, place) == place
-    assert f"Server 3 does not respond at {place}. " in caplog.text and "--advertise" in caplog.text
+def test_unreachable_server_logs_warning_with_remedy(host: str, caplog: pytest.LogCaptureFixture) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        endpoint = f"tcp://{host}:{listener.getsockname()[1]}"
+    assert processes._resolve_endpoint(3, endpoint) == endpoint
+    assert f"Server 3 does not respond at {endpoint}. " in caplog.text and "--advertise" in caplog.text
 
 
-def test_a_worker_reaches_a_server_that_is_advertised_by_a_name_of_two_networks() -> None:
+def test_worker_reaches_server_advertised_by_dual_stack_name() -> None:
     with (
         Cluster() as cluster,
         closing(ClusterPort(PeerId("server"))) as server,

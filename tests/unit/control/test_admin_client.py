@@ -1,4 +1,4 @@
-"""Status and stop from outside, as functions and as `psctl` commands."""
+"""The status and stop calls, both as functions and as `psctl` commands."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.unit.control.peers import Cluster
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         cli.main(list(argv))
-    said = capsys.readouterr()
-    return int(ended.value.code or 0), said.out, said.err
+    captured = capsys.readouterr()
+    return int(exit_info.value.code or 0), captured.out, captured.err
 
 
 def dead_address() -> str:
@@ -28,7 +28,7 @@ def dead_address() -> str:
         return f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-def test_status_is_a_table_or_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_prints_table_or_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster(servers=1, workers=2) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         worker.say(Log(WorkerId(0), 1, Clock(4), 0.0, ("loss",), (0.125,)))
@@ -53,11 +53,11 @@ def test_stop_ends_the_job_with_its_reason(capsys: pytest.CaptureFixture[str]) -
         assert psctl(capsys, "stop", cluster.server.address, "--reason", "good enough") == (0, "", "")
         assert worker.expect(Stop) == Stop("good enough", False)
         ask_stop(cluster.server.address, "another")
-        code, out, _ = psctl(capsys, "status", "--watch", cluster.server.address)  # it ends with the job
+        code, out, _ = psctl(capsys, "status", "--watch", cluster.server.address)  # --watch exits with the job
         assert code == 0 and "job stopped: good enough;" in out
 
 
-def test_a_failed_job_says_so() -> None:
+def test_status_reports_failed_job() -> None:
     with Cluster(workers=1, hold=True) as cluster:
         cluster.servers()
         cluster.workers(1)
@@ -65,7 +65,7 @@ def test_a_failed_job_says_so() -> None:
         assert report(fetch_status(cluster.server.address)).splitlines()[-1].startswith("job failed: boom; ")
 
 
-def test_nobody_there_is_one_line_with_the_address(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_controller_prints_one_line_with_address(capsys: pytest.CaptureFixture[str]) -> None:
     address = dead_address()
     for command in ("status", "stop"):
         code, out, err = psctl(capsys, command, address)
@@ -73,14 +73,14 @@ def test_nobody_there_is_one_line_with_the_address(capsys: pytest.CaptureFixture
         assert err == f"psctl {command}: no controller answers at {address}; start it, or check the address\n"
 
 
-def test_one_that_does_not_answer_is_a_deadline() -> None:
+def test_unresponsive_controller_raises_deadline_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(DeadlineError, match=f"no controller answers at {address}"):
             fetch_status(address, timeout_s=0.2)
 
 
-def test_addresses_are_checked() -> None:
+def test_malformed_address_is_rejected() -> None:
     for address in ("", "host", "host:", ":70", "host:0", "host:70000", "host:x"):
         with pytest.raises(ConfigError, match="expected host:port of a controller"):
             fetch_status(address)

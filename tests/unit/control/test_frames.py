@@ -1,4 +1,4 @@
-"""Frames come back as they went, and no bytes do harm."""
+"""Control frames round-trip, and malformed bytes raise only FrameError."""
 
 from __future__ import annotations
 
@@ -36,37 +36,37 @@ WELCOME = Welcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 1, {0: 
         MetricsJson("{}"),
     ],
 )
-def test_a_peers_frame_comes_back(frame: ToController) -> None:
+def test_peer_frame_round_trips(frame: ToController) -> None:
     assert read_to_controller(to_controller(frame)) == frame
 
 
 @pytest.mark.parametrize(
     "frame", [WELCOME, Body(b"x"), Refusal("job", "a", "b", "c"), Goodbye("über", True), Goodbye("", False)]
 )
-def test_the_controllers_frame_comes_back(frame: FromController) -> None:
+def test_controller_frame_round_trips(frame: FromController) -> None:
     assert read_from_controller(from_controller(frame)) == frame
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_a_frame_or_a_frame_error(raw: bytes) -> None:
+def test_arbitrary_bytes_parse_or_raise_frame_error(raw: bytes) -> None:
     for read in (read_to_controller, read_from_controller):
         with suppress(FrameError):
             read(raw)
 
 
-def test_a_hello_of_a_release_without_shards_wants_any() -> None:
+def test_hello_without_shard_field_requests_any_shard() -> None:
     old = pb.ToController.FromString(to_controller(Hello("server", data_address="tcp://h:1")))
     old.hello.ClearField("shard")
     read = read_to_controller(old.SerializeToString())
     assert isinstance(read, Hello) and read.shard == -1
 
 
-def test_a_hello_without_a_role_is_none() -> None:
+def test_hello_without_role_is_rejected() -> None:
     with pytest.raises(FrameError, match="role: expected one of worker, server, reader, got 0"):
         read_to_controller(b"\x0a\x00")
 
 
-def test_a_welcome_of_another_release_is_none() -> None:
+def test_welcome_with_unknown_config_field_is_rejected() -> None:
     raw = from_controller(WELCOME).replace(b'"servers"', b'"serverz"')
     with pytest.raises(FrameError, match=r"Welcome\.config: expected a RunConfig of this release, got .*serverz"):
         read_from_controller(raw)

@@ -1,4 +1,4 @@
-"""What a Hello must say: each mismatch names field, expected, got and remedy."""
+"""Validation of a peer's Hello, and the contents of the resulting refusals."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ps.wire import WIRE_VERSION
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 JOB = bytes(range(16))
-FITTING = {
+VALID = {
     "worker": Hello("worker", rank=3),
     "server": Hello("server", job=JOB, data_address="tcp://127.0.0.1:7000"),
     "server6": Hello("server", data_address="tcp://[::1]:7000"),
@@ -23,8 +23,8 @@ FITTING = {
 }
 
 
-@pytest.mark.parametrize("hello", FITTING.values(), ids=FITTING)
-def test_what_fits_is_let_in(hello: Hello) -> None:
+@pytest.mark.parametrize("hello", VALID.values(), ids=VALID)
+def test_valid_hello_is_accepted(hello: Hello) -> None:
     assert check(hello, JOB) is None
 
 
@@ -46,16 +46,18 @@ def test_what_fits_is_let_in(hello: Hello) -> None:
         ("worker", {"host": "h" * 2000}, "1024", "2000"),
     ],
 )
-def test_a_mismatch_names_all_four(role: str, changes: dict[str, Any], expected: str, got: str) -> None:
-    refusal = check(dataclasses.replace(FITTING[role], **changes), JOB)
+def test_refusal_names_field_expected_actual_and_remedy(
+    role: str, changes: dict[str, Any], expected: str, got: str
+) -> None:
+    refusal = check(dataclasses.replace(VALID[role], **changes), JOB)
     assert refusal is not None
     name = next(iter(changes)).removesuffix("_min").replace("wire_version", "wire version")
     assert refusal.field == name and expected in refusal.expected and got in refusal.got and refusal.remedy
     assert str(refusal) == f"{name}: expected {refusal.expected}, got {refusal.got}; {refusal.remedy}"
 
 
-def test_saying_hello_needs_no_grpc() -> None:
+def test_handshake_module_does_not_import_grpc() -> None:
     script = "import sys, ps.control.handshake; print(sorted({m.partition('.')[0] for m in sys.modules}))"
-    done = subprocess.run([sys.executable, "-c", script], cwd=CHECKOUT, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
-    assert "'ps'" in done.stdout and "'grpc'" not in done.stdout and "'google'" not in done.stdout
+    result = subprocess.run([sys.executable, "-c", script], cwd=CHECKOUT, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 0, result.stderr
+    assert "'ps'" in result.stdout and "'grpc'" not in result.stdout and "'google'" not in result.stdout

@@ -1,4 +1,4 @@
-"""What is free in a container, from files such as the kernel writes."""
+"""Memory and CPU limits, read from fake cgroup files."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ps.control import host_info
 GIB = 1 << 30
 
 
-def test_file_pages_that_can_be_given_up_are_free(tmp_path: Path) -> None:
+def test_reclaimable_page_cache_counts_as_free(tmp_path: Path) -> None:
     (tmp_path / "memory.max").write_text(f"{16 * GIB}\n")
     (tmp_path / "memory.current").write_text(f"{15 * GIB}\n")
     assert host_info.group_free(tmp_path) == GIB
@@ -20,24 +20,24 @@ def test_file_pages_that_can_be_given_up_are_free(tmp_path: Path) -> None:
     assert host_info.group_free(tmp_path) == 15 * GIB
 
 
-def test_without_a_limit_a_group_holds_everything(tmp_path: Path) -> None:
+def test_cgroup_without_limit_is_unbounded(tmp_path: Path) -> None:
     assert host_info.group_free(tmp_path) == sys.maxsize
     (tmp_path / "memory.max").write_text("max\n")
     (tmp_path / "memory.current").write_text("5\n")
     assert host_info.group_free(tmp_path) == sys.maxsize
 
 
-def tree(root: Path, files: dict[str, str]) -> None:
+def write_files(root: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(f"{text}\n")
 
 
-SLURM = "/system.slice/slurmstepd.scope/job_7"  # what it gives a job; the tasks of a step are groups below
+SLURM = "/system.slice/slurmstepd.scope/job_7"  # a Slurm job's cgroup; its steps and tasks are nested below
 
 
 @pytest.mark.parametrize(
-    ("own", "files"),
+    ("proc_cgroup", "files"),
     [
         (
             f"0::{SLURM}/step_0/user/task_0",
@@ -64,7 +64,7 @@ SLURM = "/system.slice/slurmstepd.scope/job_7"  # what it gives a job; the tasks
                 "cpu/cpu.cfs_period_us": "100000",
             },
         ),
-        (  # in a container whose path is the host's
+        (  # a container that sees the host's cgroup path
             "0::/docker/abc",
             {"memory.max": f"{4 * GIB}", "memory.current": f"{GIB}", "cpu.max": "150000 100000"},
         ),
@@ -75,10 +75,10 @@ SLURM = "/system.slice/slurmstepd.scope/job_7"  # what it gives a job; the tasks
     ],
     ids=["version 2", "version 1", "container", "namespace"],
 )
-def test_limits_are_those_of_all_groups_above_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, files: dict[str, str]
+def test_limits_of_ancestor_cgroups_apply(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, proc_cgroup: str, files: dict[str, str]
 ) -> None:
-    tree(tmp_path, {"own": own} | {f"cgroup/{name.strip('/')}": text for name, text in files.items()})
+    write_files(tmp_path, {"own": proc_cgroup} | {f"cgroup/{name.strip('/')}": text for name, text in files.items()})
     monkeypatch.setattr(host_info, "CGROUP", tmp_path / "cgroup")
     monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
     monkeypatch.setattr(host_info, "meminfo", lambda: {"MemAvailable": 64 * GIB})
@@ -90,12 +90,12 @@ def test_limits_are_those_of_all_groups_above_too(
     assert name.endswith(f"/{limited.stat().st_ino}")
 
 
-def test_without_control_groups_nothing_limits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_limits_without_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_info, "CGROUP", tmp_path / "none")
     monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
     assert host_info.groups("memory") == [] and host_info.least(host_info.memory_limit, "memory") is None
 
 
-def test_of_this_machine_something_is_known() -> None:
+def test_real_host_reports_id_and_free_memory() -> None:
     assert host_info.machine_name() == host_info.machine_name() != ""
     assert 0 < host_info.available_bytes() <= host_info.meminfo()["MemTotal"]

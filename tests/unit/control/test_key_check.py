@@ -1,4 +1,4 @@
-"""With a key only its holders reach the controller; who has another one is told so, by every door."""
+"""Only peers with the cluster key can reach the controller, and every client reports a key mismatch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ps.control import key_check as other_key
+from ps.control import key_check
 from ps.control.admin_client import ask_stop, fetch_status
 from ps.control.agents import AgentLink, submit
 from ps.control.handshake import Hello
@@ -20,12 +20,12 @@ from ps.errors import DeadlineError
 from ps.transport.key import Key, OtherKey, make_key, read_key
 from tests.unit.control.peers import WAIT_S, Cluster, done
 
-WORDS = {
+MESSAGES = {
     (0, 1): "expected one with the key of .*/two, got one with another key",
     (0, None): "expected one without a key, got one with a key",
     (None, 0): "expected one with the key of .*/one, got one without a key, or another program",
 }
-DOORS: dict[str, Callable[[str, Key | None], Any]] = {
+CLIENTS: dict[str, Callable[[str, Key | None], Any]] = {
     "status": lambda address, key: fetch_status(address, WAIT_S, key),
     "stop": lambda address, key: ask_stop(address, "enough", key=key),
     "submit": lambda address, key: next(submit(address, "train.py", [], key)),
@@ -36,26 +36,26 @@ DOORS: dict[str, Callable[[str, Key | None], Any]] = {
 
 @pytest.fixture
 def keys(tmp_path: Path) -> dict[int | None, Key | None]:
-    """Two, and none."""
-    made: dict[int | None, Key | None] = {None: None}
+    """Two different keys, and None for no key."""
+    by_number: dict[int | None, Key | None] = {None: None}
     for number, name in enumerate(("one", "two")):
         make_key(path := str(tmp_path / name))
-        made[number] = read_key(path)
-    return made
+        by_number[number] = read_key(path)
+    return by_number
 
 
-@pytest.mark.parametrize("door", DOORS)
-@pytest.mark.parametrize(("controller", "peer"), WORDS)
-def test_another_key_is_said(
-    keys: dict[int | None, Key | None], door: str, controller: int | None, peer: int | None
+@pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.parametrize(("controller", "peer"), MESSAGES)
+def test_key_mismatch_is_reported(
+    keys: dict[int | None, Key | None], client: str, controller: int | None, peer: int | None
 ) -> None:
-    expected = f"{WORDS[controller, peer]}; give the same --key FILE"
+    expected = f"{MESSAGES[controller, peer]}; give the same --key FILE"
     with Cluster(key=keys[controller]) as cluster, pytest.raises(OtherKey, match=expected):
-        DOORS[door](cluster.server.address, keys[peer])
-    assert cluster.server.outcome == ("the controller was closed", True), "nobody has stopped it"
+        CLIENTS[client](cluster.server.address, keys[peer])
+    assert cluster.server.outcome == ("the controller was closed", True), "the stop must not succeed"
 
 
-def test_a_job_with_a_key_is_a_job(keys: dict[int | None, Key | None]) -> None:
+def test_job_completes_with_matching_key(keys: dict[int | None, Key | None]) -> None:
     with Cluster(key=keys[0]) as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
@@ -64,8 +64,10 @@ def test_a_job_with_a_key_is_a_job(keys: dict[int | None, Key | None]) -> None:
         assert worker.end() == ("all workers are done", False)
 
 
-def test_nobody_there_is_no_other_key(keys: dict[int | None, Key | None], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(other_key, "LOOK_S", 0.1)
+def test_absent_controller_is_not_a_key_mismatch(
+    keys: dict[int | None, Key | None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(key_check, "LOOK_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         check_key(address, keys[0])
@@ -75,15 +77,15 @@ def test_nobody_there_is_no_other_key(keys: dict[int | None, Key | None], monkey
     check_key(address, None)
 
 
-def test_who_hangs_up_may_be_a_proxy_whose_controller_is_yet_to_come(keys: dict[int | None, Key | None]) -> None:
+def test_proxy_closing_connection_is_not_a_key_mismatch(keys: dict[int | None, Key | None]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as proxy, ThreadPoolExecutor(1) as pool:
-        looked = pool.submit(check_key, f"127.0.0.1:{proxy.getsockname()[1]}", keys[0])
-        way, _ = proxy.accept()
-        with way:
-            way.recv(1 << 16)  # unread bytes would make it a reset
-        assert looked.result(WAIT_S) is None
+        check = pool.submit(check_key, f"127.0.0.1:{proxy.getsockname()[1]}", keys[0])
+        connection, _ = proxy.accept()
+        with connection:
+            connection.recv(1 << 16)  # closing with unread input would send a reset
+        assert check.result(WAIT_S) is None
 
 
-def test_a_name_that_no_host_can_have_is_nobody() -> None:
+def test_invalid_host_name_is_not_a_key_mismatch() -> None:
     check_key("a..b:7070", None)
     check_key(f"{'x' * 70}:7070", None)

@@ -1,4 +1,4 @@
-"""A peer's side: dialling, sending from any thread, the end."""
+"""The peer's control link: connecting, sending, forking and closing."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def free_port() -> int:
         return port
 
 
-def test_it_dials_until_the_controller_listens() -> None:
+def test_link_retries_until_controller_listens() -> None:
     port = free_port()
     hello = Hello("server", data_address="tcp://127.0.0.1:1")
     with ThreadPoolExecutor(1) as pool:
@@ -58,8 +58,8 @@ def test_it_dials_until_the_controller_listens() -> None:
 
 
 @pytest.mark.soak
-def test_a_controller_is_reached_however_far_it_is() -> None:
-    """Its first word takes longer than it takes others to be refused and to dial again."""
+def test_link_connects_over_high_latency_network() -> None:
+    """The first reply takes longer than the backoff between connection attempts."""
     with Cluster() as cluster, socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(3) as pool:
         pool.submit(relay, listener, split_address("controller", cluster.server.address), pool)
         hello = Hello("server", data_address="tcp://127.0.0.1:1")
@@ -68,37 +68,37 @@ def test_a_controller_is_reached_however_far_it_is() -> None:
 
 
 def relay(listener: socket.socket, to: tuple[str, int], pool: ThreadPoolExecutor) -> None:
-    """One connection, each way as if over a satellite."""
+    """Forward one connection with a long delay in each direction."""
     near, far = listener.accept()[0], socket.create_connection(to)
-    for one, other in ((near, far), (far, near)):
-        pool.submit(carry, one, other)
+    for source, target in ((near, far), (far, near)):
+        pool.submit(forward, source, target)
 
 
-def carry(one: socket.socket, other: socket.socket) -> None:
-    with one, suppress(OSError):
-        while heard := one.recv(1 << 16):
-            time.sleep(1.5)  # the way
-            other.sendall(heard)
-        other.shutdown(socket.SHUT_WR)
+def forward(source: socket.socket, target: socket.socket) -> None:
+    with source, suppress(OSError):
+        while data := source.recv(1 << 16):
+            time.sleep(1.5)  # one-way latency
+            target.sendall(data)
+        target.shutdown(socket.SHUT_WR)
 
 
-def test_nobody_at_the_address_is_a_deadline_that_names_it() -> None:
+def test_connection_timeout_names_address() -> None:
     port = free_port()
     with pytest.raises(DeadlineError, match=rf"no controller answers at 127\.0\.0\.1:{port} in 0\.3 s"):
         Peer(f"127.0.0.1:{port}", JOB, Hello("worker"), timeout_s=0.3)
 
 
-def test_an_address_without_a_port_is_named_at_once() -> None:
+def test_address_without_port_fails_immediately() -> None:
     with pytest.raises(ConfigError, match="controller: expected host:port, got 'localhost'"):
         Peer("localhost", b"", Hello("worker"), timeout_s=0.1)
 
 
-def test_a_controller_that_waits_for_servers_longer_than_we_do_is_a_deadline() -> None:
+def test_link_times_out_while_controller_waits_for_servers() -> None:
     with Cluster() as cluster, pytest.raises(DeadlineError, match=f"{cluster.server.address} has taken no worker in"):
         Peer(cluster.server.address, JOB, Hello("worker"), timeout_s=0.3)
 
 
-def test_a_job_that_is_over_is_stopped() -> None:
+def test_joining_finished_job_raises_stopped_error() -> None:
     with Cluster() as cluster:
         cluster.server.stop("enough")
         assert cluster.server.wait(WAIT_S)
@@ -106,11 +106,11 @@ def test_a_job_that_is_over_is_stopped() -> None:
             cluster.join("worker")
 
 
-def test_what_was_sent_before_close_arrives_in_order() -> None:
+def test_messages_sent_before_close_arrive_in_order() -> None:
     with Cluster() as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
-        for clock in range(1, 501):  # far fewer than a busy machine takes while `close` waits
+        for clock in range(1, 501):  # few enough to flush within the close timeout on a busy machine
             worker.say(Progress(WorkerId(0), 1, Clock(clock)))
         worker.say(Done(WorkerId(0), 1, ""))
         worker.link.close()
@@ -118,10 +118,10 @@ def test_what_was_sent_before_close_arrives_in_order() -> None:
         assert cluster.server.wait(0) or cluster.server.outcome == ("all workers are done", False)
         (status,) = cluster.server.status()["workers"]
         assert (status["clock"], status["state"]) == (500, "done")
-        assert worker.ends.empty()  # who closes is told nothing
+        assert worker.ends.empty()  # `on_end` is not called after `close`
 
 
-def test_after_the_end_it_is_unreachable() -> None:
+def test_send_after_job_end_raises_unreachable() -> None:
     with Cluster() as cluster:
         (server,) = cluster.servers()
         cluster.server.stop("enough")
@@ -132,7 +132,7 @@ def test_after_the_end_it_is_unreachable() -> None:
             server.link.metrics("{}")
 
 
-def test_a_controller_that_dies_is_gone() -> None:
+def test_killed_controller_ends_link_as_lost() -> None:
     script = """
 import sys
 from ps.config import RunConfig
@@ -155,8 +155,8 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("failed", [False, True])
-def test_who_comes_back_after_the_end_hears_how_the_job_ended(failed: bool) -> None:
-    """Its controller was away, and the others were done before this peer had dialled again."""
+def test_peer_reconnecting_after_job_end_receives_outcome(failed: bool) -> None:
+    """The other peers finish on a restarted controller before this peer reconnects."""
     welcome = Welcome(JOB, RunConfig(), 0, {}, line=1, stays=True)
     frames = iter([from_controller(welcome), from_controller(Goodbye("that was all", failed))])
 
@@ -177,7 +177,7 @@ def test_who_comes_back_after_the_end_hears_how_the_job_ended(failed: bool) -> N
         server.stop(None).wait(WAIT_S)
 
 
-def test_in_another_process_it_raises_with_the_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_use_after_fork_raises_with_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     with Cluster() as cluster:
         (server,) = cluster.servers()
         with monkeypatch.context() as forked:
@@ -191,7 +191,7 @@ def test_in_another_process_it_raises_with_the_remedy(monkeypatch: pytest.Monkey
         server.link.send(b"x")
 
 
-def test_forked_children_end_and_the_link_lives_on() -> None:
+def test_link_survives_forked_children() -> None:
     script = """
 import multiprocessing, queue
 from ps.config import RunConfig
@@ -221,12 +221,12 @@ assert ends.get(timeout=60) == LinkEnd("enough", False, False)
 link.close()
 server.close()
 """
-    fork_warns = ["-W", "ignore::DeprecationWarning"]  # Python 3.12 and later: the process has threads
-    done = subprocess.run([sys.executable, *fork_warns, "-c", script], cwd=CHECKOUT, capture_output=True, timeout=90)
-    assert done.returncode == 0, done.stderr.decode()
+    fork_warns = ["-W", "ignore::DeprecationWarning"]  # Python 3.12+ warns when a threaded process forks
+    result = subprocess.run([sys.executable, *fork_warns, "-c", script], cwd=CHECKOUT, capture_output=True, timeout=90)
+    assert result.returncode == 0, result.stderr.decode()
 
 
-def test_send_does_not_wait_for_a_stream_that_takes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_send_raises_instead_of_blocking_on_stalled_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(links, "HEADER_BYTES_MAX", 1000)
     stuck, free = threading.Event(), threading.Event()
 
@@ -238,15 +238,15 @@ def test_send_does_not_wait_for_a_stream_that_takes_nothing(monkeypatch: pytest.
         cluster.servers()
         (worker,) = cluster.workers(1)
         monkeypatch.setattr(worker.link, "_on_message", hold)
-        worker.link.send(wire.encode(worker.job, Done(WorkerId(0), 7, "")))  # another incarnation: it is answered
+        worker.link.send(wire.encode(worker.job, Done(WorkerId(0), 7, "")))  # a wrong incarnation provokes a reply
         assert stuck.wait(WAIT_S)
-        worker.link.send(bytes(5000))  # one of any size is taken
+        worker.link.send(bytes(5000))  # an empty queue accepts one frame of any size
         with pytest.raises(OutboxFull, match=cluster.server.address):
             worker.link.send(b"x")
         free.set()
 
 
-def test_an_owner_that_fails_is_told_as_an_end() -> None:
+def test_exception_in_message_callback_ends_link() -> None:
     ends: queue.Queue[LinkEnd] = queue.Queue()
 
     def fail(_: bytes) -> None:

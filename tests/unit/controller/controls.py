@@ -1,4 +1,4 @@
-"""A controller without a network: what it is told, and what it says."""
+"""Helpers for driving the controller core without a network and inspecting its messages."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ CONFIG = '{"workers": 2}'
 
 
 def controller(workers: int = 2, shards: int = 1, enrolled: bool = True, **options: Any) -> Controller:
-    """A controller whose workers have come."""
-    made = Controller(workers, shards, CONFIG, **options)
+    """Create a controller, by default with all of its workers enrolled."""
+    core = Controller(workers, shards, CONFIG, **options)
     for rank in range(workers if enrolled else 0):
-        enroll(made, rank)
-    return made
+        enroll(core, rank)
+    return core
 
 
 def enroll(control: Controller, rank: int, now: float = 0.0) -> Any:
-    """The answer to one worker's Enroll."""
+    """Enroll a worker and return the controller's reply."""
     [send] = control.handle(worker_peer(max(rank, 0)), Enroll(WorkerId(rank), False, 7), now)
     return send.body
 
 
 def say(control: Controller, rank: int, kind: type, *values: Any, now: float = 0.0, incarnation: int = 1) -> list[Send]:
-    """One message of a worker."""
+    """Deliver a message of type `kind` from a worker and return the resulting actions."""
     return control.handle(worker_peer(rank), kind(WorkerId(rank), incarnation, *values), now)
 
 
@@ -38,7 +38,7 @@ def to(sends: list[Send], peer: str) -> list[Any]:
 
 
 def bodies(sends: list[Send], kind: type) -> list[tuple[str, Any]]:
-    """Who got a message of this kind, and which."""
+    """Return (recipient, message) for each message of this type."""
     return [(send.to, send.body) for send in sends if isinstance(send.body, kind)]
 
 

@@ -1,4 +1,4 @@
-"""Membership, losses and the end: messages in, messages out."""
+"""The controller core's handling of enrollment, failures and job completion."""
 
 from __future__ import annotations
 
@@ -31,72 +31,72 @@ from ps.messages import (
 from ps.types import Clock, WorkerId, server_peer, worker_peer
 from tests.unit.controller.controls import CONFIG, READER, bodies, controller, enroll, say, spec, to
 
-# ---- enrolment ------------------------------------------------------------------------------------------------------
+# Enrollment
 
 
-def test_a_worker_is_told_its_rank_incarnation_size_and_config() -> None:
+def test_enrollment_returns_rank_incarnation_size_and_config() -> None:
     assert enroll(controller(enrolled=False), 1) == Enrolled(WorkerId(1), 1, 7, 2, CONFIG)
 
 
-def test_a_restarted_worker_gets_the_next_incarnation() -> None:
+def test_restarted_worker_gets_next_incarnation() -> None:
     control = controller()
     assert enroll(control, 1).incarnation == 2
     assert enroll(control, 1).incarnation == 3
     assert enroll(control, 0).incarnation == 2
 
 
-def test_who_asks_for_no_rank_gets_a_free_one_and_then_a_new_one() -> None:
+def test_automatic_ranks_fill_gaps_before_growing() -> None:
     control = controller(workers=3, enrolled=False)
     enroll(control, 1)
-    answers = [enroll(control, -1) for _ in range(4)]
-    assert [int(answer.rank) for answer in answers] == [0, 2, 3, 4]
-    assert [answer.incarnation for answer in answers] == [1, 1, 1, 1]
-    assert [answer.size for answer in answers] == [3, 3, 4, 5]
+    replies = [enroll(control, -1) for _ in range(4)]
+    assert [int(reply.rank) for reply in replies] == [0, 2, 3, 4]
+    assert [reply.incarnation for reply in replies] == [1, 1, 1, 1]
+    assert [reply.size for reply in replies] == [3, 3, 4, 5]
 
 
-def test_a_new_rank_never_takes_the_place_of_one_that_runs() -> None:
+def test_automatic_rank_never_replaces_running_worker() -> None:
     control = controller(workers=1)
     enroll(control, 2)
     assert int(enroll(control, -1).rank) == 3, "not len(members)"
 
 
-def test_a_message_of_an_earlier_incarnation_is_fenced() -> None:
+def test_message_from_earlier_incarnation_is_fenced() -> None:
     control = controller()
     enroll(control, 1)
     [send] = say(control, 1, Progress, Clock(5), incarnation=1)
-    why = "worker 1: expected its current incarnation, got 1; it was restarted"
-    assert send == Send(worker_peer(1), Rejected(1, why, True))
+    reason = "worker 1: expected its current incarnation, got 1; it was restarted"
+    assert send == Send(worker_peer(1), Rejected(1, reason, True))
     assert control.members[1].clock == 0
 
 
-def test_a_stranger_is_fenced() -> None:
+def test_unknown_rank_is_fenced() -> None:
     [send] = say(controller(), 7, Progress, Clock(5))
     assert isinstance(send.body, Rejected) and send.body.fenced
 
 
 @pytest.mark.parametrize("message", [Waiting(1, 0, WorkerId(0), 0, 0.0), Placed(0, 1), CommittedByAll(1)])
-def test_messages_without_an_incarnation_are_answered_not_trusted(message: Any) -> None:
+def test_unexpected_messages_without_incarnation_are_harmless(message: Any) -> None:
     sends = controller().handle(READER, message, 0.0)
-    useless = Rejected(0, f"controller: no use for a {type(message).__name__}", False)
-    assert to(sends, READER) == ([] if isinstance(message, Placed) else [useless])
+    rejection = Rejected(0, f"controller: no use for a {type(message).__name__}", False)
+    assert to(sends, READER) == ([] if isinstance(message, Placed) else [rejection])
 
 
-def test_metrics_of_unequal_length_are_no_disaster() -> None:
+def test_log_with_mismatched_lengths_is_truncated() -> None:
     control = controller()
     say(control, 0, Log, Clock(3), 0.0, ("loss", "accuracy"), (0.5,))
     assert control.members[0].logged == {"loss": 0.5} and control.members[0].logged_clock == 3
 
 
-def test_who_enrolls_after_the_end_is_told_of_it() -> None:
+def test_enrollment_after_stop_returns_stop_reason() -> None:
     control = controller()
     control.handle(worker_peer(0), Stop("enough", False), 0.0)
     assert enroll(control, 1) == Stop("enough", False)
 
 
-# ---- losses ---------------------------------------------------------------------------------------------------------
+# Failures
 
 
-def test_a_worker_without_progress_is_lost_when_its_lease_runs_out() -> None:
+def test_worker_without_progress_is_lost_when_lease_expires() -> None:
     control = controller(shards=2, lease_s=10.0)
     say(control, 0, Progress, Clock(3), now=8.0)
     assert control.next_timer() == 10.0
@@ -109,18 +109,18 @@ def test_a_worker_without_progress_is_lost_when_its_lease_runs_out() -> None:
 @pytest.mark.parametrize(
     ("kind", "values"), [(Progress, (Clock(1),)), (Barrier, (1, True)), (Log, (Clock(1), 0.0, (), ()))]
 )
-def test_every_message_is_a_sign_of_life(kind: type, values: tuple[Any, ...]) -> None:
+def test_any_message_renews_lease(kind: type, values: tuple[Any, ...]) -> None:
     control = controller(workers=1, lease_s=10.0)
     say(control, 0, kind, *values, now=5.0)
     assert control.next_timer() == 15.0
 
 
-def test_without_a_lease_nobody_is_lost_by_silence() -> None:
+def test_silent_worker_is_kept_without_lease() -> None:
     control = controller()
     assert control.next_timer() == float("inf") and control.on_timer(1e9) == []
 
 
-def test_a_lost_worker_is_waited_for_and_then_named() -> None:
+def test_job_fails_if_lost_worker_is_not_replaced_in_time() -> None:
     control = controller(on_worker_loss="wait", restart_s=30.0)
     say(control, 1, Progress, Clock(7))
     assert bodies(control.worker_lost(1, "its process ended", 100.0), Lost) == [
@@ -133,8 +133,8 @@ def test_a_lost_worker_is_waited_for_and_then_named() -> None:
     assert control.next_timer() == float("inf")
 
 
-def test_a_restarted_worker_is_told_of_barriers_before_its_first_clock() -> None:
-    """Two of them, the third was after a clock; what it waited at when it died was not opened."""
+def test_restarted_worker_learns_which_startup_barriers_have_opened() -> None:
+    """Barriers after the first clock, and barriers that never opened, do not count as passed."""
     control = controller(workers=2, on_worker_loss="wait")
     for number in (1, 2):
         say(control, 0, Barrier, number, False), say(control, 1, Barrier, number, False)
@@ -149,27 +149,27 @@ def test_a_restarted_worker_is_told_of_barriers_before_its_first_clock() -> None
     assert enroll(early, 0).passed == 0
 
 
-def test_a_lost_worker_that_comes_back_in_time_is_running() -> None:
+def test_worker_replaced_in_time_keeps_job_running() -> None:
     control = controller(on_worker_loss="wait", restart_s=30.0)
     control.worker_lost(1, "its process ended", 100.0)
     assert enroll(control, 1, now=120.0).incarnation == 2
     assert control.on_timer(1000.0) == [] and control.stopped is None
 
 
-def test_when_nobody_is_left_the_job_has_failed() -> None:
+def test_job_fails_when_last_worker_is_lost() -> None:
     control = controller()
     assert bodies(control.worker_lost(0, "killed", 0.0), Stop) == []
     control.worker_lost(1, "out of memory", 0.0)
     assert control.stopped == Stop("worker 1 was lost (out of memory), and no other is left", True)
 
 
-def test_a_loss_is_told_once() -> None:
+def test_worker_loss_is_announced_once() -> None:
     control = controller()
     control.worker_lost(1, "killed", 0.0)
-    assert control.worker_lost(1, "killed", 0.0) == control.worker_lost(99, "never heard of", 0.0) == []
+    assert control.worker_lost(1, "killed", 0.0) == control.worker_lost(99, "unknown rank", 0.0) == []
 
 
-def test_a_lost_server_names_its_slices() -> None:
+def test_server_loss_error_names_lost_parameters() -> None:
     control = controller(shards=2)
     say(control, 0, Register, 0, tuple(spec(f"w{i}", 64, 64) for i in range(10)))
     [(_, stop), _] = bodies(control.server_lost(0, "its process ended", 0.0), Stop)
@@ -181,7 +181,7 @@ def test_a_lost_server_names_its_slices() -> None:
     assert empty.stopped is not None and "before it held any values; start" in empty.stopped.reason
 
 
-# ---- the end --------------------------------------------------------------------------------------------------------
+# Job completion
 
 
 def test_the_job_ends_when_all_workers_are_done() -> None:
@@ -194,7 +194,7 @@ def test_the_job_ends_when_all_workers_are_done() -> None:
 TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 3\nZeroDivisionError: division by zero'
 
 
-def test_the_first_failure_is_carried_word_for_word() -> None:
+def test_first_failure_is_reported_verbatim() -> None:
     control = controller(workers=3)
     say(control, 1, Progress, Clock(12))
     sends = say(control, 1, Done, TRACEBACK)
@@ -205,7 +205,7 @@ def test_the_first_failure_is_carried_word_for_word() -> None:
     assert control.stopped == stop
 
 
-def test_a_stop_reaches_every_running_worker_and_reader_once() -> None:
+def test_stop_reaches_each_running_worker_and_reader_once() -> None:
     control = controller(workers=3)
     control.handle(READER, Enroll(WorkerId(-1), True, 0), 0.0)
     say(control, 2, Done, "")
@@ -218,31 +218,31 @@ def test_a_stop_reaches_every_running_worker_and_reader_once() -> None:
     assert control.handle(worker_peer(1), Stop("me too", False), 0.0) == [] and control.stopped == stop
 
 
-# ---- what is passed on ----------------------------------------------------------------------------------------------
+# Messages relayed to shards
 
 
-def test_a_rate_is_in_force_once_every_shard_has_confirmed_it() -> None:
+def test_set_lr_returns_after_all_shards_confirm() -> None:
     control = controller(shards=2)
     change = Rate(1, 0.01, Clock(100))
     assert say(control, 1, SetLr, 5, 0.01, Clock(100)) == [Send(server_peer(0), change), Send(server_peer(1), change)]
     assert control.handle(server_peer(1), Confirmed(1, 1), 0.0) == []
-    assert control.handle(server_peer(1), Confirmed(1, 1), 0.0) == [], "one shard twice"
+    assert control.handle(server_peer(1), Confirmed(1, 1), 0.0) == [], "a duplicate confirmation does not count"
     assert control.handle(server_peer(0), Confirmed(0, 1), 0.0) == [Send(worker_peer(1), LrSet(5))]
 
 
-def test_a_version_that_every_shard_with_slices_has_committed_is_told_to_them() -> None:
+def test_clock_committed_by_all_nonempty_shards_is_broadcast() -> None:
     control = controller(shards=3)
     say(control, 0, Register, 0, tuple(spec(f"w{i}", 64, 64) for i in range(2)))
     first, second = (int(shard) for shard in control.batches.map.shard_S)
     assert control.handle(server_peer(first), Committed(first, 2), 0.0) == []
-    told = control.handle(server_peer(second), Committed(second, 1), 0.0)
-    assert told == [Send(server_peer(first), CommittedByAll(1)), Send(server_peer(second), CommittedByAll(1))]
-    assert control.handle(server_peer(second), Committed(second, 1), 0.0) == [], "a copy"
+    sends = control.handle(server_peer(second), Committed(second, 1), 0.0)
+    assert sends == [Send(server_peer(first), CommittedByAll(1)), Send(server_peer(second), CommittedByAll(1))]
+    assert control.handle(server_peer(second), Committed(second, 1), 0.0) == [], "a duplicate is ignored"
     assert len(control.handle(server_peer(second), Committed(second, 5), 0.0)) == 2
     assert control.committed_by_all == 2
 
 
-def test_the_clock_of_the_run_is_that_of_the_slowest_running_worker() -> None:
+def test_job_clock_is_that_of_slowest_running_worker() -> None:
     control = controller(workers=3)
     for rank, clock in enumerate((5, 3, 1)):
         say(control, rank, Progress, Clock(clock))
@@ -251,7 +251,7 @@ def test_the_clock_of_the_run_is_that_of_the_slowest_running_worker() -> None:
     assert control.clock() == 3
 
 
-def test_a_message_that_is_not_for_the_controller_is_refused() -> None:
+def test_unsupported_message_type_is_rejected() -> None:
     sends = controller().handle(server_peer(0), Enrolled(WorkerId(0), 1, 7, 1, ""), 0.0)
     assert sends == [Send(server_peer(0), Rejected(0, "controller: no use for a Enrolled", False))]
     assert say(controller(), 0, Join) == []

@@ -1,4 +1,4 @@
-"""Values stay where they are after the end, until they are saved."""
+"""With `hold`, servers keep running after training so that the weights can be saved."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ps.types import WorkerId
 from tests.unit.control.peers import SPEC, WAIT_S, Cluster, done, place
 
 
-def test_held_values_can_be_read_after_the_end_until_they_are_released() -> None:
+def test_held_weights_stay_readable_until_release() -> None:
     with Cluster(workers=1, hold=True) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         early = cluster.join("reader")
@@ -19,7 +19,7 @@ def test_held_values_can_be_read_after_the_end_until_they_are_released() -> None
         worker.say(Register(WorkerId(0), 1, 0, (SPEC,)))
         place(server, 0)
         done(worker, 0)
-        assert worker.end() == ("all workers are done", False)  # workers leave as always
+        assert worker.end() == ("all workers are done", False)  # workers are not held
         assert isinstance(early.expect(Place), Place) and early.expect(Stop).reason == "all workers are done"
         late = cluster.join("reader")
         late.say(Enroll(WorkerId(-1), True, 0))
@@ -36,7 +36,7 @@ def test_held_values_can_be_read_after_the_end_until_they_are_released() -> None
         assert cluster.server.wait(WAIT_S) and cluster.server.outcome == ("all workers are done", False)
 
 
-def test_a_stop_is_held_too_but_a_failure_is_not() -> None:
+def test_graceful_stop_is_held_but_failure_is_not() -> None:
     for failed in (False, True):
         with Cluster(workers=1, hold=True) as cluster:
             (server,), (worker,) = cluster.servers(), cluster.workers(1)
@@ -49,7 +49,7 @@ def test_a_stop_is_held_too_but_a_failure_is_not() -> None:
             assert server.end() == ("enough", failed)
 
 
-def test_released_before_the_end_nothing_is_held() -> None:
+def test_release_before_job_end_disables_hold() -> None:
     with Cluster(workers=1, hold=True) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         cluster.server.release()
@@ -57,7 +57,7 @@ def test_released_before_the_end_nothing_is_held() -> None:
         assert server.end() == ("all workers are done", False)
 
 
-def test_a_server_lost_while_its_values_are_held_makes_the_end_a_failure() -> None:
+def test_server_lost_during_hold_fails_job() -> None:
     with Cluster(servers=2, workers=1, hold=True) as cluster:
         servers, (worker,) = cluster.servers(), cluster.workers(1)
         done(worker, 0)
@@ -67,8 +67,8 @@ def test_a_server_lost_while_its_values_are_held_makes_the_end_a_failure() -> No
         assert failed and reason == "server 1 was lost (its connection ended) before its values were let go"
 
 
-def test_who_owns_a_job_and_is_interrupted_with_all_its_processes_keeps_the_values() -> None:
-    """A scheduler's signal goes to everybody: workers are lost, the server says so, the owner hears of it last."""
+def test_signal_to_all_processes_keeps_weights_readable() -> None:
+    """A scheduler signals every process: the worker dies and the server gives notice before the launcher reacts."""
     with Cluster(workers=1, hold=True) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         worker.say(Register(WorkerId(0), 1, 0, (SPEC,)))

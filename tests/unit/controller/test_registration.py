@@ -1,4 +1,4 @@
-"""Placement of parameters, barriers and data epochs: messages in, messages out."""
+"""The controller core's handling of parameter registration, barriers and data epochs."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ from ps.messages import (
 from ps.types import Clock, WorkerId, server_peer, worker_peer
 from tests.unit.controller.controls import READER, SPECS, bodies, controller, enroll, say, spec, to
 
-# ---- registration ---------------------------------------------------------------------------------------------------
+# Registration
 
 
-def test_a_batch_is_placed_on_every_shard_before_anybody_is_answered() -> None:
+def test_all_shards_confirm_placement_before_any_reply() -> None:
     control = controller(shards=2)
     sends = say(control, 1, Register, 0, SPECS)
     assert [(peer, body.batch, body.epoch) for peer, body in bodies(sends, Place)] == [
@@ -48,64 +48,64 @@ def test_a_batch_is_placed_on_every_shard_before_anybody_is_answered() -> None:
     ]
     assert say(control, 0, Register, 0, SPECS) == []
     assert control.handle(server_peer(1), Placed(1, 1), 0.0) == []
-    [(peer, told)] = bodies(control.handle(server_peer(0), Placed(0, 1), 0.0), Registered)
-    assert (peer, told.initialise, told.epoch) == ("worker:0", True, 1)
-    assert np.array_equal(told.shard_E, control.batches.map.shard_S)
+    [(peer, reply)] = bodies(control.handle(server_peer(0), Placed(0, 1), 0.0), Registered)
+    assert (peer, reply.initialise, reply.epoch) == ("worker:0", True, 1)
+    assert np.array_equal(reply.shard_E, control.batches.map.shard_S)
 
 
-def test_the_others_are_answered_once_the_initial_values_are_in() -> None:
+def test_workers_are_released_after_initialization() -> None:
     control = controller(shards=1)
     say(control, 0, Register, 0, SPECS)
     control.handle(server_peer(0), Placed(0, 1), 0.0)
     assert say(control, 1, Register, 0, SPECS) == [Send(worker_peer(1), Waiting(0, -1, WorkerId(0), Clock(0), 0.0))]
-    told_all = bodies(say(control, 0, BatchReady, 0), Registered)
-    assert [(peer, told.initialise) for peer, told in told_all] == [("worker:0", False), ("worker:1", False)]
-    [(peer, told)] = bodies(say(control, 1, Register, 0, SPECS), Registered)
-    assert peer == "worker:1" and not told.initialise, "asked again"
+    replies = bodies(say(control, 0, BatchReady, 0), Registered)
+    assert [(peer, reply.initialise) for peer, reply in replies] == [("worker:0", False), ("worker:1", False)]
+    [(peer, reply)] = bodies(say(control, 1, Register, 0, SPECS), Registered)
+    assert peer == "worker:1" and not reply.initialise, "a repeated request is answered again"
 
 
-def test_the_first_batch_opens_when_all_have_registered_it() -> None:
+def test_first_registration_waits_for_all_workers() -> None:
     control = controller(shards=1)
     say(control, 0, Register, 0, SPECS)
     control.handle(server_peer(0), Placed(0, 1), 0.0)
     [send] = say(control, 0, BatchReady, 0)
-    assert send == Send(worker_peer(0), Waiting(0, -1, WorkerId(1), Clock(0), 0.0)), "worker 1 has not come"
-    told_all = bodies(say(control, 1, Register, 0, SPECS), Registered)
-    assert [(peer, told.initialise) for peer, told in told_all] == [("worker:0", False), ("worker:1", False)]
+    assert send == Send(worker_peer(0), Waiting(0, -1, WorkerId(1), Clock(0), 0.0)), "worker 1 is still missing"
+    replies = bodies(say(control, 1, Register, 0, SPECS), Registered)
+    assert [(peer, reply.initialise) for peer, reply in replies] == [("worker:0", False), ("worker:1", False)]
 
 
-@pytest.mark.parametrize("ends", ["lost", "done"])
-def test_the_next_rank_initialises_where_the_first_has_gone_before_it_did(ends: str) -> None:
+@pytest.mark.parametrize("exit_kind", ["lost", "done"])
+def test_next_rank_initializes_if_first_exits(exit_kind: str) -> None:
     control = controller(shards=1)
     say(control, 0, Register, 0, SPECS)
     say(control, 1, Register, 0, SPECS)
     control.handle(server_peer(0), Placed(0, 1), 0.0)
-    sends = control.worker_lost(0, "killed", 1.0) if ends == "lost" else say(control, 0, Done, "")
-    [(peer, told)] = bodies(sends, Registered)
-    assert peer == "worker:1" and told.initialise
+    sends = control.worker_lost(0, "killed", 1.0) if exit_kind == "lost" else say(control, 0, Done, "")
+    [(peer, reply)] = bodies(sends, Registered)
+    assert peer == "worker:1" and reply.initialise
 
 
-def test_the_lowest_live_rank_initialises() -> None:
+def test_lowest_live_rank_initializes() -> None:
     control = controller()
     say(control, 0, Done, "")
     say(control, 1, Register, 0, SPECS)
     assert bodies(control.handle(server_peer(0), Placed(0, 1), 0.0), Registered)[0][1].initialise
 
 
-def test_a_later_batch_has_a_later_epoch_and_names_only_its_own_slices() -> None:
+def test_later_registration_has_new_epoch_and_only_its_own_slices() -> None:
     control = controller(shards=2)
     say(control, 0, Register, 0, SPECS)
     [place, _] = [body for _, body in bodies(say(control, 0, Register, 1, (spec("v", 64, 128),)), Place)]
     assert (place.batch, place.epoch, len(place.shard_E)) == (1, 2, 1)
 
 
-def test_a_batch_out_of_turn_is_refused() -> None:
+def test_out_of_order_registration_is_rejected() -> None:
     [send] = say(controller(), 0, Register, 2, SPECS)
     assert send.body == Rejected(1, "register: expected batch 0, got 2", False)
 
 
 @pytest.mark.parametrize(
-    ("got", "text"),
+    ("specs", "text"),
     [
         (
             (spec("w", 64, 127), SPECS[1]),
@@ -123,57 +123,59 @@ def test_a_batch_out_of_turn_is_refused() -> None:
         ((SPECS[0], SPECS[0]), "expected 2 parameters like worker 0, got 2, without 'b'"),
     ],
 )
-def test_a_batch_that_differs_from_the_others_is_refused_in_words(got: tuple[Spec, ...], text: str) -> None:
+def test_mismatched_registration_is_rejected_with_difference(specs: tuple[Spec, ...], text: str) -> None:
     control = controller()
     say(control, 0, Register, 0, SPECS)
-    [send] = say(control, 1, Register, 0, got)
+    [send] = say(control, 1, Register, 0, specs)
     assert send.body.reason.startswith("worker 1: register: ") and not send.body.fenced
     assert text in send.body.reason and "register the same parameters" in send.body.reason
 
 
-def registered(control: Controller, *specs: tuple[Spec, ...]) -> dict[str, str]:
-    """Each rank registers its own; what was refused: peer -> why."""
-    sends = [send for rank, own in enumerate(specs) for send in say(control, rank, Register, 0, own)]
-    return {peer: told.reason for peer, told in bodies(sends, Rejected)}
+def register_all(control: Controller, *specs: tuple[Spec, ...]) -> dict[str, str]:
+    """Register `specs[rank]` on each rank and return the rejection reasons by peer."""
+    sends = [send for rank, rank_specs in enumerate(specs) for send in say(control, rank, Register, 0, rank_specs)]
+    return {peer: reply.reason for peer, reply in bodies(sends, Rejected)}
 
 
 OTHER = (spec("w", 64, 127), SPECS[1])
 
 
-@pytest.mark.parametrize("odd", range(5))
-def test_the_odd_one_out_is_told_whoever_came_first(odd: int) -> None:
+@pytest.mark.parametrize("outlier", range(5))
+def test_minority_worker_is_rejected_regardless_of_arrival_order(outlier: int) -> None:
     control = controller(workers=5)
-    refused = registered(control, *(OTHER if rank == odd else SPECS for rank in range(5)))
-    why = f"worker {odd}: register: parameter 'w': expected shape (64, 128) float32 like the other workers, got shape"
-    assert list(refused) == [f"worker:{odd}"] and refused[f"worker:{odd}"].startswith(why)
-    first_was_odd = odd == 0  # the servers have its shapes then
-    assert (control.stopped is not None) == first_was_odd
+    refused = register_all(control, *(OTHER if rank == outlier else SPECS for rank in range(5)))
+    reason = (
+        f"worker {outlier}: register: parameter 'w': expected shape (64, 128) float32 like the other workers, got shape"
+    )
+    assert list(refused) == [f"worker:{outlier}"] and refused[f"worker:{outlier}"].startswith(reason)
+    outlier_was_first = outlier == 0  # its shapes have already been placed on the servers
+    assert (control.stopped is not None) == outlier_was_first
     if control.stopped is not None:
-        assert control.stopped.reason.startswith(why) and control.stopped.failed
+        assert control.stopped.reason.startswith(reason) and control.stopped.failed
 
 
-def test_two_workers_that_differ_are_both_named() -> None:
-    [why] = registered(controller(), OTHER, SPECS).values()
-    assert "worker 1" in why and "worker 0" in why
+def test_mismatch_between_two_workers_names_both() -> None:
+    [reason] = register_all(controller(), OTHER, SPECS).values()
+    assert "worker 1" in reason and "worker 0" in reason
 
 
-def test_who_has_the_majority_may_depend_on_one_that_is_lost() -> None:
+def test_worker_loss_resolves_undecided_conflict() -> None:
     control = controller(workers=3)
-    assert registered(control, SPECS, OTHER) == {}
+    assert register_all(control, SPECS, OTHER) == {}
     [(peer, _)] = bodies(control.worker_lost(2, "killed", 0.0), Rejected)
     assert peer == "worker:1"
-    assert not bodies(say(control, 1, Register, 0, SPECS), Rejected), "it may ask again, for the right ones"
+    assert not bodies(say(control, 1, Register, 0, SPECS), Rejected), "a corrected retry is accepted"
 
 
-def test_the_order_of_names_is_each_workers_own() -> None:
+def test_workers_may_register_parameters_in_different_order() -> None:
     control = controller(shards=1)
-    assert registered(control, SPECS, SPECS[::-1]) == {}
+    assert register_all(control, SPECS, SPECS[::-1]) == {}
     control.handle(server_peer(0), Placed(0, 1), 0.0)
-    first, second = (told for _, told in bodies(say(control, 0, BatchReady, 0), Registered))
+    first, second = (reply for _, reply in bodies(say(control, 0, BatchReady, 0), Registered))
     assert first.order_P.tolist() == [] and second.order_P.tolist() == [1, 0]
 
 
-def test_who_waits_is_told_for_whom_when_it_asks() -> None:
+def test_blocked_worker_learns_which_rank_it_waits_for() -> None:
     control = controller(workers=3)
     say(control, 0, Register, 0, SPECS)
     control.handle(server_peer(0), Placed(0, 1), 0.0)
@@ -186,8 +188,8 @@ def test_who_waits_is_told_for_whom_when_it_asks() -> None:
 
 
 @pytest.mark.parametrize("order", [range(200), range(199, -1, -1), Random(1).sample(range(200), 200)])
-def test_messages_grow_with_the_workers_not_with_their_square(order: Iterable[int]) -> None:
-    """Of the first batch, at a barrier and at the end: each worker costs some, however many wait already."""
+def test_message_count_is_linear_in_workers(order: Iterable[int]) -> None:
+    """Registration, a barrier and shutdown each cost a constant number of messages per worker."""
     control = controller(workers=200)
     sent = [send for rank in order for send in say(control, rank, Register, 0, SPECS)]
     sent += control.handle(server_peer(0), Placed(0, 1), 0.0)
@@ -198,13 +200,13 @@ def test_messages_grow_with_the_workers_not_with_their_square(order: Iterable[in
     assert control.stopped is not None and len(sent) < 5 * 200
 
 
-def test_a_batch_costs_its_own_slices_however_many_came_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    looked = 0
+def test_placement_cost_is_independent_of_earlier_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
+    visits = 0
 
     def counted(*sizes: int) -> int:
-        """Placing asks for the larger of two sizes once for each slice that it looks at."""
-        nonlocal looked
-        looked += 1
+        """Count calls to `max`, which placement makes once per slice that it visits."""
+        nonlocal visits
+        visits += 1
         return max(*sizes)
 
     monkeypatch.setattr(keyspace, "max", counted, raising=False)
@@ -212,18 +214,18 @@ def test_a_batch_costs_its_own_slices_however_many_came_before(monkeypatch: pyte
     for number in range(300):
         say(control, 0, Register, number, (spec(f"w{number}", 64),))
         control.handle(server_peer(0), Placed(0, number + 1), 0.0)
-        assert [told.initialise for _, told in bodies(say(control, 0, BatchReady, number), Registered)] == [False]
-    assert looked == 300 and control.batches.map.load_H.tolist() == [300 * 256]
+        assert [reply.initialise for _, reply in bodies(say(control, 0, BatchReady, number), Registered)] == [False]
+    assert visits == 300 and control.batches.map.load_H.tolist() == [300 * 256]
 
 
-def test_options_that_differ_and_are_none_are_no_disaster() -> None:
+def test_mismatch_with_invalid_options_is_rejected_without_crash() -> None:
     control = controller()
     say(control, 0, Register, 0, (SPECS[0],))
     [send] = say(control, 1, Register, 0, (Spec("w", (64, 128), "float32", -1.0, None, None, None, False, 1 << 20),))
     assert isinstance(send.body, Rejected)
 
 
-def test_parameters_that_we_cannot_hold_are_refused_and_leave_no_trace() -> None:
+def test_invalid_parameters_are_rejected_without_side_effects() -> None:
     control = controller()
     bad = Spec("w", (2,), "complex64", 1.0, None, None, None, False, 1 << 20)
     with pytest.raises(ConfigError):
@@ -235,25 +237,25 @@ def test_parameters_that_we_cannot_hold_are_refused_and_leave_no_trace() -> None
     assert control.batches.all == [] and len(bodies(say(control, 0, Register, 0, SPECS), Place)) == 1
 
 
-def test_a_reader_learns_every_batch_those_before_it_and_those_after() -> None:
+def test_reader_receives_past_and_future_placements() -> None:
     control = controller()
     say(control, 0, Register, 0, SPECS)
     sends = control.handle(READER, Enroll(WorkerId(-1), True, 0), 0.0)
     assert [type(body) for body in to(sends, READER)] == [Place, Enrolled]
     assert len(to(say(control, 0, Register, 1, (spec("v", 1),)), READER)) == 1
-    assert control.members.keys() == {0, 1}, "it counts in nothing"
+    assert control.members.keys() == {0, 1}, "a reader is not a member"
 
 
-# ---- barriers -------------------------------------------------------------------------------------------------------
+# Barriers
 
 
-def test_a_barrier_opens_when_all_live_workers_have_reached_it() -> None:
+def test_barrier_opens_when_all_live_workers_arrive() -> None:
     control = controller(workers=3)
     assert say(control, 0, Barrier, 1, True) == say(control, 1, Barrier, 1, True) == []
     assert say(control, 2, Barrier, 1, True) == [Send(worker_peer(rank), BarrierOpen(1)) for rank in range(3)]
 
 
-def test_a_barrier_waits_for_workers_that_have_not_come_yet() -> None:
+def test_barrier_waits_for_workers_that_have_not_enrolled() -> None:
     control = controller(workers=2, enrolled=False)
     enroll(control, 0)
     assert say(control, 0, Barrier, 1, True) == []
@@ -261,7 +263,7 @@ def test_a_barrier_waits_for_workers_that_have_not_come_yet() -> None:
     assert len(say(control, 1, Barrier, 1, True)) == 2
 
 
-def test_a_barrier_opens_when_the_last_one_missing_leaves() -> None:
+def test_barrier_opens_when_last_missing_worker_finishes() -> None:
     control = controller(workers=3)
     say(control, 0, Barrier, 1, True)
     say(control, 1, Barrier, 1, True)
@@ -270,14 +272,14 @@ def test_a_barrier_opens_when_the_last_one_missing_leaves() -> None:
 
 
 @pytest.mark.parametrize(("on_loss", "opens"), [("drop", True), ("wait", False)])
-def test_a_lost_worker_holds_a_barrier_only_if_it_is_waited_for(on_loss: Any, opens: bool) -> None:
+def test_lost_worker_blocks_barrier_only_under_wait_policy(on_loss: Any, opens: bool) -> None:
     control = controller(on_worker_loss=on_loss)
     say(control, 0, Barrier, 1, True)
     assert bool(bodies(control.worker_lost(1, "gone", 0.0), BarrierOpen)) == opens
 
 
 @pytest.mark.parametrize("rank", [1, 2], ids=["restarted", "joiner"])
-def test_a_barrier_that_was_opened_is_open_for_who_comes_later(rank: int) -> None:
+def test_past_barrier_is_open_for_late_worker(rank: int) -> None:
     control = controller()
     for number in (1, 2):
         say(control, 0, Barrier, number, True)
@@ -286,31 +288,31 @@ def test_a_barrier_that_was_opened_is_open_for_who_comes_later(rank: int) -> Non
     assert BarrierOpen(1) in to(say(control, rank, Barrier, 1, True, incarnation=incarnation), worker_peer(rank))
 
 
-# ---- data epochs ----------------------------------------------------------------------------------------------------
+# Data epochs
 
 
 @pytest.mark.parametrize(("share", "needed"), [(0.75, 3), (0.5, 2), (1.0, 4), (0.1, 1), (0.76, 4)])
-def test_an_epoch_ends_when_this_share_of_the_workers_is_through(share: float, needed: int) -> None:
+def test_epoch_ends_when_epoch_share_of_workers_finish(share: float, needed: int) -> None:
     control = controller(workers=4, epoch_share=share)
     ended = [bodies(say(control, rank, EpochDone, 0), EpochEnd) for rank in range(4)]
-    assert [bool(told) for told in ended] == [rank == needed - 1 for rank in range(4)]
+    assert [bool(reply) for reply in ended] == [rank == needed - 1 for rank in range(4)]
     assert ended[needed - 1] == [(worker_peer(rank), EpochEnd(0)) for rank in range(4)]
 
 
-def test_an_epoch_ends_when_those_who_are_not_through_leave() -> None:
+def test_epoch_ends_when_remaining_workers_leave() -> None:
     control = controller(workers=2)
     say(control, 0, EpochDone, 0)
     assert bodies(say(control, 1, Done, ""), EpochEnd) == [(worker_peer(0), EpochEnd(0))]
 
 
-def test_who_is_an_epoch_ahead_counts_for_the_one_before() -> None:
+def test_worker_in_later_epoch_counts_toward_earlier_one() -> None:
     control = controller(workers=2)
     say(control, 0, EpochDone, 1)
     assert bodies(say(control, 1, EpochDone, 0), EpochEnd)[0][1] == EpochEnd(0)
     assert bodies(say(control, 1, EpochDone, 1), EpochEnd)[0][1] == EpochEnd(1)
 
 
-def test_examples_that_were_left_out_are_counted_per_epoch() -> None:
+def test_skipped_examples_are_counted_per_epoch() -> None:
     control = controller()
     say(control, 0, Skipped, 0, 100)
     say(control, 1, Skipped, 0, 20)
@@ -318,6 +320,6 @@ def test_examples_that_were_left_out_are_counted_per_epoch() -> None:
     assert control.skipped == {0: 120, 3: 1}
 
 
-def test_a_run_may_start_at_any_epoch() -> None:
-    """A job that was restored from a checkpoint goes on at epoch 5000."""
+def test_job_may_start_at_any_epoch() -> None:
+    """A job that resumes from a checkpoint does not start at epoch 0."""
     assert bodies(say(controller(workers=1), 0, EpochDone, 5000), EpochEnd)[-1][1] == EpochEnd(5000)

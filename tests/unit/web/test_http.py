@@ -1,4 +1,4 @@
-"""The small HTTP server, asked by the standard library's client and by who speaks no HTTP at all."""
+"""The HTTP server with standard clients, malformed requests and stalled connections."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ps.web.http import HttpServer, Reply, Request, said
 DEADLINE_S = 30.0
 
 
-def answer(request: Request) -> Reply:
+def echo(request: Request) -> Reply:
     if request.path == "/broken":
         raise ZeroDivisionError
     return said(f"{request.path} {sorted(request.query.items())}")
@@ -30,39 +30,39 @@ def answer(request: Request) -> Reply:
 
 @pytest.fixture
 def server() -> Iterator[HttpServer]:
-    with closing(HttpServer("127.0.0.1:0", answer)) as made:
-        yield made
+    with closing(HttpServer("127.0.0.1:0", echo)) as http_server:
+        yield http_server
 
 
-def ask(server: HttpServer, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
+def fetch(server: HttpServer, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
     with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=DEADLINE_S)) as connection:
         connection.request(method, path, headers=headers)
         reply = connection.getresponse()
         return reply.status, reply.read().decode()
 
 
-def raw(server: HttpServer, *parts: bytes) -> bytes:
-    """What comes back to these bytes, until the other end closes."""
-    with socket.create_connection(("127.0.0.1", server.port), DEADLINE_S) as way:
-        for part in parts:
-            way.sendall(part)
-        found = b""
-        while more := way.recv(65536):
-            found += more
-        return found
+def send_raw(server: HttpServer, *chunks: bytes) -> bytes:
+    """Send raw bytes and return everything received until the server closes the connection."""
+    with socket.create_connection(("127.0.0.1", server.port), DEADLINE_S) as connection:
+        for chunk in chunks:
+            connection.sendall(chunk)
+        response = b""
+        while more := connection.recv(65536):
+            response += more
+        return response
 
 
-def test_a_client_gets_what_answer_says_of_its_path_and_query(server: HttpServer) -> None:
-    assert ask(server, "/a%20b?x=1&y=%3Cb%3E") == (200, "/a%20b [('x', '1'), ('y', '<b>')]\n")
+def test_handler_receives_path_and_query(server: HttpServer) -> None:
+    assert fetch(server, "/a%20b?x=1&y=%3Cb%3E") == (200, "/a%20b [('x', '1'), ('y', '<b>')]\n")
 
 
-def test_head_has_the_length_of_the_reply_without_it(server: HttpServer) -> None:
-    head, _, body = raw(server, b"HEAD /abc HTTP/1.1\r\nHost: localhost\r\n\r\n").partition(b"\r\n\r\n")
+def test_head_returns_content_length_without_body(server: HttpServer) -> None:
+    head, _, body = send_raw(server, b"HEAD /abc HTTP/1.1\r\nHost: localhost\r\n\r\n").partition(b"\r\n\r\n")
     assert f"Content-Length: {len('/abc []') + 1}".encode() in head and not body
 
 
 @pytest.mark.parametrize(
-    ("first", "status"),
+    ("payload", "status"),
     [
         (b"POST / HTTP/1.1\r\n\r\n", HTTPStatus.METHOD_NOT_ALLOWED),
         (b"hello\r\n\r\n", HTTPStatus.BAD_REQUEST),
@@ -71,76 +71,78 @@ def test_head_has_the_length_of_the_reply_without_it(server: HttpServer) -> None
         (b"GET / HTTP/1.1\r\nX: " + b"x" * 2 * web.HEAD_BYTES_MAX, HTTPStatus.BAD_REQUEST),
     ],
 )
-def test_who_does_not_ask_as_expected_is_told_so(server: HttpServer, first: bytes, status: HTTPStatus) -> None:
-    assert raw(server, first).startswith(f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode())
+def test_invalid_request_gets_error_status(server: HttpServer, payload: bytes, status: HTTPStatus) -> None:
+    assert send_raw(server, payload).startswith(f"HTTP/1.1 {status.value} {status.phrase}\r\n".encode())
 
 
-def test_a_page_of_elsewhere_cannot_read_what_is_for_this_machine_only(server: HttpServer) -> None:
-    """Its name may point to 127.0.0.1, but the browser still names it."""
-    assert ask(server, "/", Host="example.com")[0] == HTTPStatus.FORBIDDEN
+def test_loopback_server_rejects_foreign_host_header(server: HttpServer) -> None:
+    """In DNS rebinding, a remote site's name resolves to 127.0.0.1, but the Host header still shows that name."""
+    assert fetch(server, "/", Host="example.com")[0] == HTTPStatus.FORBIDDEN
     for name in ("localhost:1", "127.0.0.1", "[::1]:80"):
-        assert ask(server, "/", Host=name)[0] == HTTPStatus.OK
+        assert fetch(server, "/", Host=name)[0] == HTTPStatus.OK
 
 
-def test_a_mistake_of_ours_is_one_reply_and_the_next_request_is_answered(server: HttpServer) -> None:
-    assert ask(server, "/broken")[0] == HTTPStatus.INTERNAL_SERVER_ERROR
-    assert ask(server, "/")[0] == HTTPStatus.OK
+def test_handler_exception_returns_500_and_server_continues(server: HttpServer) -> None:
+    assert fetch(server, "/broken")[0] == HTTPStatus.INTERNAL_SERVER_ERROR
+    assert fetch(server, "/")[0] == HTTPStatus.OK
 
 
-def test_who_says_nothing_holds_up_nobody_and_is_sent_away(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_client_times_out_without_blocking_others(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_connection(("127.0.0.1", server.port), DEADLINE_S) as silent:
         silent.sendall(b"GET / HT")
-        assert ask(server, "/")[0] == HTTPStatus.OK
+        assert fetch(server, "/")[0] == HTTPStatus.OK
     monkeypatch.setattr(web, "REQUEST_S", 0.05)
-    assert raw(server, b"GET / HT") == b""
+    assert send_raw(server, b"GET / HT") == b""
 
 
-def test_https_is_sent_away_at_once(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would wait for an answer, and so would the browser that may try http next."""
+def test_tls_handshake_is_closed_immediately(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a browser would wait for the timeout before falling back to HTTP."""
     monkeypatch.setattr(web, "REQUEST_S", 2 * DEADLINE_S)
-    assert raw(server, b"\x16\x03\x01\x02\x00") == b""
+    assert send_raw(server, b"\x16\x03\x01\x02\x00") == b""
 
 
-def test_more_connections_than_the_limit_are_told_to_come_again(
-    server: HttpServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_connections_above_limit_get_503(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "CONNECTIONS_MAX", 0)
-    assert ask(server, "/")[0] == HTTPStatus.SERVICE_UNAVAILABLE
+    assert fetch(server, "/")[0] == HTTPStatus.SERVICE_UNAVAILABLE
 
 
-def test_silent_connections_do_not_take_all_files(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connections_cannot_exhaust_file_descriptors(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "OPEN_MAX", 3)
     with ExitStack() as stack:
-        ways = [stack.enter_context(socket.create_connection(("127.0.0.1", server.port), DEADLINE_S)) for _ in range(9)]
-        ended, _, _ = select.select(ways, [], [], DEADLINE_S)
-        while len(ended) < 6:
-            more, _, _ = select.select([way for way in ways if way not in ended], [], [], DEADLINE_S)
-            ended += more
-        assert [way.recv(1) for way in ended] == [b""] * 6
+        connections = [
+            stack.enter_context(socket.create_connection(("127.0.0.1", server.port), DEADLINE_S)) for _ in range(9)
+        ]
+        closed, _, _ = select.select(connections, [], [], DEADLINE_S)
+        while len(closed) < 6:
+            more, _, _ = select.select(
+                [connection for connection in connections if connection not in closed], [], [], DEADLINE_S
+            )
+            closed += more
+        assert [connection.recv(1) for connection in closed] == [b""] * 6
 
 
-def test_a_port_that_is_taken_is_an_error_that_names_it(server: HttpServer) -> None:
+def test_port_in_use_raises_with_port_number(server: HttpServer) -> None:
     with pytest.raises(ConfigError, match=rf"--http: expected a free port.*{server.port}"):
-        HttpServer(server.address, answer)
+        HttpServer(server.address, echo)
 
 
-def test_who_has_asked_before_the_end_gets_all_of_the_reply() -> None:
-    is_asked, body = threading.Event(), b"x" * (8 << 20)
+def test_close_finishes_response_in_progress() -> None:
+    in_handler, body = threading.Event(), b"x" * (8 << 20)
 
     def slow(request: Request) -> Reply:
-        is_asked.set()
+        in_handler.set()
         return Reply(body)
 
     server = HttpServer("127.0.0.1:0", slow)
     with ThreadPoolExecutor(1) as pool:
-        reply = pool.submit(raw, server, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        assert is_asked.wait(DEADLINE_S)
+        reply = pool.submit(send_raw, server, b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert in_handler.wait(DEADLINE_S)
         server.close()
         assert reply.result().endswith(body)
 
 
-def test_a_probe_is_answered_while_the_interpreter_ends() -> None:
-    """Its threads have ended by then, but a worker still waits for its last pushes."""
+def test_probe_is_answered_during_interpreter_shutdown() -> None:
+    """Executor threads have exited by then, but a worker may still be flushing its last pushes."""
     script = """
 import atexit, http.client
 from ps.web.http import HttpServer, said
@@ -152,5 +154,5 @@ def ask():
     print(connection.getresponse().read())
 atexit.register(ask)
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=DEADLINE_S)
-    assert (done.stdout, done.stderr) == ("b'yes\\n'\n", "")
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert (result.stdout, result.stderr) == ("b'yes\\n'\n", "")

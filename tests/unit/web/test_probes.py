@@ -1,4 +1,4 @@
-"""The address of a script that is started by itself: PS_HTTP."""
+"""The PS_HTTP endpoint of a script that is started without a launcher."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from ps.web.http import HttpServer, said
 from ps.web.probes import VARIABLE, own_of_process
 
 
-def test_others_reach_no_script_without_a_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_public_address_requires_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, "0.0.0.0:0")
-    monkeypatch.setattr(probes, "_own", None)  # no test before this one has asked
+    monkeypatch.setattr(probes, "_probes", None)  # discard state from earlier tests
     with pytest.raises(ConfigError, match=r"PS_HTTP: expected a loopback address .*, got '0\.0\.0\.0'"):
         own_of_process(None)
 
 
-def test_a_forked_child_does_not_keep_the_port_of_a_script_that_has_died() -> None:
+def test_forked_child_does_not_keep_port_of_dead_parent() -> None:
     script = """
 import os, sys
 from ps.web.probes import own_of_process

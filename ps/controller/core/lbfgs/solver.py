@@ -1,6 +1,7 @@
-"""One minimisation by L-BFGS, as a talk: what it wants of the shards and of the data, and what it makes of the answers.
+"""L-BFGS with a backtracking line search, written as a generator that yields requests and receives their results.
 
-It sees losses and dot products, never a vector. What is minimised is the mean of the loss over all examples.
+The solver sees only losses and dot products; the vectors stay on the shards. It minimizes the mean loss over all
+examples.
 """
 
 from __future__ import annotations
@@ -12,54 +13,61 @@ from typing import NamedTuple, TypeAlias, TypeVar
 from ps.controller.core.lbfgs.two_loop import GRADIENT, History, Pairs
 from ps.messages import POINT, SUM, VALUES, Term
 
-BEST = 3  # the vector of the last point that was taken
-ROUNDING = 2.0**-52  # of the loss: what less would change is not seen
-DECREASE = 1e-4  # of what the slope promises (Armijo)
-TRIES = 12  # points along one direction
-SHORTER, SHORTEST = 0.5, 0.1  # what is left of a step that was too long, at most and at least
+BEST = 3  # id of the vector that holds the last accepted point
+ROUNDING = 2.0**-52  # relative changes of the loss below this are lost to rounding
+DECREASE = 1e-4  # sufficient-decrease constant of the Armijo condition
+TRIES = 12  # trial points per line search
+SHORTER, SHORTEST = 0.5, 0.1  # bounds on the factor that shrinks a rejected step
 GROWTH, LENGTH_MAX = 4.0, 1e10  # growth factor and limit of the step length where the loss is linear or concave
 
 T = TypeVar("T")
 
 
 class Wish(NamedTuple):
-    """Vectors to make, then dot products to give; or, where the data is to be gone through, the loss at the point."""
+    """Linear combinations for the shards to compute, followed by either dot products or a pass over the data."""
 
     terms: tuple[Term, ...]
     dots: Pairs = ()
     is_pass: bool = False
 
 
-# What is sent back are the dot products, or one number: the loss, infinity where that of some example is not finite.
+# The generator is sent the requested dot products or, after a pass, the total loss (infinite if any example's loss is
+# not finite).
 Talk: TypeAlias = Generator[Wish, list[float], T]
 
 
 class Descent:
-    """steps: at most. tolerance: a gradient of this 2-norm is small enough."""
+    """The state of one L-BFGS minimization.
+
+    Args:
+        steps: Maximum number of steps.
+        memory: Number of correction pairs to keep.
+        tolerance: Stop when the gradient's 2-norm is at most this.
+    """
 
     def __init__(self, examples: int, steps: int, memory: int, tolerance: float) -> None:
-        self._examples, self._most, self._tolerance = examples, steps, tolerance
+        self._examples, self._max_steps, self._tolerance = examples, steps, tolerance
         self._history = History(memory)
         self._min_length = 0.0  # lower bound on the first step length of the next line search
-        self.loss = math.inf  # at the best point; infinity until it is known
+        self.loss = math.inf  # loss at the best point; infinite until the first pass
         self.steps = self.passes = 0
         self.why = ""
 
     def talk(self) -> Talk[None]:
-        """From the values that the shards have to the end; `why` then says what ended it."""
-        self.loss = yield from self._pass((Term(BEST, 1.0, VALUES), Term(POINT, 1.0, VALUES)))
-        yield from self._look((), ())
+        """Minimize from the shards' current weights, and set `stop_reason` when finished."""
+        self.loss = yield from self._evaluate((Term(BEST, 1.0, VALUES), Term(POINT, 1.0, VALUES)))
+        yield from self._update_history((), ())
         while not self.why:
             norm = math.sqrt(self._history.dot(GRADIENT, GRADIENT))
             if norm <= self._tolerance:
                 self.why = f"the gradient is small: its norm is {norm:.3g}"
-            elif self.steps == self._most:
-                self.why = f"all {self._most} steps are made"
+            elif self.steps == self._max_steps:
+                self.why = f"reached the limit of {self._max_steps} steps"
             else:
                 yield from self._step(norm)
 
     def _step(self, norm: float) -> Talk[None]:
-        """Backtracking: shorter and shorter steps until one lowers the loss enough."""
+        """Take one step, shortening it until the loss decreases sufficiently."""
         direction = self._history.direction()
         slope = self._history.with_sum(GRADIENT, direction)
         if not slope < 0:
@@ -69,38 +77,38 @@ class Descent:
         length, self._min_length = max(length, self._min_length), 0.0
         for _ in range(TRIES):
             if -length * slope <= ROUNDING * abs(self.loss):
-                break  # nobody could see it
+                break  # the decrease would be lost to rounding
             steps = [Term(POINT, length * factor, vector) for vector, factor in direction.items()]
-            loss = yield from self._pass((Term(POINT, 1.0, BEST), *steps))
+            loss = yield from self._evaluate((Term(POINT, 1.0, BEST), *steps))
             if loss <= self.loss + DECREASE * length * slope:
                 s, y = self._history.next
-                yield from self._take(loss)
+                yield from self._accept(loss)
                 # Without positive curvature the history cannot rescale the direction, and backtracking only shortens.
                 if self._history.dot(s, y) <= 0:
                     self._min_length = min(GROWTH * length, LENGTH_MAX)
                 return
-            part = -length * slope / (2 * (loss - self.loss - length * slope))  # of a parabola through what is known
-            length *= min(max(part, SHORTEST), SHORTER)
+            shrink = -length * slope / (2 * (loss - self.loss - length * slope))  # minimum of the fitted parabola
+            length *= min(max(shrink, SHORTEST), SHORTER)
         if not self._history:
-            wrong = "no step lowers the loss: this is a minimum, or the gradient is not that of this loss"
-            self.why = "no step lowers the loss any more" if self.steps else wrong
+            at_start = "no step lowers the loss: this is a minimum, or the gradient does not match the loss"
+            self.why = "no step lowers the loss any more" if self.steps else at_start
         self._history.clear()
 
-    def _pass(self, terms: tuple[Term, ...]) -> Talk[float]:
-        """The mean loss at a new point."""
+    def _evaluate(self, terms: tuple[Term, ...]) -> Talk[float]:
+        """Move to a trial point and return its mean loss."""
         [total] = yield Wish(terms, is_pass=True)
         self.passes += 1
         return total / self._examples
 
-    def _take(self, loss: float) -> Talk[None]:
-        """The point is the best one from now on."""
+    def _accept(self, loss: float) -> Talk[None]:
+        """Accept the trial point and compute its correction pair."""
         self.loss, self.steps, (s, y) = loss, self.steps + 1, self._history.next
         step = Term(s, 1.0, POINT), Term(s, -1.0, BEST), Term(BEST, 1.0, POINT)
         change = Term(y, 1 / self._examples, SUM), Term(y, -1.0, GRADIENT)
-        yield from self._look((s, y), (*step, *change))
+        yield from self._update_history((s, y), (*step, *change))
 
-    def _look(self, new: tuple[int, ...], terms: tuple[Term, ...]) -> Talk[None]:
-        """At the gradient of the point, and at what else is new."""
-        wanted = self._history.wanted((*new, GRADIENT))
-        dots = yield Wish((*terms, Term(GRADIENT, 1 / self._examples, SUM)), wanted)
-        self._history.take(wanted, dots)
+    def _update_history(self, new: tuple[int, ...], terms: tuple[Term, ...]) -> Talk[None]:
+        """Compute the gradient at the current point and the dot products involving it and the other new vectors."""
+        pairs = self._history.wanted((*new, GRADIENT))
+        dots = yield Wish((*terms, Term(GRADIENT, 1 / self._examples, SUM)), pairs)
+        self._history.take(pairs, dots)

@@ -1,6 +1,7 @@
-"""The memory of L-BFGS without its vectors: their dot products, and both loops on coefficients.
+"""The L-BFGS two-loop recursion, computed on coefficients from a table of dot products.
 
-Vector-free L-BFGS (Chen, Wang and Zhou, NIPS 2014). Vectors are numbers; who has them makes the sums that come out.
+This is vector-free L-BFGS (Chen, Wang and Zhou, NIPS 2014). Vectors are identified by integer ids; the shards store
+them and compute the resulting linear combinations.
 """
 
 from __future__ import annotations
@@ -8,14 +9,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-GRADIENT = 4
-CURVATURE_MIN = 1e-10  # s.y over y.y of a pair that says something
+GRADIENT = 4  # id of the gradient vector
+CURVATURE_MIN = 1e-10  # a pair is kept only if s.y / y.y exceeds this
 
 Pairs = tuple[tuple[int, int], ...]
 
 
 class History:
-    """The last pairs of a step s and the change y of the gradient along it, and the gradient itself."""
+    """The dot products among the gradient and the latest correction pairs (step s, gradient change y)."""
 
     def __init__(self, memory: int) -> None:
         self._memory = memory
@@ -28,22 +29,22 @@ class History:
 
     @property
     def next(self) -> tuple[int, int]:
-        """Where the next pair is to be put."""
+        """The vector ids in which to store the next correction pair."""
         return self._free[0]
 
     def clear(self) -> None:
-        """What was learned does not help any more."""
+        """Discard all correction pairs."""
         self._free.extend(self._pairs)
         self._pairs.clear()
 
     def wanted(self, new: Sequence[int]) -> Pairs:
-        """The dot products to ask for once these vectors are new: with each other, and with all others."""
+        """Return the dot products needed for new vectors: with each other and with all stored pairs."""
         old = [vector for pair in self._pairs for vector in pair]
-        among = [(a, b) for place, a in enumerate(new) for b in new[place:]]
+        among = [(a, b) for index, a in enumerate(new) for b in new[index:]]
         return *among, *((a, b) for a in new for b in old)
 
     def take(self, pairs: Pairs, dots: Iterable[float]) -> None:
-        """They are here. The pair that is `next` joins the others where it has any curvature."""
+        """Store dot products, and add the new correction pair to the history if its curvature is positive."""
         self._dots.update({(min(pair), max(pair)): dot for pair, dot in zip(pairs, dots, strict=True)})
         s, y = self.next
         if (y, y) in pairs and self.dot(s, y) > CURVATURE_MIN * self.dot(y, y):
@@ -52,23 +53,23 @@ class History:
                 self._free.append(self._pairs.popleft())
 
     def dot(self, a: int, b: int) -> float:
-        """Of two vectors whose product is known."""
+        """Return the stored dot product of two vectors."""
         return self._dots[min(a, b), max(a, b)]
 
     def with_sum(self, vector: int, terms: dict[int, float]) -> float:
-        """The dot product of a vector with a sum of others, each times its coefficient."""
+        """Return the dot product of a vector with a linear combination, given as coefficients by vector id."""
         return sum(factor * self.dot(vector, other) for other, factor in terms.items())
 
     def direction(self) -> dict[int, float]:
-        """Minus the approximate inverse Hessian times the gradient, as coefficients of vectors."""
-        terms, along = {GRADIENT: 1.0}, list[float]()
+        """Return the search direction -Hg as coefficients by vector id, where H approximates the inverse Hessian."""
+        terms, alphas = {GRADIENT: 1.0}, list[float]()
         for s, y in reversed(self._pairs):
-            along.append(self.with_sum(s, terms) / self.dot(s, y))
-            terms[y] = -along[-1]
+            alphas.append(self.with_sum(s, terms) / self.dot(s, y))
+            terms[y] = -alphas[-1]
         if self._pairs:
             s, y = self._pairs[-1]
             scale = self.dot(s, y) / self.dot(y, y)
             terms = {vector: scale * factor for vector, factor in terms.items()}
         for s, y in self._pairs:
-            terms[s] = along.pop() - self.with_sum(y, terms) / self.dot(s, y)
+            terms[s] = alphas.pop() - self.with_sum(y, terms) / self.dot(s, y)
         return {vector: -factor for vector, factor in terms.items()}

@@ -1,57 +1,62 @@
-"""One pass over the data, cut into portions that workers get one by one: each counts once, whoever was first."""
+"""The work items of one L-BFGS pass over the data. Idle workers back up slow ones, and the first result counts."""
 
 from __future__ import annotations
 
 import math
 
-COPIES = 2  # workers that may compute one portion at the same time
+COPIES = 2  # maximum number of workers that compute the same item concurrently
 
 
 class Portions:
-    """Portions of `rows` examples, the last one of what is left."""
+    """A queue of work items of `rows` examples each. The last item may be smaller."""
 
     def __init__(self, examples: int, rows: int) -> None:
         self.examples, self.rows = examples, rows
         self.count = -(-examples // rows)
-        self._next = 0  # nobody has got this one, nor any behind it
-        self._held: dict[int, list[int]] = {}  # that are not done, in the order of dealing: who computes them
+        self._next = 0  # first item that has never been assigned
+        self._assigned: dict[int, list[int]] = {}  # unfinished item -> its workers, in assignment order
         self._losses: dict[int, float] = {}
-        self.loss: float | None = None  # the sum over all examples, once it is known
+        self.loss: float | None = None  # total loss, once the pass is complete
 
-    def span(self, portion: int) -> tuple[int, int]:
-        """Its rows."""
-        return portion * self.rows, min((portion + 1) * self.rows, self.examples)
+    def span(self, item: int) -> tuple[int, int]:
+        """Return the start and stop row of a work item."""
+        return item * self.rows, min((item + 1) * self.rows, self.examples)
 
     def deal(self, rank: int, is_idle: bool) -> int:
-        """One for this worker: that nobody computes, else, where it is idle, one that another has long had; -1: there
-        is none."""
-        portion = next((portion for portion, ranks in self._held.items() if not ranks), -1)
-        if portion < 0 and self._next < self.count:
-            portion, self._next = self._next, self._next + 1
-        if portion < 0 and is_idle:
-            others = (one for one, ranks in self._held.items() if len(ranks) < COPIES and rank not in ranks)
-            portion = next(others, -1)
-        if portion >= 0:
-            self._held.setdefault(portion, []).append(rank)
-        return portion
+        """Assign a work item to a worker and return it, or -1 if there is none.
 
-    def done(self, portion: int, loss: float) -> list[int]:
-        """Its gradients are on the shards. Gives the workers that have it, for the last time."""
-        if portion not in self._held:
+        Unassigned items come first. After those, an idle worker gets a backup copy of the oldest unfinished item.
+        """
+        item = next((item for item, ranks in self._assigned.items() if not ranks), -1)
+        if item < 0 and self._next < self.count:
+            item, self._next = self._next, self._next + 1
+        if item < 0 and is_idle:
+            others = (index for index, ranks in self._assigned.items() if len(ranks) < COPIES and rank not in ranks)
+            item = next(others, -1)
+        if item >= 0:
+            self._assigned.setdefault(item, []).append(rank)
+        return item
+
+    def done(self, item: int, loss: float) -> list[int]:
+        """Record the loss of an item whose gradients have reached the shards, and return its workers.
+
+        A duplicate result is ignored.
+        """
+        if item not in self._assigned:
             return []
-        self._losses[portion] = loss
+        self._losses[item] = loss
         if loss == math.inf:
             self.loss = loss
         elif len(self._losses) == self.count:
-            self.loss = sum(self._losses[one] for one in range(self.count))  # in this order, whoever was first
-        return self._held.pop(portion)
+            self.loss = sum(self._losses[index] for index in range(self.count))  # fixed order for determinism
+        return self._assigned.pop(item)
 
     def give_back(self, rank: int) -> None:
-        """The worker is gone, or starts again."""
-        for ranks in self._held.values():
+        """Unassign all items of a worker that has left or restarted."""
+        for ranks in self._assigned.values():
             if rank in ranks:
                 ranks.remove(rank)
 
     def awaited(self, rank: int) -> int:
-        """For whom this worker waits: another that has had a portion the longest; -1: nobody else has any."""
-        return next((other for ranks in self._held.values() for other in ranks if other != rank), -1)
+        """Return the other worker that holds the oldest unfinished item, or -1 if there is none."""
+        return next((other for ranks in self._assigned.values() for other in ranks if other != rank), -1)

@@ -1,4 +1,4 @@
-"""Leases: every position of every epoch is handed out, and done once, whatever dies, starts again or is lost."""
+"""Data leases: every position is completed exactly once despite crashes, restarts and lost messages."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from ps.messages import Confirmed, Done, Enroll, Lease, Leased, Progress, Reject
 from ps.types import Clock, WorkerId, server_peer, worker_peer
 
 
-class Lending:
-    """A controller whose workers have come, and what they say of one data set."""
+class LeaseHarness:
+    """A controller with enrolled workers that lease from one dataset."""
 
     def __init__(self, workers: int = 2, examples: int = 10, epochs: int = 1, **options: Any) -> None:
         self.control = Controller(workers, 1, "{}", **options)
@@ -29,18 +29,30 @@ class Lending:
     def enroll(self, rank: int) -> list[Send]:
         return self.control.handle(worker_peer(rank), Enroll(WorkerId(rank), False, 1), 0.0)
 
-    def say(self, rank: int, body: Any) -> list[Send]:
+    def send(self, rank: int, body: Any) -> list[Send]:
         return self.control.handle(worker_peer(rank), body, 0.0)
 
-    def ask(self, rank: int, number: int, size: int = 4, done: tuple[Span, ...] = (), **changed: Any) -> list[Any]:
-        """A question; the answers to it and, as (rank, answer), to others that have waited."""
-        given = {"incarnation": self.control.members[rank].incarnation, "data": "data", **changed}
-        about = given.get("examples", self.examples), given.get("epochs", self.epochs)
+    def request(
+        self, rank: int, number: int, size: int = 4, done: tuple[Span, ...] = (), **overrides: Any
+    ) -> list[Any]:
+        """Send a lease request and return the replies. Those for other peers are returned as (peer, reply)."""
+        fields = {"incarnation": self.control.members[rank].incarnation, "data": "data", **overrides}
+        dataset_size = fields.get("examples", self.examples), fields.get("epochs", self.epochs)
         start_P, stop_P = np.array(done, np.int64).reshape(-1, 2).T
-        waits = given.get("waits", False)
-        who = WorkerId(rank), given["incarnation"], given["data"]
-        lease = Lease(*who, *about, number, given.get("clock", 0), size, waits, given.get("rate", 0.0), start_P, stop_P)
-        sends = self.say(rank, lease)
+        waits = fields.get("waits", False)
+        sender = WorkerId(rank), fields["incarnation"], fields["data"]
+        lease = Lease(
+            *sender,
+            *dataset_size,
+            number,
+            fields.get("clock", 0),
+            size,
+            waits,
+            fields.get("rate", 0.0),
+            start_P,
+            stop_P,
+        )
+        sends = self.send(rank, lease)
         return [send.body if send.to == worker_peer(rank) else (send.to, send.body) for send in sends]
 
 
@@ -51,226 +63,232 @@ def leased(
     return Leased(data, number, start, stop, floor, pace, share, until)
 
 
-def test_ranges_are_disjoint_in_order_and_of_one_epoch() -> None:
-    lending = Lending(epochs=2)
-    got = [lending.ask(rank, number) for number in (1, 2, 3) for rank in (0, 1)]
+def test_leases_are_disjoint_ordered_and_within_one_epoch() -> None:
+    harness = LeaseHarness(epochs=2)
+    replies = [harness.request(rank, number) for number in (1, 2, 3) for rank in (0, 1)]
     spans = [(0, 4), (4, 8), (8, 10), (10, 14), (14, 18), (18, 20)]
-    assert got == [[leased(1 + at // 2, *span)] for at, span in enumerate(spans)]
+    assert replies == [[leased(1 + index // 2, *span)] for index, span in enumerate(spans)]
 
 
-def test_who_asks_more_often_gets_more() -> None:
-    lending = Lending()
-    lending.ask(1, 1)
-    assert lending.ask(0, 1) == [leased(1, 4, 8)]
-    assert lending.ask(0, 2, done=((4, 8),)) == [leased(2, 8, 10)]
+def test_faster_worker_gets_more_data() -> None:
+    harness = LeaseHarness()
+    harness.request(1, 1)
+    assert harness.request(0, 1) == [leased(1, 4, 8)]
+    assert harness.request(0, 2, done=((4, 8),)) == [leased(2, 8, 10)]
 
 
-def test_a_repeated_question_gets_the_same_answer() -> None:
-    lending = Lending()
-    assert lending.ask(0, 1) == lending.ask(0, 1) == [leased(1, 0, 4)]
-    assert lending.ask(0, 2) == [leased(2, 4, 8)]
-    assert lending.ask(0, 1) == [], "a late copy"
+def test_repeated_request_gets_same_reply() -> None:
+    harness = LeaseHarness()
+    assert harness.request(0, 1) == harness.request(0, 1) == [leased(1, 0, 4)]
+    assert harness.request(0, 2) == [leased(2, 4, 8)]
+    assert harness.request(0, 1) == [], "an outdated duplicate is ignored"
 
 
-def test_a_late_copy_does_not_take_the_place_of_the_open_question() -> None:
-    lending = Lending()
-    lending.ask(0, 1, size=2), lending.ask(1, 1, size=10), lending.ask(0, 3), lending.ask(0, 2)
-    assert lending.control.leases.sets["data"].open[0].id == 3
+def test_outdated_request_does_not_replace_pending_one() -> None:
+    harness = LeaseHarness()
+    harness.request(0, 1, size=2), harness.request(1, 1, size=10), harness.request(0, 3), harness.request(0, 2)
+    assert harness.control.leases.sets["data"].open[0].id == 3
 
 
-def test_pace_is_the_rate_over_the_mean_of_those_that_are_there() -> None:
-    lending = Lending(workers=3, examples=100)
-    assert lending.ask(0, 1) == [leased(1, 0, 4)], "nothing is known"
-    assert lending.ask(1, 1, rate=30.0) == [leased(1, 4, 8)], "nobody else's"
-    assert lending.ask(2, 1, rate=90.0) == [leased(1, 8, 12, pace=1.5)]
-    assert lending.ask(0, 2, rate=60.0) == [leased(2, 12, 16, pace=1.0, share=60 / 90)]
-    lending.control.worker_lost(2, "gone", 0.0)
-    assert lending.ask(1, 2)[0].pace == 30 / 45
+def test_pace_is_throughput_relative_to_mean_of_live_workers() -> None:
+    harness = LeaseHarness(workers=3, examples=100)
+    assert harness.request(0, 1) == [leased(1, 0, 4)], "no throughput reported yet"
+    assert harness.request(1, 1, rate=30.0) == [leased(1, 4, 8)], "only its own throughput is known"
+    assert harness.request(2, 1, rate=90.0) == [leased(1, 8, 12, pace=1.5)]
+    assert harness.request(0, 2, rate=60.0) == [leased(2, 12, 16, pace=1.0, share=60 / 90)]
+    harness.control.worker_lost(2, "gone", 0.0)
+    assert harness.request(1, 2)[0].pace == 30 / 45
 
 
-def test_a_clock_that_nobody_can_have_come_to_is_refused() -> None:
-    lending = Lending()
-    lending.say(0, Progress(WorkerId(0), 1, Clock(7)))
-    (answer,) = lending.ask(0, 1, clock=1 << 61)
-    assert isinstance(answer, Rejected) and "clock: expected at most 1048583, as 7 was reported last" in answer.reason
-    assert lending.ask(0, 1, clock=9) == [leased(1, 0, 4)]
+def test_implausible_clock_is_rejected() -> None:
+    harness = LeaseHarness()
+    harness.send(0, Progress(WorkerId(0), 1, Clock(7)))
+    (reply,) = harness.request(0, 1, clock=1 << 61)
+    assert isinstance(reply, Rejected) and "clock: expected at most 1048583, as 7 was reported last" in reply.reason
+    assert harness.request(0, 1, clock=9) == [leased(1, 0, 4)]
 
 
 @pytest.mark.parametrize("rate", [-1.0, 1e16])
-def test_a_rate_that_cannot_be_is_refused(rate: float) -> None:
-    (answer,) = Lending().ask(0, 1, rate=rate)
-    assert (
-        isinstance(answer, Rejected) and f"rate: expected 0 to 1e+15 positions per second, got {rate}" in answer.reason
-    )
+def test_out_of_range_throughput_is_rejected(rate: float) -> None:
+    (reply,) = LeaseHarness().request(0, 1, rate=rate)
+    assert isinstance(reply, Rejected) and f"rate: expected 0 to 1e+15 positions per second, got {rate}" in reply.reason
 
 
-def test_news_without_a_question_get_no_answer() -> None:
-    lending = Lending()
-    lending.ask(0, 1)
-    assert lending.ask(0, 1, size=0, done=((0, 2),)) == []
-    assert lending.control.leases.sets["data"].held == {0: [(2, 4)]}
+def test_progress_report_without_request_gets_no_reply() -> None:
+    harness = LeaseHarness()
+    harness.request(0, 1)
+    assert harness.request(0, 1, size=0, done=((0, 2),)) == []
+    assert harness.control.leases.sets["data"].held == {0: [(2, 4)]}
 
 
-def test_who_comes_when_others_hold_the_rest_waits_and_hears_for_whom() -> None:
-    lending = Lending()
-    lending.ask(1, 1, size=10)
-    lending.say(1, Progress(WorkerId(1), 1, Clock(7)))
-    assert lending.ask(0, 1) == lending.ask(0, 1) == [Withheld("data", 1, 0, WorkerId(1), 7, 0.0)]
+def test_deferred_request_names_holder_of_remaining_data() -> None:
+    harness = LeaseHarness()
+    harness.request(1, 1, size=10)
+    harness.send(1, Progress(WorkerId(1), 1, Clock(7)))
+    assert harness.request(0, 1) == harness.request(0, 1) == [Withheld("data", 1, 0, WorkerId(1), 7, 0.0)]
 
 
-def test_over_is_said_to_all_when_the_last_is_done() -> None:
-    lending = Lending()
-    lending.ask(1, 1, size=10)
-    lending.ask(0, 1, waits=True)
-    assert lending.ask(1, 2, done=((0, 10),)) == [("worker:0", leased(1, 10, 10, 10)), leased(2, 10, 10, 10)]
-    assert lending.ask(0, 2) == [leased(2, 10, 10, 10)]
+def test_all_workers_are_notified_when_dataset_is_complete() -> None:
+    harness = LeaseHarness()
+    harness.request(1, 1, size=10)
+    harness.request(0, 1, waits=True)
+    assert harness.request(1, 2, done=((0, 10),)) == [("worker:0", leased(1, 10, 10, 10)), leased(2, 10, 10, 10)]
+    assert harness.request(0, 2) == [leased(2, 10, 10, 10)]
 
 
-def test_all_end_at_the_clock_that_the_furthest_may_have_come_to() -> None:
-    lending = Lending(workers=3)
-    lending.ask(1, 1, size=10, clock=4)
-    lending.ask(0, 1, clock=4), lending.ask(2, 1, clock=5, waits=True)
-    lending.ask(0, 1, clock=5)  # it was let close clock 4, and may close clock 5 now, before it hears the end
-    over = [leased(1, 10, 10, 10, until=6), leased(2, 10, 10, 10, until=6)]
-    assert lending.ask(1, 2, done=((0, 10),), clock=5) == [("worker:0", over[0]), over[1], ("worker:2", over[0])]
-    assert lending.ask(0, 2, clock=9) == [over[1]], "it is said once"
+def test_all_workers_stop_at_highest_reachable_clock() -> None:
+    harness = LeaseHarness(workers=3)
+    harness.request(1, 1, size=10, clock=4)
+    harness.request(0, 1, clock=4), harness.request(2, 1, clock=5, waits=True)
+    harness.request(0, 1, clock=5)  # it may finish clock 5 before it learns that the data is exhausted
+    finished = [leased(1, 10, 10, 10, until=6), leased(2, 10, 10, 10, until=6)]
+    assert harness.request(1, 2, done=((0, 10),), clock=5) == [
+        ("worker:0", finished[0]),
+        finished[1],
+        ("worker:2", finished[0]),
+    ]
+    assert harness.request(0, 2, clock=9) == [finished[1]], "the final clock does not change"
 
 
-def test_nobody_goes_on_to_the_clock_of_a_lost_worker() -> None:
+def test_final_clock_ignores_lost_worker() -> None:
     ends = []
-    for clock in (0, 9):  # of the one that is lost
-        lending = Lending()
-        lending.ask(1, 1, size=5, clock=clock)
-        lending.control.worker_lost(1, "it was killed", 0.0)
-        lending.ask(0, 1, size=10, clock=2)
-        ends += lending.ask(0, 2, done=((0, 10),), clock=2)
+    for clock in (0, 9):  # the lost worker's clock
+        harness = LeaseHarness()
+        harness.request(1, 1, size=5, clock=clock)
+        harness.control.worker_lost(1, "it was killed", 0.0)
+        harness.request(0, 1, size=10, clock=2)
+        ends += harness.request(0, 2, done=((0, 10),), clock=2)
     assert ends[0] == ends[1] == leased(2, 10, 10, 10, until=2)
 
 
 @pytest.mark.parametrize("on_worker_loss", ["drop", "wait"])
-def test_exactly_what_a_lost_worker_has_not_done_goes_to_who_waits(on_worker_loss: Any) -> None:
-    lending = Lending(on_worker_loss=on_worker_loss)
-    lending.ask(1, 1, size=6)
-    lending.ask(0, 1, size=4)
-    lending.ask(0, 2, size=9, done=((6, 10),))
-    lending.ask(1, 0, size=0, done=((0, 2),))
-    sends = lending.control.worker_lost(1, "it was killed", 0.0)
+def test_unfinished_ranges_of_lost_worker_go_to_waiting_worker(on_worker_loss: Any) -> None:
+    harness = LeaseHarness(on_worker_loss=on_worker_loss)
+    harness.request(1, 1, size=6)
+    harness.request(0, 1, size=4)
+    harness.request(0, 2, size=9, done=((6, 10),))
+    harness.request(1, 0, size=0, done=((0, 2),))
+    sends = harness.control.worker_lost(1, "it was killed", 0.0)
     assert Send(worker_peer(0), leased(2, 2, 6, 2)) in sends
 
 
-def test_a_restarted_worker_starts_anew() -> None:
-    lending = Lending(workers=1)
-    lending.ask(0, 1), lending.ask(0, 2)
-    lending.ask(0, 0, size=0, done=((0, 3), (5, 6)))
-    lending.enroll(0)
-    assert lending.ask(0, 1, size=9) == [leased(1, 3, 5, 3)]
-    assert lending.ask(0, 2, size=9) == [leased(2, 6, 10, 3)]
+def test_restarted_worker_releases_its_leases() -> None:
+    harness = LeaseHarness(workers=1)
+    harness.request(0, 1), harness.request(0, 2)
+    harness.request(0, 0, size=0, done=((0, 3), (5, 6)))
+    harness.enroll(0)
+    assert harness.request(0, 1, size=9) == [leased(1, 3, 5, 3)]
+    assert harness.request(0, 2, size=9) == [leased(2, 6, 10, 3)]
 
 
-def test_who_is_done_gives_back_what_it_holds() -> None:
-    lending = Lending()
-    lending.ask(1, 1, size=10)
-    lending.ask(0, 1, size=10)
-    sends = lending.say(1, Done(WorkerId(1), 1, ""))
+def test_finished_worker_releases_its_leases() -> None:
+    harness = LeaseHarness()
+    harness.request(1, 1, size=10)
+    harness.request(0, 1, size=10)
+    sends = harness.send(1, Done(WorkerId(1), 1, ""))
     assert Send(worker_peer(0), leased(1, 0, 10)) in sends
 
 
-def test_what_another_holds_by_now_is_done_when_that_one_says_so() -> None:
-    """It was taken for lost, and was only slow."""
-    lending = Lending(on_worker_loss="wait")
-    lending.ask(1, 1, size=10)
-    lending.control.worker_lost(1, "no progress", 0.0)
-    lending.ask(0, 1, size=5)
-    lending.ask(1, 2, size=1, done=((0, 10),))
-    data = lending.control.leases.sets["data"]
+def test_reassigned_range_stays_open_until_new_holder_reports() -> None:
+    """The original holder was declared lost but was only slow."""
+    harness = LeaseHarness(on_worker_loss="wait")
+    harness.request(1, 1, size=10)
+    harness.control.worker_lost(1, "no progress", 0.0)
+    harness.request(0, 1, size=5)
+    harness.request(1, 2, size=1, done=((0, 10),))
+    data = harness.control.leases.sets["data"]
     assert (data.held, data.free) == ({0: [(0, 5)], 1: []}, [])
 
 
-def test_a_worker_that_was_dropped_gets_nothing() -> None:
-    lending = Lending()
-    lending.control.worker_lost(1, "no progress", 0.0)
-    [rejected] = lending.ask(1, 1)
+def test_dropped_worker_is_fenced() -> None:
+    harness = LeaseHarness()
+    harness.control.worker_lost(1, "no progress", 0.0)
+    [rejected] = harness.request(1, 1)
     assert isinstance(rejected, Rejected) and rejected.fenced
     assert rejected.reason == "worker 1: data set 'data': the others go on without it, it was lost at clock 0"
 
 
-def test_data_sets_are_apart_and_each_has_one_length() -> None:
-    lending = Lending()
-    lending.ask(0, 1)
-    assert lending.ask(0, 1, data="other", examples=3) == [leased(1, 0, 3, data="other")]
-    [rejected] = lending.ask(1, 1, examples=11)
-    why = "expected 10 examples, 1 epochs like the other workers, got 11, 1; give it another name"
-    assert rejected == Rejected(1, f"worker 1: data set 'data': {why}", False)
-    [rejected] = lending.ask(1, 1, data="huge", examples=2**62, epochs=2)
+def test_datasets_are_independent_and_sizes_are_validated() -> None:
+    harness = LeaseHarness()
+    harness.request(0, 1)
+    assert harness.request(0, 1, data="other", examples=3) == [leased(1, 0, 3, data="other")]
+    [rejected] = harness.request(1, 1, examples=11)
+    reason = "expected 10 examples, 1 epochs like the other workers, got 11, 1; give it another name"
+    assert rejected == Rejected(1, f"worker 1: data set 'data': {reason}", False)
+    [rejected] = harness.request(1, 1, data="huge", examples=2**62, epochs=2)
     assert "expected 1 to 2^62 examples over all epochs, got 4611686018427387904 x 2" in rejected.reason
 
 
-def test_who_waits_for_others_is_not_waited_for_under_quorum() -> None:
-    """And is lent something only once the shards count on it again."""
-    lending = Lending(tells_rest=True)
-    lending.ask(1, 1, size=10)
-    assert bodies(lending.ask(0, 1)) == ["Withheld"], "it still computes what it has"
-    assert bodies(lending.ask(0, 1, waits=True)) == ["Rest", "Withheld"]
-    assert bodies(lending.ask(0, 1, waits=True)) == ["Withheld"]
-    sends = lending.control.worker_lost(1, "it was killed", 0.0)
+def test_quorum_does_not_wait_for_worker_without_data() -> None:
+    """The worker gets its next lease only after the shards have confirmed that it is active again."""
+    harness = LeaseHarness(tells_rest=True)
+    harness.request(1, 1, size=10)
+    assert type_names(harness.request(0, 1)) == ["Withheld"], "it is still busy with its last lease"
+    assert type_names(harness.request(0, 1, waits=True)) == ["Rest", "Withheld"]
+    assert type_names(harness.request(0, 1, waits=True)) == ["Withheld"]
+    sends = harness.control.worker_lost(1, "it was killed", 0.0)
     assert [send.body for send in sends if isinstance(send.body, Rest)] == [Rest(2, WorkerId(0), False)]
     assert not any(isinstance(send.body, Leased) for send in sends)
-    lending.control.handle(server_peer(0), Confirmed(0, 1), 0.0)
-    assert lending.control.handle(server_peer(0), Confirmed(0, 2), 0.0) == [Send(worker_peer(0), leased(1, 0, 4))]
+    harness.control.handle(server_peer(0), Confirmed(0, 1), 0.0)
+    assert harness.control.handle(server_peer(0), Confirmed(0, 2), 0.0) == [Send(worker_peer(0), leased(1, 0, 4))]
 
 
-def bodies(answers: list[Any]) -> list[str]:
-    """Kinds, of what was said to whomever."""
-    return [type(one[1] if isinstance(one, tuple) else one).__name__ for one in answers]
+def type_names(replies: list[Any]) -> list[str]:
+    """Return the type name of each reply, regardless of its recipient."""
+    return [type(reply[1] if isinstance(reply, tuple) else reply).__name__ for reply in replies]
 
 
-class Faulty:
-    """Workers on a controller whose messages get lost and repeated; they die and start again at any time."""
+class FaultyWorkers:
+    """Simulated workers that crash and restart at random, with lost and duplicated messages."""
 
     def __init__(self, seed: int, workers: int, examples: int, epochs: int, on_worker_loss: Any) -> None:
         self.rng = Random(seed)
-        self.lending = Lending(workers, examples, epochs, on_worker_loss=on_worker_loss)
+        self.harness = LeaseHarness(workers, examples, epochs, on_worker_loss=on_worker_loss)
         self.workers = workers
-        self.handed: set[int] = set()
-        self.done: dict[int, int] = {}  # position -> how often it went from not done to done
-        self.fresh = {rank: (1, list[Span](), list[Span]()) for rank in range(workers)}  # number, in hand, through
+        self.granted: set[int] = set()
+        self.done: dict[int, int] = {}  # position -> number of times it became done
+        self.states = {rank: (1, list[Span](), list[Span]()) for rank in range(workers)}  # request id, held, done
 
     def undone(self) -> set[int]:
-        data = self.lending.control.leases.sets.get("data")
+        data = self.harness.control.leases.sets.get("data")
         if data is None:
-            return set(range(self.lending.examples * self.lending.epochs))
+            return set(range(self.harness.examples * self.harness.epochs))
         spans = [*data.free, *(span for held in data.held.values() for span in held)]
         numbers = [number for start, stop in spans for number in range(start, stop)]
-        assert len(numbers) == len(set(numbers)), "a position is lent twice"
+        assert len(numbers) == len(set(numbers)), "a position is leased twice"
         return set(numbers)
 
     def step(self, rank: int) -> bool:
-        """One thing that a worker does; True: it has heard that all is over."""
-        number, hand, through = self.fresh[rank]
-        if hand:  # computes a part of its first range
-            start, stop = hand[0]
+        """Run one action of a worker. Return True once it has learned that the dataset is complete."""
+        number, held, completed = self.states[rank]
+        if held:  # process part of its first range
+            start, stop = held[0]
             cut = self.rng.randint(start + 1, stop)
-            hand[:1] = [(cut, stop)] if cut < stop else []
-            through.append((start, cut))
+            held[:1] = [(cut, stop)] if cut < stop else []
+            completed.append((start, cut))
             return False
         before = self.undone()
-        done = tuple(through)
-        answers = [a for _ in range(self.rng.randint(1, 2)) for a in self.lending.ask(rank, number, 3, done)]
+        done = tuple(completed)
+        replies = [a for _ in range(self.rng.randint(1, 2)) for a in self.harness.request(rank, number, 3, done)]
         for position in before - self.undone():
             self.done[position] = self.done.get(position, 0) + 1
-        mine = [a for a in answers if isinstance(a, Leased)]
-        assert all(a == mine[0] for a in mine)
-        if not mine or self.rng.random() < 0.3:  # its answer was lost, or there is none
+        grants = [a for a in replies if isinstance(a, Leased)]
+        assert all(a == grants[0] for a in grants)
+        if not grants or self.rng.random() < 0.3:  # no reply, or the reply is lost
             return False
-        self.handed |= set(range(mine[0].start, mine[0].stop))
-        self.fresh[rank] = number + 1, [(mine[0].start, mine[0].stop)] if mine[0].start < mine[0].stop else [], []
-        return mine[0].start == mine[0].stop
+        self.granted |= set(range(grants[0].start, grants[0].stop))
+        self.states[rank] = (
+            number + 1,
+            [(grants[0].start, grants[0].stop)] if grants[0].start < grants[0].stop else [],
+            [],
+        )
+        return grants[0].start == grants[0].stop
 
     def die(self, rank: int) -> None:
         if self.rng.random() < 0.7:
-            self.lending.control.worker_lost(rank, "it was killed", 0.0)
-        self.lending.enroll(rank)
-        self.fresh[rank] = 1, [], []
+            self.harness.control.worker_lost(rank, "it was killed", 0.0)
+        self.harness.enroll(rank)
+        self.states[rank] = 1, [], []
 
 
 @given(
@@ -283,20 +301,20 @@ class Faulty:
 def test_every_position_is_handed_out_and_done_once(
     seed: int, workers: int, examples: int, epochs: int, on_worker_loss: str
 ) -> None:
-    run = Faulty(seed, workers, examples, epochs, on_worker_loss)
-    over: set[int] = set()
+    run = FaultyWorkers(seed, workers, examples, epochs, on_worker_loss)
+    finished: set[int] = set()
     deaths = 0
     for _ in range(5000):
         rank = run.rng.randrange(workers)
         if run.rng.random() < 0.1 and deaths < 20:
             deaths += 1
-            over.discard(rank)
-            run.lending.control.context.stopped = None  # the last one was killed: here it starts again
+            finished.discard(rank)
+            run.harness.control.context.stopped = None  # continue even if the last worker was killed
             run.die(rank)
-        elif rank not in over and run.step(rank):
-            over.add(rank)
-        if len(over) == workers:
+        elif rank not in finished and run.step(rank):
+            finished.add(rank)
+        if len(finished) == workers:
             break
     everything = set(range(examples * epochs))
-    assert len(over) == workers and run.handed == everything
+    assert len(finished) == workers and run.granted == everything
     assert run.done == dict.fromkeys(everything, 1)

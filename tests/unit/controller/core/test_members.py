@@ -1,4 +1,4 @@
-"""Who is waited for: found without looking through all workers each time."""
+"""The incremental membership indexes agree with full scans and avoid their cost."""
 
 from __future__ import annotations
 
@@ -9,51 +9,53 @@ import pytest
 
 from ps.controller.core.members import Member, Members
 
-MANY = 500
+WORKERS = 500
 
 
-def members(workers: int = MANY, keeps_places: bool = False) -> Members:
-    """All have joined."""
-    made = Members(workers, 10.0, 30.0, keeps_places)
+def make_members(workers: int = WORKERS, reserves_ranks: bool = False) -> Members:
+    """Create a membership table in which all workers are running."""
+    members = Members(workers, 10.0, 30.0, reserves_ranks)
     for rank in range(workers):
-        made.move(rank, "running")
-    return made
+        members.move(rank, "running")
+    return members
 
 
-@pytest.mark.parametrize("order", [range(MANY), range(MANY - 1, -1, -1), Random(1).sample(range(MANY), MANY)])
-def test_each_worker_is_looked_at_a_few_times_until_all_have_caught_up(order: Iterable[int]) -> None:
-    all_of_them, looked, awaited = members(), 0, 0
+@pytest.mark.parametrize(
+    "order", [range(WORKERS), range(WORKERS - 1, -1, -1), Random(1).sample(range(WORKERS), WORKERS)]
+)
+def test_barrier_check_visits_each_worker_a_constant_number_of_times(order: Iterable[int]) -> None:
+    members, visits, awaited = make_members(), 0, 0
 
     def is_behind(member: Member) -> bool:
-        nonlocal looked
-        looked += 1
+        nonlocal visits
+        visits += 1
         return member.barrier < 1
 
-    for came, rank in enumerate(order, 1):
-        all_of_them[rank].barrier = 1
-        awaited = all_of_them.behind(awaited, is_behind)
-        assert (awaited < 0) == (came == MANY)
-    assert looked < 4 * MANY
+    for arrived, rank in enumerate(order, 1):
+        members[rank].barrier = 1
+        awaited = members.behind(awaited, is_behind)
+        assert (awaited < 0) == (arrived == WORKERS)
+    assert visits < 4 * WORKERS
 
 
-def test_a_deadline_is_that_of_the_one_who_was_silent_longest_at_any_time() -> None:
-    some, random = members(20), Random(1)
+def test_next_deadline_belongs_to_longest_silent_worker() -> None:
+    members, random = make_members(20), Random(1)
     for now in range(200):
-        some[random.randrange(20)].heard = float(now)
-        assert some.next_due() == min(member.heard for member in some.values()) + 10.0
+        members[random.randrange(20)].heard = float(now)
+        assert members.next_due() == min(member.heard for member in members.values()) + 10.0
 
 
-@pytest.mark.parametrize("keeps_places", [True, False])
-def test_who_is_live_is_what_the_states_say(keeps_places: bool) -> None:
-    some, random = members(20, keeps_places), Random(1)
-    waited_for = ("expected", "running", "lost") if keeps_places else ("expected", "running")
+@pytest.mark.parametrize("reserves_ranks", [True, False])
+def test_live_ranks_and_epochs_match_member_states(reserves_ranks: bool) -> None:
+    members, random = make_members(20, reserves_ranks), Random(1)
+    waited_for = ("expected", "running", "lost") if reserves_ranks else ("expected", "running")
     for _ in range(300):
         rank = random.randrange(25)
-        some.move(rank, random.choice(["running", "lost", "done"]))
-        some.been_through(rank, random.randrange(4))
-        live = [rank for rank, member in sorted(some.items()) if member.state in waited_for]
-        through = sorted((some[rank].epoch for rank in live), reverse=True)
-        assert some.live == live
-        assert [some.epoch_of(count) for count in range(1, len(live) + 1)] == through
-    some.give_up_places()
-    assert some.live == [rank for rank, member in sorted(some.items()) if member.state == "running"]
+        members.move(rank, random.choice(["running", "lost", "done"]))
+        members.been_through(rank, random.randrange(4))
+        live = [rank for rank, member in sorted(members.items()) if member.state in waited_for]
+        epochs = sorted((members[rank].epoch for rank in live), reverse=True)
+        assert members.live == live
+        assert [members.epoch_of(count) for count in range(1, len(live) + 1)] == epochs
+    members.give_up_places()
+    assert members.live == [rank for rank, member in sorted(members.items()) if member.state == "running"]

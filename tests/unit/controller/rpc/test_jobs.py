@@ -1,4 +1,4 @@
-"""Agents and submitted jobs at the controller: who is taken, who is refused and how, without any script."""
+"""Admission of agents and submitted jobs by a real controller, without running any script."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.messages import Enroll
 from ps.types import WorkerId
 
-WAIT_S = 60.0  # a deadline: everything here answers at once
+WAIT_S = 60.0  # timeout only; replies normally take milliseconds
 
 
 class Job:
-    """A controller that takes jobs; one server and agents that the test plays."""
+    """A controller that accepts submissions, with a scripted server and agents."""
 
-    def __init__(self, workers: int = 1, takes: bool = True, **options: Any) -> None:
-        self.control = ControlServer(RunConfig(workers=workers, **options), takes_jobs=takes)
+    def __init__(self, workers: int = 1, accepts_jobs: bool = True, **options: Any) -> None:
+        self.control = ControlServer(RunConfig(workers=workers, **options), takes_jobs=accepts_jobs)
         self.address = self.control.start()
         self.links: list[ControlLink | AgentLink] = []
 
@@ -54,20 +54,20 @@ class Job:
 
 @pytest.fixture
 def jobs() -> Iterator[list[Job]]:
-    made: list[Job] = []
-    yield made
-    for job in made:
+    created: list[Job] = []
+    yield created
+    for job in created:
         job.close()
 
 
-def frame(link: AgentLink, kind: str) -> Any:
-    """The next frame, which must be of this kind."""
-    found = link.take(WAIT_S)
-    assert found is not None and found.HasField(kind), (found, link.gone)
-    return getattr(found, kind)
+def expect_frame(link: AgentLink, kind: str) -> Any:
+    """Return the agent's next frame, asserting that it is of this kind."""
+    frame = link.take(WAIT_S)
+    assert frame is not None and frame.HasField(kind), (frame, link.gone)
+    return getattr(frame, kind)
 
 
-def test_a_job_begins_once_everybody_is_there_and_ends_for_everybody(jobs: list[Job]) -> None:
+def test_job_starts_when_all_peers_connect_and_reports_its_end(jobs: list[Job]) -> None:
     jobs.append(job := Job(workers=2))
     first = job.agent()
     replies = job.submit("train.py", "--x", "1")
@@ -77,7 +77,7 @@ def test_a_job_begins_once_everybody_is_there_and_ends_for_everybody(jobs: list[
     second = job.agent(job.control.job)
     assert job.control.look_at_job() == []
     for rank, link in enumerate((first, second)):
-        start = frame(link, "start")
+        start = expect_frame(link, "start")
         assert (start.script, list(start.args), start.rank, start.size) == ("train.py", ["--x", "1"], rank, 2)
         assert (start.local_rank, start.local_size) == (rank, 2)
     status = job.control.status()
@@ -93,27 +93,27 @@ def test_a_job_begins_once_everybody_is_there_and_ends_for_everybody(jobs: list[
     job.control.end_job("boom", True, 3, 1.5, ["boom"])
     end = next(replies).ended
     assert (end.reason, end.exit_code, end.seconds, list(end.last_words)) == ("boom", 3, 1.5, ["boom"])
-    assert [frame(link, "goodbye").reason for link in (first, second)] == ["boom"] * 2
+    assert [expect_frame(link, "goodbye").reason for link in (first, second)] == ["boom"] * 2
 
 
-def test_an_agent_that_is_gone_is_lost_and_another_may_take_its_place(jobs: list[Job]) -> None:
+def test_disconnected_agent_is_lost_and_spare_takes_its_rank(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     job.server()
     agent, spare = job.agent(), job.agent()
     next(job.submit("train.py"))
     job.control.look_at_job()
-    frame(agent, "start")
+    expect_frame(agent, "start")
     agent.close()
-    while not (ends := job.control.look_at_job()):
+    while not (exits := job.control.look_at_job()):
         pass
-    assert (ends[0].rank, ends[0].lost) == (0, True)
+    assert (exits[0].rank, exits[0].lost) == (0, True)
     job.control.reopen(0)
     job.control.look_at_job()
-    assert frame(spare, "start").rank == 0
+    assert expect_frame(spare, "start").rank == 0
 
 
 @pytest.mark.parametrize(
-    ("argv", "words"),
+    ("argv", "message"),
     [
         (("",), "SCRIPT: expected a file's name and arguments without NUL, got ''"),
         (("a.py", "a\0b"), "SCRIPT: expected a file's name and arguments without NUL"),
@@ -121,31 +121,31 @@ def test_an_agent_that_is_gone_is_lost_and_another_may_take_its_place(jobs: list
         (("a.py", "x" * JOB_BYTES_MAX), f"ARGS: expected at most {ARGS_MAX} arguments and {JOB_BYTES_MAX} bytes"),
     ],
 )
-def test_jobs_that_are_none(jobs: list[Job], argv: tuple[str, ...], words: str) -> None:
+def test_invalid_submission_is_refused(jobs: list[Job], argv: tuple[str, ...], message: str) -> None:
     jobs.append(job := Job())
-    with pytest.raises(ConfigError, match=re.escape(words)):
+    with pytest.raises(ConfigError, match=re.escape(message)):
         next(job.submit(*argv))
     assert job.control.status()["submitted"] is None
 
 
-def test_who_cannot_have_a_job_says_why(jobs: list[Job]) -> None:
-    jobs.append(run := Job(takes=False))
+def test_cluster_with_its_own_workers_refuses_submissions(jobs: list[Job]) -> None:
+    jobs.append(run := Job(accepts_jobs=False))
     with pytest.raises(ConfigError, match="job: expected a cluster of psctl controller, got one of psctl run"):
         next(run.submit("a.py"))
     with pytest.raises(ConfigError, match="agents: expected none: `psctl run` starts its workers, got one"):
         run.agent()
-    jobs.append(by_hand := Job())
-    by_hand.server()
-    worker = ControlLink(by_hand.address, Hello("worker"), lambda raw: None, by_hand.ended, WAIT_S)
-    by_hand.links.append(worker)
-    worker.send(wire.encode(by_hand.control.job, Enroll(WorkerId(-1), False, 1)))
-    while by_hand.control.status()["workers"][0]["state"] == "expected":
+    jobs.append(manual := Job())
+    manual.server()
+    worker = ControlLink(manual.address, Hello("worker"), lambda raw: None, manual.ended, WAIT_S)
+    manual.links.append(worker)
+    worker.send(wire.encode(manual.control.job, Enroll(WorkerId(-1), False, 1)))
+    while manual.control.status()["workers"][0]["state"] == "expected":
         pass
     with pytest.raises(ConfigError, match="job: expected a cluster without a job, got one whose worker 0 was started"):
-        next(by_hand.submit("a.py"))
+        next(manual.submit("a.py"))
 
 
-def test_who_comes_too_late(jobs: list[Job]) -> None:
+def test_submission_times_out_and_finished_job_refuses_newcomers(jobs: list[Job]) -> None:
     jobs.append(job := Job(timeout_s=0.05))
     replies = job.submit("a.py")
     next(replies)
@@ -161,7 +161,7 @@ def test_who_comes_too_late(jobs: list[Job]) -> None:
         job.agent()
 
 
-def test_an_agent_of_another_job_and_one_without_a_controller(jobs: list[Job]) -> None:
+def test_wrong_job_id_and_unreachable_controller_raise(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     with pytest.raises(ConfigError, match="the agent belongs to another job"):
         job.agent(b"x" * 16)
@@ -182,7 +182,7 @@ def test_an_agent_of_another_job_and_one_without_a_controller(jobs: list[Job]) -
         [pb.FromAgent(hello=pb.AgentHello()).SerializeToString()],
     ],
 )
-def test_strangers_are_refused_and_counted(jobs: list[Job], frames: list[bytes]) -> None:
+def test_invalid_agent_hello_is_refused_and_counted(jobs: list[Job], frames: list[bytes]) -> None:
     jobs.append(job := Job())
     with grpc.insecure_channel(job.address) as channel:
         call = channel.stream_stream(f"/{SERVICE}/Agent")(iter(frames), timeout=WAIT_S)
@@ -191,8 +191,8 @@ def test_strangers_are_refused_and_counted(jobs: list[Job], frames: list[bytes])
     assert job.control.status()["refused"] == 1 and job.control.status()["agents"] == []
 
 
-def test_what_an_agent_may_not_say_is_counted(jobs: list[Job]) -> None:
-    """An exit without a worker, and a second one."""
+def test_unexpected_exit_reports_are_rejected(jobs: list[Job]) -> None:
+    """An agent reports an exit before it has a worker, and later reports the same worker twice."""
     jobs.append(job := Job())
     job.server()
     agent = job.agent()
@@ -201,7 +201,7 @@ def test_what_an_agent_may_not_say_is_counted(jobs: list[Job]) -> None:
         pass
     next(job.submit("a.py"))
     job.control.look_at_job()
-    frame(agent, "start")
+    expect_frame(agent, "start")
     agent.exited(pb.Exited(code=1))
     agent.exited(pb.Exited(code=0))
     while job.control.status()["rejected"] < 2:
@@ -209,7 +209,7 @@ def test_what_an_agent_may_not_say_is_counted(jobs: list[Job]) -> None:
     assert [end.code for end in job.control.look_at_job()] == [1]
 
 
-def test_a_server_that_says_it_is_leaving_ends_the_job_with_its_words(jobs: list[Job]) -> None:
+def test_leaving_server_fails_job_with_its_reason(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     job.server().leaving("it was asked to stop by SIGTERM")
     assert job.control.wait(WAIT_S)

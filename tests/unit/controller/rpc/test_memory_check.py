@@ -1,4 +1,4 @@
-"""A job that its machines have no memory for ends before it takes any."""
+"""A job that does not fit in its machines' memory fails before it allocates the parameters."""
 
 from __future__ import annotations
 
@@ -21,31 +21,31 @@ from ps.types import WorkerId
 
 JOB = bytes(16)
 MIB = 1 << 20
-N = 16 * MIB  # bytes of the parameter: a server of bsp takes 2 N with one worker and 3 N with two, each worker N
+N = 16 * MIB  # parameter bytes; a BSP server needs 2 N with one worker and 3 N with two, and each worker needs N
 
 
-def run(config: RunConfig, story: Callable[[Hub], None]) -> Hub:
-    async def told() -> Hub:
-        hub = Hub(config, JOB, 60.0, lambda: None)
-        story(hub)
-        return hub
+def run(config: RunConfig, scenario: Callable[[Hub], None]) -> Hub:
+    async def run_in_loop() -> Hub:
+        router = Hub(config, JOB, 60.0, lambda: None)
+        scenario(router)
+        return router
 
-    return asyncio.run(told())
+    return asyncio.run(run_in_loop())
 
 
-def join(hub: Hub, hello: Hello, register: bool = True, incarnation: int = 1) -> Line:
-    line = hub.open()
-    hub.receive(line, to_controller(hello))
+def join(router: Hub, hello: Hello, register: bool = True, incarnation: int = 1) -> Line:
+    connection = router.open()
+    router.receive(connection, to_controller(hello))
     if hello.role == "worker":
-        say(hub, line, Enroll(WorkerId(hello.rank), False, 1))
+        send(router, connection, Enroll(WorkerId(hello.rank), False, 1))
         if register:
             specs = (Spec.of(Parameter("w", (N // 4,), "float32")),)
-            say(hub, line, Register(WorkerId(line.rank), incarnation, 0, specs))
-    return line
+            send(router, connection, Register(WorkerId(connection.rank), incarnation, 0, specs))
+    return connection
 
 
-def say(hub: Hub, line: Line, body: object) -> None:
-    hub.receive(line, to_controller(Body(wire.encode(JOB, body))))
+def send(router: Hub, connection: Line, body: object) -> None:
+    router.receive(connection, to_controller(Body(wire.encode(JOB, body))))
 
 
 def server(machine: str, free: int) -> Hello:
@@ -56,76 +56,77 @@ def worker(rank: int, machine: str, free: int) -> Hello:
     return Hello("worker", rank=rank, machine=machine, memory_available=free)
 
 
-def test_a_machine_without_room_for_all_that_run_on_it_is_named() -> None:
-    def story(hub: Hub) -> None:
-        join(hub, server("alpha/1", 5 * N - 1))
-        join(hub, worker(0, "alpha/1", 5 * N - 1))
-        assert hub.core.stopped is None  # 4 N
-        join(hub, worker(1, "alpha/1", 4 * N))  # less is free by then: the others have taken some
+def test_error_names_machine_with_too_little_memory() -> None:
+    def scenario(router: Hub) -> None:
+        join(router, server("alpha/1", 5 * N - 1))
+        join(router, worker(0, "alpha/1", 5 * N - 1))
+        assert router.core.stopped is None  # 4 N
+        join(router, worker(1, "alpha/1", 4 * N))  # a later peer sees less free memory
 
-    hub = run(RunConfig(workers=2, transport="zmq"), story)
-    assert hub.core.stopped is not None and hub.core.stopped.failed
-    assert hub.core.stopped.reason.startswith(
+    router = run(RunConfig(workers=2, transport="zmq"), scenario)
+    assert router.core.stopped is not None and router.core.stopped.failed
+    assert router.core.stopped.reason.startswith(
         "memory of alpha: expected 80 MiB for server 0, worker 0, worker 1, beside what the scripts take for "
         "themselves, got 80 MiB free; use larger or more machines"
     )
-    memory = hub.status()["memory"]
+    memory = router.status()["memory"]
     assert memory["servers"] == [3 * N] and memory["worker"] == N and memory["words"].startswith("4.2 M parameters")
 
 
-def test_pushes_that_a_server_reads_in_its_workers_memory_count_once() -> None:
-    def story(hub: Hub) -> None:
+def test_pushes_in_shared_memory_count_once() -> None:
+    def scenario(router: Hub) -> None:
         for hello in (server("alpha/1", 3 * N), worker(0, "alpha/1", 3 * N), worker(1, "alpha/1", 3 * N)):
-            join(hub, hello)
+            join(router, hello)
 
-    assert run(RunConfig(workers=2), story).core.stopped is None
-    assert run(RunConfig(workers=2, transport="zmq"), story).core.stopped is not None
+    assert run(RunConfig(workers=2), scenario).core.stopped is None
+    assert run(RunConfig(workers=2, transport="zmq"), scenario).core.stopped is not None
 
 
-def test_the_bill_of_many_batches_is_written_slice_by_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    billed: list[int] = []
+def test_estimate_is_updated_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
+    slice_counts: list[int] = []
 
-    def bill(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> Bill:
-        billed.append(len(slices))
+    def counting_estimate(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> Bill:
+        slice_counts.append(len(slices))
         return bill_of(config, slices, shard_S)
 
-    monkeypatch.setattr(memory_check, "bill_of", bill)
+    monkeypatch.setattr(memory_check, "bill_of", counting_estimate)
 
-    def story(hub: Hub) -> None:
-        shard, line = join(hub, server("alpha/1", 99 * N)), join(hub, worker(0, "alpha/1", 99 * N), register=False)
+    def scenario(router: Hub) -> None:
+        shard, connection = (
+            join(router, server("alpha/1", 99 * N)),
+            join(router, worker(0, "alpha/1", 99 * N), register=False),
+        )
         for number in range(20):
             specs = (Spec.of(Parameter(f"w{number}", (64 + number, 64), "float32")),)
-            say(hub, line, Register(WorkerId(0), 1, number, specs))
-            say(hub, shard, Placed(0, number + 1))
+            send(router, connection, Register(WorkerId(0), 1, number, specs))
+            send(router, shard, Placed(0, number + 1))
 
-    hub = run(RunConfig(servers=1), story)
-    batches = hub.core.batches
-    whole = bill_of(hub.config, batches.keyspace.slices, batches.map.shard_S.tolist())
-    assert billed == [1] * 20 and hub.status()["memory"]["words"] == str(whole)
-
-
-def test_machines_are_apart_and_what_is_not_known_is_not_held_against_them() -> None:
-    def story(hub: Hub) -> None:
-        join(hub, server("alpha/1", 3 * N))
-        join(hub, worker(0, "alpha/2", N))
-        join(hub, worker(1, "beta/1", 0))
-
-    assert run(RunConfig(workers=2), story).core.stopped is None
+    router = run(RunConfig(servers=1), scenario)
+    registry = router.core.batches
+    total = bill_of(router.config, registry.keyspace.slices, registry.map.shard_S.tolist())
+    assert slice_counts == [1] * 20 and router.status()["memory"]["words"] == str(total)
 
 
-def test_once_the_values_are_in_nobody_is_turned_away() -> None:
-    """A worker that starts again finds the memory taken by those that it had room beside."""
+def test_machines_are_checked_separately_and_unknown_memory_passes() -> None:
+    def scenario(router: Hub) -> None:
+        join(router, server("alpha/1", 3 * N))
+        join(router, worker(0, "alpha/2", N))
+        join(router, worker(1, "beta/1", 0))
 
-    def story(hub: Hub) -> None:
-        shard, first = (
-            join(hub, server("alpha/1", 4 * N)),
-            join(hub, worker(0, "alpha/1", 4 * N)),
-        )  # `wait`: one version more
-        say(hub, shard, Placed(0, hub.core.batches.map.epoch))
-        say(hub, first, BatchReady(WorkerId(0), 1, 0))
-        assert hub.core.batches.all[0].ready
-        hub.closed(first)
-        join(hub, worker(0, "alpha/1", 0), incarnation=2)
-        join(hub, worker(1, "alpha/1", N // 2))
+    assert run(RunConfig(workers=2), scenario).core.stopped is None
 
-    assert run(RunConfig(workers=1, on_worker_loss="wait"), story).core.stopped is None
+
+def test_memory_is_not_checked_after_initialization() -> None:
+    """A restarted worker sees little free memory, because the job itself has allocated it."""
+
+    def scenario(router: Hub) -> None:
+        shard = join(router, server("alpha/1", 4 * N))  # on_worker_loss="wait" keeps one extra version
+        first = join(router, worker(0, "alpha/1", 4 * N))
+        send(router, shard, Placed(0, router.core.batches.map.epoch))
+        send(router, first, BatchReady(WorkerId(0), 1, 0))
+        assert router.core.batches.all[0].ready
+        router.closed(first)
+        join(router, worker(0, "alpha/1", 0), incarnation=2)
+        join(router, worker(1, "alpha/1", N // 2))
+
+    assert run(RunConfig(workers=1, on_worker_loss="wait"), scenario).core.stopped is None

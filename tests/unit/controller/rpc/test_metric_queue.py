@@ -1,4 +1,4 @@
-"""The queue of what is logged."""
+"""The bounded queue of logged metrics."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ps.controller.rpc import metric_queue
 from ps.controller.rpc.metric_queue import Logged, Logs
 
 
-def test_the_oldest_goes_first_when_nobody_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_queue_drops_oldest_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metric_queue, "LOGS_MAX", 3)
     logs = Logs()
     for clock in range(5):

@@ -1,4 +1,4 @@
-"""Who leads, who follows, and who is given up because it says nothing."""
+"""Assignment of primaries and followers, and eviction of unresponsive servers."""
 
 from __future__ import annotations
 
@@ -12,89 +12,89 @@ from ps.controller.rpc.servers import LEASE_S_MAX, Servers
 from ps.types import PeerId, server_peer
 
 
-class Cast:
-    """Two shards, each with a server that leads and one that follows; the follower of shard 1 has not got all yet."""
+class ReplicatedShards:
+    """Two shards with a primary and a follower each. Only the follower of shard 0 is synced."""
 
     def __init__(self) -> None:
         self.routes: dict[PeerId, Line] = {}
         config = RunConfig.check({"servers": 2, "replicas": 2})
-        self.seats = Seats()
-        self.servers = Servers(config, self.seats, self.routes, 1.5)
-        self.servers.silent(0.0)  # the first look
+        self.roles = Seats()
+        self.servers = Servers(config, self.roles, self.routes, 1.5)
+        self.servers.silent(0.0)  # the first heartbeat check
         for shard in (0, 1):
-            self.routes[server_peer(shard)] = self._line(shard, follows=False)
+            self.routes[server_peer(shard)] = self._connect(shard, follows=False)
             self.servers.addresses[shard] = f"tcp://127.0.0.1:{7000 + shard}"
-            self.servers.following[shard] = self._line(shard, follows=True)
-            seat = self.seats.follow(shard)
+            self.servers.following[shard] = self._connect(shard, follows=True)
+            replica_id = self.roles.follow(shard)
             if shard == 0:
-                self.seats.has(shard, seat)
+                self.roles.has(shard, replica_id)
 
-    def _line(self, shard: int, follows: bool) -> Line:
-        line = Line(0)
-        line.shard, line.follows = shard, follows
-        return line
+    def _connect(self, shard: int, follows: bool) -> Line:
+        connection = Line(0)
+        connection.shard, connection.follows = shard, follows
+        return connection
 
-    def silent(self, *speaking: Line, until: float = 2.0) -> list[Line]:
-        """Who is given up when only these speak."""
-        now, found = 0.0, list[Line]()
+    def evicted(self, *responsive: Line, until: float = 2.0) -> list[Line]:
+        """Return the servers that are evicted if only the `responsive` ones send heartbeats."""
+        now, evicted = 0.0, list[Line]()
         while now < until:
             now += 0.25
-            for line in speaking:
-                line.heard_at = now
-            found += [line for line in self.servers.silent(now) if line not in found]
-        return found
+            for connection in responsive:
+                connection.heard_at = now
+            evicted += [connection for connection in self.servers.silent(now) if connection not in evicted]
+        return evicted
 
 
-def test_a_silent_server_is_given_up_only_for_one_that_has_everything_and_speaks() -> None:
-    cast = Cast()
-    leading, following = [cast.routes[server_peer(shard)] for shard in (0, 1)], cast.servers.following
-    assert cast.silent(following[0], following[1], until=1.5) == []
-    assert cast.silent(following[0], following[1]) == [leading[0]]  # of shard 1 there is no other whole copy
-    cast = Cast()
-    leading, following = [cast.routes[server_peer(shard)] for shard in (0, 1)], cast.servers.following
-    assert cast.silent() == [following[0], following[1]]  # who leads may be cut off together with them
-    assert leading[0] not in cast.servers.given_up
+def test_silent_primary_is_evicted_only_if_follower_is_synced_and_responsive() -> None:
+    shards = ReplicatedShards()
+    primaries, followers = [shards.routes[server_peer(shard)] for shard in (0, 1)], shards.servers.following
+    assert shards.evicted(followers[0], followers[1], until=1.5) == []
+    assert shards.evicted(followers[0], followers[1]) == [primaries[0]]  # shard 1 has no synced follower
+    shards = ReplicatedShards()
+    primaries, followers = [shards.routes[server_peer(shard)] for shard in (0, 1)], shards.servers.following
+    assert shards.evicted() == [followers[0], followers[1]]  # a partition may affect both replicas
+    assert primaries[0] not in shards.servers.given_up
 
 
-def test_nobody_is_given_up_for_a_time_in_which_this_machine_slept() -> None:
-    cast = Cast()
-    assert cast.silent(*cast.routes.values(), *cast.servers.following.values()) == []
-    assert cast.servers.silent(500.0) == [] and cast.servers.silent(501.0) == []
-    assert len(cast.servers.silent(502.0)) == 2
+def test_controller_suspension_evicts_no_server() -> None:
+    shards = ReplicatedShards()
+    assert shards.evicted(*shards.routes.values(), *shards.servers.following.values()) == []
+    assert shards.servers.silent(500.0) == [] and shards.servers.silent(501.0) == []
+    assert len(shards.servers.silent(502.0)) == 2
 
 
-def test_who_was_only_slow_is_given_more_time() -> None:
-    cast = Cast()
-    [slow, *_] = cast.silent()
+def test_false_eviction_doubles_heartbeat_timeout() -> None:
+    shards = ReplicatedShards()
+    [slow, *_] = shards.evicted()
     for _ in range(3):
-        cast.servers.heard_late(slow)
-    assert cast.servers.lease_s == 3.0  # once for each
-    for line in cast.servers.given_up * 3:
-        line.was_slow = False
-        cast.servers.heard_late(line)
-    assert cast.servers.lease_s == LEASE_S_MAX
+        shards.servers.heard_late(slow)
+    assert shards.servers.lease_s == 3.0  # doubled once per server
+    for connection in shards.servers.given_up * 3:
+        connection.was_slow = False
+        shards.servers.heard_late(connection)
+    assert shards.servers.lease_s == LEASE_S_MAX
 
 
-def test_a_new_server_follows_where_the_copy_is_on_another_machine() -> None:
-    cast = Cast()
-    cast.servers.following.clear()
+def test_follower_prefers_shard_with_primary_on_another_machine() -> None:
+    shards = ReplicatedShards()
+    shards.servers.following.clear()
     hello = Hello("server", data_address="tcp://127.0.0.1:1", machine="a")
     for shard, machine in enumerate(("a", "b")):
-        cast.routes[server_peer(shard)].hello = Hello("server", machine=machine)
-    line = Line(9)
-    line.hello = hello
-    assert cast.servers.place(line, hello) == (1, True)
-    cast.servers.following = {0: line, 1: line}
-    assert cast.servers.place(line, hello) is None  # it waits until it is needed
+        shards.routes[server_peer(shard)].hello = Hello("server", machine=machine)
+    connection = Line(9)
+    connection.hello = hello
+    assert shards.servers.place(connection, hello) == (1, True)
+    shards.servers.following = {0: connection, 1: connection}
+    assert shards.servers.place(connection, hello) is None  # a spare server
 
 
-def test_a_seat_is_never_given_twice_and_only_its_own_word_counts() -> None:
-    seats = Seats()
-    first, second = seats.follow(0), seats.follow(0)
-    seats.has(0, first)  # from a server that was given up meanwhile
-    assert seats.whole == set() and second > first
+def test_replica_ids_are_unique_and_stale_sync_reports_are_ignored() -> None:
+    roles = Seats()
+    first, second = roles.follow(0), roles.follow(0)
+    roles.has(0, first)  # a late report about the replaced follower
+    assert roles.whole == set() and second > first
     with pytest.raises(AssertionError, match="does not have all"):
-        seats.lead(0)
-    seats.has(0, second)
-    assert seats.lead(0) == second == seats.leading[0]
-    assert seats.follow(0) > second and seats.whole == set()
+        roles.lead(0)
+    roles.has(0, second)
+    assert roles.lead(0) == second == roles.leading[0]
+    assert roles.follow(0) > second and roles.whole == set()

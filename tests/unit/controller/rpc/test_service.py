@@ -1,4 +1,4 @@
-"""A real controller on loopback; the test plays servers, workers and readers message by message."""
+"""The controller's gRPC service on loopback, with scripted servers, workers and readers."""
 
 from __future__ import annotations
 
@@ -46,22 +46,22 @@ from tests.unit.control.peers import SPEC, WAIT_S, Cluster, Peer, done, place
 CHECKOUT = Path(__file__).resolve().parents[3]
 
 
-def answer(address: str, first: bytes) -> FromController:
-    """What the controller says to a stream that begins with these bytes and then waits."""
+def first_reply(address: str, first: bytes) -> FromController:
+    """Open a stream, send `first`, and return the controller's first frame."""
     with grpc.insecure_channel(address) as channel:
-        said = threading.Event()
+        replied = threading.Event()
 
         def frames() -> Iterator[bytes]:
             yield first
-            said.wait(WAIT_S)
+            replied.wait(WAIT_S)
 
         call: Any = channel.stream_stream(f"/{SERVICE}/Join")(frames(), timeout=WAIT_S)
         raw = next(call)
-        said.set()
+        replied.set()
         return read_from_controller(raw)
 
 
-def test_a_run_from_hello_to_goodbye() -> None:
+def test_job_runs_from_hello_to_goodbye() -> None:
     with Cluster(servers=2, workers=2) as cluster:
         servers = cluster.servers()
         assert [peer.link.welcome.shard for peer in servers] == [0, 1]
@@ -92,7 +92,7 @@ def test_a_run_from_hello_to_goodbye() -> None:
         assert (status["stopped"], status["failed"], status["rejected"]) == ("all workers are done", False, 0)
 
 
-def test_a_worker_whose_stream_ends_is_lost_to_the_servers_and_the_others_go_on() -> None:
+def test_disconnected_worker_is_reported_to_servers_and_job_continues() -> None:
     with Cluster(servers=2, workers=2) as cluster:
         servers, workers = cluster.servers(), cluster.workers(2)
         workers[0].link.close()
@@ -102,7 +102,7 @@ def test_a_worker_whose_stream_ends_is_lost_to_the_servers_and_the_others_go_on(
         assert cluster.server.status()["workers"][0]["state"] == "lost"
 
 
-def test_a_killed_worker_process_is_lost() -> None:
+def test_killed_worker_process_is_lost() -> None:
     script = """
 import sys
 from ps import wire
@@ -122,7 +122,7 @@ sys.stdin.read()
         assert int(server.expect(Lost).worker) == 0
 
 
-def test_a_server_whose_stream_ends_ends_the_job_naming_its_shard() -> None:
+def test_disconnected_server_fails_job_and_names_shard() -> None:
     with Cluster(servers=2, workers=1) as cluster:
         servers, (worker,) = cluster.servers(), cluster.workers(1)
         servers[1].link.close()
@@ -134,7 +134,7 @@ def test_a_server_whose_stream_ends_ends_the_job_naming_its_shard() -> None:
         assert cluster.server.wait(WAIT_S) and cluster.server.outcome == (stop.reason, True)
 
 
-def test_a_failed_job_does_not_wait_long_for_who_does_not_leave(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_job_ends_despite_stuck_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(router, "LEAVE_S", 0.05)
     with Cluster(workers=2) as cluster:
         cluster.servers()
@@ -146,7 +146,7 @@ def test_a_failed_job_does_not_wait_long_for_who_does_not_leave(monkeypatch: pyt
         assert cluster.server.wait(WAIT_S)
 
 
-def test_what_the_owner_knows_of_losses_reaches_the_core() -> None:
+def test_losses_reported_by_launcher_reach_core() -> None:
     with Cluster(workers=2) as cluster:
         (server,) = cluster.servers()
         workers = cluster.workers(2)
@@ -156,7 +156,7 @@ def test_what_the_owner_knows_of_losses_reaches_the_core() -> None:
         assert "server 0 was lost (exit code 1)" in workers[1].expect(Stop).reason
 
 
-def test_a_later_stream_of_a_rank_replaces_the_older() -> None:
+def test_new_connection_for_rank_fences_old_one() -> None:
     with Cluster(workers=1) as cluster:
         cluster.servers()
         (old,) = cluster.workers(1)
@@ -170,7 +170,7 @@ def test_a_later_stream_of_a_rank_replaces_the_older() -> None:
         assert cluster.server.status()["workers"][0]["state"] == "running"
 
 
-def test_readers_get_what_is_placed_and_count_nowhere() -> None:
+def test_readers_receive_placements_and_do_not_block_job() -> None:
     with Cluster(workers=1) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         readers = [cluster.join("reader") for _ in range(2)]
@@ -187,7 +187,7 @@ def test_readers_get_what_is_placed_and_count_nowhere() -> None:
         assert readers[1].end() == ("all workers are done", False)
 
 
-def test_a_worker_without_progress_is_lost_by_its_lease() -> None:
+def test_worker_without_progress_is_lost_when_lease_expires() -> None:
     with Cluster(workers=1, lease_s=0.05) as cluster:
         (server,), _ = cluster.servers(), cluster.workers(1)
         assert int(server.expect(Lost).worker) == 0
@@ -195,7 +195,7 @@ def test_a_worker_without_progress_is_lost_by_its_lease() -> None:
         assert failed and "no progress for" in reason
 
 
-def test_garbage_is_counted_and_harmless() -> None:
+def test_invalid_frames_are_counted_and_ignored() -> None:
     with Cluster(workers=1) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         bad = [b"", b"\xc1garbage", wire.encode(b"another job's id", Placed(0, 1))]
@@ -215,13 +215,13 @@ def test_garbage_is_counted_and_harmless() -> None:
         assert worker.expect(BarrierOpen).number == 1
 
 
-def test_every_logged_value_is_handed_out_once_in_order() -> None:
+def test_logged_metrics_are_returned_once_in_order() -> None:
     with Cluster(workers=2) as cluster:
         cluster.servers()
         first, second = cluster.workers(2)
         for clock in (1, 1, 2):
             first.say(Log(WorkerId(0), 1, Clock(clock), 0.0, ("loss", "acc"), (0.5, clock / 2)))
-        first.say(Log(WorkerId(0), 7, Clock(9), 0.0, ("loss",), (0.0,)))  # another incarnation's
+        first.say(Log(WorkerId(0), 7, Clock(9), 0.0, ("loss",), (0.0,)))  # wrong incarnation
         assert first.expect(Rejected).fenced
         first.say(Progress(WorkerId(0), 1, Clock(2)))
         cluster.until(lambda status: status["workers"][0]["clock"] == 2)
@@ -234,10 +234,10 @@ def test_every_logged_value_is_handed_out_once_in_order() -> None:
         done(second, 1)
         done(first, 0)
         first.end()
-        assert [log.values for log in cluster.server.take_logs()] == [{"loss": 0.5}]  # after the end too
+        assert [log.values for log in cluster.server.take_logs()] == [{"loss": 0.5}]  # also after the job has ended
 
 
-def test_servers_get_the_shard_that_they_want() -> None:
+def test_server_gets_requested_shard_if_free() -> None:
     with Cluster(servers=3) as cluster:
         assert cluster.join("server", shard=2).link.welcome.shard == 2
         assert cluster.join("server").link.welcome.shard == 0
@@ -249,7 +249,7 @@ def test_servers_get_the_shard_that_they_want() -> None:
             cluster.join("reader", shard=1)
 
 
-def test_metrics_are_kept_as_last_sent() -> None:
+def test_status_shows_latest_metrics_snapshot() -> None:
     with Cluster(workers=1) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
         for peer, number in ((server, 1), (worker, 2), (worker, 3)):
@@ -258,7 +258,7 @@ def test_metrics_are_kept_as_last_sent() -> None:
         assert status["metrics"]["server:0"] == {"counters": [["pushes", {}, 1]]}
 
 
-def test_another_jobs_id_is_refused_naming_both() -> None:
+def test_wrong_job_id_is_refused_with_both_ids() -> None:
     with Cluster() as cluster:
         with pytest.raises(ConfigError) as refused:
             cluster.join("worker", job=b"\xee" * 16)
@@ -267,7 +267,7 @@ def test_another_jobs_id_is_refused_naming_both() -> None:
         assert cluster.join("server", job=cluster.server.job).link.welcome.shard == 0
 
 
-def test_one_server_too_many_and_one_twice_are_refused() -> None:
+def test_duplicate_and_surplus_servers_are_refused() -> None:
     with Cluster(servers=2) as cluster:
         first = cluster.join("server")
         with pytest.raises(ConfigError, match=r"data_address: expected .* got tcp://.*, where server 0 is"):
@@ -277,14 +277,14 @@ def test_one_server_too_many_and_one_twice_are_refused() -> None:
             cluster.join("server")
 
 
-def test_workers_wait_for_all_servers_but_not_for_ever() -> None:
+def test_worker_is_refused_if_servers_do_not_connect_in_time() -> None:
     with Cluster(servers=3, hello_s=0.3) as cluster:
         cluster.join("server")
         with pytest.raises(ConfigError, match=r"expected 3 servers, got 1 after 0\.3 s, 2 missing; start the missing"):
             cluster.join("worker")
 
 
-def test_a_server_without_its_follower_is_not_said_to_be_missing() -> None:
+def test_missing_server_count_includes_followers() -> None:
     with Cluster(servers=2, replicas=2, hello_s=0.3) as cluster:
         for _ in range(3):
             cluster.join("server")
@@ -292,12 +292,12 @@ def test_a_server_without_its_follower_is_not_said_to_be_missing() -> None:
             cluster.join("worker")
 
 
-def test_the_first_frame_must_be_a_hello_and_in_time() -> None:
+def test_first_frame_must_be_timely_hello() -> None:
     with Cluster(hello_s=0.3) as cluster:
-        late = answer(cluster.server.address, to_controller(Hello("worker")))
+        late = first_reply(cluster.server.address, to_controller(Hello("worker")))
         assert isinstance(late, Refusal) and late.field == "servers"
         for first in (to_controller(Body(b"x")), b"\xffgarbage"):
-            refusal = answer(cluster.server.address, first)
+            refusal = first_reply(cluster.server.address, first)
             assert isinstance(refusal, Refusal) and refusal.field == "hello", refusal
         with grpc.insecure_channel(cluster.server.address) as channel:
             never = threading.Event()
@@ -312,11 +312,11 @@ def test_the_first_frame_must_be_a_hello_and_in_time() -> None:
         assert isinstance(refusal, Refusal) and refusal.expected == "a Hello within 0.3 s"
 
 
-def test_commands_ask_and_stop_without_joining() -> None:
+def test_status_and_stop_work_without_joining() -> None:
     with Cluster() as cluster, grpc.insecure_channel(cluster.server.address) as channel:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
-        ask: Any = channel.unary_unary(f"/{SERVICE}/Status")
-        reply = json.loads(pb.StatusReply.FromString(ask(b"", timeout=WAIT_S)).json)
+        get_status: Any = channel.unary_unary(f"/{SERVICE}/Status")
+        reply = json.loads(pb.StatusReply.FromString(get_status(b"", timeout=WAIT_S)).json)
         assert reply["workers"][0]["state"] == "running" and reply["stopped"] is None
         stop: Any = channel.unary_unary(f"/{SERVICE}/Stop")
         stop(pb.StopRequest(reason="enough").SerializeToString(), timeout=WAIT_S)
@@ -327,11 +327,11 @@ def test_commands_ask_and_stop_without_joining() -> None:
         with pytest.raises(grpc.RpcError) as error:
             stop(b"\xff", timeout=WAIT_S)
         assert "INVALID_ARGUMENT" in str(error.value)
-        late = answer(cluster.server.address, to_controller(Hello("worker")))
+        late = first_reply(cluster.server.address, to_controller(Hello("worker")))
         assert late == Goodbye("enough", False)
 
 
-def test_a_taken_port_is_named() -> None:
+def test_port_in_use_raises_with_port_number() -> None:
     with Cluster() as cluster:
         port = int(cluster.server.address.rpartition(":")[2])
         second = ControlServer(RunConfig(), port=port)
@@ -342,20 +342,20 @@ def test_a_taken_port_is_named() -> None:
             second.status()
 
 
-def test_two_clusters_of_one_host_do_not_meet() -> None:
-    with Cluster() as one, Cluster() as other:
-        assert one.server.job != other.server.job and one.server.address != other.server.address
-        for cluster in (one, other):
+def test_two_controllers_on_one_host_are_independent() -> None:
+    with Cluster() as first, Cluster() as second:
+        assert first.server.job != second.server.job and first.server.address != second.server.address
+        for cluster in (first, second):
             cluster.servers()
             (worker,) = cluster.workers(1)
             assert worker.link.welcome.job == cluster.server.job
-        one.server.close()
-        assert one.peers[1].end()[0] == "the controller was closed"
-        other.peers[1].say(Barrier(WorkerId(0), 1, 1, False))
-        assert other.peers[1].expect(BarrierOpen).number == 1
+        first.server.close()
+        assert first.peers[1].end()[0] == "the controller was closed"
+        second.peers[1].say(Barrier(WorkerId(0), 1, 1, False))
+        assert second.peers[1].expect(BarrierOpen).number == 1
 
 
-def test_close_leaves_no_threads_and_says_goodbye() -> None:
+def test_close_sends_goodbye_and_leaks_no_threads() -> None:
     before = set(threading.enumerate())
     with Cluster() as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
@@ -369,7 +369,7 @@ def test_close_leaves_no_threads_and_says_goodbye() -> None:
         assert not thread.is_alive(), thread
 
 
-def test_ipv6_too() -> None:
+def test_controller_listens_on_ipv6() -> None:
     server = ControlServer(RunConfig(), host="::1")
     try:
         address = server.start()

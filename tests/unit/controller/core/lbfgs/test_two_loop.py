@@ -1,4 +1,4 @@
-"""Directions from dot products alone, against the matrix that they stand for."""
+"""The vector-free two-loop recursion, compared with explicit BFGS matrices."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ from ps.types import Array
 
 
 class Search:
-    """Vectors by number, as shards have them, and steps that a test chooses."""
+    """An L-BFGS history together with the vectors that the shards would store."""
 
     def __init__(self, memory: int, gradient: Array) -> None:
         self.history, self.vectors = History(memory), {GRADIENT: gradient}
-        self._new(GRADIENT)
+        self._store_dots(GRADIENT)
 
     def step(self, s: Array, gradient: Array) -> None:
-        """One more pair."""
-        places = self.history.next
-        self.vectors |= zip(places, (s, gradient - self.vectors[GRADIENT]), strict=True)
+        """Add the correction pair for step `s`."""
+        vector_ids = self.history.next
+        self.vectors |= zip(vector_ids, (s, gradient - self.vectors[GRADIENT]), strict=True)
         self.vectors[GRADIENT] = gradient
-        self._new(GRADIENT, *places)
+        self._store_dots(GRADIENT, *vector_ids)
 
-    def _new(self, *new: int) -> None:
+    def _store_dots(self, *new: int) -> None:
         pairs = self.history.wanted(new)
         self.history.take(pairs, [float(self.vectors[a] @ self.vectors[b]) for a, b in pairs])
 
@@ -33,7 +33,7 @@ class Search:
 
 
 def quadratic(seed: int, size: int) -> tuple[Array, Array]:
-    """A Hessian whose eigenvalues lie between 1 and 100, and a minimum."""
+    """Return a random Hessian with eigenvalues from 1 to 100, and a random minimum."""
     rng = np.random.default_rng(seed)
     axes, _ = np.linalg.qr(rng.standard_normal((size, size)))
     return axes * np.geomspace(1, 100, size) @ axes.T, rng.standard_normal(size)
@@ -41,7 +41,7 @@ def quadratic(seed: int, size: int) -> tuple[Array, Array]:
 
 @pytest.mark.parametrize("memory", [1, 3, 20])
 @pytest.mark.parametrize("seed", range(3))
-def test_the_direction_is_that_of_the_inverse_hessian_which_bfgs_updates(memory: int, seed: int) -> None:
+def test_direction_matches_explicit_bfgs_inverse_hessian(memory: int, seed: int) -> None:
     size, rng = 7, np.random.default_rng(seed)
     hessian, _ = quadratic(seed, size)
     point = rng.standard_normal(size)
@@ -60,12 +60,12 @@ def test_the_direction_is_that_of_the_inverse_hessian_which_bfgs_updates(memory:
 
 
 @pytest.mark.parametrize("size", [1, 2, 6])
-def test_with_exact_steps_a_quadratic_takes_as_many_as_it_has_dimensions(size: int) -> None:
+def test_exact_line_search_solves_n_dimensional_quadratic_in_n_steps(size: int) -> None:
     hessian, minimum = quadratic(size, size)
     point = np.zeros(size)
     search = Search(size, hessian @ (point - minimum))
-    for made in range(size):
-        assert np.linalg.norm(point - minimum) > 1e-6, f"there after {made} steps: no test of the last ones"
+    for step in range(size):
+        assert np.linalg.norm(point - minimum) > 1e-6, f"converged early, after {step} steps"
         p = search.direction()
         s = p * -(p @ search.vectors[GRADIENT]) / (p @ hessian @ p)
         point = point + s
@@ -73,8 +73,8 @@ def test_with_exact_steps_a_quadratic_takes_as_many_as_it_has_dimensions(size: i
     np.testing.assert_allclose(point, minimum, atol=1e-9)
 
 
-def test_a_pair_without_curvature_is_passed_over() -> None:
+def test_pair_with_negative_curvature_is_skipped() -> None:
     search = Search(2, np.array([1.0, 2.0]))
-    search.step(np.array([1.0, 0.0]), np.array([0.0, 2.0]))  # the gradient falls along the step: not convex there
+    search.step(np.array([1.0, 0.0]), np.array([0.0, 2.0]))  # the gradient decreases along the step
     assert not search.history
     np.testing.assert_array_equal(search.direction(), [0.0, -2.0])
