@@ -269,11 +269,11 @@ MISMATCHES = [
         {"w": (4, 3)},
         r"parameter 'w': expected shape \(\d, \d\) float32 like worker [01], got shape \(\d",
     ),
-    ({"w": (3, 4)}, {"v": (3, 4)}, "batch: expected '[wv]' like worker [01], got '[wv]'"),
+    ({"w": (3, 4)}, {"v": (3, 4)}, "parameters: expected '[wv]' like worker [01], got '[wv]'"),
     (
         {"w": (3,), "b": (1,)},
         {"w": (3,)},
-        "batch: expected [12] parameters like worker [01], got (1, without 'b'|2, with 'b' on top)",
+        "parameters: expected [12] parameters like worker [01], got (1, without 'b'|2, with extra 'b')",
     ),
 ]
 
@@ -415,7 +415,7 @@ def test_losing_an_empty_server_fails_the_job(seed: int | None) -> None:
             local.kill("server:1")  # the only slice is on server 0
             client.barrier()
 
-        with pytest.raises(ps.StoppedError, match=r"server 1 was lost .*before it held any values"):
+        with pytest.raises(ps.StoppedError, match=r"server 1 was lost .*before it held any parameters"):
             local.run(train, timeout=DEADLINE_S)
 
 

@@ -178,7 +178,7 @@ def test_notebook_runs_in_jupyter_without_warnings() -> None:
 
 def test_demo_checksums_match_with_and_without_terminal(tmp_path: Path) -> None:
     plain = run("demo.py", *TINY, capture_output=True, cwd=tmp_path)
-    assert plain.returncode == 0 and "its follower leads, and nothing is lost" in plain.stderr, plain.stderr
+    assert plain.returncode == 0 and "failed over to its follower without data loss" in plain.stderr, plain.stderr
     assert "\x1b" not in plain.stdout, "piped output must not contain escape codes"
     assert len(plain.stdout.splitlines()) < 70
     assert "async, processes" in plain.stdout and "straggler's clocks" in plain.stdout

@@ -120,7 +120,7 @@ def test_wrong_gradient_sign_is_reported() -> None:
         return result.steps, result.why
 
     for steps, reason in run(1, script):
-        assert steps == 0 and "the gradient is not that of this loss" in reason
+        assert steps == 0 and "the gradient does not match the loss" in reason
 
 
 def test_push_in_same_clock_is_rejected() -> None:
@@ -147,7 +147,7 @@ def test_argument_mismatch_between_workers_is_rejected() -> None:
         client.register(by_name(np.zeros(SIZE)))
         client.minimize(gradient, ROWS, memory=5 + client.rank)
 
-    with pytest.raises(ps.ConfigError, match=r"minimise: memory: expected \d like the other workers, got \d"):
+    with pytest.raises(ps.ConfigError, match=r"minimize: memory: expected \d like the other workers, got \d"):
         run(1, script)
 
 
@@ -177,5 +177,5 @@ def test_data_mismatch_between_workers_is_rejected() -> None:
 
         client.minimize(gradient, len(x))
 
-    with pytest.raises(ps.ConfigError, match="expected that of the same data in the same order on every worker"):
+    with pytest.raises(ps.ConfigError, match="every worker must have the same data in the same order"):
         run(1, train, workers=3)

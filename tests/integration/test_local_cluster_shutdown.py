@@ -47,7 +47,7 @@ def test_job_fails_if_lost_worker_does_not_restart(seed: int | None, model_name:
             local.kill("worker:1")
 
     options = {"on_worker_loss": "wait", "restart_s": 0.2}
-    text = r"worker 1 was lost at clock \d and not back in 0.2 s"
+    text = r"worker 1 was lost at clock \d and was not replaced within 0.2 s"
     with (
         cluster(seed, workers=3, consistency=model_name, **options) as local,
         pytest.raises(ps.StoppedError, match=text),
@@ -89,7 +89,7 @@ def test_killed_server_fails_job_and_reports_lost_slices(seed: int | None, model
         pattern = r"server 0 was lost \(it was killed\|its process was killed\) with the only copy of"
         with pytest.raises(ps.StoppedError, match=pattern.replace(r"\|", "|")) as raised:
             local.run(train, timeout=DEADLINE_S)
-        assert "bundle of 2 ('w' ...)" in str(raised.value) and "start the run again" in str(raised.value)
+        assert "bundle of 2 ('w' ...)" in str(raised.value) and "restart the job" in str(raised.value)
         assert ended == [ps.StoppedError] * 3
         with pytest.raises((ps.StoppedError, ps.DeadlineError), match="server 0"):
             local.pull(timeout=5.0)

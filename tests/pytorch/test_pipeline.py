@@ -261,7 +261,7 @@ def test_invalid_split_is_rejected(make: Any, message: str) -> None:
 
 @pytest.mark.parametrize(
     ("wrapper", "message"),
-    [({}, "those of this part of the model alone"), ({"clip_norm": 1.0}, "clip_norm: .* with pipeline parallelism")],
+    [({}, "registered by another pipeline stage"), ({"clip_norm": 1.0}, "clip_norm: .* with pipeline parallelism")],
 )
 def test_unsplit_model_in_pipelined_run_is_rejected(wrapper: dict[str, Any], message: str) -> None:
     def train(client: ps.Client) -> None:

@@ -28,7 +28,7 @@ from ps.controller.rpc.wal import EventLog
 from ps.messages import Barrier, BarrierOpen, Cut, KeepState, Led, Lost
 from ps.metrics import Metrics
 from ps.types import WorkerId
-from tests.unit.control.peers import WAIT_S, Peer, done
+from tests.integration.control.peers import WAIT_S, Peer, done
 
 SAMPLE = Path(__file__).parent / "5cbee20" / "controller"
 CONFIG = RunConfig(

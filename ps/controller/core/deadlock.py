@@ -8,7 +8,7 @@ SETTLE_S = 3.0  # time allowed for in-flight messages to unblock a worker
 NAMED = 4  # maximum number of workers listed in the error
 
 REMEDY = (
-    "Every worker must call tick() and barrier() the same number of times. Split the data with ps.data.leased or "
+    "Every worker must call tick() and barrier() the same number of times. Distribute batches with ps.data.leased or "
     "ps.data.shard, or remove the barrier."
 )
 MAIL_REMEDY = (

@@ -15,7 +15,7 @@ from ps.cli import main as cli
 from ps.doctor import run_checks
 from ps.doctor.finding import Finding, ok, problem, warning
 from ps.transport.key import make_key, read_key
-from tests.unit.control.peers import Cluster
+from tests.integration.control.peers import Cluster
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 KEYLESS = "ok       key: none in use: clusters are limited to loopback unless started with --insecure\n"
@@ -116,7 +116,7 @@ def test_key_file_is_reported_and_validated(
         monkeypatch.setenv("PS_CONTROLLER", cluster.server.address)
         code, out, _ = doctor(capsys)
         assert code == 1 and "problem  status: controller at " in out, out
-        assert "expected one without a key, got one with a key; give the same --key FILE" in out
+        assert "requires a cluster key, but none was given. Use the same --key FILE" in out
         monkeypatch.setenv("PS_KEY", file)
         code, out, _ = doctor(capsys)
         assert code == 0 and "warning  server 0: has not joined yet; " in out, out

@@ -17,7 +17,7 @@ from ps.control.handshake import HELLO_S, Hello, LinkEnd
 from ps.errors import ConfigError
 from ps.transport.link_rates import Host, Layout
 from ps.types import PeerId
-from tests.unit.control.peers import WAIT_S, Cluster
+from tests.integration.control.peers import WAIT_S, Cluster
 
 
 @pytest.mark.parametrize("failed", [False, True])

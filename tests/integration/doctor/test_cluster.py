@@ -16,7 +16,7 @@ from ps.doctor import tcp_probe
 from ps.doctor.finding import Finding
 from ps.doctor.tcp_probe import Reach, Trouble, dial
 from ps.wire import WIRE_VERSION
-from tests.unit.control.peers import Cluster
+from tests.integration.control.peers import Cluster
 
 
 def ignore_progress(text: str) -> None:
@@ -60,7 +60,7 @@ def test_unresponsive_listener_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         results = findings(f"127.0.0.1:{listener.getsockname()[1]}")
     assert results["controller"].level == "ok" and results["status"].level == "problem"
-    assert "no controller answers at" in results["status"].found and "another program" in results["status"].remedy
+    assert "Cannot reach a controller at" in results["status"].found and "another program" in results["status"].remedy
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def run_and_verify(folder: Path, backend: Lab, script: str) -> str:
 
 def test_run_survives_server_and_worker_crash(tmp_path: Path, backend: Lab) -> None:
     output = run_and_verify(tmp_path, backend, TRAIN)
-    assert "its follower leads, and nothing is lost" in output
+    assert "failed over to its follower without data loss" in output
     assert "worker 1: killed by SIGKILL without leaving the cluster; restart 1 of 1" in output
     assert "[worker 0] worker 0 of 2 0 ['--rate', 'a b']" in output
     assert processes_in(tmp_path) == []

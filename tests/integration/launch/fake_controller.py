@@ -138,7 +138,7 @@ class FakeControl:
             self.calls.append(f"lost {rank}: {reason}")
             self.workers[rank]["state"] = "lost"
             if self.config.on_worker_loss == "drop" and all(member["state"] == "lost" for member in self.workers):
-                self._stop(f"worker {rank} was lost ({reason}), and no other is left", True, f"worker:{rank}")
+                self._stop(f"worker {rank} was lost ({reason}), and no workers remain", True, f"worker:{rank}")
 
     def server_lost(self, shard: int, reason: str) -> None:
         with self._lock:

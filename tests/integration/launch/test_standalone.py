@@ -20,7 +20,7 @@ from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 60.0
-CONTROLLER_LOST = "(is gone.* Training continues)"
+CONTROLLER_LOST = "(is unreachable.* Training continues)"
 
 TRAIN = """
 import os, sys, time
@@ -205,7 +205,7 @@ def test_signaled_server_reports_sender_and_lost_slices(cluster: Place, number: 
     wait_until("the worker has pushed", lambda: fetch_status(cluster.address)["workers"][0]["clock"] >= 3)
     server.send_signal(number)
     sender = rf"{number.name} from pid {os.getpid()} \(.+\) on {os.uname().nodename}"
-    lost = rf"server 0 was lost \(it was asked to stop by {sender}\) with the only copy of 'w'; start the run again\n"
+    lost = rf"server 0 was lost \(it was asked to stop by {sender}\) with the only copy of 'w'; restart the job\n"
     code, out = end(server)
     assert code == 128 + number and re.fullmatch(f"psctl server: {lost}", out), out
     code, out = end(controller)

@@ -27,7 +27,7 @@ from tests.integration.processes.test_models import MOMENTUM, in_one_process
 
 PSCTL = [sys.executable, "-m", "ps.cli.main"]
 END_S = 60.0
-KEY_HINT = "give the same --key FILE (or PS_KEY) to everybody"
+KEY_HINT = "Use the same --key FILE (or PS_KEY) for all processes."
 
 
 @pytest.fixture
@@ -148,7 +148,7 @@ def test_submit_works_with_key(harness: Stage, key: Path) -> None:
 def test_listening_beyond_loopback_requires_key(harness: Stage, key: Path) -> None:
     """The error must suggest a key as the first remedy."""
     refused = harness.start("refused", [*PSCTL, "controller", "--port", 0, "--host", "0.0.0.0"]).wait(END_S)
-    assert refused.code == 2 and "; give --key FILE or PS_KEY (made by psctl key FILE, " in refused.err
+    assert refused.code == 2 and "`psctl key FILE` and set --key FILE or PS_KEY" in refused.err
     cluster = Cluster(harness, "--host", "0.0.0.0", "--key", key)
     cluster.address = f"127.0.0.1:{cluster.address.rpartition(':')[2]}"
     flags = ["--listen", "0.0.0.0:0", "--advertise", "127.0.0.1", "--key", key]

@@ -26,5 +26,5 @@ def test_evaluator_reads_final_parameters_despite_failover(harness: Stage) -> No
         os.kill(primary()["pid"], signal.SIGKILL)
     harness.open_gate("half", 2)
     code, out, err = run.wait()
-    assert code == 0 and err.count("its follower leads, and nothing is lost") == 2, err
+    assert code == 0 and err.count("failed over to its follower without data loss") == 2, err
     assert [line for line in out.splitlines() if "[evaluator]" in line][-1] == "[evaluator] sees 80.0", out

@@ -37,7 +37,7 @@ def test_rerunning_command_resumes_from_checkpoint(harness: Stage, consistency: 
     wait_until("there is a newer checkpoint", lambda: max(series.numbers()) > resume_point.number, 60.0)
     os.kill(second.pid, signal.SIGINT)
     code, _, err = second.wait(60.0)
-    assert code == 130 and f"goes on from checkpoint {resume_point.number} in {folder}" in err, err
+    assert code == 130 and f"Resuming from checkpoint {resume_point.number} in {folder}" in err, err
     last, _ = series.newest()
     assert last is not None and f"Wrote checkpoint {last.number}: clock {last.clock}" in err, err
 

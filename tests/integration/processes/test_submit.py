@@ -142,8 +142,10 @@ def test_detached_job_is_saved_and_logged_and_second_job_is_rejected(harness: St
     cluster.wait_until_held(1, cluster.controller)
     second = cluster.submit("other.py", name="second").wait()
     assert second.code == 2 and second.err.count("\n") == 1
-    assert second.err.startswith("psctl submit: job: expected a cluster without a job, got one that has 'sums.py ")
-    assert re.search(r"submitted \d+ s ago by .*, pid \d+; wait for its end, or end it: psctl stop\n", second.err)
+    assert second.err.startswith("psctl submit: job: expected an idle cluster, got one running 'sums.py ")
+    assert re.search(
+        r"submitted \d+ s ago by .*, pid \d+; wait for that job to finish or run `psctl stop`\n", second.err
+    )
     harness.open_gate("1")
     assert cluster.exit_codes() == [0, 0, 0, 0]
     assert_bytes_equal(harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))

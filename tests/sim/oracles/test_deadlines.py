@@ -87,7 +87,7 @@ def test_unequal_step_counts_before_barrier_report_deadlock() -> None:
     failures = collect_failures(train)
     assert len(failures) == 3 and max(at for at, _ in failures) < 20.0
     for _, text in failures:
-        assert "all workers wait for each other" in text and "batches" in text, text
+        assert "Deadlock: all workers are blocked" in text and "batches" in text, text
         assert "worker 0: barrier 1: waiting for worker" in text and "worker 1: pull of 'w' at clock" in text, text
 
 

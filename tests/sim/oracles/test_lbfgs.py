@@ -58,7 +58,7 @@ def test_iterates_match_single_machine_reference(servers: int, workers: int, slo
     for actual, expected in zip(workload.points.values(), points, strict=True):
         np.testing.assert_allclose(actual, expected, rtol=1e-6, atol=1e-9)
     for minimum, pulled in result.results:
-        assert (minimum.steps, minimum.passes, minimum.why) == (12, len(points), "all 12 steps are made")
+        assert (minimum.steps, minimum.passes, minimum.why) == (12, len(points), "reached the limit of 12 steps")
         assert minimum.loss == pytest.approx(losses[-1], rel=1e-12)
         np.testing.assert_allclose(pulled, points[-1], rtol=1e-6, atol=1e-9)
 
@@ -208,7 +208,7 @@ def test_minimization_continues_after_worker_leaves() -> None:
     result = simulate(train, seed=5, plan=leave)
     _, losses = reference(workload.loss, 6, 10)
     assert [minimum.why for minimum, _ in result.results] == [
-        "all 6 steps are made", "this worker was asked to leave", "all 6 steps are made",
+        "reached the limit of 6 steps", "this worker was asked to leave", "reached the limit of 6 steps",
     ]  # fmt: skip
     assert result.results[0][0].loss == pytest.approx(losses[-1])
 
@@ -230,7 +230,7 @@ def test_losing_all_workers_fails_job() -> None:
 
     result, _ = run(4, plan=kill, fails=True)
     stopped = result.sim.controller.core.stopped
-    assert stopped is not None and stopped.failed and "and no other is left" in stopped.reason
+    assert stopped is not None and stopped.failed and "and no workers remain" in stopped.reason
 
 
 def test_resume_restarts_unfinished_minimization(tmp_path: Path) -> None:

@@ -232,7 +232,7 @@ def test_restarted_stage_learns_of_finished_peers() -> None:
     options = {"consistency": "async", "parts": 2, "on_worker_loss": "wait"}
     plan = partial(restart, rank=1, train=uneven, at=1.0)
     run = simulate(uneven, seed=1, workers=2, plan=plan, fails=True, **options)
-    assert "worker 0: its training has ended at clock 1" in str(run.scripts[1].error), run.say(f"{run.sim.now} s")
+    assert "worker 0: it finished training at clock 1" in str(run.scripts[1].error), run.say(f"{run.sim.now} s")
 
 
 def train_until_stopped(client: Client) -> int:
@@ -278,7 +278,7 @@ def test_stage_loss_during_registration_is_reported() -> None:
 
         run = simulate(train_until_stopped, seed=1, workers=3, parts=3, plan=plan, fails=True)
         error = str(run.scripts[0].error or "")
-        assert run.sim.now < 5 and ("part 1 of the model: all workers" in error or not error), run.say(f"{at}: {error}")
+        assert run.sim.now < 5 and ("all workers of pipeline stage 1" in error or not error), run.say(f"{at}: {error}")
 
 
 def test_mismatched_registration_counts_are_reported() -> None:
@@ -327,7 +327,7 @@ def wait_forever(client: Client) -> None:
 def test_deadlocked_stages_are_reported() -> None:
     run = simulate(wait_forever, seed=1, workers=2, parts=2, fails=True)
     errors: list[Callable[[], str]] = [str(script.error) for script in run.scripts.values()]
-    assert all("all workers wait for each other" in text and "never sent" in text for text in errors), errors
+    assert all("Deadlock: all workers are blocked" in text and "never sent" in text for text in errors), errors
 
 
 def send_to_misspelled_mailbox(client: Client) -> None:
@@ -342,7 +342,7 @@ def test_misspelled_mailbox_gets_p2p_remedy() -> None:
     run = simulate(send_to_misspelled_mailbox, seed=1, workers=2, parts=2, fails=True)
     text = str(run.scripts[1].error)
     assert "mailbox 'hidden'" in text and "unread arrays in 'hiden'" in text, text
-    assert "a mailbox of the same name" in text and "batches" not in text, text
+    assert "to the same mailbox" in text and "batches" not in text, text
 
 
 def test_send_without_pipeline_names_required_option() -> None:

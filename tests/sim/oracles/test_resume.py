@@ -445,13 +445,13 @@ def assert_rejected(pattern: str, **options: Any) -> None:
 
 def test_incompatible_resume_raises_descriptive_error(tmp_path: Path) -> None:
     checkpointing: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
-    assert_rejected("resume: expected a whole checkpoint, got none in", **checkpointing, resume="must")
+    assert_rejected(r"resume: No usable checkpoint \(none found in", **checkpointing, resume="must")
     run(train_until(30), optimizer="sgd:lr=0.1", **checkpointing)
-    assert_rejected("consistency: expected bsp as in checkpoint .*, got async; or begin anew: --resume never",
+    assert_rejected("consistency: expected bsp as in checkpoint .*, got async. Restore .* --resume never",
             consistency="async", optimizer="sgd:lr=0.1", **checkpointing)  # fmt: skip
     assert_rejected("optimizer: expected sgd as in checkpoint .*, got adam", optimizer="adam:lr=0.1", **checkpointing)
     assert_rejected(
-        "record: expected a run from its beginning", optimizer="sgd:lr=0.1", record=tmp_path / "r", **checkpointing
+        "record: Cannot record a run that resumes", optimizer="sgd:lr=0.1", record=tmp_path / "r", **checkpointing
     )
     assert_rejected(
         r"resume: expected auto, never, must or the number of a checkpoint, got 'yes'", **checkpointing, resume="yes"
@@ -484,4 +484,4 @@ def test_resume_skips_corrupt_checkpoint_and_warns(tmp_path: Path, capsys: pytes
     shard_file.write_bytes(shard_file.read_bytes()[:-9])
     assert run(train_until(36), **checkpointing) == expected
     stderr = capsys.readouterr().err
-    assert f"{newest.name}/shard-0.safetensors: expected" in stderr and "goes on from checkpoint" in stderr
+    assert f"{newest.name}/shard-0.safetensors: expected" in stderr and "Resuming from checkpoint" in stderr

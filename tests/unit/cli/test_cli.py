@@ -95,7 +95,10 @@ def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_cal
         (["stop", "here"], "psctl stop: controller: expected host:port of a controller, got 'here'"),
         (["server", "--controller", "x"], "psctl server: --controller: expected host:port of a controller, got 'x'"),
         (["server", "--controller", "h:1", "--listen", "h"], "psctl server: --listen: expected host:port, got 'h'"),
-        (["server", "--controller", "h:1", "--listen", "h:0"], "psctl server: --listen: expected a loopback address"),
+        (
+            ["server", "--controller", "h:1", "--listen", "h:0"],
+            "psctl server: --listen: Listening on 'h' requires a cluster key",
+        ),
         (
             ["server", "--controller", "h:1", "--listen", "0.0.0.0:0", "--insecure"],
             "psctl server: --advertise: This option is required because --listen 0.0.0.0:0 is a wildcard address.",
@@ -138,7 +141,7 @@ def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_cal
             ["controller", "--servers", "collocated"],
             "psctl controller: --servers: expected a number >= 1, a range like 2:4, or colocated, got 'collocated'",
         ),
-        (["controller", "--host", "::"], "psctl controller: --host: expected a loopback address such as 127.0.0.1"),
+        (["controller", "--host", "::"], "psctl controller: --host: Listening on '::' requires a cluster key"),
         (["controller", "--workers", "0"], "psctl controller: --workers: expected greater than or equal to 1"),
         (["controller", "--stop-after", "5"], "psctl controller: --stop-after: expected 10epochs, 5000clocks or"),
         (

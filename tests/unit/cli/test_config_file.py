@@ -199,7 +199,7 @@ def test_agent_reads_config_file(
         ("server", "\ncontroller = 7070", ":2: controller: expected a valid string, got 7070\n"),
         ("server", 'insecure = "yes"', ":1: insecure: expected a valid boolean, got 'yes'\n"),
         ("server", 'controller = "h:1"\nlisten = "h"', ":2: listen: expected host:port, got 'h'\n"),
-        ("server", 'controller = "h:1"\nlisten = "h:0"', ":2: listen: expected a loopback address such as "),
+        ("server", 'controller = "h:1"\nlisten = "h:0"', ":2: listen: Listening on 'h' requires a cluster key"),
         (
             "server",
             "workers = 2",

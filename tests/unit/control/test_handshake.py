@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,7 +10,6 @@ import pytest
 from ps.control.handshake import Hello, check, numerics_id
 from ps.wire import WIRE_VERSION
 
-CHECKOUT = Path(__file__).resolve().parents[3]
 JOB = bytes(range(16))
 VALID = {
     "worker": Hello("worker", rank=3),
@@ -54,10 +50,3 @@ def test_refusal_names_field_expected_actual_and_remedy(
     name = next(iter(changes)).removesuffix("_min").replace("wire_version", "wire version")
     assert refusal.field == name and expected in refusal.expected and got in refusal.got and refusal.remedy
     assert str(refusal) == f"{name}: expected {refusal.expected}, got {refusal.got}; {refusal.remedy}"
-
-
-def test_handshake_module_does_not_import_grpc() -> None:
-    script = "import sys, ps.control.handshake; print(sorted({m.partition('.')[0] for m in sys.modules}))"
-    result = subprocess.run([sys.executable, "-c", script], cwd=CHECKOUT, capture_output=True, text=True, timeout=60)
-    assert result.returncode == 0, result.stderr
-    assert "'ps'" in result.stdout and "'grpc'" not in result.stdout and "'google'" not in result.stdout

@@ -68,7 +68,7 @@ def test_estimate_is_per_shard() -> None:
     estimate = bill_of(config, keyspace.slices, [0, 1, 1])
     assert estimate.servers == (2 * N, 2 * N + 2 * 4 * 8192)
     assert str(estimate) == (
-        "2.1 M parameters, 8 MiB; servers 8 MiB each; each worker 8 MiB beside its script's own values and gradients"
+        "2.1 M parameters, 8 MiB; servers 8 MiB each; each worker 8 MiB plus the script's own weights and gradients"
     )
 
 
@@ -78,7 +78,7 @@ def test_in_flight_replies_count_only_in_asynchronous_jobs() -> None:
     config = RunConfig.check({"consistency": "async", "workers": 3})
     estimate = bill_of(config, keyspace.slices, [0])
     assert estimate.servers == (N,) and estimate.replies == (2 * N,)
-    assert "server 4 MiB, and up to 8 MiB for replies under way;" in str(estimate)
+    assert "server 4 MiB, and up to 8 MiB for in-flight replies;" in str(estimate)
     assert bill_of(RunConfig.check({"workers": 3}), keyspace.slices, [0]).replies == (0,)
 
 

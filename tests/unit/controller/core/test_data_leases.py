@@ -104,7 +104,7 @@ def test_implausible_clock_is_rejected() -> None:
     harness = LeaseHarness()
     harness.send(0, Progress(WorkerId(0), 1, Clock(7)))
     (reply,) = harness.request(0, 1, clock=1 << 61)
-    assert isinstance(reply, Rejected) and "clock: expected at most 1048583, as 7 was reported last" in reply.reason
+    assert isinstance(reply, Rejected) and "clock: expected at most 1048583 (last reported: 7)" in reply.reason
     assert harness.request(0, 1, clock=9) == [leased(1, 0, 4)]
 
 
@@ -205,7 +205,7 @@ def test_dropped_worker_is_fenced() -> None:
     harness.control.worker_lost(1, "no progress", 0.0)
     [rejected] = harness.request(1, 1)
     assert isinstance(rejected, Rejected) and rejected.fenced
-    assert rejected.reason == "worker 1: data set 'data': the others go on without it, it was lost at clock 0"
+    assert rejected.reason == "worker 1: dataset 'data': This worker was declared lost at clock 0 and dropped."
 
 
 def test_datasets_are_independent_and_sizes_are_validated() -> None:
@@ -213,8 +213,9 @@ def test_datasets_are_independent_and_sizes_are_validated() -> None:
     harness.request(0, 1)
     assert harness.request(0, 1, data="other", examples=3) == [leased(1, 0, 3, data="other")]
     [rejected] = harness.request(1, 1, examples=11)
-    reason = "expected 10 examples, 1 epochs like the other workers, got 11, 1; give it another name"
-    assert rejected == Rejected(1, f"worker 1: data set 'data': {reason}", False)
+    reason = "expected 10 examples, 1 epochs like the other workers, got 11 examples, 1 epochs. "
+    reason += "Use a separate name for each dataset."
+    assert rejected == Rejected(1, f"worker 1: dataset 'data': {reason}", False)
     [rejected] = harness.request(1, 1, data="huge", examples=2**62, epochs=2)
     assert "expected 1 to 2^62 examples over all epochs, got 4611686018427387904 x 2" in rejected.reason
 

@@ -17,7 +17,7 @@ def test_deadlock_is_reported_once_all_workers_confirm() -> None:
     detector.wait(0, 1, "for 1", later)
     assert detector.tied([0, 1]) == "", "worker 1 may have been unblocked since"
     detector.wait(1, 0, "for 0", later)
-    assert "worker 0: for 1; worker 1: for 0; each worker has to" in detector.tied([0, 1])
+    assert "worker 0: for 1; worker 1: for 0. Every worker must" in detector.tied([0, 1])
     assert detector.tied([0, 1]) == "", "reported only once"
 
 
@@ -41,7 +41,7 @@ def test_deadlock_fails_all_live_workers_and_ignores_finished_ones() -> None:
             rejections += bodies(say(control, rank, Blocked, 1 - rank, f"for {1 - rank}", now=now + rank), Rejected)
     rejections += bodies(say(control, 0, Blocked, 1, "for 1", now=9.0), Rejected)
     assert [peer for peer, _ in rejections] == ["worker:0", "worker:1"]
-    assert all(not body.fenced and "none is at work" in body.reason for _, body in rejections)
+    assert all(not body.fenced and "all workers are blocked" in body.reason for _, body in rejections)
 
 
 @pytest.mark.parametrize(

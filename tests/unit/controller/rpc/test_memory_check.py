@@ -66,8 +66,8 @@ def test_error_names_machine_with_too_little_memory() -> None:
     router = run(RunConfig(workers=2, transport="zmq"), scenario)
     assert router.core.stopped is not None and router.core.stopped.failed
     assert router.core.stopped.reason.startswith(
-        "memory of alpha: expected 80 MiB for server 0, worker 0, worker 1, beside what the scripts take for "
-        "themselves, got 80 MiB free; use larger or more machines"
+        "Not enough memory on alpha: 80 MiB is needed for server 0, worker 0, worker 1, excluding the scripts' own "
+        "memory, but only 80 MiB is free. Use larger or more machines"
     )
     memory = router.status()["memory"]
     assert memory["servers"] == [3 * N] and memory["worker"] == N and memory["words"].startswith("4.2 M parameters")

@@ -39,7 +39,7 @@ def test_server_that_stops_reading_is_dropped_and_reported(monkeypatch: pytest.M
         assert server.cut.is_set() and not worker.cut.is_set()
         router.closed(server)
         assert router.core.stopped is not None
-        assert "server 0 was lost (it does not take what it is sent)" in router.core.stopped.reason
+        assert "server 0 was lost (it stopped reading control messages)" in router.core.stopped.reason
         router.finish()
         raw = [frame for _ in range(4) if (frame := await worker.outbox.take()) is not None]
         first, *_, last = map(read_from_controller, raw)

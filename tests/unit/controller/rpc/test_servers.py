@@ -93,7 +93,7 @@ def test_replica_ids_are_unique_and_stale_sync_reports_are_ignored() -> None:
     first, second = roles.follow(0), roles.follow(0)
     roles.has(0, first)  # a late report about the replaced follower
     assert roles.whole == set() and second > first
-    with pytest.raises(AssertionError, match="does not have all"):
+    with pytest.raises(AssertionError, match="not synced"):
         roles.lead(0)
     roles.has(0, second)
     assert roles.lead(0) == second == roles.leading[0]

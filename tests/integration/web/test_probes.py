@@ -19,7 +19,7 @@ from ps.web.probes import VARIABLE, own_of_process
 def test_public_address_requires_key(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, "0.0.0.0:0")
     monkeypatch.setattr(probes, "_probes", None)  # discard state from earlier tests
-    with pytest.raises(ConfigError, match=r"PS_HTTP: expected a loopback address .*, got '0\.0\.0\.0'"):
+    with pytest.raises(ConfigError, match=r"PS_HTTP: Listening on '0\.0\.0\.0' requires a cluster key"):
         own_of_process(None)
 
 

@@ -30,7 +30,7 @@ from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.messages import Done, Progress
 from ps.transport.base import Unreachable
 from ps.types import Clock, WorkerId
-from tests.unit.control.peers import WAIT_S, Cluster, Peer
+from tests.integration.control.peers import WAIT_S, Cluster, Peer
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 JOB = bytes(16)
@@ -84,7 +84,7 @@ def forward(source: socket.socket, target: socket.socket) -> None:
 
 def test_connection_timeout_names_address() -> None:
     port = free_port()
-    with pytest.raises(DeadlineError, match=rf"no controller answers at 127\.0\.0\.1:{port} in 0\.3 s"):
+    with pytest.raises(DeadlineError, match=rf"Cannot reach a controller at 127\.0\.0\.1:{port} after 0\.3 s"):
         Peer(f"127.0.0.1:{port}", JOB, Hello("worker"), timeout_s=0.3)
 
 
@@ -94,7 +94,10 @@ def test_address_without_port_fails_immediately() -> None:
 
 
 def test_link_times_out_while_controller_waits_for_servers() -> None:
-    with Cluster() as cluster, pytest.raises(DeadlineError, match=f"{cluster.server.address} has taken no worker in"):
+    with (
+        Cluster() as cluster,
+        pytest.raises(DeadlineError, match=f"{cluster.server.address} did not admit this worker within"),
+    ):
         Peer(cluster.server.address, JOB, Hello("worker"), timeout_s=0.3)
 
 
@@ -148,8 +151,8 @@ sys.stdin.read()
         peer = Peer(address, JOB, Hello("server", data_address="tcp://127.0.0.1:1"))
         process.kill()
         end = peer.ends.get(timeout=WAIT_S)
-    assert end.failed and end.gone and f"the controller at {address} is gone" in end.reason
-    with pytest.raises(Unreachable, match="is gone"):
+    assert end.failed and end.gone and f"the controller at {address} is unreachable" in end.reason
+    with pytest.raises(Unreachable, match="is unreachable"):
         peer.say(Progress(WorkerId(0), 1, Clock(1)))
     peer.link.close()
 
@@ -184,9 +187,9 @@ def test_use_after_fork_raises_with_remedy(monkeypatch: pytest.MonkeyPatch) -> N
             forked.setattr(os, "getpid", lambda: -7)
             uses = (partial(server.link.send, b"x"), partial(server.link.metrics, "{}"), server.link.close)
             for use in uses:
-                with pytest.raises(ConfigError, match=r"got process -7; a connection does not survive a fork: start"):
+                with pytest.raises(ConfigError, match=r"cannot be used in forked process -7\. Use the `spawn`"):
                     use()
-            with pytest.raises(ConfigError, match="does not survive a fork"):
+            with pytest.raises(ConfigError, match="cannot be used in forked process"):
                 cluster.join("reader")
         server.link.send(b"x")
 

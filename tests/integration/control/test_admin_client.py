@@ -13,7 +13,7 @@ from ps.control.admin_client import ask_stop, fetch_status
 from ps.errors import ConfigError, DeadlineError
 from ps.messages import Log, Progress, Stop
 from ps.types import Clock, WorkerId
-from tests.unit.control.peers import Cluster
+from tests.integration.control.peers import Cluster
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
@@ -70,13 +70,13 @@ def test_unreachable_controller_prints_one_line_with_address(capsys: pytest.Capt
     for command in ("status", "stop"):
         code, out, err = psctl(capsys, command, address)
         assert (code, out) == (1, "")
-        assert err == f"psctl {command}: no controller answers at {address}; start it, or check the address\n"
+        assert err == f"psctl {command}: Cannot reach a controller at {address}. Start it or check the address.\n"
 
 
 def test_unresponsive_controller_raises_deadline_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(DeadlineError, match=f"no controller answers at {address}"):
+        with pytest.raises(DeadlineError, match=f"Cannot reach a controller at {address}"):
             fetch_status(address, timeout_s=0.2)
 
 

@@ -122,7 +122,7 @@ def test_idle_connections_cannot_exhaust_file_descriptors(server: HttpServer, mo
 
 
 def test_port_in_use_raises_with_port_number(server: HttpServer) -> None:
-    with pytest.raises(ConfigError, match=rf"--http: expected a free port.*{server.port}"):
+    with pytest.raises(ConfigError, match=rf"--http: Cannot listen on.*{server.port}"):
         HttpServer(server.address, echo)
 
 

@@ -115,8 +115,8 @@ def test_disconnected_agent_is_lost_and_spare_takes_its_rank(jobs: list[Job]) ->
 @pytest.mark.parametrize(
     ("argv", "message"),
     [
-        (("",), "SCRIPT: expected a file's name and arguments without NUL, got ''"),
-        (("a.py", "a\0b"), "SCRIPT: expected a file's name and arguments without NUL"),
+        (("",), "SCRIPT: expected a file name and arguments without NUL, got ''"),
+        (("a.py", "a\0b"), "SCRIPT: expected a file name and arguments without NUL"),
         (("a.py", *["x"] * (ARGS_MAX + 1)), f"ARGS: expected at most {ARGS_MAX} arguments and {JOB_BYTES_MAX} bytes"),
         (("a.py", "x" * JOB_BYTES_MAX), f"ARGS: expected at most {ARGS_MAX} arguments and {JOB_BYTES_MAX} bytes"),
     ],
@@ -130,9 +130,11 @@ def test_invalid_submission_is_refused(jobs: list[Job], argv: tuple[str, ...], m
 
 def test_cluster_with_its_own_workers_refuses_submissions(jobs: list[Job]) -> None:
     jobs.append(run := Job(accepts_jobs=False))
-    with pytest.raises(ConfigError, match="job: expected a cluster of psctl controller, got one of psctl run"):
+    with pytest.raises(
+        ConfigError, match="job: expected a controller that accepts jobs, got one started by `psctl run`"
+    ):
         next(run.submit("a.py"))
-    with pytest.raises(ConfigError, match="agents: expected none: `psctl run` starts its workers, got one"):
+    with pytest.raises(ConfigError, match="agents: expected a controller that accepts agents, got one started by"):
         run.agent()
     jobs.append(manual := Job())
     manual.server()
@@ -141,7 +143,7 @@ def test_cluster_with_its_own_workers_refuses_submissions(jobs: list[Job]) -> No
     worker.send(wire.encode(manual.control.job, Enroll(WorkerId(-1), False, 1)))
     while manual.control.status()["workers"][0]["state"] == "expected":
         pass
-    with pytest.raises(ConfigError, match="job: expected a cluster without a job, got one whose worker 0 was started"):
+    with pytest.raises(ConfigError, match="job: expected an idle cluster, got one whose worker 0 was started"):
         next(manual.submit("a.py"))
 
 
@@ -155,9 +157,9 @@ def test_submission_times_out_and_finished_job_refuses_newcomers(jobs: list[Job]
         next(replies)
     job.control.stop("enough")
     job.control.end_job("enough", False, 0, 1.0, [])
-    with pytest.raises(ConfigError, match=r"job: expected a cluster that waits for one, got one whose job is over"):
+    with pytest.raises(ConfigError, match=r"job: expected a cluster that accepts jobs, got one whose job has ended"):
         next(job.submit("a.py"))
-    with pytest.raises(StoppedError, match=f"the job of the controller at {job.address} is over: enough"):
+    with pytest.raises(StoppedError, match=f"The job at {job.address} has already ended: enough"):
         job.agent()
 
 
@@ -165,9 +167,9 @@ def test_wrong_job_id_and_unreachable_controller_raise(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     with pytest.raises(ConfigError, match="the agent belongs to another job"):
         job.agent(b"x" * 16)
-    with pytest.raises(DeadlineError, match=r"no controller answers at 127.0.0.1:1 in 0.1 s"):
+    with pytest.raises(DeadlineError, match=r"Cannot reach a controller at 127.0.0.1:1 after 0.1 s"):
         AgentLink("127.0.0.1:1", b"", "/", 0.1)
-    with pytest.raises(DeadlineError, match=r"no controller answers at 127.0.0.1:1; start it"):
+    with pytest.raises(DeadlineError, match=r"Cannot reach a controller at 127.0.0.1:1\. Start it"):
         next(submit("127.0.0.1:1", "a.py", []))
 
 
@@ -213,5 +215,5 @@ def test_leaving_server_fails_job_with_its_reason(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     job.server().leaving("it was asked to stop by SIGTERM")
     assert job.control.wait(WAIT_S)
-    lost = "server 0 was lost (it was asked to stop by SIGTERM) before it held any values; start the run again"
+    lost = "server 0 was lost (it was asked to stop by SIGTERM) before it held any parameters; restart the job"
     assert job.control.outcome == (lost, True)

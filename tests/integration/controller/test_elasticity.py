@@ -10,7 +10,7 @@ from ps.control.link import NotNeeded
 from ps.errors import StoppedError
 from ps.messages import Copied, Done, Enroll, Enrolled, Followed, Lead, Led, Lost, Rejected
 from ps.types import WorkerId
-from tests.unit.control.peers import Cluster, Peer
+from tests.integration.control.peers import Cluster, Peer
 
 
 def migrate(cluster: Cluster, primaries: dict[int, Peer], target: Peer) -> Peer:
@@ -36,7 +36,7 @@ def test_shards_migrate_to_new_machine_and_from_leaving_one() -> None:
             notice = worker.expect(Led)
             assert (notice.shard, notice.place) == (moved.link.welcome.shard, moved.link.hello.data_address)
         for machine in ("a", "b"):  # balanced at two shards each
-            with pytest.raises(NotNeeded, match="this one waits until it is needed"):
+            with pytest.raises(NotNeeded, match="on standby until it is needed"):
                 cluster.join("server", machine=machine)
         leaving = next(peer for peer in primaries.values() if peer.link.hello.machine == "a")
         leaving.link.leaving("it was asked to stop by SIGTERM")
@@ -59,7 +59,10 @@ def test_leaving_primary_fails_over_to_follower() -> None:
         assert primary.ends.get(timeout=60.0).again
         assert cluster.server.status()["failovers"] == 1
         [event] = cluster.server.status()["events"]
-        assert event == "server 0 was lost (it was asked to stop by SIGTERM); its follower leads, and nothing is lost"
+        assert (
+            event
+            == "server 0 was lost (it was asked to stop by SIGTERM); failed over to its follower without data loss"
+        )
 
 
 def done(peer: Peer, rank: int, **fields: Any) -> None:
@@ -72,7 +75,7 @@ def test_worker_count_is_capped_at_maximum_and_job_waits_below_minimum() -> None
         workers = cluster.workers(3)
         extra = cluster.join("worker")
         extra.say(Enroll(WorkerId(-1), False, 9))
-        assert "workers: expected at most 3, got one more" in extra.expect(Rejected).reason
+        assert "workers: The job already has its maximum of 3" in extra.expect(Rejected).reason
         done(workers[0], 0, leaves=True)
         assert not server.expect(Lost).wait  # two are left
         done(workers[1], 1, leaves=True)

@@ -64,7 +64,7 @@ def test_message_from_earlier_incarnation_is_fenced() -> None:
     control = controller()
     enroll(control, 1)
     [send] = say(control, 1, Progress, Clock(5), incarnation=1)
-    reason = "worker 1: expected its current incarnation, got 1; it was restarted"
+    reason = "worker 1: This process (incarnation 1) was replaced by a restart."
     assert send == Send(worker_peer(1), Rejected(1, reason, True))
     assert control.members[1].clock == 0
 
@@ -77,7 +77,7 @@ def test_unknown_rank_is_fenced() -> None:
 @pytest.mark.parametrize("message", [Waiting(1, 0, WorkerId(0), 0, 0.0), Placed(0, 1), CommittedByAll(1)])
 def test_unexpected_messages_without_incarnation_are_harmless(message: Any) -> None:
     sends = controller().handle(READER, message, 0.0)
-    rejection = Rejected(0, f"controller: no use for a {type(message).__name__}", False)
+    rejection = Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", False)
     assert to(sends, READER) == ([] if isinstance(message, Placed) else [rejection])
 
 
@@ -129,7 +129,7 @@ def test_job_fails_if_lost_worker_is_not_replaced_in_time() -> None:
     assert control.next_timer() == 130.0 and control.live == [0, 1]
     assert control.on_timer(130.0) == []
     [(peer, stop)] = bodies(control.on_timer(130.1), Stop)
-    assert (peer, stop) == ("worker:0", Stop("worker 1 was lost at clock 7 and not back in 30 s", True))
+    assert (peer, stop) == ("worker:0", Stop("worker 1 was lost at clock 7 and was not replaced within 30 s", True))
     assert control.next_timer() == float("inf")
 
 
@@ -160,7 +160,7 @@ def test_job_fails_when_last_worker_is_lost() -> None:
     control = controller()
     assert bodies(control.worker_lost(0, "killed", 0.0), Stop) == []
     control.worker_lost(1, "out of memory", 0.0)
-    assert control.stopped == Stop("worker 1 was lost (out of memory), and no other is left", True)
+    assert control.stopped == Stop("worker 1 was lost (out of memory), and no workers remain", True)
 
 
 def test_worker_loss_is_announced_once() -> None:
@@ -174,11 +174,11 @@ def test_server_loss_error_names_lost_parameters() -> None:
     say(control, 0, Register, 0, tuple(spec(f"w{i}", 64, 64) for i in range(10)))
     [(_, stop), _] = bodies(control.server_lost(0, "its process ended", 0.0), Stop)
     assert stop.reason == (
-        "server 0 was lost (its process ended) with the only copy of 'w0', 'w2', 'w4' and 2 more; start the run again"
+        "server 0 was lost (its process ended) with the only copy of 'w0', 'w2', 'w4' and 2 more; restart the job"
     )
     empty = controller(shards=2)
     empty.server_lost(1, "killed", 0.0)
-    assert empty.stopped is not None and "before it held any values; start" in empty.stopped.reason
+    assert empty.stopped is not None and "before it held any parameters; restart" in empty.stopped.reason
 
 
 # Job completion
@@ -253,5 +253,5 @@ def test_job_clock_is_that_of_slowest_running_worker() -> None:
 
 def test_unsupported_message_type_is_rejected() -> None:
     sends = controller().handle(server_peer(0), Enrolled(WorkerId(0), 1, 7, 1, ""), 0.0)
-    assert sends == [Send(server_peer(0), Rejected(0, "controller: no use for a Enrolled", False))]
+    assert sends == [Send(server_peer(0), Rejected(0, "controller: Unexpected message type Enrolled.", False))]
     assert say(controller(), 0, Join) == []

@@ -7,7 +7,7 @@ import pytest
 from ps.errors import StoppedError
 from ps.messages import Enroll, Enrolled, Place, Register, Stop
 from ps.types import WorkerId
-from tests.unit.control.peers import SPEC, WAIT_S, Cluster, done, place
+from tests.integration.control.peers import SPEC, WAIT_S, Cluster, done, place
 
 
 def test_held_weights_stay_readable_until_release() -> None:
@@ -64,7 +64,7 @@ def test_server_lost_during_hold_fails_job() -> None:
         worker.end()
         servers[1].link.close()
         reason, failed = servers[0].end()
-        assert failed and reason == "server 1 was lost (its connection ended) before its values were let go"
+        assert failed and reason == "server 1 was lost (its connection ended) before the weights were saved"
 
 
 def test_signal_to_all_processes_keeps_weights_readable() -> None:

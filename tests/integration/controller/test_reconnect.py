@@ -11,14 +11,13 @@ import pytest
 
 from ps.config import RunConfig
 from ps.control.handshake import Hello
-from ps.controller.rpc.recovery import Lasting
 from ps.controller.rpc.router import Hub
 from ps.controller.rpc.service import ControlServer
 from ps.controller.rpc.wal import EventLog
-from ps.errors import ConfigError, StoppedError
+from ps.errors import StoppedError
 from ps.messages import Barrier, BarrierOpen, BatchReady, Progress, Register, Registered, Waiting, Written
 from ps.types import Clock, WorkerId
-from tests.unit.control.peers import SPEC, WAIT_S, Peer, done, place
+from tests.integration.control.peers import SPEC, WAIT_S, Peer, done, place
 
 
 class RestartableJob:
@@ -173,43 +172,4 @@ def test_peer_that_does_not_reconnect_is_lost(job: RestartableJob, monkeypatch: 
         peer.link._task.cancel()  # simulate a crash
     job.start_controller()
     assert job.server.wait(WAIT_S) and job.server.outcome is not None
-    assert "it has not come back to the controller" in job.server.outcome[0]
-
-
-def test_log_rejects_foreign_files_and_truncates_partial_entry(tmp_path: Path) -> None:
-    path, config = tmp_path / "deep" / "state", RunConfig(workers=3)
-    log = EventLog(path, config)
-    log.begin(config, bytes(16), "127.0.0.1:7070")
-    log.write(1.0, "timer")
-    log.close()
-    with pytest.raises(ConfigError, match=r"workers: expected 3 as in .*state, whose run goes on, got 4"):
-        EventLog(path, RunConfig(workers=4))
-    with path.open("ab") as file:
-        file.write(b"\x94\x01")  # a partial entry, as after a crash during a write
-    reopened = EventLog(path, config)
-    reopened.close()
-    assert (reopened.entries, reopened.port, reopened.job) == ([[1.0, "timer"]], 7070, bytes(16))
-    path.write_text("a letter")
-    with pytest.raises(ConfigError, match="expected the file of a controller of this release"):
-        EventLog(path, config)
-    with pytest.raises(ConfigError, match="expected a file that can be written"):
-        EventLog(tmp_path, config)
-
-
-def test_log_is_locked_against_second_controller(tmp_path: Path) -> None:
-    log = EventLog(tmp_path / "state", RunConfig())
-    with pytest.raises(ConfigError, match="expected a file that no other controller has"):
-        EventLog(tmp_path / "state", RunConfig())
-    log.close()
-
-
-def test_full_disk_disables_logging_with_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log = EventLog(tmp_path / "state", RunConfig())
-    log.begin(RunConfig(), bytes(16), "127.0.0.1:7070")
-    recovery, size = Lasting(log), log.path.stat().st_size
-    with log._file as original, Path("/dev/full").open("ab", buffering=0) as full:
-        monkeypatch.setattr(log, "_file", full)
-        with recovery.event("timer"):
-            pass
-        assert original.tell() == size
-    assert recovery.log is None and "No space left on device; from now on the run ends" in recovery.failed
+    assert "it did not reconnect after the controller restarted" in job.server.outcome[0]

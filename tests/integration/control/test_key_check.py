@@ -18,12 +18,12 @@ from ps.control.key_check import check_key
 from ps.control.link import ControlLink
 from ps.errors import DeadlineError
 from ps.transport.key import Key, OtherKey, make_key, read_key
-from tests.unit.control.peers import WAIT_S, Cluster, done
+from tests.integration.control.peers import WAIT_S, Cluster, done
 
 MESSAGES = {
-    (0, 1): "expected one with the key of .*/two, got one with another key",
-    (0, None): "expected one without a key, got one with a key",
-    (None, 0): "expected one with the key of .*/one, got one without a key, or another program",
+    (0, 1): "uses a different key than .*/two",
+    (0, None): "requires a cluster key, but none was given",
+    (None, 0): r"uses no key \(or is another program\), but this process uses .*/one",
 }
 CLIENTS: dict[str, Callable[[str, Key | None], Any]] = {
     "status": lambda address, key: fetch_status(address, WAIT_S, key),
@@ -49,7 +49,7 @@ def keys(tmp_path: Path) -> dict[int | None, Key | None]:
 def test_key_mismatch_is_reported(
     keys: dict[int | None, Key | None], client: str, controller: int | None, peer: int | None
 ) -> None:
-    expected = f"{MESSAGES[controller, peer]}; give the same --key FILE"
+    expected = f"{MESSAGES[controller, peer]}. Use the same --key FILE"
     with Cluster(key=keys[controller]) as cluster, pytest.raises(OtherKey, match=expected):
         CLIENTS[client](cluster.server.address, keys[peer])
     assert cluster.server.outcome == ("the controller was closed", True), "the stop must not succeed"
@@ -71,7 +71,7 @@ def test_absent_controller_is_not_a_key_mismatch(
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         check_key(address, keys[0])
-        with pytest.raises(DeadlineError, match=f"no controller answers at {address}"):
+        with pytest.raises(DeadlineError, match=f"Cannot reach a controller at {address}"):
             fetch_status(address, 0.2, keys[0])
     check_key(address, keys[0])
     check_key(address, None)

@@ -11,7 +11,7 @@ import grpc._cython.cygrpc as grpc_library
 
 from ps.control.addresses import split_address
 from ps.control.rpc import options
-from tests.unit.control.peers import WAIT_S, Cluster
+from tests.integration.control.peers import WAIT_S, Cluster
 
 # The HTTP/2 client preface and frame types (RFC 9113).
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -41,7 +41,7 @@ from ps.messages import (
     Waiting,
 )
 from ps.types import Clock, WorkerId
-from tests.unit.control.peers import SPEC, WAIT_S, Cluster, Peer, done, place
+from tests.integration.control.peers import SPEC, WAIT_S, Cluster, Peer, done, place
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 
@@ -205,11 +205,11 @@ def test_invalid_frames_are_counted_and_ignored() -> None:
         worker.link.metrics("[" * 100_000)
         worker.link._post(Hello("worker"))
         server.say(Placed(7, 1))
-        assert "Placed.shard: expected 0, the sender's own, got 7" in server.expect(Rejected).reason
+        assert "Placed.shard: expected the sender's shard 0, got 7" in server.expect(Rejected).reason
         server.say(Done(WorkerId(0), 1, ""))
         assert "Done.worker: expected the sender, a server, got 0" in server.expect(Rejected).reason
         worker.say(Enroll(WorkerId(-1), False, 3))
-        assert "another from worker 0" in worker.expect(Rejected).reason
+        assert "already enrolled as worker 0" in worker.expect(Rejected).reason
         assert cluster.server.status()["rejected"] == len(bad) + 6
         worker.say(Barrier(WorkerId(0), 1, 1, False))
         assert worker.expect(BarrierOpen).number == 1
@@ -270,7 +270,7 @@ def test_wrong_job_id_is_refused_with_both_ids() -> None:
 def test_duplicate_and_surplus_servers_are_refused() -> None:
     with Cluster(servers=2) as cluster:
         first = cluster.join("server")
-        with pytest.raises(ConfigError, match=r"data_address: expected .* got tcp://.*, where server 0 is"):
+        with pytest.raises(ConfigError, match=r"data_address: expected .* got tcp://.*, which server 0 already uses"):
             cluster.join("server", data_address=first.link.hello.data_address)
         cluster.join("server")
         with pytest.raises(ConfigError, match="servers: expected at most 2 servers, got one more"):
@@ -288,7 +288,7 @@ def test_missing_server_count_includes_followers() -> None:
     with Cluster(servers=2, replicas=2, hello_s=0.3) as cluster:
         for _ in range(3):
             cluster.join("server")
-        with pytest.raises(ConfigError, match=r"expected 4 servers, half as followers, got 3 after 0\.3 s, 1 missing"):
+        with pytest.raises(ConfigError, match=r"expected 4 servers including followers, got 3 after 0\.3 s, 1 missing"):
             cluster.join("worker")
 
 
@@ -335,7 +335,7 @@ def test_port_in_use_raises_with_port_number() -> None:
     with Cluster() as cluster:
         port = int(cluster.server.address.rpartition(":")[2])
         second = ControlServer(RunConfig(), port=port)
-        with pytest.raises(ConfigError, match=f"port: expected one that is free on 127.0.0.1, got {port}"):
+        with pytest.raises(ConfigError, match=f"port: Cannot listen on 127.0.0.1:{port}"):
             second.start()
         second.close()
         with pytest.raises(ConfigError, match="call start"):

@@ -15,7 +15,7 @@ from ps.control.addresses import that_answers
 from ps.control.handshake import Hello
 from ps.transport.base import Message
 from ps.types import PeerId, server_peer, worker_peer
-from tests.unit.control.peers import WAIT_S, Cluster
+from tests.integration.control.peers import WAIT_S, Cluster
 
 NAME = "host.of.two.networks.invalid"
 

@@ -101,7 +101,7 @@ def test_later_registration_has_new_epoch_and_only_its_own_slices() -> None:
 
 def test_out_of_order_registration_is_rejected() -> None:
     [send] = say(controller(), 0, Register, 2, SPECS)
-    assert send.body == Rejected(1, "register: expected batch 0, got 2", False)
+    assert send.body == Rejected(1, "register: expected registration number 0, got 2", False)
 
 
 @pytest.mark.parametrize(
@@ -118,8 +118,8 @@ def test_out_of_order_registration_is_rejected() -> None:
         ((spec("w", 64, 128, options=Options(lr_scale=3.0)), SPECS[1]), "lr_scale=1.0"),
         ((spec("w", 64, 128, options=Options(lr_scale=3.0)), SPECS[1]), "lr_scale=3.0"),
         ((SPECS[0],), "expected 2 parameters like worker 0, got 1, without 'b'"),
-        ((*SPECS, spec("c", 1)), "expected 2 parameters like worker 0, got 3, with 'c' on top"),
-        ((SPECS[0], spec("c", 64)), "batch: expected 'b' like worker 0, got 'c'"),
+        ((*SPECS, spec("c", 1)), "expected 2 parameters like worker 0, got 3, with extra 'c'"),
+        ((SPECS[0], spec("c", 64)), "parameters: expected 'b' like worker 0, got 'c'"),
         ((SPECS[0], SPECS[0]), "expected 2 parameters like worker 0, got 2, without 'b'"),
     ],
 )
