@@ -27,7 +27,7 @@ def test_integer_ids_do_not_depend_on_container() -> None:
         (np.array([1, None], object), "got None at index 1"),
         (["1", 1], "got 1 at index 1"),
         ([True], "got True at index 0"),
-        (np.array([1.0, np.nan]), "got float64; NumPy and pandas make floats of integers beside a missing value"),
+        (np.array([1.0, np.nan]), "got float64; NumPy and pandas convert integers to floats if values are missing"),
         (np.ma.masked_array([1, 2], [0, 1]), "without masked values"),
         ([["a"], ["b", "c"]], "lists of several lengths"),
         ([2**63, -1], "integers from"),

@@ -433,7 +433,7 @@ def test_superseded_run_stops_checkpointing_and_reports_it(tmp_path: Path) -> No
 
     with ps.LocalCluster(workers=1, seed=1, **folder) as cluster:
         cluster.run(replaced)
-    assert "began later; this run writes none any more" in errors[0]
+    assert "here, so this run will write no more checkpoints" in errors[0]
     newest, _ = Series(Store(str(tmp_path))).newest()
     assert newest is not None and newest.config["workers"] == 3
 
