@@ -81,7 +81,10 @@ class TrainingCalls(StateCalls):
                 raise ConfigError(f"register: options: expected names among {', '.join(values)}, got {name!r}")
         seconds, worker = self._timeout(timeout), self._worker
         requested, defaults = options or {}, Options()
-        resolved = {name: worker.config.options_of(name, requested.get(name, defaults)) for name in values}
+        config = worker.config
+        if optimizer and options and worker.session.cadence.carries == "delta":
+            config = config.with_optimizer(optimizer)  # under local steps, it determines which codecs are stable
+        resolved = {name: config.options_of(name, requested.get(name, defaults)) for name in values}
         if tables:
             check_tables(worker.config.with_optimizer(optimizer) if optimizer else worker.config, resolved, tables)
         if all_tables := [*tables, *worker.keyspace.tables]:

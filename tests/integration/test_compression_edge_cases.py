@@ -114,3 +114,12 @@ def test_diloco_converges_with_ten_percent_topk() -> None:
     with ps.LocalCluster(workers=2, seed=1, compression="topk:ratio=0.1", **diloco) as cluster:
         cluster.run(train)
         assert np.mean((cluster.pull()["w"] - target) ** 2) < 0.01
+
+
+def test_parameter_codec_is_checked_against_the_scripts_optimizer() -> None:
+    def train(client: ps.Client) -> None:
+        options = {"w": ps.Options(push_compression="powersgd")}
+        client.register({"w": np.zeros((N, N), np.float32)}, options, optimizer="nesterov:lr=0.7,decay=0.9")
+
+    with ps.LocalCluster(seed=1, consistency="local") as cluster, pytest.raises(ps.ConfigError, match="diverges"):
+        cluster.run(train)
