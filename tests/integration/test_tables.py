@@ -231,18 +231,21 @@ def test_usage_errors_name_the_table() -> None:
     def misuse(client: ps.Client) -> None:
         client.register({"t": ps.Table(2), "w": np.zeros(3, np.float32)})
         for call, message in (
-            (lambda: client.pull(["t"]), r"pull of 't': expected rows=\{'t': ids\}, as it is a table, got its name"),
+            (lambda: client.pull(["t"]), r"pull of 't': A table cannot be pulled by name. Pass rows=\{'t': ids\}"),
             (lambda: client.pull(rows={"w": [1]}), r"pull: rows\['w'\]: expected a table, got an array"),
-            (lambda: client.push({"t": np.zeros(2)}), r"push of 't': expected ps.Rows\(ids, grads\) of a table"),
+            (lambda: client.push({"t": np.zeros(2)}), r"push of 't': expected ps.Rows\(ids, grads\) for a table"),
             (lambda: client.push({"w": ps.Rows([1], [[1]])}), r"push of 'w': expected an array of shape \(3,\)"),
-            (lambda: client.pull(rows={"t": [[1], [1, 2]]}), "pull of 't': expected an array of one shape, got lists"),
+            (lambda: client.pull(rows={"t": [[1], [1, 2]]}), "pull of 't': expected a rectangular array, got lists"),
             (lambda: client.push({"t": ps.Rows([1], [[1]])}), r"push of 't': expected rows of shape \(1, 2\)"),
             (lambda: client.step_by(["t"], "sgd:lr=1", 0.1), "step_by: expected names of arrays, got the table 't'"),
             (lambda: client.write({"t": np.zeros((0, 2))}), "write: expected names of arrays, got the table 't'"),
-            (lambda: client.register({"t.ids": np.zeros(2)}), "parameter 't.ids': expected another name"),
+            (lambda: client.register({"t.ids": np.zeros(2)}), "parameter 't.ids': --save uses this name"),
             (lambda: client.register({"u": ps.Table(2.0)}), "table 'u': columns: expected an integer.*, got 2.0"),
             (lambda: client.register({"u": ps.Table(2, buckets=0)}), "table 'u': buckets: expected .*, got 0"),
-            (lambda: client.register({"u": ps.Table(100, 2)}), "table 'u': init: expected text .* no number of rows"),
+            (
+                lambda: client.register({"u": ps.Table(100, 2)}),
+                "table 'u': init: expected text .* not a number of rows",
+            ),
         ):
             with pytest.raises(ps.ConfigError, match=message):
                 call()

@@ -241,9 +241,7 @@ def test_invalid_optimizer_is_rejected() -> None:
     assert_rejected(
         "expected one of sgd, momentum, nesterov, rmsprop, adam, adamw under --consistency local", "ftrl:lr=1", **LOCAL
     )
-    assert_rejected(
-        "optimizer: expected sgd:lr=0.1 as the script brings it, or none named by the run", optimizer="adam:lr=1"
-    )
+    assert_rejected("optimizer: The script uses sgd:lr=0.1, but the run sets adam", optimizer="adam:lr=1")
 
 
 @pytest.mark.parametrize(
@@ -307,7 +305,7 @@ def test_nan_gradient_is_dropped() -> None:
 
 @pytest.mark.parametrize(
     ("value", "weight", "message"),
-    [(jnp.nan, 1.0, "step_to: expected finite values, got NaN or Inf"), (0.5, 0.0, "push: weight: expected a number")],
+    [(jnp.nan, 1.0, "step_to: The values contain NaN or Inf"), (0.5, 0.0, "push: weight: expected a number")],
 )
 def test_rejected_local_step_leaves_state_unchanged(value: float, weight: float, message: str) -> None:
     """Adam's moments are unchanged too, so the next step equals optax's second step."""

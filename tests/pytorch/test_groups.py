@@ -271,7 +271,7 @@ def step_after_close(context: Place) -> None:
 
 def test_config_error_on_rank_0_is_raised_on_all_ranks(world: World) -> None:
     for outcome in world.run(step_after_close):
-        assert outcome.kind == "ConfigError" and "this client is closed" in outcome.text
+        assert outcome.kind == "ConfigError" and "This client is closed" in outcome.text
 
 
 def step_with_error(context: Place, error: Exception) -> None:

@@ -160,7 +160,7 @@ def load_modified_state(change: Callable[[dict[str, Any]], Any]) -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        (lambda s: s["ps.torch.optimizer"].pop("groups"), "'ps.torch.optimizer': expected 'groups', as state"),
+        (lambda s: s["ps.torch.optimizer"].pop("groups"), "'ps.torch.optimizer': Missing key 'groups'"),
         (
             lambda s: s["ps.torch.optimizer"]["groups"].append({}),
             r"'ps.torch.optimizer': groups: expected 1 parameter groups, got 2",
@@ -177,10 +177,10 @@ def load_modified_state(change: Callable[[dict[str, Any]], Any]) -> None:
             lambda s: s["ps.torch.optimizer"]["parameters"].update({"9.bias": {}}),
             r"'ps.torch.optimizer': parameters: The saved parameter '9.bias' is not in this optimizer",
         ),
-        (lambda s: s["ps.torch.random"].pop("numpy"), "'ps.torch.random': expected 'numpy', as state"),
+        (lambda s: s["ps.torch.random"].pop("numpy"), "'ps.torch.random': Missing key 'numpy'"),
         (
             lambda s: s["ps.torch.random"].update(torch={"ps:tensor": np.zeros(3, np.uint8)}),
-            "'ps.torch.random': expected what state.* fails with (Runtime|Type)Error: ",
+            "'ps.torch.random': Restoring failed with (Runtime|Type)Error: ",
         ),
         (
             lambda s: s["schedule"].pop("last_epoch"),

@@ -300,7 +300,7 @@ def test_unsupported_optimizer_is_rejected(make: Optimizers, message: str) -> No
 
 
 def test_conflicting_run_and_script_optimizers_are_rejected() -> None:
-    assert_rejected(r"expected sgd:lr=0.1 as the script brings it.*got adam:lr=1", optimizer="adam:lr=1")
+    assert_rejected(r"The script uses sgd:lr=0.1, but the run sets adam:lr=1", optimizer="adam:lr=1")
 
 
 def test_model_mismatch_between_workers_is_reported() -> None:

@@ -19,6 +19,7 @@ from tests.released.interface import SECTIONS, describe
 SNAPSHOTS = sorted(Path(__file__).parent.glob("*/interface.json"))
 RELEASES = {path.parent.name: json.loads(path.read_text("utf-8")) for path in SNAPSHOTS}
 REMOVED = {  # internals that no program could use on their own
+    "ps.client.minimising.PLAIN": "an internal list of L-BFGS restrictions, now rows of ps.config.conflicts",
     "ps.launch.outcomes.blamed": "parsed a rank out of a failure message",
     "ps.launch.page.board.INTERRUPTED": "prefix by which a stop reason was parsed",
     "ps.torch.pulls": "half of DistributedOptimizer.step",

@@ -132,7 +132,7 @@ def test_invalid_spec_is_rejected(spec: str, text: str) -> None:
         ),
         (f"{MODULE}:NoSuchClass", "expected an importable package.module:Class, got module"),
         (f"{MODULE}:NoDataclass", "expected a dataclass, got <class"),
-        (f"{MODULE}:HERE", "expected a dataclass, got 'tests.unit.test_plugins'; plug-ins are frozen dataclasses"),
+        (f"{MODULE}:MODULE", "expected a dataclass, got 'tests.unit.test_plugins'; plug-ins are frozen dataclasses"),
         (":Class", "':Class': expected an importable package.module:Class, got Empty module name"),
         (".relative:Class", "'.relative:Class': expected an importable package.module:Class, got"),
         ("decay:", "'decay:': expected an importable package.module:Class"),

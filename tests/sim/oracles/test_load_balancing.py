@@ -204,7 +204,7 @@ def test_take_steps_limits_local_steps() -> None:
 @pytest.mark.parametrize(
     ("consistency", "share", "error"),
     [
-        ("bsp", 0.5, "take_steps: expected a model whose workers step, as local, got bsp"),
+        ("bsp", 0.5, "take_steps: Consistency bsp has no local steps"),
         ("local:every=10,local_lr=0.1", 0.0, "take_steps: share: expected above 0 and at most 1, got 0.0"),
         ("local:every=10,local_lr=0.1", 1.5, "take_steps: share: expected above 0 and at most 1, got 1.5"),
     ],

@@ -105,7 +105,7 @@ def test_network_model_is_deterministic_and_requires_seed() -> None:
         with ps.LocalCluster(2, 3, consistency="async", seed=5, network=network) as cluster:
             seen.add((*cluster.run(train), cluster.checksum()))
     assert len(seen) == 1
-    with pytest.raises(ConfigError, match="network: expected it with a seed"):
+    with pytest.raises(ConfigError, match="network: LocalCluster supports this option only in the simulator"):
         ps.LocalCluster(network=network)
     with pytest.raises(ConfigError, match=r"network: expected a ps\.sim\.network\.Network or None, got 'fast'"):
         ps.LocalCluster(network="fast", seed=1)  # type: ignore[arg-type]

@@ -295,7 +295,7 @@ def test_mismatched_registration_counts_are_reported() -> None:
 def test_send_rejects_invalid_stage(to: Any) -> None:
     def send(client: Client) -> None:
         if client.part == 0:
-            with pytest.raises(ConfigError, match=r"send: to: expected another part of the replica \(1\), got"):
+            with pytest.raises(ConfigError, match=r"send: to: expected another stage of the pipeline \(1\), got"):
                 client.send("forward", np.ones(2), to)
 
     simulate(send, seed=1, workers=2, parts=2)
@@ -350,4 +350,4 @@ def test_send_without_pipeline_names_required_option() -> None:
         client.send("forward", np.ones(2), 1)
 
     run = simulate(send, seed=1, workers=2, fails=True)
-    assert "got parts=1; start it with --parts N" in str(run.scripts[0].error)
+    assert "only one pipeline stage. Start it with --pipeline-stages N" in str(run.scripts[0].error)

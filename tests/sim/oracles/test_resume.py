@@ -323,7 +323,7 @@ def test_unrestored_state_causes_warning(tmp_path: Path, caplog: pytest.LogCaptu
     run(partial(train, 0), **options, checkpoint_every="1h")
     assert "without:" not in caplog.text
     run(partial(train, 1), **options, checkpoint_every="1h")
-    assert "worker 0: the checkpoint has state that this script registers too late" in caplog.text
+    assert "worker 0: Ignoring checkpoint state that the script did not register" in caplog.text
     assert "without: mine, ps.compression" in caplog.text
 
 
@@ -454,10 +454,10 @@ def test_incompatible_resume_raises_descriptive_error(tmp_path: Path) -> None:
         "record: Cannot record a run that resumes", optimizer="sgd:lr=0.1", record=tmp_path / "r", **checkpointing
     )
     assert_rejected(
-        r"resume: expected auto, never, must or the number of a checkpoint, got 'yes'", **checkpointing, resume="yes"
+        r"resume: expected auto, never, must or a checkpoint number, got 'yes'", **checkpointing, resume="yes"
     )
     assert_rejected(r"resume: .*--resume must.* without a checkpoint directory", resume="must")
-    assert_rejected(r"checkpoint_every: expected a time or a number of clocks, as 10min or 500clocks, got '10'",
+    assert_rejected(r"checkpoint_every: expected a time or a number of clocks, such as 10min or 500clocks, got '10'",
             **checkpointing | {"checkpoint_every": "10"})  # fmt: skip
 
     def train(client: ps.Client) -> None:

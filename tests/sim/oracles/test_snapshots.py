@@ -141,7 +141,7 @@ def test_closed_reader_raises_but_serves_cached_snapshot() -> None:
         seen = reader.snapshot()
         reader.close()
         for call in (reader.pull, reader.snapshot):
-            with pytest.raises(ConfigError, match="this reader is closed"):
+            with pytest.raises(ConfigError, match="This reader is closed"):
                 call()
         return reader.snapshot(max_age=np.inf).version - seen.version
 
