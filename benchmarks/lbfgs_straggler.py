@@ -41,7 +41,7 @@ def main() -> None:
             for _ in range(passes):
                 client.push_pull({"w": gradient(client.pull(), data_shard)[1]["w"] * 1e-6 / len(data_shard)})
         else:
-            passes = client.minimise(gradient, ROWS, steps=passes - 1, tolerance=0).passes
+            passes = client.minimize(gradient, ROWS, steps=passes - 1, tolerance=0).passes
             client.pull()
         if client.rank == 0:
             print(f"{(time.perf_counter() - start) / passes:.2f} s for each of {passes} passes")

@@ -105,7 +105,17 @@ def run_torch(rank: int, steps: int) -> None:
 
 def run_alternating(steps: int, rounds: int, logs: str) -> dict[str, list[float]]:
     """Run the variants in alternation and return each one's batches per second for every round."""
-    run = [sys.executable, "-m", "ps.cli.main", "run", "--workers", "2", "--parts", "2", "--quiet", "--log-dir", logs]
+    run = [
+        sys.executable,
+        "-m",
+        "ps.cli.main",
+        "run",
+        "--workers=2",
+        "--pipeline-stages=2",
+        "--quiet",
+        "--log-dir",
+        logs,
+    ]
     launchers = {"whole": [sys.executable], "torch": [sys.executable], "ps": run}
     results: dict[str, list[float]] = {name: [] for name in launchers}
     for _ in range(rounds):

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from adult import FEATURES, load  # type: ignore[import-not-found,  # sibling module
+from adult import FEATURES, load  # type: ignore[import-not-found, unused-ignore]  # sibling module
 
 import ps
 
@@ -71,7 +71,7 @@ def main() -> None:
             train_sgd(client, problem, args.sgd)
         else:
             examples = len(problem.sign)
-            result = client.minimise(problem.gradient, examples, steps=args.steps, memory=50, portion=WORK_ITEM_ROWS)
+            result = client.minimize(problem.gradient, examples, steps=args.steps, memory=50, portion=WORK_ITEM_ROWS)
             passes, stop_reason = result.passes, result.why
         params = client.pull()
         if client.rank == 0:

@@ -22,7 +22,7 @@ from threading import Thread
 from typing import Any
 
 import numpy as np
-from digits import (  # type: ignore[import-not-found,  # sibling module
+from digits import (  # type: ignore[import-not-found, unused-ignore]  # sibling module
     Data,
     accuracy,
     forward,
