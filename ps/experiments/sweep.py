@@ -316,7 +316,7 @@ def has_ended_well(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
     if outcome["exit_code"] == 0:
         return True
     killed = [fault.killed for fault in cell.faults if fault.killed]
-    reasons = tuple(words for peer in killed for words in (f"{peer}: killed by SIGKILL", f"{peer} was lost"))
+    reasons = tuple(prefix for peer in killed for prefix in (f"{peer}: killed by SIGKILL", f"{peer} was lost"))
     return bool(reasons) and (outcome.get("reason") or "").startswith(reasons)
 
 
