@@ -42,7 +42,7 @@ def test_resolution_picks_the_address_that_is_listening(address: str) -> None:
         assert that_answers(NAME, listener.getsockname()[1]) == address
 
 
-@pytest.mark.parametrize("host", [NAME, "nobody.invalid", "." * 70])
+@pytest.mark.parametrize("host", [NAME, "unknown.invalid", "." * 70])
 def test_unreachable_server_logs_warning_with_remedy(host: str, caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = f"tcp://{host}:{listener.getsockname()[1]}"

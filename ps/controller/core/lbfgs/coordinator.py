@@ -154,7 +154,7 @@ class Minimiser:
         if operation.is_pass:
             assert self._call is not None
             self._queue = Portions(self._call.examples, self._rows)
-            self._assign_work(begins=True)
+            self._assign_work(new_pass=True)
         elif self._is_finished:
             self._assign_work()
         else:
