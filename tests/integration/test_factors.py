@@ -247,7 +247,7 @@ MATRIX = {"w": np.zeros((M, N), np.float32)}
         (
             MATRIX,
             {"consistency": "downpour:push_every=2,pull_every=2,local_lr=0.1"},
-            "what this consistency model pushes",
+            "the consistency model accumulates gradients on the worker",
         ),
         (
             MATRIX,

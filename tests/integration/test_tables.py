@@ -252,7 +252,9 @@ def test_usage_errors_name_the_table() -> None:
 
     with ps.LocalCluster(seed=1) as local:
         local.run(misuse)
-        with pytest.raises(ps.ConfigError, match=r"pull of 't': expected rows=\{'t': ids\}"):
+        with pytest.raises(
+            ps.ConfigError, match=r"pull of 't': A table cannot be pulled by name. Pass rows=\{'t': ids\}"
+        ):
             local.pull(["t"])
 
 

@@ -324,7 +324,7 @@ def test_unrestored_state_causes_warning(tmp_path: Path, caplog: pytest.LogCaptu
     assert "without:" not in caplog.text
     run(partial(train, 1), **options, checkpoint_every="1h")
     assert "worker 0: Ignoring checkpoint state that the script did not register" in caplog.text
-    assert "without: mine, ps.compression" in caplog.text
+    assert "first tick: mine, ps.compression" in caplog.text
 
 
 def test_chdir_does_not_move_checkpoint_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
