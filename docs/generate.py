@@ -1,4 +1,4 @@
-"""`python docs/generate.py`: writes the parts of the pages that are made from the code, those between two marks."""
+"""Regenerate the `<!-- from the code: NAME -->` blocks of the manual. Run as `python docs/generate.py`."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from ps.metrics import METRICS
 from ps.optim import OPTIMIZERS, SCHEDULES, WRAPPERS, Optimizer, Schedule, Wrapper
 from ps.stragglers import STRAGGLERS, Stragglers
 
-HUGE = 1 << 31  # no limit that a reader minds
+UNBOUNDED = 1 << 31  # bounds this large are not worth documenting
 PAGES = Path(__file__).parent
-MARKED = re.compile(r"(?s)(<!-- from the code: (\w+) -->\n).*?(<!-- end -->)")
+BLOCK = re.compile(r"(?s)(<!-- from the code: (\w+) -->\n).*?(<!-- end -->)")
 
-# Members of ps.Client by theme. A new one that is in none of them is an error.
+# Members of ps.Client by topic. Every public member must be listed.
 CLIENT = {
     "training": "register pull push push_pull tick log should_stop",
     "batch": "minimize minimise",
@@ -45,7 +45,7 @@ CLIENT = {
     "state": "register_state state load_state",
     "measures": "metrics now busy_s spend bundles push_bytes factors_pay measure_link",
 }
-SECTIONS = {  # of docs/options.md: what an option of a run may name
+SECTIONS = {  # valid values of run options, mostly as links within docs/reference/options.md
     "consistency": "[model](#consistency-models)",
     "optimizer": "[optimizer](#optimizers)",
     "schedule": "[schedule](#schedules)",
@@ -53,78 +53,82 @@ SECTIONS = {  # of docs/options.md: what an option of a run may name
     "stragglers": "[stragglers](#stragglers)",
     "servers": "integer 1 to 4,096, or `colocated`",
 }
-DEFAULTS = {"optimizer": "the script's own, else `sgd:lr=0.1`"}  # where the code has none, as others decide
+DEFAULTS = {"optimizer": "the script's optimizer, or `sgd:lr=0.1`"}  # resolved outside RunConfig
 RULES = {  # fields of a [[parameters]] table
-    "match": "pattern of names, as in shells: `*.bias`; where several match, the last one that sets a field holds",
-    "push_compression": "codec of their gradients",
-    "pull_compression": "codec of their values",
-    "lr_scale": "multiplies the learning rate",
-    "weight_decay": "instead of the optimizer's own",
+    "match": "glob over parameter names, such as `*.bias`; the last matching rule that sets a field wins",
+    "push_compression": "gradient codec",
+    "pull_compression": "parameter codec",
+    "lr_scale": "learning-rate multiplier",
+    "weight_decay": "overrides the optimizer's weight decay",
     "frozen": "stored and pulled, never pushed",
-    "slice_elements": "largest slice of them",
+    "slice_elements": "maximum number of elements per slice",
 }
 
 
 def table(head: str, rows: Iterable[Iterable[str]]) -> str:
-    """Markdown. head: the names of the columns, with | between them."""
+    """Render a Markdown table. `head` holds the column names, separated by `|`."""
     lines = [f"| {head} |", f"|{' --- |' * (head.count('|') + 1)}"]
     return "\n".join(lines + [f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in row)} |" for row in rows])
 
 
-def first_sentence(thing: object) -> str:
-    """Of its docstring."""
-    text = " ".join((inspect.getdoc(thing) or "").split("\n\n")[0].split())
+def first_sentence(documented: object) -> str:
+    """Return the first sentence of a docstring, without the period."""
+    text = " ".join((inspect.getdoc(documented) or "").split("\n\n")[0].split())
     return re.split(r"(?<!et al)\.(?= [A-Z`])|[.:]$", text)[0]
 
 
 # ---- calls ----------------------------------------------------------------------------------------------------------
 
 
-def call(kind: type, name: str) -> str:
-    """How a member is written: `pull(names=None, *, out=None)`, or its name alone."""
+def signature(kind: type, name: str) -> str:
+    """Render a method as `pull(names=None, *, out=None)`, or a property as its name."""
     member = inspect.getattr_static(kind, name)
     if not inspect.isfunction(member):
         return f"`{name}`"
-    given = list(inspect.signature(member).parameters.values())[1:]
-    plain = [one.replace(annotation=inspect.Parameter.empty) for one in given]
+    parameters = list(inspect.signature(member).parameters.values())[1:]
+    plain = [parameter.replace(annotation=inspect.Parameter.empty) for parameter in parameters]
     return f"`{name}{inspect.Signature(plain)}`"
 
 
-def public(kind: type) -> list[str]:
-    """Names of its members, in the order of their declaration."""
-    names = [name for each in reversed(kind.__mro__) for name in vars(each) if not name.startswith("_")]
+def public_names(kind: type) -> list[str]:
+    """Return the public member names of a class in declaration order."""
+    names = [name for parent in reversed(kind.__mro__) for name in vars(parent) if not name.startswith("_")]
     return list(dict.fromkeys(names))
 
 
 def members(kind: type, names: Iterable[str] = ()) -> str:
-    """A table of these, or of all."""
-    chosen = {name: inspect.getattr_static(kind, name) for name in names or public(kind)}
-    rows = ((call(kind, name), first_sentence(one)) for name, one in chosen.items())
-    return table("Member | What it does", rows)
+    """Render a table of the named members, or of all public members."""
+    chosen = {name: inspect.getattr_static(kind, name) for name in names or public_names(kind)}
+    rows = ((signature(kind, name), first_sentence(member)) for name, member in chosen.items())
+    return table("Member | Description", rows)
 
 
-def client(theme: str) -> str:
-    """One theme of ps.Client."""
+def client(topic: str) -> str:
+    """Render the members of `ps.Client` that belong to a topic."""
     known = {name for names in CLIENT.values() for name in names.split()}
-    assert known == set(public(ps.Client)), f"CLIENT in {__file__}: wrong are {known ^ set(public(ps.Client))}"
-    return members(ps.Client, CLIENT[theme].split())
+    assert known == set(public_names(ps.Client)), (
+        f"CLIENT in {__file__} is out of date: {known ^ set(public_names(ps.Client))}"
+    )
+    return members(ps.Client, CLIENT[topic].split())
 
 
-def awaited() -> str:
-    """What of ps.Client is a coroutine of ps.AsyncClient, what a plain property, and what only `sync` has."""
-    kinds: dict[str, list[str]] = {"Awaited": [], "Plain": [], "Only of `client.sync`": []}
-    for name in public(ps.Client):
+def async_members() -> str:
+    """Render a table of how `ps.AsyncClient` exposes each member of `ps.Client`."""
+    kinds: dict[str, list[str]] = {"Awaitable": [], "Synchronous": [], "Only through `client.sync`": []}
+    for name in public_names(ps.Client):
         member = inspect.getattr_static(ps.AsyncClient, name, None)
-        waits = inspect.iscoroutinefunction(member) or name == "should_stop"
-        kinds["Only of `client.sync`" if member is None else "Awaited" if waits else "Plain"].append(f"`{name}`")
-    return table("How | Members", ((how, " ".join(names)) for how, names in kinds.items()))
+        is_awaitable = inspect.iscoroutinefunction(member) or name == "should_stop"
+        kinds[
+            "Only through `client.sync`" if member is None else "Awaitable" if is_awaitable else "Synchronous"
+        ].append(f"`{name}`")
+    return table("Access | Members", ((how, " ".join(names)) for how, names in kinds.items()))
 
 
 # ---- options --------------------------------------------------------------------------------------------------------
 
 
-def takes(annotation: Any) -> str:
-    """The values of an option in words, by its JSON Schema."""
+def valid_values(annotation: Any) -> str:
+    """Describe the valid values of an option, based on its JSON Schema."""
     schema = pydantic.TypeAdapter(annotation).json_schema()
     return " or ".join(_values(part) for part in schema.get("anyOf", [schema]) if part.get("type") != "null")
 
@@ -132,115 +136,119 @@ def takes(annotation: Any) -> str:
 def _values(schema: Mapping[str, Any]) -> str:
     if "enum" in schema:
         return ", ".join(f"`{value}`" for value in schema["enum"])
-    kind = {"integer": "integer", "number": "number", "string": "text", "boolean": "`true`, `false`"}[schema["type"]]
+    kind = {"integer": "integer", "number": "number", "string": "string", "boolean": "`true`, `false`"}[schema["type"]]
     if "minimum" in schema and "maximum" in schema:
         return f"{kind} {schema['minimum']:,} to {schema['maximum']:,}"
     signs = {"minimum": ">=", "exclusiveMinimum": ">", "maximum": "<=", "exclusiveMaximum": "<"}
-    limits = ", ".join(f"{sign} {schema[key]:,}" for key, sign in signs.items() if schema.get(key, HUGE) < HUGE)
+    limits = ", ".join(
+        f"{sign} {schema[key]:,}" for key, sign in signs.items() if schema.get(key, UNBOUNDED) < UNBOUNDED
+    )
     steps = f", a multiple of {schema['multipleOf']}" if "multipleOf" in schema else ""
     return f"{kind} {limits}{steps}".strip()
 
 
-def shown(default: Any) -> str:
-    """A default as it is spelled."""
+def format_default(default: Any) -> str:
+    """Format a default value as it is written in a spec string."""
     return "none" if default is None else f"`{str(default).lower()}`"
 
 
 def comments(kind: type) -> dict[str, str]:
-    """The comment behind each field that this class itself declares."""
+    """Return the trailing comment of each field that the class declares directly."""
     source = textwrap.dedent(inspect.getsource(kind))
     tokens = tokenize.generate_tokens(io.StringIO(source).readline)
     texts = {token.start[0]: token.string.lstrip("# ") for token in tokens if token.type == tokenize.COMMENT}
-    (made,) = ast.parse(source).body
-    assert isinstance(made, ast.ClassDef)
-    fields = (node for node in made.body if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name))
+    (definition,) = ast.parse(source).body
+    assert isinstance(definition, ast.ClassDef)
+    fields = (node for node in definition.body if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name))
     return {ast.unparse(node.target): texts.get(node.end_lineno or 0, "") for node in fields}
 
 
 def options(kind: type, base: type) -> Iterator[tuple[str, str, str, str]]:
-    """Name, values, default and meaning of what a plug-in takes beside what all of its family do."""
-    meaning = {name: text for each in reversed(kind.__mro__) if dataclasses.is_dataclass(each)
-               for name, text in comments(each).items()}  # fmt: skip
+    """Yield the name, values, default and description of each option that a plugin adds to `base`."""
+    meaning = {name: text for parent in reversed(kind.__mro__) if dataclasses.is_dataclass(parent)
+               for name, text in comments(parent).items()}  # fmt: skip
     hints = typing.get_type_hints(kind, include_extras=True)
     shares = dataclasses.is_dataclass(base) and base is not kind
     common = {field.name: field.default for field in dataclasses.fields(base)} if shares else {}
     for field in dataclasses.fields(kind):
         if field.init and field.name != "inner" and common.get(field.name, "none") != field.default:
-            assert meaning[field.name], f"{kind.__name__}.{field.name}: expected a comment that says what it is"
-            is_needed = field.default is dataclasses.MISSING
-            default = "needed" if is_needed else shown(field.default)
-            yield f"`{field.name}`", takes(hints[field.name]), default, meaning[field.name]
+            assert meaning[field.name], f"{kind.__name__}.{field.name} needs a trailing comment that describes it"
+            is_required = field.default is dataclasses.MISSING
+            default = "required" if is_required else format_default(field.default)
+            yield f"`{field.name}`", valid_values(hints[field.name]), default, meaning[field.name]
 
 
-def names(head: str, family: Mapping[str, type]) -> str:
-    """What each plug-in of a family does."""
-    return table(head, ((f"`{name}`", first_sentence(kind)) for name, kind in family.items()))
+def summaries(head: str, registry: Mapping[str, type]) -> str:
+    """Render a one-line summary of each plugin in a registry."""
+    return table(head, ((f"`{name}`", first_sentence(kind)) for name, kind in registry.items()))
 
 
-def plugins(family: Mapping[str, type], base: type) -> str:
-    """The options of each plug-in of a family; those that all share come first."""
-    rows = [("each", *row) for row in options(base, base)] if dataclasses.is_dataclass(base) else []
-    for name, kind in family.items():
-        takes_any = any(field.init for field in dataclasses.fields(kind))
-        own = list(options(kind, base)) or [("", "", "", f"no options{' of its own' if takes_any else ''}")]
-        rows += [(f"`{name}`" if not at else "", *row) for at, row in enumerate(own)]
-    return table("Name | Option | Takes | Default | Meaning", rows)
+def plugins(registry: Mapping[str, type], base: type) -> str:
+    """Render the options of each plugin in a registry, shared options first."""
+    rows = [("all", *row) for row in options(base, base)] if dataclasses.is_dataclass(base) else []
+    for name, kind in registry.items():
+        has_options = any(field.init for field in dataclasses.fields(kind))
+        own = list(options(kind, base)) or [("", "", "", f"no {'additional ' if has_options else ''}options")]
+        rows += [(f"`{name}`" if not index else "", *row) for index, row in enumerate(own)]
+    return table("Name | Option | Values | Default | Description", rows)
 
 
-def sentence(help: str) -> str:
-    """The help of a flag, which may end in [default: ...]."""
+def help_text(help: str) -> str:
+    """Convert the `[default: ...]` suffix of a help text to a sentence."""
     return re.sub(r" \[default: (.*)\]", r" Default: \1.", help)
 
 
 def run_options() -> str:
-    """Those of RunConfig."""
+    """Render the `RunConfig` options."""
     rows = []
     for name in SPELLED:
         field = RunConfig.model_fields[name]
         flag, variable = f"`--{name.replace('_', '-')}`", f"`PS_{name.upper()}`"
-        values = SECTIONS.get(name) or takes(field.rebuild_annotation())
-        default = DEFAULTS.get(name) or shown(field.default)
-        rows.append((flag, variable, values, default, sentence(run.CONFIG_HELP[name])))
-    return table("Flag | Variable | Takes | Default | Meaning", rows)
+        values = SECTIONS.get(name) or valid_values(field.rebuild_annotation())
+        default = DEFAULTS.get(name) or format_default(field.default)
+        rows.append((flag, variable, values, default, help_text(run.CONFIG_HELP[name])))
+    return table("Flag | Variable | Values | Default | Description", rows)
 
 
 def launch_flags() -> str:
-    """The other flags of `psctl run`."""
+    """Render the flags of `psctl run` that are not `RunConfig` options."""
     command = typer.main.get_command(app).get_command(None, "run")  # type: ignore[attr-defined]
     rows = []
     for option in command.params:
         if option.name not in (*SPELLED, "script", "args"):
             value = "" if option.is_flag else f" {option.metavar}"
-            rows.append((f"`{option.opts[0]}{value}`", sentence(option.help)))
-    return table("Flag | Meaning", rows)
+            rows.append((f"`{option.opts[0]}{value}`", help_text(option.help)))
+    return table("Flag | Description", rows)
 
 
 def rules() -> str:
-    """Fields of a [[parameters]] table."""
+    """Render the fields of a `[[parameters]]` table."""
     assert RULES.keys() == ParameterRule.model_fields.keys(), f"RULES in {__file__}"
     fields = ParameterRule.model_fields
     return table(
-        "Key | Takes | Meaning",
-        ((f"`{name}`", takes(fields[name].rebuild_annotation()), text) for name, text in RULES.items()),
+        "Key | Values | Description",
+        ((f"`{name}`", valid_values(fields[name].rebuild_annotation()), text) for name, text in RULES.items()),
     )
 
 
 def metrics(kind: str) -> str:
-    """Measures of one kind."""
+    """Render all counters, gauges, histograms or spans."""
     chosen = [(name, metric) for name, metric in METRICS.items() if metric.kind == kind]
-    rows = ((f"`{name}`", one.unit, " ".join(f"`{label}`" for label in one.labels), one.help) for name, one in chosen)
-    return table("Name | Unit | Labels | Is", rows)
+    rows = (
+        (f"`{name}`", spec.unit, " ".join(f"`{label}`" for label in spec.labels), spec.help) for name, spec in chosen
+    )
+    return table("Name | Unit | Labels | Description", rows)
 
 
 def types(base: Any) -> str:
-    """The public types of `ps` that are this one or, of a union, one of these."""
+    """Render the public subclasses of `base`, which may be a union."""
     kinds = [getattr(ps, name) for name in ps.__all__]
     found = [kind for kind in kinds if isinstance(kind, type) and issubclass(kind, base)]
-    return table("Type | Is", ((f"`ps.{kind.__name__}`", first_sentence(kind)) for kind in found))
+    return table("Type | Description", ((f"`ps.{kind.__name__}`", first_sentence(kind)) for kind in found))
 
 
-def returned(function: Callable[..., Any]) -> Any:
-    """The type that it gives."""
+def return_type(function: Callable[..., Any]) -> Any:
+    """Return the annotated return type of a function."""
     return typing.get_type_hints(function)["return"]
 
 
@@ -251,45 +259,47 @@ def conflicts() -> str:
     return re.sub(r"--[a-z][a-z-]*|\w+\(\w+=\S+\)|[\w.]*\w[._]\w+", r"`\g<0>`", text)  # flags and identifiers
 
 
-PARTS: dict[str, Callable[[], str]] = {
-    **{f"client_{theme}": partial(client, theme) for theme in CLIENT},
-    "async_client": awaited,
+GENERATORS: dict[str, Callable[[], str]] = {
+    **{f"client_{topic}": partial(client, topic) for topic in CLIENT},
+    "async_client": async_members,
     "errors": lambda: types(ps.Error),
     "verdicts": lambda: types(ps.Applied | ps.Gathered | ps.Refused | ps.Accumulated),
-    "push_future": lambda: members(returned(ps.Client.push)),
-    "pull_future": lambda: members(returned(ps.Client.pull_later)),
-    "reader": lambda: members(typing.get_args(returned(ps.connect))[1]),
-    "snapshot": lambda: table("Member | Is", ((f"`{name}`", text) for name, text in comments(ps.Snapshot).items())),
+    "push_future": lambda: members(return_type(ps.Client.push)),
+    "pull_future": lambda: members(return_type(ps.Client.pull_later)),
+    "reader": lambda: members(typing.get_args(return_type(ps.connect))[1]),
+    "snapshot": lambda: table(
+        "Member | Description", ((f"`{name}`", text) for name, text in comments(ps.Snapshot).items())
+    ),
     "local_cluster": lambda: members(ps.LocalCluster),
     "run_options": run_options,
     "launch_flags": launch_flags,
     "conflicts": conflicts,
     "rules": rules,
     "consistency": lambda: plugins(CONSISTENCY, Consistency),
-    "optimizers": lambda: names("Optimizer | A commit", OPTIMIZERS),
+    "optimizers": lambda: summaries("Optimizer | Description", OPTIMIZERS),
     "optimizer_options": lambda: plugins(OPTIMIZERS, Optimizer),
-    "wrappers": lambda: names("Wrapper | A commit", WRAPPERS),
+    "wrappers": lambda: summaries("Wrapper | Description", WRAPPERS),
     "wrapper_options": lambda: plugins(WRAPPERS, Wrapper),
-    "schedules": lambda: names("Schedule | The rate is multiplied by", SCHEDULES),
+    "schedules": lambda: summaries("Schedule | Description", SCHEDULES),
     "schedule_options": lambda: plugins(SCHEDULES, Schedule),
     "codecs": lambda: plugins(COMPRESSORS, Codec),
-    "stragglers": lambda: names("Name | Who is slow", STRAGGLERS),
+    "stragglers": lambda: summaries("Name | Description", STRAGGLERS),
     "straggler_options": lambda: plugins(STRAGGLERS, Stragglers),
     **{f"{kind}s": partial(metrics, kind) for kind in ("counter", "gauge", "histogram", "span")},
 }
 
 
-def made(text: str) -> str:
-    """A page with its parts as the code has them now."""
-    return MARKED.sub(lambda found: f"{found[1]}\n{PARTS[found[2]]()}\n\n{found[3]}", text)
+def regenerate(text: str) -> str:
+    """Return the page text with every generated block brought up to date."""
+    return BLOCK.sub(lambda found: f"{found[1]}\n{GENERATORS[found[2]]()}\n\n{found[3]}", text)
 
 
 def main() -> None:
-    """Says which pages it has changed."""
-    for page in sorted(PAGES.glob("*.md")):
+    """Update all pages and print the paths of those that changed."""
+    for page in sorted(PAGES.rglob("*.md")):
         text = page.read_text()
-        if made(text) != text:
-            page.write_text(made(text))
+        if regenerate(text) != text:
+            page.write_text(regenerate(text))
             print(page)
 
 

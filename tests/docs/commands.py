@@ -1,4 +1,4 @@
-"""Checks the command lines of a page as the programs themselves would, and starts none of them."""
+"""Validate documented command lines with the programs' parsers, without running them."""
 
 from __future__ import annotations
 
@@ -20,30 +20,46 @@ from ps.launch.options import checked_config, rules_of
 from ps.launch.sinks import SINKS
 from tests.docs.pages import ROOT
 
-# Programs of others that pages name. One that is missing here is taken for a slip of the pen.
-OTHERS = {"cd", "export", "git", "kill", "ls", "mkdir", "python3", "rsync", "scp", "source", "ssh", "sudo", "torchrun"}
-OTHERS |= {"docker", "kubectl"}
-OURS = tuple(f"{folder}/" for folder in ("benchmarks", "docs", "examples", "experiments", "ps", "tests"))
+# Third-party programs used in the manual. Any other name is treated as a typo.
+EXTERNAL = {
+    "cd",
+    "export",
+    "git",
+    "kill",
+    "ls",
+    "mkdir",
+    "python3",
+    "rsync",
+    "scp",
+    "source",
+    "ssh",
+    "sudo",
+    "torchrun",
+}
+EXTERNAL |= {"curl", "docker", "kubectl"}
+SOURCE_FOLDERS = tuple(f"{folder}/" for folder in ("benchmarks", "docs", "examples", "experiments", "ps", "tests"))
 
 
 def check_commands(text: str) -> None:
-    """Each command of a block: all its lines, or those after `$ ` where there are such. Raises: AssertionError."""
-    typed = [line[2:] for line in text.splitlines() if line.startswith("$ ")]
-    for words in _commands("\n".join(typed) if typed else text):
+    """Assert that every command in a block is valid. If there are `$ ` prompts, other lines are output."""
+    prompted = [line[2:] for line in text.splitlines() if line.startswith("$ ")]
+    for words in _commands("\n".join(prompted) if prompted else text):
         check = CHECKS.get(words[0])
-        assert check or words[0] in OTHERS, f"{words[0]}: expected one of {sorted(CHECKS)}, or of OTHERS in {__file__}"
+        assert check or words[0] in EXTERNAL, f"{words[0]} is unknown; add it to EXTERNAL in {__file__}"
         try:
             for word in words:
-                assert not word.startswith(OURS) or (ROOT / word).exists(), f"{word} is not in this repository"
+                assert not word.startswith(SOURCE_FOLDERS) or (ROOT / word).exists(), (
+                    f"{word} is not in this repository"
+                )
             if check:
                 check(words[1:])
         except Exception as error:
-            wrong = getattr(error, "format_message", lambda error=error: str(error))()
-            raise AssertionError(f"{shlex.join(words)}: {wrong}") from error
+            message = getattr(error, "format_message", lambda error=error: str(error))()
+            raise AssertionError(f"{shlex.join(words)}: {message}") from error
 
 
 def _commands(text: str) -> Iterator[list[str]]:
-    """The words of each command, without variables in front."""
+    """Yield the words of each command, without leading variable assignments."""
     for line in text.replace("\\\n", " ").splitlines():
         lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
         lexer.whitespace_split = True
@@ -58,29 +74,29 @@ def _commands(text: str) -> Iterator[list[str]]:
 
 
 def check_psctl(words: list[str]) -> None:
-    """Flags by the command itself, then what they say of a run, plug-ins and stop rules among it."""
+    """Parse the flags, then validate the run configuration, plugin specs and stop rules."""
     root = typer.main.get_command(app)
     if words[0] == "--version":
         return
     assert words[0] in root.list_commands(None), f"no command {words[0]}"  # type: ignore[attr-defined]
     if words[1:] == ["--help"]:
         return
-    with contextlib.redirect_stderr(io.StringIO()) as said:
-        given = root.get_command(None, words[0]).make_context(words[0], words[1:]).params  # type: ignore[attr-defined]
-    assert not said.getvalue(), said.getvalue()
-    config = {name: given[name] for name in SPELLED if given.get(name) is not None}
+    with contextlib.redirect_stderr(io.StringIO()) as stderr:
+        params = root.get_command(None, words[0]).make_context(words[0], words[1:]).params  # type: ignore[attr-defined]
+    assert not stderr.getvalue(), stderr.getvalue()
+    config = {name: params[name] for name in SPELLED if params.get(name) is not None}
     if words[0] == "recommend":
-        del config["servers"]  # several, to be compared
+        del config["servers"]  # a list of candidates
     checked_config(config, ranges=words[0] == "controller")
-    rules_of(*(given.get(name) for name in ("stop_after", "stop_when", "patience")))
-    sinks = (given.get("log_to") or "jsonl").split(",")
+    rules_of(*(params.get(name) for name in ("stop_after", "stop_when", "patience")))
+    sinks = (params.get("log_to") or "jsonl").split(",")
     assert set(sinks) <= set(SINKS), f"--log-to: expected some of {', '.join(SINKS)}, got {sinks}"
-    if given.get("script"):
-        _check_script(given["script"], given["args"] or [])
+    if params.get("script"):
+        _check_script(params["script"], params["args"] or [])
 
 
 def check_python(words: list[str]) -> None:
-    """A module that there is, or the flags of a script of this repository."""
+    """Check that the module exists, or that the script accepts the flags."""
     if words[0] == "-m":
         assert importlib.util.find_spec(words[1]), f"no module {words[1]}"
     else:
@@ -88,7 +104,7 @@ def check_python(words: list[str]) -> None:
 
 
 def _check_script(script: str, args: list[str]) -> None:
-    """Of the reader's own scripts nothing is known."""
+    """Check the flags of a script in this repository. Other scripts are placeholders and pass."""
     if (ROOT / script).is_file():
         text = (ROOT / script).read_text()
         for flag in (word.partition("=")[0] for word in args if word.startswith("--")):
@@ -96,7 +112,7 @@ def _check_script(script: str, args: list[str]) -> None:
 
 
 def check_make(words: list[str]) -> None:
-    """Targets, and the variables that are meant to be set."""
+    """Check that the targets and overridable variables exist."""
     text = (ROOT / "Makefile").read_text()
     for word in words:
         name, is_set, _ = word.partition("=")
@@ -105,7 +121,7 @@ def check_make(words: list[str]) -> None:
 
 
 def check_pip(words: list[str]) -> None:
-    """The extras of our own package."""
+    """Check that the requested extras of this package exist."""
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     for word in words:
         if named := re.fullmatch(r"(?:\.|paramserver)\[(.*)\]", word):
@@ -121,7 +137,7 @@ CHECKS: dict[str, Callable[[list[str]], Any]] = {
 
 
 def check_toml(text: str, name: str) -> None:
-    """By the reader of experiment files where it has a script, else as options of `psctl run`. Raises: ConfigError."""
+    """Validate an experiment file (it has a `script` key) or a `psctl run` configuration file."""
     from ps.experiments.config_file import parse_experiment
     from ps.launch.config_file import RunFile, read_file
 

@@ -1,4 +1,4 @@
-"""The pages of this repository as the tests see them: links, headings, fenced blocks and lines of prose."""
+"""Parse the repository's Markdown pages into links, headings, fenced blocks and prose."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _COMMENT = re.compile(r"<!--\s*(.*?)\s*-->\s*", re.DOTALL)
 
 @dataclass(frozen=True)
 class Block:
-    """A fenced block. `line` is that of its first line of text, from 1; `comment` the HTML comment right above it."""
+    """A fenced block, with the number of its first content line and the HTML comment directly above it."""
 
     language: str
     text: str
@@ -25,18 +25,18 @@ class Block:
     comment: str
 
     @property
-    def excuse(self) -> str | None:
-        """Why it is not run, where `<!-- not run: REASON -->` stands above it."""
+    def skip_reason(self) -> str | None:
+        """The reason given in `<!-- not run: REASON -->`, if any."""
         return self.comment.removeprefix("not run:").strip() if self.comment.startswith("not run") else None
 
     @property
     def setup(self) -> str:
-        """Python that runs first and that readers do not see: `<!-- setup:`, its lines, `-->`."""
+        """Hidden Python code from a `<!-- setup: ... -->` comment, which runs before the block."""
         return self.comment.removeprefix("setup:").strip("\n") if self.comment.startswith("setup:") else ""
 
     @property
     def file(self) -> str | None:
-        """The name that the block's first line gives it, `# train.py`: other blocks find it as that file."""
+        """The file to save the block to, if its first line is a comment such as `# train.py`."""
         named = re.match(r"# ([\w-]+\.(?:py|toml))\b", self.text)
         return named[1] if named else None
 
@@ -55,49 +55,51 @@ class Page:
 
     @cached_property
     def links(self) -> list[str]:
-        """The targets of links and pictures, as they are written."""
+        """The targets of all links and images."""
         spans = [part for token in self._tokens for part in token.children or ()]
         targets = [part.attrGet("href") or part.attrGet("src") for part in spans if part.type in ("link_open", "image")]
         return [str(target) for target in targets if target]
 
     @cached_property
     def code_spans(self) -> list[str]:
-        """What stands between single backticks."""
+        """The contents of all inline code spans."""
         return [part.content for token in self._tokens for part in token.children or () if part.type == "code_inline"]
 
     @cached_property
     def anchors(self) -> set[str]:
-        """What `#...` may name: each heading, spelled as GitHub does."""
+        """The anchor of each heading, following GitHub's rules."""
         found: set[str] = set()
-        for at, token in enumerate(self._tokens):
+        for index, token in enumerate(self._tokens):
             if token.type == "heading_open":
-                words = "".join(part.content for part in self._tokens[at + 1].children or ())
+                words = "".join(part.content for part in self._tokens[index + 1].children or ())
                 slug = re.sub(r"[^\w\- ]", "", words.lower()).replace(" ", "-")
                 repeats = (f"{slug}-{number}" for number in range(1, 1000))
-                found.add(slug if slug not in found else next(one for one in repeats if one not in found))
+                found.add(
+                    slug if slug not in found else next(candidate for candidate in repeats if candidate not in found)
+                )
         return found
 
     @cached_property
     def blocks(self) -> list[Block]:
-        """In their order."""
-        made, above = [], ""
+        """The fenced blocks in page order."""
+        blocks, above = [], ""
         for token in self._tokens:
             if token.type == "fence":
                 assert token.map is not None
-                made.append(Block(token.info.strip(), token.content, token.map[0] + 2, above))
+                blocks.append(Block(token.info.strip(), token.content, token.map[0] + 2, above))
             comment = _COMMENT.fullmatch(token.content) if token.type == "html_block" else None
             above = comment[1] if comment else ""
-        return made
+        return blocks
 
     def prose(self) -> Iterator[tuple[int, str]]:
-        """Lines outside of code and tables with their numbers from 1, without the targets of their links."""
+        """Yield numbered lines outside code and tables, with link targets removed."""
         skipped: set[int] = set()
         for token in self._tokens:
             if token.type in ("fence", "code_block", "table_open", "html_block") and token.map is not None:
                 skipped.update(range(*token.map))
-        for at, line in enumerate(self.text.splitlines()):
-            if at not in skipped:
-                yield at + 1, re.sub(r"\]\([^)]*\)", "]", line)
+        for index, line in enumerate(self.text.splitlines()):
+            if index not in skipped:
+                yield index + 1, re.sub(r"\]\([^)]*\)", "]", line)
 
 
 PAGES = {

@@ -1,4 +1,4 @@
-"""`python -m tests.docs.run_page docs/NAME.md`: the blocks of a page in their order, in the current folder."""
+"""Run a page's code blocks in the current directory: `python -m tests.docs.run_page docs/NAME.md`."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ SHELL = ("sh", "bash", "console")
 
 
 def run(page: str) -> None:
-    """Python runs in one namespace, a new `__main__`; a traceback shows the lines of the page.
+    """Run the Python blocks in one fresh `__main__` module, and validate the shell and TOML blocks.
 
-    A block under `<!-- output -->` is what the Python before it prints. Raises: AssertionError naming the line.
+    A block below `<!-- output -->` must equal the output of the preceding Python block.
     """
     main, printed = ModuleType("__main__"), io.StringIO()
     for block in PAGES[page].blocks:
         where = f"{page}:{block.line}"
-        if block.excuse is not None:
-            assert block.excuse, f"{where}: expected `not run: REASON`, got no reason"
+        if block.skip_reason is not None:
+            assert block.skip_reason, f"{where}: `not run:` needs a reason"
             continue
         if block.file:
             Path(block.file).write_text(block.text)
@@ -33,13 +33,13 @@ def run(page: str) -> None:
             with contextlib.redirect_stdout(io.StringIO()) as printed:
                 exec(compile(text, str(PAGES[page].path), "exec", dont_inherit=True), main.__dict__)
         elif block.comment == "output":
-            assert block.text == printed.getvalue(), f"{where}: the Python before it prints\n{printed.getvalue()}"
+            assert block.text == printed.getvalue(), f"{where}: the preceding block printed\n{printed.getvalue()}"
         elif block.language in (*SHELL, "toml"):
             _check(block, where)
 
 
 def _check(block: Block, where: str) -> None:
-    from tests.docs.commands import check_commands, check_toml  # late: psctl and all that it loads
+    from tests.docs.commands import check_commands, check_toml  # lazy: the CLI is slow to import
 
     try:
         check_toml(block.text, block.file or "page.toml") if block.language == "toml" else check_commands(block.text)

@@ -1,4 +1,4 @@
-"""The checks of command lines refuse what the programs would refuse."""
+"""Tests for the command-line validator."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tests.docs.commands import check_commands
         "$ make test ARGS='-k ssp'\nthis is what it prints\n$ pip install '.[demo]' && python examples/digits.py",
     ],
 )
-def test_lines_that_work_pass(text: str) -> None:
+def test_valid_commands_pass(text: str) -> None:
     check_commands(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("psctl run --worker 4 train.py", "--worker"),
         ("psctl run --consistency spp train.py", "expected one of"),
@@ -38,6 +38,6 @@ def test_lines_that_work_pass(text: str) -> None:
         ("psctrl run train.py", "psctrl"),
     ],
 )
-def test_lines_that_do_not_are_named(text: str, words: str) -> None:
-    with pytest.raises(AssertionError, match=words):
+def test_invalid_commands_are_reported(text: str, message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
         check_commands(text)

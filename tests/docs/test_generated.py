@@ -1,4 +1,4 @@
-"""The reference pages say what the code says."""
+"""Check that the reference pages match the code."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ import runpy
 from tests.docs.pages import PAGES, ROOT
 
 
-def test_pages_are_as_the_code_makes_them() -> None:
-    made = runpy.run_path(str(ROOT / "docs" / "generate.py"))["made"]
-    behind = [name for name, page in PAGES.items() if made(page.text) != page.text]
-    assert not behind, f"{', '.join(behind)}: run python docs/generate.py"
+def test_generated_blocks_are_current() -> None:
+    regenerate = runpy.run_path(str(ROOT / "docs" / "generate.py"))["regenerate"]
+    stale = [name for name, page in PAGES.items() if regenerate(page.text) != page.text]
+    assert not stale, f"{', '.join(stale)}: run python docs/generate.py"
 
 
-def test_each_variable_that_the_code_reads_or_sets_is_on_the_page() -> None:
-    """Those that are spelled in it; run options as variables are made from their names."""
+def test_every_environment_variable_is_documented() -> None:
+    """Cover names that appear literally in the source. The table of run options is generated."""
     sources = (path.read_text() for path in (ROOT / "ps").rglob("*.py"))
     used = {name for text in sources for name in re.findall(r"[\"'](PS_[A-Z_]+)[\"']", text)}
-    named = set(re.findall(r"PS_[A-Z_]+", " ".join(PAGES["docs/environment.md"].code_spans)))
-    assert used, "expected some in ps/"
-    assert used <= named, f"docs/environment.md: missing are {', '.join(sorted(used - named))}"
+    documented = set(re.findall(r"PS_[A-Z_]+", " ".join(PAGES["docs/environment.md"].code_spans)))
+    assert used, "no variables found in ps/"
+    assert used <= documented, f"docs/environment.md does not mention {', '.join(sorted(used - documented))}"
