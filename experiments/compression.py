@@ -1,4 +1,4 @@
-"""Measure the accuracy cost and traffic savings of compression, for the tables in docs/results/compression.md.
+"""Measure the accuracy cost and traffic savings of compression, for the tables in docs/benchmarks/compression.md.
 
     python experiments/compression.py --data FOLDER            # all tables, about 20 minutes on two cores
     python experiments/compression.py --data FOLDER --only a9a

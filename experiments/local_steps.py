@@ -1,4 +1,4 @@
-"""Measure traffic and loss of synchronous and asynchronous local steps, for docs/results/local_steps.md.
+"""Measure traffic and loss of synchronous and asynchronous local steps, for docs/benchmarks/local-steps.md.
 
     python experiments/local_steps.py --data FOLDER                    # all tables, minutes on two cores
     python experiments/local_steps.py --data FOLDER --only async

@@ -1,4 +1,4 @@
-"""The table of features that cannot be combined. It drives validation and generates docs/compatibility.md.
+"""The table of features that cannot be combined. It drives validation and generates docs/reference/compatibility.md.
 
 To add a conflict, add a row to `CONFLICTS`. `RunConfig.check` tests every row that depends only on run options. Code
 that implements any other feature calls `check_conflicts` when a script uses it.

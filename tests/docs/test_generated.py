@@ -18,6 +18,6 @@ def test_every_environment_variable_is_documented() -> None:
     """Cover names that appear literally in the source. The table of run options is generated."""
     sources = (path.read_text() for path in (ROOT / "ps").rglob("*.py"))
     used = {name for text in sources for name in re.findall(r"[\"'](PS_[A-Z_]+)[\"']", text)}
-    documented = set(re.findall(r"PS_[A-Z_]+", " ".join(PAGES["docs/environment.md"].code_spans)))
+    documented = set(re.findall(r"PS_[A-Z_]+", " ".join(PAGES["docs/reference/environment.md"].code_spans)))
     assert used, "no variables found in ps/"
-    assert used <= documented, f"docs/environment.md does not mention {', '.join(sorted(used - documented))}"
+    assert used <= documented, f"docs/reference/environment.md does not mention {', '.join(sorted(used - documented))}"
