@@ -1,80 +1,113 @@
-"""Imports go down only: no folder knows one above it, and no two files know each other."""
+"""The architecture's import rules: dependencies point downward, there are no cycles, and cores do no I/O."""
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
-import ps
+from tests.released.source import syntax_trees
 
-ROOT = Path(ps.__file__).parent
-# From the bottom. Within a layer folders know nothing of each other, unless the next line says so.
-LAYERS = [
-    "types errors version intervals atomic_file units strict_json renamed",
-    "wire_fields moved",
-    "wire keyspace plugins buffers metrics files kernels",
-    "messages optim consistency stragglers",
-    "tables",
-    "compression",
-    "checkpoint config transport",
-    "control server worker",
-    "controller client web",
-    "sim",
-    "record cluster data testing",
-    "torch jax",
-    "huggingface",
-    "launch",
-    "experiments spark",
-    "predict doctor",
-    "cli",
-]
-HEIGHT = {name: height for height, layer in enumerate(LAYERS) for name in layer.split()}
+# The children of each package, from the bottom layer up. Children in the same layer must not import each other.
+LAYERS = {
+    "ps": [
+        "types errors version intervals atomic_file units strict_json renamed",
+        "wire_fields moved",
+        "wire keyspace plugins buffers metrics files kernels",
+        "messages optim consistency stragglers",
+        "tables",
+        "compression",
+        "checkpoint config transport",
+        "control server worker",
+        "controller client web",
+        "sim",
+        "record cluster data testing",
+        "torch jax",
+        "huggingface",
+        "launch",
+        "experiments spark",
+        "predict doctor",
+        "cli",
+    ],
+    "ps.worker": ["core", "encoding", "io", "ops", "runtime", "lbfgs"],
+    "ps.server": [
+        "core validation",
+        "storage replay_log",
+        "checkpoint replication lbfgs pull_replies",
+        "runtime",
+        "build",
+    ],
+    "ps.controller": ["core memory_estimate", "checkpoint_io in_process status", "build", "rpc"],
+}
+CORES = ("ps.worker.core", "ps.server.core", "ps.controller.core")
+# Everything that a core may import. None of it opens a socket or file, starts a thread or reads a clock.
+PURE = """
+    __future__ array bisect collections dataclasses enum functools heapq itertools math numpy sys.maxsize typing
+    ps.buffers ps.compression ps.config ps.consistency ps.errors ps.intervals ps.keyspace ps.messages ps.optim
+    ps.types ps.wire ps.wire_fields ps.tables.initializers ps.transport.priorities
+    ps.checkpoint.series.shard_file ps.checkpoint.series.worker_file
+"""
 
 
-def modules() -> dict[str, ast.Module]:
-    found = {}
-    for path in sorted(ROOT.rglob("*.py")):
-        parts = ("ps", *path.relative_to(ROOT).with_suffix("").parts)
-        found[".".join(parts[:-1] if parts[-1] == "__init__" else parts)] = ast.parse(path.read_text("utf-8"))
-    return found
-
-
-MODULES = modules()
-
-
-def imported(name: str) -> Iterator[str]:
-    """Every module of ours that this one names, wherever it does so: at its top, for types, or in a function."""
-    for node in ast.walk(MODULES[name]):
+def imported_names(tree: ast.Module) -> Iterator[str]:
+    """Yield the dotted name of every import, including those inside functions and for type checking."""
+    for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names if alias.name in MODULES)
-        elif isinstance(node, ast.ImportFrom) and node.module in MODULES:
-            whole = [f"{node.module}.{alias.name}" for alias in node.names]
-            yield from {one if one in MODULES else node.module for one in whole}
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def folder(name: str) -> str:
-    return name.split(".")[1]
+@cache
+def import_graph() -> dict[str, set[str]]:
+    """Map each module to the modules of `ps` that it imports. The lazy top-level package is left out."""
+    trees, graph = syntax_trees(), {}
+    for module in trees.keys() - {"ps"}:
+        names = [name for name in imported_names(trees[module]) if name.startswith("ps.")]
+        graph[module] = {name if name in trees else name.rpartition(".")[0] for name in names} - {module, "ps"}
+    return graph
 
 
-def test_each_folder_has_its_layer() -> None:
-    assert {folder(name) for name in MODULES if name != "ps"} == HEIGHT.keys()
+def io_uses(core: str, tree: ast.Module) -> list[str]:
+    allowed = tuple(f"{name}." for name in [core, *PURE.split()])
+    calls = [getattr(node.func, "id", "") for node in ast.walk(tree) if isinstance(node, ast.Call)]
+    imports = [name for name in imported_names(tree) if not f"{name}.".startswith(allowed)]
+    return imports + [name for name in calls if name in ("open", "print", "input")]
 
 
-@pytest.mark.parametrize("name", sorted(HEIGHT))
-def test_a_folder_knows_only_what_lies_below_it(name: str) -> None:
-    for module in (one for one in MODULES if one != "ps" and folder(one) == name):
-        for other in imported(module):
-            if other != "ps" and folder(other) != name:
-                assert HEIGHT[folder(other)] < HEIGHT[name], f"{module} imports {other}, which lies above or beside it"
+@pytest.mark.parametrize("package", LAYERS)
+def test_imports_point_to_lower_layers(package: str) -> None:
+    height = {name: index for index, layer in enumerate(LAYERS[package]) for name in layer.split()}
+    prefix = f"{package}."
+    child = {name: name.removeprefix(prefix).split(".")[0] for name in import_graph() if name.startswith(prefix)}
+    assert set(child.values()) == height.keys(), "every module needs a place in LAYERS"
+    for module in child:
+        for other in import_graph()[module] & child.keys():
+            assert child[other] == child[module] or height[child[other]] < height[child[module]], (module, other)
 
 
-def test_no_two_files_know_each_other() -> None:
-    graph = {name: {other for other in imported(name) if other not in (name, "ps")} for name in MODULES if name != "ps"}
+def test_no_import_cycles() -> None:
     try:
-        TopologicalSorter(graph).prepare()
+        TopologicalSorter(import_graph()).prepare()
     except CycleError as error:
-        pytest.fail(f"a circle: {' -> '.join(error.args[1])}")
+        pytest.fail(f"Import cycle: {' -> '.join(error.args[1])}")
+
+
+@pytest.mark.parametrize("core", CORES)
+def test_core_does_no_io(core: str) -> None:
+    uses = {name: io_uses(core, tree) for name, tree in syntax_trees().items() if name.startswith(core)}
+    assert uses and not any(uses.values()), uses
+
+
+@pytest.mark.parametrize("code", ["import socket", "from time import time", "open('x')", "import ps.checkpoint.store"])
+def test_io_in_a_core_is_detected(code: str) -> None:
+    assert io_uses("ps.worker.core", ast.parse(code))
+
+
+def test_every_package_states_its_job() -> None:
+    trees = syntax_trees()
+    for package in {name.rpartition(".")[0] for name in import_graph()}:
+        assert package in trees and ast.get_docstring(trees[package]), package

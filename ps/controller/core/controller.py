@@ -7,8 +7,8 @@ control connections (in-process queues or gRPC).
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable
+from sys import maxsize
 from typing import Any, Literal
 
 import numpy as np
@@ -108,7 +108,7 @@ class Controller:
     ) -> None:
         self.size, self.config = workers, config
         self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
-        self.workers_max = workers_max or sys.maxsize
+        self.workers_max = workers_max or maxsize
         min_workers = workers if workers_max else 0
         self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", min_workers)
         self.parts = Parts(self.members, parts, all_meet)
