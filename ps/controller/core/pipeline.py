@@ -49,8 +49,8 @@ class Parts:
         if self.parts == 1 or (member is not None and (member.state in ("expected", "running") or member.is_kept)):
             return ""
         return (
-            f"workers: Rank {rank} cannot join, because a running pipeline cannot gain stages and it is not a vacant "
-            f"one of the job's {len(self.members)} ranks. Use --max-restarts to let lost stages be replaced."
+            f"workers: Rank {rank} cannot join. A pipeline-parallel job has a fixed set of {len(self.members)} ranks "
+            "and admits only those that it is waiting for. Use --max-restarts to let lost stages be replaced."
         )
 
     def begin(self, rank: int, address: str) -> list[Send]:

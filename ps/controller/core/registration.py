@@ -138,7 +138,7 @@ class Batches:
                 "this stage's parameters (see ps.torch.Pipeline), or run without --pipeline-stages."
             )
         parameters: list[Parameter] = [spec.parameter() for spec in specs]
-        for table in [other for other in parameters if other.buckets]:
+        for table in [parameter for parameter in parameters if parameter.buckets]:
             first(table.first)  # reject an invalid initializer here, before it fails on the servers
         decision = Decision("", "")
         if self._choose_codecs is not None:
@@ -192,10 +192,8 @@ class Batches:
         """
         context, stages = self._context, self._stages
         stage = number % stages
-        owners, own_peer = (
-            [other for other in context.members.live if other % stages == stage],
-            rank - rank % stages + stage,
-        )
+        owners = [other for other in context.members.live if other % stages == stage]
+        own_peer = rank - rank % stages + stage
         if owners:
             context.post(worker_peer(rank), context.waiting_for(own_peer if own_peer in owners else owners[0], number))
         else:
