@@ -47,7 +47,7 @@ def test_backward_timing_excludes_forward_and_leaves_model_unchanged(monkeypatch
     model = Model()
     before = [value.clone() for value in model.parameters()]
     monkeypatch.setattr("time.monotonic", lambda: now[0])
-    result = ddp.backward_s(model, torch.ones(4, 3), torch.zeros(4, dtype=torch.int64))
+    result = ddp.time_backward(model, torch.ones(4, 3), torch.zeros(4, dtype=torch.int64))
     assert result == 0.25
     assert all(
         value.grad is None and torch.equal(value, old) for value, old in zip(model.parameters(), before, strict=True)
@@ -58,7 +58,7 @@ class NoEvaluation:
     """A stub for the periodic evaluator, whose thread would outlive the test."""
 
     def __init__(self, every_s: float) -> None: ...
-    def ready(self, now_s: float) -> None: ...
+    def poll(self, now_s: float) -> None: ...
     def is_due(self, now_s: float) -> bool:
         return False
 
@@ -71,7 +71,7 @@ def test_first_log_entry_is_loss_of_first_step(monkeypatch: pytest.MonkeyPatch, 
     random = torch.Generator().manual_seed(1)
     x, y = torch.rand(ddp.VALIDATION + 64, 784, generator=random), torch.arange(ddp.VALIDATION + 64) % 10
     monkeypatch.setattr(ddp, "mnist", lambda folder: tuple(tensor.numpy() for tensor in (x, y, x[:5], y[:5])))
-    monkeypatch.setattr(ddp, "Looks", NoEvaluation)
+    monkeypatch.setattr(ddp, "BackgroundEvaluator", NoEvaluation)
     monkeypatch.setattr("os._exit", lambda code: dist.destroy_process_group())
     for name, value in {"RANK": "0", "WORLD_SIZE": "1", "PS_SEED": "3", "PS_RUN_LOG": str(tmp_path / "log")}.items():
         monkeypatch.setenv(name, value)
