@@ -69,7 +69,8 @@ def place_on_netlab(name: str) -> Place:
     if name == "controller":
         return Place((), netlab.ADDRESS.format(number=HOSTS + 1))
     number = host_number(name)
-    return Place((netlab.COMMAND, "run", f"h{number}", "--"), netlab.ADDRESS.format(number=number), {NAME: name})
+    prefix = (*netlab.executable(), "run", f"h{number}", "--")
+    return Place(prefix, netlab.ADDRESS.format(number=number), {NAME: name})
 
 
 def children() -> dict[int, str]:
@@ -262,7 +263,7 @@ def main() -> None:
     add("--data", type=Path, metavar="DIR", help="MNIST folder or its parent (default: scikit-learn's digits)")
     add("--seed", type=int, default=1, help="random seed for the fault schedule (default %(default)s)")
     add("--folder", type=Path, help="new folder in which to keep all files (default: a temporary folder)")
-    add("--cuts", action="store_true", help="also inject network partitions; requires root and netlab")
+    add("--cuts", action="store_true", help="also inject network partitions; requires root")
     add("--inside", action="store_true", help=argparse.SUPPRESS)  # already inside the netlab network
     options = parser.parse_args()
     if options.cuts and not options.inside:

@@ -21,6 +21,8 @@ from ps.experiments.cells import Cell
 from ps.launch.options import Place
 
 COMMAND = "netlab"
+BUNDLED = Path(__file__).parent / "emulator" / "__main__.py"
+CAPABILITIES = 1 << 12 | 1 << 21  # CAP_NET_ADMIN and CAP_SYS_ADMIN
 ADDRESS = "10.77.0.{number}"
 FREE_MBIT = 10_000  # rate used for an unlimited link
 COMMAND_S = 60.0
@@ -29,12 +31,20 @@ _CUTS: Counter[str] = Counter()  # active partitions per host
 _LOCK = Lock()  # makes updating _CUTS and running the matching command atomic with respect to timer threads
 
 
+def executable() -> tuple[str, ...]:
+    """Return the command that starts the emulator: `netlab` if it is on PATH, otherwise the bundled one."""
+    return (COMMAND,) if shutil.which(COMMAND) else (sys.executable, "-I", str(BUNDLED))
+
+
 def missing() -> str | None:
     """Return the reason why netlab cannot be used on this machine, or None if it can."""
-    if shutil.which(COMMAND) is None:
-        return f"The {COMMAND} command, which emulates hosts with network namespaces, is not on PATH"
+    bundled = shutil.which(COMMAND) is None
+    if bundled and shutil.which("ip") is None:
+        return f"{COMMAND} requires the ip command (package iproute2), which is not on PATH"
     if os.geteuid() != 0:
         return f"{COMMAND} must run as root, but the current user id is {os.geteuid()}"
+    if bundled and _capabilities() & CAPABILITIES != CAPABILITIES:
+        return f"{COMMAND} requires CAP_NET_ADMIN and CAP_SYS_ADMIN (in a container, use --privileged)"
     return None
 
 
@@ -86,7 +96,7 @@ def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[
         for host, rate_mbit in rates.items():
             if rate_mbit is not None:
                 _netlab("limit", host, f"{rate_mbit:g}")
-        return subprocess.call([COMMAND, "run", f"h{len(rates) + 1}", "--", *command])
+        return subprocess.call([*executable(), "run", f"h{len(rates) + 1}", "--", *command])
     finally:
         _down()
 
@@ -99,7 +109,7 @@ def place_of(cell: Cell) -> Callable[[str], Place]:
         if name == "controller":
             return Place((), ADDRESS.format(number=len(set(hosts.values())) + 1))
         host = hosts[name.replace(" ", ":")]
-        return Place((COMMAND, "run", host, "--"), ADDRESS.format(number=_host_number(host)))
+        return Place((*executable(), "run", host, "--"), ADDRESS.format(number=_host_number(host)))
 
     return place
 
@@ -125,6 +135,11 @@ def _reconnect(host: str) -> None:
                 print(f"Could not reconnect {host}: {error}", file=sys.stderr)
 
 
+def _capabilities() -> int:
+    """Return the bit mask of this process's effective Linux capabilities."""
+    return int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
+
+
 def _down() -> None:
     _run_unchecked("down")  # ignore failure: the network may not exist
 
@@ -142,6 +157,6 @@ def _netlab(*args: str) -> None:
 def _run_unchecked(*args: str, network: str | None = None) -> subprocess.CompletedProcess[str]:
     env = None if network is None else {**os.environ, "NETLAB": network}
     try:
-        return subprocess.run([COMMAND, *args], capture_output=True, text=True, timeout=COMMAND_S, env=env)
+        return subprocess.run([*executable(), *args], capture_output=True, text=True, timeout=COMMAND_S, env=env)
     except subprocess.TimeoutExpired:
         raise ConfigError(f"{COMMAND} {' '.join(args)}: Timed out after {COMMAND_S:g} s.") from None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -16,6 +15,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 
+from ps.experiments import netlab
 from ps.stragglers import slowdowns
 
 DEADLINE_S = 100.0
@@ -274,7 +274,7 @@ def test_sweep_rejects_folder_with_unrelated_files(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "out")
 
 
-@pytest.mark.skipif(os.geteuid() != 0 or shutil.which("netlab") is None, reason="needs root and the command netlab")
+@pytest.mark.skipif(netlab.missing() is not None, reason=str(netlab.missing()))
 @pytest.mark.parametrize("servers", ["1", '"colocated"'])
 def test_netlab_run_survives_partition(tmp_path: Path, servers: str) -> None:
     text = real_time_experiment("netlab").replace("[run]", f"[run]\nservers = {servers}")

@@ -96,7 +96,7 @@ def test_network_name_depends_only_on_sweep_and_slot(
 
 def test_reducing_jobs_removes_networks_of_unused_slots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     removed: list[str] = []
-    monkeypatch.setattr(subprocess, "run", lambda command, env, **_: removed.append(f"{command[1]} {env['NETLAB']}"))
+    monkeypatch.setattr(subprocess, "run", lambda command, env, **_: removed.append(f"{command[-1]} {env['NETLAB']}"))
     netlab.remove_idle(tmp_path, jobs=4)
     assert removed == [], "the first start has nothing to remove"
     netlab.remove_idle(tmp_path, jobs=2)
@@ -201,3 +201,17 @@ def test_unavailable_netlab_reports_reason(calls: Path, tmp_path: Path, monkeypa
     assert netlab.missing() == "netlab must run as root, but the current user id is 1000"
     monkeypatch.setenv("PATH", str(tmp_path / "empty"))
     assert "is not on PATH" in (netlab.missing() or "")
+
+
+def test_bundled_emulator_is_the_fallback(calls: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert netlab.executable() == ("netlab",)
+    monkeypatch.setenv("PATH", str(tmp_path / "empty"))
+    assert "Emulate a network" in subprocess.check_output([*netlab.executable(), "--help"], text=True)
+
+
+def test_unprivileged_container_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "ip").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(netlab, "_capabilities", lambda: 0)
+    assert "--privileged" in (netlab.missing() or "")
