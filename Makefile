@@ -2,8 +2,11 @@
 PYTHON ?= python3
 ARGS ?=
 DATA ?=
+# The pins are tested on Python 3.11. Newer Pythons, and `make CONSTRAINTS=`, install the latest versions instead.
+CONSTRAINTS ?= $$($(PY) -V | grep -q ' 3\.11\.' && echo --constraint constraints.txt)
 
 PY := .venv/bin/python
+INSTALL := $(PY) -m pip install -qq --no-input --disable-pip-version-check $(CONSTRAINTS)
 # Stamp files skip installs whose inputs are unchanged. Their names include a checksum of the checkout's path, because
 # an editable install must be repeated after the checkout is moved or copied.
 SUM := $(shell pwd | cksum | cut -d' ' -f1)
@@ -12,27 +15,30 @@ TOOLS := .venv/tools-$(SUM)
 NATIVE := build/native/installed$(if $(wildcard /usr/include/rdma/fi_rma.h),-with-rdma)
 OLDEST := .venv/oldest/installed-$(SUM)
 # Tests for `make oldest`. They exercise the runtime dependencies, and the last one is an end-to-end run.
-OLDEST_TESTS := $(addprefix tests/unit/,config/test_config.py transport/test_key.py test_plugins.py transport/test_zmq.py \
-  checkpoint/test_store.py checkpoint/test_manifest.py \
-  launch/test_real_run.py::test_the_saved_values_are_the_trained_ones_and_the_evaluator_sees_them)
+OLDEST_TESTS := $(addprefix tests/unit/,config/test_config.py transport/test_key.py test_plugins.py \
+  checkpoint/test_store.py checkpoint/test_manifest.py) tests/integration/transport/test_zmq.py \
+  tests/integration/launch/test_real_run.py::test_save_and_evaluator_get_final_parameters
 # Use worksteal because loadfile keeps retrying a test that crashes its worker (pytest-xdist#1371).
 # Run one more worker than there are cores, because many tests wait for subprocesses.
 PYTEST := $(PY) -m pytest -n $(shell echo $$(($$(nproc) + 1))) --dist worksteal
 TYPED := $(foreach d,ps docs examples benchmarks experiments,$(if $(wildcard $(d)/*.py),$(d)))
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-rdma oldest soak bench demo native lint style types format clean
+.PHONY: help test test-fast test-rdma oldest soak bench demo native lint style types format constraints clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 16
+	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 20
 
 # Tests start hundreds of processes. Cache bytecode so that they do not each recompile the package, and keep numerical
 # libraries from starting one thread per core in each of them.
-test oldest soak: export PYTHONDONTWRITEBYTECODE :=
-test oldest soak: export OMP_NUM_THREADS := 1
+test test-fast oldest soak: export PYTHONDONTWRITEBYTECODE :=
+test test-fast oldest soak: export OMP_NUM_THREADS := 1
 
 test: $(NATIVE) $(TOOLS)  ## run the test suite; select tests with ARGS="-k ssp"
-	$(PYTEST) $(ARGS)
+	$(PYTEST) --durations=25 $(ARGS)
+
+test-fast: $(NATIVE) $(TOOLS)  ## run the unit, protocol and backward compatibility tests
+	$(PYTEST) tests/unit tests/scenarios tests/sim/schedules/test_calls.py tests/released $(ARGS)
 
 oldest: $(NATIVE) $(OLDEST)  ## run a subset of the tests with the oldest supported dependencies
 	.venv/oldest/bin/python -m pytest -q $(OLDEST_TESTS) $(ARGS)
@@ -68,11 +74,16 @@ format: $(TOOLS)  ## format the code and apply automatic lint fixes
 	$(PY) -m ruff check --fix .
 	$(PY) -m ruff format .
 
+# Local version labels such as +cpu are dropped because they are specific to one package index.
+constraints:  ## pin the versions that are installed in .venv
+	pins=$$($(PY) -m pip list --format freeze --exclude pip --exclude paramserver) && sed -i '/==/d' constraints.txt && \
+	  echo "$$pins" | sed 's/+.*//' | tr 'A-Z_' 'a-z-' >>constraints.txt
+
 clean:  ## remove the virtual environment, caches and build output
 	rm -rf .venv build dist ps/kernels/_native*.so ps/transport/_fabric*.so .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(STAMP): pyproject.toml
+$(STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	  || { echo "make: Python 3.11 or newer is required, found $$($(PYTHON) -V 2>&1). Try PYTHON=python3.12." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
@@ -81,12 +92,12 @@ $(STAMP): pyproject.toml
 	  else echo "make: $(PYTHON) has no venv module. Run: sudo apt-get install python3-venv" >&2; exit 1; fi; }
 	@echo "Installing into .venv (under a minute) ..."
 	@$(PYTHON) -m venv .venv
-	@$(PY) -m pip install -qq --no-input --disable-pip-version-check -e '.[demo,native]'
+	@$(INSTALL) -e '.[demo,native]'
 	@rm -f .venv/installed-* && touch $@
 
 $(TOOLS): $(STAMP)
 	@echo "Installing test and lint dependencies, including PyTorch and JAX (2 GB, a few minutes) ..."
-	@$(PY) -m pip install -qq --no-input --disable-pip-version-check -e '.[dev]'
+	@$(INSTALL) -e '.[dev]'
 	@rm -f .venv/tools-* && touch $@
 
 # Install wheels only, so that a newer Python gets the oldest versions built for it.
@@ -94,7 +105,7 @@ $(TOOLS): $(STAMP)
 $(OLDEST): export UV_NATIVE_TLS := 1
 $(OLDEST): $(TOOLS)
 	@echo "Installing the oldest supported dependencies ..."
-	@$(PY) -m pip install -qq --no-input --disable-pip-version-check 'uv>=0.5'
+	@$(INSTALL) 'uv>=0.5'
 	@$(PY) -m uv venv -q --clear --python $(PY) .venv/oldest
 	@$(PY) -m uv pip install -q --python .venv/oldest --resolution lowest-direct --only-binary :all: -r pyproject.toml
 	@$(PY) -m uv pip install -q --python .venv/oldest 'pytest>=9' 'hypothesis>=6.100' 'safetensors>=0.5'
