@@ -24,7 +24,7 @@ PYTEST := $(PY) -m pytest -n $(shell echo $$(($$(nproc) + 1))) --dist worksteal
 TYPED := $(foreach d,ps docs examples benchmarks experiments,$(if $(wildcard $(d)/*.py),$(d)))
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-fast test-rdma oldest soak bench demo native lint style types format constraints clean
+.PHONY: help test test-fast test-rdma oldest soak data bench demo native lint style types format constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 20
@@ -52,6 +52,9 @@ test-rdma: $(NATIVE) $(TOOLS)  ## run the RDMA tests on a real device (`make tes
 
 soak: $(NATIVE) $(TOOLS)  ## run all tests, including the long ones, with many more random examples
 	PS_SOAK=1 $(PYTEST) -m "" -o faulthandler_timeout=1800 $(ARGS)
+
+data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
+	$(PYTHON) benchmarks/download_data.py $(if $(DATA),--data "$(DATA)") $(ARGS)
 
 bench: $(NATIVE) $(TOOLS)  ## run the full-size benchmarks; for example ARGS="--only raw --json out.json"
 	$(PY) -m benchmarks $(ARGS)

@@ -28,14 +28,14 @@ EXAMPLE_S = 2e-3  # compute time per example at speed 1
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA"), help="folder with MNIST [PS_DATA]")
+    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA", "data"), help="dataset folder [PS_DATA]")
     parser.add_argument("--balanced", action="store_true", help="scale each worker's batch size by its speed")
     parser.add_argument("--equal", action="store_true", help="run every worker at the mean speed")
     parser.add_argument("--epochs", type=int, default=2)
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    data = load(None if args.data is None else Path(args.data))
+    data = load(args.data)
     x, y = data.train
     model = torch.nn.Sequential(torch.nn.Linear(x.shape[1], 128), torch.nn.ReLU(), torch.nn.Linear(128, 10))
     with ps.connect() as client:

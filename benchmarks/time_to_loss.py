@@ -63,7 +63,7 @@ def wrap_ddp(model: torch.nn.Module, hook: str) -> torch.nn.Module:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA"), help="folder with MNIST [PS_DATA]")
+    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA", "data"), help="dataset folder [PS_DATA]")
     parser.add_argument("--ddp", choices=["fp32", "fp16", "powersgd"], help="torch's DDP instead of ps")
     parser.add_argument("--lr", type=float, default=1e-3, help="Adam learning rate")
     parser.add_argument("--target", type=float, default=0.1)
@@ -71,7 +71,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=3000, help="maximum number of steps")
     parser.add_argument("--verbose", action="store_true")
     args = parser.parse_args()
-    data = load(None if args.data is None else Path(args.data))
+    data = load(args.data)
     x, y = data.train
     module = network()
     model: torch.nn.Module = module

@@ -10,6 +10,7 @@ parameter payloads of all workers, excluding headers. The final loss is the mean
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable
 from pathlib import Path
 from statistics import median
@@ -49,7 +50,7 @@ class Outcome(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, required=True, help="the folder that holds mnist/ and a9a/")
+    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA", "data"), help="dataset folder [PS_DATA]")
     parser.add_argument("--only", choices=["mnist", "a9a"], help="print only this table")
     options = parser.parse_args()
     if options.only != "a9a":

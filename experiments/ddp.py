@@ -74,7 +74,7 @@ def time_backward(model: nn.Module, x: torch.Tensor, y: torch.Tensor) -> float:
 def parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
-    add("--data", type=Path, default=Path(os.environ.get("PS_DATA", "../shared/data")))
+    add("--data", type=Path, default=Path(os.environ.get("PS_DATA", "data")))
     add("--arm", choices=["ddp", "fp16", "powersgd", "accumulate", "post_local"], default="ddp")
     add("--hidden", type=int, default=128)
     add("--batch", type=int, default=32)

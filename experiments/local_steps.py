@@ -63,7 +63,7 @@ Runs = Callable[[Sequence[tuple[Arm, int]]], Iterable[Outcome]]  # runs (arm, se
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, required=True, help="the folder that holds tinyshakespeare/")
+    parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA", "data"), help="dataset folder [PS_DATA]")
     parser.add_argument("--only", choices=["bytes", "async", "streaming"], help="print only these tables")
     parser.add_argument("--steps", type=int, default=2000, help="steps per worker (default %(default)s)")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])

@@ -92,7 +92,7 @@ def train(client: ps.Client, args: argparse.Namespace, data: tuple[Array, Array,
 def main() -> None:
     """Load the data before connecting, so that other workers do not wait for file I/O, and then train."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    default = os.environ.get("PS_DATA", "../shared/data")
+    default = os.environ.get("PS_DATA", "data")
     parser.add_argument("--data", type=Path, default=Path(default), help="the folder that holds mnist/ [PS_DATA]")
     parser.add_argument("--hidden", type=int, default=128, help="hidden layer width (default %(default)s)")
     parser.add_argument("--batch", type=int, default=32, help="batch size per worker (default %(default)s)")

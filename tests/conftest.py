@@ -47,13 +47,14 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session")
 def data_dir() -> Path:
-    """Return the dataset directory: $PS_DATA, or ../shared/data relative to the checkout."""
+    """Return the dataset directory: $PS_DATA, else ../shared/data, else ./data, relative to the checkout."""
     configured = os.environ.get("PS_DATA")
-    folder = Path(configured) if configured else CHECKOUT.parent / "shared" / "data"
+    shared = CHECKOUT.parent / "shared" / "data"
+    folder = Path(configured or (shared if shared.is_dir() else CHECKOUT / "data")).resolve()
     if not folder.is_dir():
         if configured:  # a typo must not turn tests off
             pytest.fail(f"PS_DATA: expected an existing dataset directory, got {configured!r}")
-        pytest.skip(f"No datasets in {folder}. Set PS_DATA to the directory that contains mnist/, a9a/, ...")
+        pytest.skip(f"No datasets in {folder}. Run `make data`, or set PS_DATA to a directory with mnist/, a9a/, ...")
     return folder
 
 

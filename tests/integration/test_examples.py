@@ -64,6 +64,8 @@ def test_adult_batch_converges_as_documented(data_dir: Path) -> None:
 @pytest.mark.parametrize("script", ["clicks.py", "ranking.py"])
 def test_click_models_reach_documented_auc(script: str, data_dir: Path, tmp_path: Path) -> None:
     """With only 400 test examples, the AUC varies by 0.02 with the data order."""
+    if not (data_dir / "criteo-sample").is_dir():
+        pytest.skip("`make data` cannot download the Criteo sample. See docs/benchmarks/reproducing.md.")
     result = psctl_run(script, "--data", str(data_dir), cwd=tmp_path, psctl_flags=("--seed", "1"))
     match = re.search(r"AUC (0\.\d+)", result.stdout)
     assert result.returncode == 0 and match is not None, result.stdout + result.stderr
