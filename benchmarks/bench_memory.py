@@ -1,4 +1,4 @@
-"""Peak resident memory of an in-process cluster, checked against the formula in docs/memory.md.
+"""Peak resident memory of an in-process cluster, checked against the formula in docs/operations/sizing.md.
 
 Each case runs in a new interpreter. Its peak is the final VmHWM minus the resident size before the cluster was created
 (Linux only). A peak above the formula plus SLACK fails the benchmark. The reported time includes interpreter startup

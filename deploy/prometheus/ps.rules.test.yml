@@ -36,7 +36,7 @@ tests:
           - exp_labels: {severity: critical, instance: over}
             exp_annotations:
               summary: The run at over has failed.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - {<<: *failed, eval_time: 65m}
       - {alertname: PsRunFailed, eval_time: 75m, exp_alerts: []}
       - {alertname: PsControllerGone, eval_time: 20m, exp_alerts: []}
@@ -53,7 +53,7 @@ tests:
           - exp_labels: {severity: critical, job: ps, instance: gone}
             exp_annotations:
               summary: The controller at gone stopped responding before its run finished.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - {alertname: PsControllerGone, eval_time: 75m, exp_alerts: []}
 
   - name: no progress
@@ -75,7 +75,7 @@ tests:
           - exp_labels: {severity: critical, instance: stalled}
             exp_annotations:
               summary: No worker of stalled has finished a clock for 15 minutes.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
 
   - name: a lost worker and an unreplicated server
     interval: 1m
@@ -90,14 +90,14 @@ tests:
           - exp_labels: {severity: warning, instance: run, worker: 1}
             exp_annotations:
               summary: Worker 1 of run was lost and has not been replaced.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - alertname: PsServerWithoutCopy
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, instance: run, server: 2}
             exp_annotations:
               summary: Server 2 of run has no synchronized follower.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - {alertname: PsWorkerLost, eval_time: 55m, exp_alerts: []}
       - {alertname: PsServerWithoutCopy, eval_time: 55m, exp_alerts: []}
 
@@ -122,7 +122,7 @@ tests:
           - exp_labels: {severity: warning, instance: run, waited_for: 2}
             exp_annotations:
               summary: The workers of run spend 40% of their time waiting for worker 2.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
 
   - name: a loss that is NaN
     interval: 1m
@@ -137,7 +137,7 @@ tests:
           - exp_labels: {severity: warning, instance: run, metric: loss}
             exp_annotations:
               summary: loss of run is NaN or infinite at worker:0 worker:1.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
 
   - name: checkpoints fail or hang
     interval: 1m
@@ -153,18 +153,18 @@ tests:
           - exp_labels: {severity: warning, instance: full disk}
             exp_annotations:
               summary: Checkpoints of full disk are failing or overdue.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - alertname: PsCheckpointsFail
         eval_time: 50m
         exp_alerts:
           - exp_labels: {severity: warning, instance: full disk}
             exp_annotations:
               summary: Checkpoints of full disk are failing or overdue.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
           - exp_labels: {severity: warning, instance: hangs}
             exp_annotations:
               summary: Checkpoints of hangs are failing or overdue.
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
 
   - name: rejected peers
     interval: 1m
@@ -177,5 +177,5 @@ tests:
           - exp_labels: {severity: warning, instance: run}
             exp_annotations:
               summary: "Peers rejected by the controller at run: 2."
-              todo: docs/operations.md, At an alert
+              todo: docs/operations/runbook.md, Alerts
       - {alertname: PsPeersRefused, eval_time: 30m, exp_alerts: []}

@@ -1,4 +1,4 @@
-# Alerting rules for `ps` runs. The runbook is in docs/operations.md.
+# Alerting rules for `ps` runs. The runbook is in docs/operations/runbook.md.
 #
 # A run stops exporting series when it ends, so alerts about ended runs look back one hour and then resolve.
 groups:
@@ -10,7 +10,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The run at {{ $labels.instance }} has failed.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsControllerGone
         expr: last_over_time(ps_ended[1h]) == 0 unless on (job, instance) ps_ended
@@ -18,7 +18,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The controller at {{ $labels.instance }} stopped responding before its run finished.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsNoProgress
         expr: |
@@ -28,7 +28,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No worker of {{ $labels.instance }} has finished a clock for 15 minutes.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsWorkerLost
         expr: ps_worker_lost == 1
@@ -36,7 +36,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Worker {{ $labels.worker }} of {{ $labels.instance }} was lost and has not been replaced.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsServerWithoutCopy
         expr: ps_server_copied == 0
@@ -44,7 +44,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Server {{ $labels.server }} of {{ $labels.instance }} has no synchronized follower.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsStraggler
         expr: | # fraction of total worker time spent waiting for one worker
@@ -59,7 +59,7 @@ groups:
           summary: >-
             The workers of {{ $labels.instance }} spend {{ $value | humanizePercentage }} of their time waiting for
             worker {{ $labels.waited_for }}.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsDiverged
         expr: count by (job, instance, metric) (ps_nonfinite_log == 1)
@@ -71,7 +71,7 @@ groups:
             {{- with printf "ps_nonfinite_log{instance=%q,metric=%q} == 1" $labels.instance $labels.metric | query
                | sortByLabel "process" }}
             {{- range . }} {{ .Labels.process }}{{ end }}{{ end }}.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsCheckpointsFail
         expr: ps_checkpoint_failing == 1 or ps_checkpoint_age_seconds > 3 * ps_checkpoint_every_seconds + 300
@@ -79,11 +79,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Checkpoints of {{ $labels.instance }} are failing or overdue.
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts
 
       - alert: PsPeersRefused
         expr: increase(ps_refused_peers_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Peers rejected by the controller at {{ $labels.instance }}: {{ printf `%.0f` $value }}."
-          todo: docs/operations.md, At an alert
+          todo: docs/operations/runbook.md, Alerts

@@ -45,7 +45,7 @@ def sweep(
         print(json.dumps(schema(), indent=1))
         return 0
     if file is None:
-        raise ConfigError("FILE: An experiment file is required. See docs/experiments.md for an example.")
+        raise ConfigError("FILE: An experiment file is required. See docs/experiments/sweeps.md for an example.")
     experiment = read_experiment(file)
     folder = out if out is not None else Path(FOLDER) / experiment.name
     if check:

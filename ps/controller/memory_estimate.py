@@ -1,4 +1,4 @@
-"""Estimates of server and worker memory, computed per slice before allocation with the formulas in docs/memory.md."""
+"""Per-slice estimates of server and worker memory before allocation, as described in docs/operations/sizing.md."""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ def test_rules_dashboard_and_docs_use_only_exported_metrics(exported: set[str]) 
     assert not unknown_metrics(" ".join(rule["expr"] for rule in RULES), exported)
     assert not unknown_metrics((FOLDER / "ps.rules.test.yml").read_text(), exported)
     assert not unknown_metrics(" ".join(panels()), exported)
-    for page in ("docs/watching.md", "docs/operations.md"):
+    for page in ("docs/operations/monitoring.md", "docs/operations/runbook.md"):
         assert not unknown_metrics(" ".join(PAGES[page].code_spans), exported), page
 
 

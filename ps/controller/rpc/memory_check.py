@@ -85,5 +85,5 @@ def _shortage_message(connections: list[Line], needed: int, free: int) -> str:
     return (
         f"Not enough memory on {host}: {format_memory(needed)} is needed for {processes}, excluding the scripts' own "
         f"memory, but only {format_memory(free)} is free. Use larger or more machines, or an optimizer and codec with "
-        "less state (docs/memory.md)."
+        "less state (docs/operations/sizing.md)."
     )

@@ -1,4 +1,4 @@
-"""The memory estimate matches the formulas in docs/memory.md."""
+"""The memory estimate matches the formulas in docs/operations/sizing.md."""
 
 from __future__ import annotations
 
