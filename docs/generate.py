@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import csv
 import dataclasses
 import inspect
 import io
+import os
 import re
 import textwrap
 import tokenize
@@ -17,14 +19,16 @@ from typing import Any
 
 import pydantic
 import typer
+import yaml  # type: ignore[import-untyped, unused-ignore]
 
 import ps
-from ps.cli import run
-from ps.cli.main import app
+from ps.cli import help_sections, run
+from ps.cli.main import COMMANDS, app
 from ps.compression import COMPRESSORS, Codec
 from ps.config import SPELLED, ParameterRule, RunConfig
 from ps.config.conflicts import CONFLICTS
 from ps.consistency import CONSISTENCY, Consistency
+from ps.launch.config_file import flag_names
 from ps.metrics import METRICS
 from ps.optim import OPTIMIZERS, SCHEDULES, WRAPPERS, Optimizer, Schedule, Wrapper
 from ps.stragglers import STRAGGLERS, Stragglers
@@ -193,9 +197,16 @@ def plugins(registry: Mapping[str, type], base: type) -> str:
     return table("Name | Option | Values | Default | Description", rows)
 
 
+def markdown(text: str) -> str:
+    """Join the lines of a help paragraph and format its flags as code."""
+    return re.sub(
+        r"(`[^`]*`)|--[a-z][a-z-]*(?: [A-Z]+\b)?", lambda found: found[1] or f"`{found[0]}`", " ".join(text.split())
+    )
+
+
 def help_text(help: str) -> str:
     """Convert the `[default: ...]` suffix of a help text to a sentence."""
-    return re.sub(r" \[default: (.*)\]", r" Default: \1.", help)
+    return markdown(re.sub(r" +\[default: (.*?)\]", r" Default: \1.", help))
 
 
 def run_options() -> str:
@@ -203,22 +214,12 @@ def run_options() -> str:
     rows = []
     for name in SPELLED:
         field = RunConfig.model_fields[name]
-        flag, variable = f"`--{name.replace('_', '-')}`", f"`PS_{name.upper()}`"
+        flag = ", ".join(f"`{alias}`" for alias in flag_names(name))
+        variable = flag.replace("--", "PS_").replace("-", "_").upper()
         values = SECTIONS.get(name) or valid_values(field.rebuild_annotation())
         default = DEFAULTS.get(name) or format_default(field.default)
         rows.append((flag, variable, values, default, help_text(run.CONFIG_HELP[name])))
     return table("Flag | Variable | Values | Default | Description", rows)
-
-
-def launch_flags() -> str:
-    """Render the flags of `psctl run` that are not `RunConfig` options."""
-    command = typer.main.get_command(app).get_command(None, "run")  # type: ignore[attr-defined]
-    rows = []
-    for option in command.params:
-        if option.name not in (*SPELLED, "script", "args"):
-            value = "" if option.is_flag else f" {option.metavar}"
-            rows.append((f"`{option.opts[0]}{value}`", help_text(option.help)))
-    return table("Flag | Description", rows)
 
 
 def rules() -> str:
@@ -259,6 +260,54 @@ def conflicts() -> str:
     return re.sub(r"--[a-z][a-z-]*|\w+\(\w+=\S+\)|[\w.]*\w[._]\w+", r"`\g<0>`", text)  # flags and identifiers
 
 
+def cli() -> str:
+    """Render an index of the `psctl` commands, followed by a section for each."""
+    root: Any = typer.main.get_command(app)
+    commands = [root.get_command(None, name) for name in COMMANDS]
+    rows = ((f"[`{command.name}`](#psctl-{command.name})", markdown(command.short_help)) for command in commands)
+    sections = (block for command in commands for block in command_blocks(command))
+    return "\n\n".join([table("Command | Description", rows), *sections])
+
+
+def command_blocks(command: Any) -> Iterator[str]:
+    """Yield the heading, usage, description and flag tables of a command."""
+    context = typer.Context(command)
+    yield f"## psctl {command.name}"
+    arguments = re.sub("[{}]", "", " ".join(command.collect_usage_pieces(context)))
+    yield f"```text\npsctl {command.name} {arguments}\n```"
+    for paragraph in f"{command.help}\n\n{command.epilog or ''}".strip().split("\n\n"):
+        if paragraph.startswith("\b"):  # Click's marker for preformatted text
+            yield f"```text{paragraph[1:]}\n```"
+        else:
+            yield textwrap.fill(markdown(paragraph), 120, break_on_hyphens=False)
+    records = {param.name: record for param in command.params if (record := param.get_help_record(context))}
+    rows = {name: (f"`{usage.partition(' <')[0]}`", help_text(text)) for name, (usage, text) in records.items()}
+    if isinstance(command, help_sections.SectionedCommand):
+        for title, names in {**help_sections.SECTIONS, help_sections.OTHER_SECTION: tuple(rows)}.items():
+            if section := [rows.pop(name) for name in names if name in rows]:
+                yield table(f"{title} | Description", section)
+    else:
+        yield table("Argument | Description", rows.values())
+
+
+def contents(folder: Path) -> str:
+    """Render the site navigation as a table, with links relative to `folder`."""
+
+    def link(entry: dict[str, str]) -> str:
+        ((title, uri),) = entry.items()
+        return f"[{title}]({os.path.relpath(PAGES / uri.replace('repository/', '../'), folder)})"
+
+    _home, *sections = yaml.safe_load((PAGES.parent / "mkdocs.yml").read_text())["nav"]
+    rows = ((title, " · ".join(map(link, pages))) for section in sections for title, pages in section.items())
+    return table("Section | Pages", rows)
+
+
+def results(path: Path) -> str:
+    """Render a CSV file of benchmark results."""
+    head, *rows = csv.reader(path.read_text(encoding="utf-8").splitlines())
+    return table(" | ".join(head), rows)
+
+
 GENERATORS: dict[str, Callable[[], str]] = {
     **{f"client_{topic}": partial(client, topic) for topic in CLIENT},
     "async_client": async_members,
@@ -272,7 +321,10 @@ GENERATORS: dict[str, Callable[[], str]] = {
     ),
     "local_cluster": lambda: members(ps.LocalCluster),
     "run_options": run_options,
-    "launch_flags": launch_flags,
+    "cli": cli,
+    "contents": partial(contents, PAGES),
+    "readme_contents": partial(contents, PAGES.parent),
+    **{f"results_{path.stem}": partial(results, path) for path in PAGES.glob("benchmarks/data/*.csv")},
     "conflicts": conflicts,
     "rules": rules,
     "consistency": lambda: plugins(CONSISTENCY, Consistency),
@@ -296,7 +348,7 @@ def regenerate(text: str) -> str:
 
 def main() -> None:
     """Update all pages and print the paths of those that changed."""
-    for page in sorted(PAGES.rglob("*.md")):
+    for page in [PAGES.parent / "README.md", *sorted(PAGES.rglob("*.md"))]:
         text = page.read_text()
         if regenerate(text) != text:
             page.write_text(regenerate(text))

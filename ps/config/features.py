@@ -22,7 +22,7 @@ from ps.stragglers import slowdowns
 
 AUTO = "auto"  # `--compression auto`: `ps.config.auto` selects the codec when parameters are registered
 
-# Stability limits of error feedback under local steps. docs/reference/compatibility.md has the measurements.
+# Stability limits of error feedback under local steps. docs/benchmarks/local-steps.md has the measurements.
 TOPK_GAIN_PER_RATIO_MAX = 75
 TOPK_PULL_GAIN_PER_RATIO_MAX = 30  # applies above HIGH_GAIN, where the delays of pushes and pulls add up
 HIGH_GAIN = 2
