@@ -12,6 +12,7 @@ INSTALL := $(PY) -m pip install -qq --no-input --disable-pip-version-check $(CON
 SUM := $(shell pwd | cksum | cut -d' ' -f1)
 STAMP := .venv/installed-$(SUM)
 TOOLS := .venv/tools-$(SUM)
+DOCS := .venv/docs-$(SUM)
 NATIVE := build/native/installed$(if $(wildcard /usr/include/rdma/fi_rma.h),-with-rdma)
 OLDEST := .venv/oldest/installed-$(SUM)
 # Tests for `make oldest`. They exercise the runtime dependencies, and the last one is an end-to-end run.
@@ -24,7 +25,7 @@ PYTEST := $(PY) -m pytest -n $(shell echo $$(($$(nproc) + 1))) --dist worksteal
 TYPED := $(foreach d,ps docs examples benchmarks experiments,$(if $(wildcard $(d)/*.py),$(d)))
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-fast test-rdma oldest soak data bench demo native lint style types format constraints clean
+.PHONY: help test test-fast test-rdma oldest soak data bench demo docs native lint style types format constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 20
@@ -61,6 +62,9 @@ bench: $(NATIVE) $(TOOLS)  ## run the full-size benchmarks; for example ARGS="--
 
 demo: $(NATIVE)  ## run the demo; DATA sets the dataset folder and ARGS passes flags
 	$(PY) examples/demo.py $(if $(DATA),--data "$(DATA)") $(ARGS)
+
+docs: $(DOCS)  ## build the manual into build/site; fails on warnings and broken links
+	$(PY) -m mkdocs build $(ARGS)
 
 native: $(NATIVE)  ## build the native kernels in place (optional: NumPy is the slower fallback)
 
@@ -102,6 +106,11 @@ $(TOOLS): $(STAMP)
 	@echo "Installing test and lint dependencies, including PyTorch and JAX (2 GB, a few minutes) ..."
 	@$(INSTALL) -e '.[dev]'
 	@rm -f .venv/tools-* && touch $@
+
+$(DOCS): $(STAMP)
+	@echo "Installing the documentation tools ..."
+	@$(INSTALL) -e '.[docs]'
+	@rm -f .venv/docs-* && touch $@
 
 # Install wheels only, so that a newer Python gets the oldest versions built for it.
 # UV_NATIVE_TLS makes uv trust the system's certificates, as pip does.

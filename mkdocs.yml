@@ -101,6 +101,7 @@ nav:
       - File formats: reference/file-formats.md
   - Benchmarks:
       - Overview: benchmarks/index.md
+      - Reproducing results: benchmarks/reproducing.md
       - Time to accuracy: benchmarks/time-to-accuracy.md
       - Training throughput: benchmarks/training.md
       - Compression: benchmarks/compression.md
