@@ -44,7 +44,7 @@ export function draw(svg, workers, servers, waits) {
   const shown = workers.filter((worker) => chosen.includes(worker));
   shown.sort((a, b) => (a.host < b.host ? -1 : a.host > b.host ? 1 : a.rank - b.rank));
   const size = shown.length > 12 ? 13 : 18;
-  const positions = new Map(shown.map((one, index) => [worker.rank, ringPosition(index, shown.length, RING_RADIUS)]));
+  const positions = new Map(shown.map((worker, index) => [worker.rank, ringPosition(index, shown.length, RING_RADIUS)]));
   const shapes = [];
   for (const [x, y] of positions.values()) shapes.push(element("line", { class: "traffic", x1: 0, y1: 0, x2: x, y2: y }));
   for (const [worker, blocker, share] of waits) {

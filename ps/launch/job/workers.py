@@ -21,7 +21,7 @@ SETTLE_S = 2.0  # maximum delay between a worker's exit and the arrival of its l
 class Losses(Protocol):
     """The subset of `ControlServer` that receives reports of lost workers."""
 
-    def worker_lost(self, rank: int, reason: str) -> None: ...
+    def worker_lost(self, rank: int, reason: str, /) -> None: ...
 
 
 @dataclass

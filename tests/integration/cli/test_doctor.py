@@ -115,7 +115,7 @@ def test_key_file_is_reported_and_validated(
     with Cluster(key=read_key(file)) as cluster:
         monkeypatch.setenv("PS_CONTROLLER", cluster.server.address)
         code, out, _ = doctor(capsys)
-        assert code == 1 and "problem  status: controller at " in out, out
+        assert code == 1 and "problem  status: The controller at " in out, out
         assert "requires a cluster key, but none was given. Use the same --key FILE" in out
         monkeypatch.setenv("PS_KEY", file)
         code, out, _ = doctor(capsys)
