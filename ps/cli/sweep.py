@@ -94,12 +94,12 @@ class Shown:
         if self._bar is not None:
             self._bar.stop()
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, why: str) -> None:
+    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None:
         """Print the result of a finished cell, or the reason it failed."""
         tuned = "".join(f", {key}={value}" for key, value in cell.tuned.items())
         name = f"{'tuning ' if cell.phase == 'tune' else ''}{cell.arm}{tuned}, seed {cell.seed}"
-        if why:
-            self.say(f"{name}: failed: {why}")
+        if reason:
+            self.say(f"{name}: failed: {reason}")
         elif outcome is not None:
             self.say(f"{name}: {outcome['seconds']:.1f} s, {min(outcome['clocks'], default=0)} clocks")
 

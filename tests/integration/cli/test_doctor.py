@@ -123,5 +123,5 @@ def test_key_file_is_reported_and_validated(
     os.chmod(file, 0o640)
     code, out, _ = doctor(capsys)
     assert code == 1 and out.endswith(
-        f"chmod 600 {file}, and make a new key if somebody may have read it; check --key or PS_KEY\n"
+        f"chmod 600 {file}`, and replace the key if it may have been exposed; check --key or PS_KEY\n"
     ), out
