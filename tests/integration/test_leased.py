@@ -90,7 +90,7 @@ def test_dataset_size_mismatch_raises(seed: int | None) -> None:
 
 
 def test_files_can_be_leased_by_index(tmp_path: Path) -> None:
-    """Each file is one example that takes several clocks, as in docs/data.md."""
+    """Each file is one example that takes several clocks, as in docs/training/data-loading.md."""
     for number in range(7):
         np.save(tmp_path / f"{number}.npy", np.arange(10 * number, 10 * number + 10))
     files = sorted(tmp_path.glob("*.npy"))

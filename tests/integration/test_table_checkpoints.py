@@ -70,7 +70,7 @@ def test_export_matches_server_state(directory: str, tmp_path: Path) -> None:
 
 
 def test_delta_export_updates_older_export(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Follows the recipe in docs/tables.md."""
+    """Follows the recipe in docs/training/serving.md."""
     directory = str(tmp_path / "checkpoints")
     config = {"workers": 2, "seed": 3, "optimizer": "adagrad:lr=0.1"}
     with ps.LocalCluster(**config, checkpoint_dir=directory, checkpoint_every="9clocks") as cluster:
