@@ -20,21 +20,21 @@ from ps.messages import (
     Barrier,
     Enroll,
     Join,
-    Log,
-    Place,
-    Progress,
+    LogMetrics,
+    PlaceSlices,
+    ProgressReport,
     Pull,
+    PullReply,
     Push,
     Spec,
     Tick,
-    Values,
 )
 from ps.optim import optimizer, schedule
-from ps.server.core.actions import Action, Answer, Apply, Send
+from ps.server.core.actions import Action, AnswerPull, ApplyCommits, ShardSend
 from ps.server.core.shard import Shard
 from ps.types import CONTROLLER, Clock, WorkerId, worker_peer
 from ps.worker.core.actions import Action as WorkerAction
-from ps.worker.core.actions import Send as WorkerSend
+from ps.worker.core.actions import SendToShard as WorkerSend
 from ps.worker.core.session import Session
 
 SLICE_ELEMENTS = 4096  # 16 KiB of float32
@@ -48,9 +48,9 @@ def bench_floor(bench: Bench) -> None:
     events = bench.size(smoke=100, full=200_000)
     ids = [0]
     pushes = [Push(WorkerId(0), 1, Clock(0), 1.0, ids, ids, ids)] * events
-    count_S, answer = np.zeros(1, np.int64), [Send(CONTROLLER, None)]
+    count_S, answer = np.zeros(1, np.int64), [ShardSend(CONTROLLER, None)]
 
-    def handle(message: Any) -> list[Send]:
+    def handle(message: Any) -> list[ShardSend]:
         match message:
             case Tick():
                 raise AssertionError("no tick is sent here")
@@ -71,8 +71,8 @@ def new_shard(model: str, slices: int, workers: int) -> Shard:
     """Create a shard whose slices are initialized and whose workers have all joined."""
     rule = optimizer("sgd:lr=0.1")
     shard = Shard(0, workers, consistency(model), rule, schedule("constant"))
-    specs = tuple(Spec.of(Parameter(f"w{i}", (SLICE_ELEMENTS,), "float32")) for i in range(slices))
-    shard.handle(Place(0, specs, 1, np.zeros(slices, np.int64)), 0.0)
+    specs = tuple(Spec.from_parameter(Parameter(f"w{i}", (SLICE_ELEMENTS,), "float32")) for i in range(slices))
+    shard.handle(PlaceSlices(0, specs, 1, np.zeros(slices, np.int64)), 0.0)
     for worker in range(workers):
         shard.handle(Join(WorkerId(worker), 1), 0.0)
     shard.on_init(0, list(range(slices)), 0.0)
@@ -83,7 +83,7 @@ def feed(shard: Shard, message: Any) -> list[Action]:
     """Deliver one message, complete the updates that it triggers, and return all actions."""
     actions = shard.handle(message, 0.0)
     for action in actions:  # grows during iteration: finishing one update may start the next
-        if isinstance(action, Apply):
+        if isinstance(action, ApplyCommits):
             actions += shard.on_applied(action.commits, 0.0)
     return actions
 
@@ -209,17 +209,17 @@ def exchange(shard: Shard, sends: list[WorkerAction]) -> list[Any]:
         assert isinstance(send, WorkerSend)
         for action in feed(shard, send.body):
             match action:
-                case Send(to, body) if to != CONTROLLER:
+                case ShardSend(to, body) if to != CONTROLLER:
                     replies.append(body)
-                case Answer(_, id, _, slices, _, version_E, min_clock_E, lr, rate):
-                    replies.append(Values(id, slices, version_E, min_clock_E, lr, rate))
+                case AnswerPull(_, id, _, slices, _, version_E, min_clock_E, lr, rate):
+                    replies.append(PullReply(id, slices, version_E, min_clock_E, lr, rate))
     return replies
 
 
 def joined_session(model: str, slices: int, welcome: list[Any]) -> Session:
     """Create a worker session that knows the slice placement and has joined the shard."""
     session = Session(0, 1, consistency(model), shards=1)
-    session.place([0] * slices, [64] * slices)
+    session.add_slices([0] * slices, [64] * slices)
     session.join(0.0)
     for message in welcome:
         session.handle(0, message, 0.0)
@@ -298,8 +298,8 @@ def controller_clocks(workers: int) -> Function:
         for clock in range(1, clocks + 1):
             for worker in range(workers):
                 rank = WorkerId(worker)
-                messages.append((worker, Progress(rank, 1, Clock(clock))))
-                messages.append((worker, Log(rank, 1, Clock(clock), 0.0, ("loss",), (1.0 / clock,))))
+                messages.append((worker, ProgressReport(rank, 1, Clock(clock))))
+                messages.append((worker, LogMetrics(rank, 1, Clock(clock), 0.0, ("loss",), (1.0 / clock,))))
                 messages.append((worker, Barrier(rank, 1, clock, True)))
         sends = []
         with bench.timed(events=len(messages)):

@@ -24,7 +24,7 @@ from ps.cluster.processes import join_worker, keep_freed_memory
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.shm_region import Region, mapped
+from ps.transport.shm_region import SharedRegion, map_peer_region
 from ps.types import Array
 
 SLICE_BYTES = 4 << 20
@@ -43,17 +43,17 @@ ADDER = """
 import sys
 import numpy as np, zmq
 from ps import kernels
-from ps.transport.shm_region import Region, mapped
-peer_memory = mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3]))
+from ps.transport.shm_region import SharedRegion, map_peer_region
+peer_memory = map_peer_region(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3]))
 size, slices, first = (int(argument) for argument in sys.argv[4:])
 grads = peer_memory[first : first + 4 * size * slices].view(np.float32).reshape(slices, size)
-region = Region()
+region = SharedRegion()
 values = [region.empty(size, "float32") for _ in range(slices)]
 for value in values:
     value[:] = 0
 socket = zmq.Context().socket(zmq.ROUTER)
 port = socket.bind_to_random_port("tcp://127.0.0.1")
-print(port, region.fd, region.token.hex(), region.place_of(values[0]), flush=True)
+print(port, region.fd, region.token.hex(), region.offset_of(values[0]), flush=True)
 while len(frames := socket.recv_multipart()) == 2 and frames[1]:
     number = frames[1][0]
     assert kernels.all_finite(grads[number])
@@ -197,13 +197,13 @@ def bare_adder(bench: Bench, slices: int, steps: int) -> None:
     Each gradient is checked, copied to shared memory, checked again and added, and the result is copied out.
     """
     size = bench.size(smoke=1 << 13, full=SLICE_BYTES // 4)
-    grads, out, region = np.ones((slices, size), np.float32), np.empty((slices, size), np.float32), Region()
+    grads, out, region = np.ones((slices, size), np.float32), np.empty((slices, size), np.float32), SharedRegion()
     copied = region.empty(slices * size, "float32").reshape(slices, size)
-    args = str(os.getpid()), str(region.fd), region.token.hex(), str(size), str(slices), str(region.place_of(copied))
+    args = str(os.getpid()), str(region.fd), region.token.hex(), str(size), str(slices), str(region.offset_of(copied))
     with closing(region), process(sys.executable, "-c", ADDER, *args) as child:
         assert child.stdout is not None
         port, fd, token, first = child.stdout.readline().split()
-        peer_memory = mapped(child.pid, int(fd), bytes.fromhex(token))
+        peer_memory = map_peer_region(child.pid, int(fd), bytes.fromhex(token))
         assert peer_memory is not None
         values = peer_memory[int(first) : int(first) + out.nbytes].view(np.float32).reshape(slices, size)
         with zmq.Context() as context, context.socket(zmq.DEALER) as connection:

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.harness import Bench, checksum
-from ps.buffers import own_memory
+from ps.buffers import allocate_private
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
@@ -32,9 +32,9 @@ SMALL, OWN_SLICE = 16, 1024  # float32 elements; the larger size is not bundled 
 class InlineDriver:
     """A worker driver that runs the servers and the controller inline whenever the worker would wait."""
 
-    waits_for_files = True
-    place = ""
-    empty = staticmethod(own_memory)
+    synchronous_writes = True
+    listen_address = ""
+    empty = staticmethod(allocate_private)
 
     def __init__(self, config: RunConfig) -> None:
         self._worker_inbox: deque[tuple[PeerId, Message]] = deque()
@@ -52,10 +52,10 @@ class InlineDriver:
         else:
             self._peer_inbox.append((sender, to, message))
 
-    def is_read_by(self, peer: PeerId) -> bool:
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
         return False
 
-    def is_reached(self, worker: int, place: str) -> None:
+    def set_worker_address(self, worker: int, address: str) -> None:
         """Do nothing, since there are no other workers."""
 
     def now(self) -> float:
@@ -71,9 +71,9 @@ class InlineDriver:
             peer.receive(sender, message, time.monotonic())
         return self._worker_inbox.popleft() if self._worker_inbox else None
 
-    def is_known_as(self, address: PeerId) -> None: ...
-    def is_led(self, shard: int, seat: int, place: str) -> None: ...
-    def measured(self, metrics: Metrics) -> None: ...
+    def set_address(self, address: PeerId) -> None: ...
+    def set_primary(self, shard: int, replica_id: int, address: str) -> None: ...
+    def publish_metrics(self, metrics: Metrics) -> None: ...
     def spend(self, seconds: float) -> None: ...
     def close(self) -> None: ...
 

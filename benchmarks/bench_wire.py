@@ -22,9 +22,9 @@ from ps.types import Clock, WorkerId
 
 JOB = bytes(range(wire.JOB_BYTES))
 SLICES = 64  # per message; corresponds to 256 MB of large float32 parameters
-IDS, NUMBERS, CODES = list(range(SLICES)), list(range(1_000, 1_000 + SLICES)), [int(m.Code.APPLIED)] * SLICES
+IDS, NUMBERS, CODES = list(range(SLICES)), list(range(1_000, 1_000 + SLICES)), [int(m.PushStatus.APPLIED)] * SLICES
 RANK, CLOCK, INCARNATION = WorkerId(3), Clock(1_000), 2
-SPECS = tuple(m.Spec.of(Parameter(f"layer{i}.weight", (512, 512), "float32")) for i in range(SLICES))
+SPECS = tuple(m.Spec.from_parameter(Parameter(f"layer{i}.weight", (512, 512), "float32")) for i in range(SLICES))
 
 SAMPLES: tuple[Any, ...] = (
     m.Join(RANK, INCARNATION),
@@ -34,77 +34,89 @@ SAMPLES: tuple[Any, ...] = (
     m.Pull(RANK, INCARNATION, 2_000, 1_999, CLOCK, False, IDS, NUMBERS),
     m.Read(2_000, IDS),
     m.Leave(RANK, INCARNATION),
-    m.Ask(RANK, INCARNATION, IDS, NUMBERS),
-    m.Welcome(INCARNATION, False, CLOCK, IDS, NUMBERS, NUMBERS, IDS, NUMBERS),
+    m.PushStatusRequest(RANK, INCARNATION, IDS, NUMBERS),
+    m.JoinReply(INCARNATION, False, CLOCK, IDS, NUMBERS, NUMBERS, IDS, NUMBERS),
     m.InitDone(IDS),
-    m.Verdicts(INCARNATION, IDS, NUMBERS, CODES, NUMBERS),
+    m.PushResults(INCARNATION, IDS, NUMBERS, CODES, NUMBERS),
     m.Gap(INCARNATION, IDS, NUMBERS),
-    m.Ticked(INCARNATION, CLOCK, False),
-    m.Values(2_000, IDS, NUMBERS, NUMBERS, 0.1, 0.25),
+    m.TickAck(INCARNATION, CLOCK, False),
+    m.PullReply(2_000, IDS, NUMBERS, NUMBERS, 0.1, 0.25),
     m.Waiting(2_000, 5, RANK, 999, 0.5),
     m.LeaveDone(INCARNATION),
     m.Rejected(INCARNATION, "worker 3: This process (incarnation 1) was replaced by a restart.", True),
     m.Enroll(RANK, False, 7),
-    m.Enrolled(RANK, INCARNATION, 7, 4, "{}"),
+    m.EnrollReply(RANK, INCARNATION, 7, 4, "{}"),
     m.Register(RANK, INCARNATION, 0, SPECS),
-    m.Registered(0, True, 1, np.array(IDS)),
-    m.Place(0, SPECS, 1, np.array(IDS)),
+    m.RegisterReply(0, True, 1, np.array(IDS)),
+    m.PlaceSlices(0, SPECS, 1, np.array(IDS)),
     m.Probe(1),
-    m.Placed(0, 1),
-    m.Progress(RANK, INCARNATION, CLOCK),
+    m.SlicesPlaced(0, 1),
+    m.ProgressReport(RANK, INCARNATION, CLOCK),
     m.Committed(0, 1_000),
     m.CommittedByAll(1_000),
     m.Barrier(RANK, INCARNATION, 7, True),
     m.BarrierOpen(7),
     m.Stop("all workers are done", False),
-    m.Lost(RANK, INCARNATION, True),
+    m.WorkerLost(RANK, INCARNATION, True),
     m.Done(RANK, INCARNATION, ""),
     m.EpochDone(RANK, INCARNATION, 3),
     m.EpochEnd(3),
-    m.Skipped(RANK, INCARNATION, 3, 128),
-    m.Lease(RANK, INCARNATION, "data", 60_000, 10, 7, CLOCK, 512, False, 1e4, np.array([1_024]), np.array([1_536])),
-    m.Leased("data", 7, 1_536, 2_048, 1_024, 1.0, 1.0, 0),
-    m.Withheld("data", 7, CLOCK, RANK, 1_000, 0.5),
+    m.ExamplesSkipped(RANK, INCARNATION, 3, 128),
+    m.LeaseRequest(
+        RANK, INCARNATION, "data", 60_000, 10, 7, CLOCK, 512, False, 1e4, np.array([1_024]), np.array([1_536])
+    ),
+    m.LeaseGranted("data", 7, 1_536, 2_048, 1_024, 1.0, 1.0, 0),
+    m.LeaseDeferred("data", 7, CLOCK, RANK, 1_000, 0.5),
     m.SetLr(RANK, INCARNATION, 1, 0.01, CLOCK),
     m.LrSet(1),
-    m.Rate(1, 0.01, CLOCK),
-    m.Rest(1, RANK, True),
-    m.Confirmed(0, 1),
-    m.BatchReady(RANK, INCARNATION, 0),
-    m.BatchAsked(RANK, INCARNATION, 0),
+    m.LrChange(1, 0.01, CLOCK),
+    m.WorkerIdle(1, RANK, True),
+    m.CommandAck(0, 1),
+    m.RegistrationReady(RANK, INCARNATION, 0),
+    m.RegistrationPoll(RANK, INCARNATION, 0),
     m.Blocked(RANK, INCARNATION, RANK, "pull of 'w' at clock 4: server 0 waits for worker 1"),
-    m.Log(RANK, INCARNATION, CLOCK, 0.0, ("loss", "accuracy"), (0.5, 0.75)),
-    m.KeepState(1, 12, CLOCK),
-    m.StateKept(RANK, INCARNATION, 1, CLOCK),
-    m.Cut(1, 12, np.array([1_000, 1_000])),
-    m.Passed(0, 1),
-    m.Written(1, "00000012/shard-0.safetensors", 1_000_000, 2_020_278_925),
-    m.Led(0, 1, "tcp://192.0.2.7:7071"),
-    m.Lead(0),
-    m.Copied(0, 3, True),
-    m.Followed(0, 3),
-    m.Follow(0, 3, 0),
-    m.Fed(1, 1_000),
-    m.Had(1, 1_000),
-    m.Mail(RANK, INCARNATION, "activations", CLOCK, 0, "float32", (64, 512)),
-    m.MailHad(RANK, INCARNATION, "activations", CLOCK, 0, True, CLOCK),
+    m.LogMetrics(RANK, INCARNATION, CLOCK, 0.0, ("loss", "accuracy"), (0.5, 0.75)),
+    m.CaptureState(1, 12, CLOCK),
+    m.StateCaptured(RANK, INCARNATION, 1, CLOCK),
+    m.CheckpointCut(1, 12, np.array([1_000, 1_000])),
+    m.CutMissed(0, 1),
+    m.CheckpointFileWritten(1, "00000012/shard-0.safetensors", 1_000_000, 2_020_278_925),
+    m.PrimaryChanged(0, 1, "tcp://192.0.2.7:7071"),
+    m.Promote(0),
+    m.FollowerStatus(0, 3, True),
+    m.AssignFollower(0, 3),
+    m.SyncRequest(0, 3, 0),
+    m.ReplicationEntry(1, 1_000),
+    m.ReplicationAck(1, 1_000),
+    m.P2PMessage(RANK, INCARNATION, "activations", CLOCK, 0, "float32", (64, 512)),
+    m.P2PAck(RANK, INCARNATION, "activations", CLOCK, 0, True, CLOCK),
     m.BlockedOnReceive(RANK, INCARNATION, RANK, "mailbox 'hidden': waiting for worker 1"),
-    m.Partner(RANK, INCARNATION, "tcp://192.0.2.7:7071"),
-    m.PartnerOver(RANK, CLOCK, "it finished training at clock 1000", False),
-    m.Missed(RANK, INCARNATION, RANK),
-    m.Factored(RANK, INCARNATION, CLOCK, NUMBERS, NUMBERS, NUMBERS),
-    m.Seek(RANK, INCARNATION, CLOCK, 60_000, 0, 100, 10, 1e-5, 0.75, 2_000, False),
-    m.Portion(2_000, 40, 12, 6_000, 6_500, 38, 0.25),
-    m.Summed(RANK, INCARNATION, 40, 12, 125.5),
-    m.Found(2_000, 41, 38, 0.25, 40, "reached the limit of 100 steps"),
-    m.Combine(80, 40, 120, tuple(m.Term(m.POINT, 0.5, vector) for vector in range(3, 26)), NUMBERS, NUMBERS),
-    m.Combined(0, 80, (0.5,) * SLICES),
-    m.WantPoint(40),
-    m.Point(40),
-    m.Gradients(40, 12),
-    m.Counted(40, 12),
+    m.PeerStarted(RANK, INCARNATION, "tcp://192.0.2.7:7071"),
+    m.PeerEnded(RANK, CLOCK, "it finished training at clock 1000", False),
+    m.PeerStatusRequest(RANK, INCARNATION, RANK),
+    m.PeerFactors(RANK, INCARNATION, CLOCK, NUMBERS, NUMBERS, NUMBERS),
+    m.WorkRequest(RANK, INCARNATION, CLOCK, 60_000, 0, 100, 10, 1e-5, 0.75, 2_000, False),
+    m.WorkItem(2_000, 40, 12, 6_000, 6_500, 38, 0.25),
+    m.WorkResult(RANK, INCARNATION, 40, 12, 125.5),
+    m.MinimizeResult(2_000, 41, 38, 0.25, 40, "reached the limit of 100 steps"),
+    m.CombineVectors(80, 40, 120, tuple(m.Term(m.POINT, 0.5, vector) for vector in range(3, 26)), NUMBERS, NUMBERS),
+    m.DotProducts(0, 80, (0.5,) * SLICES),
+    m.PointRequest(40),
+    m.PointReply(40),
+    m.WorkGradients(40, 12),
+    m.GradientsAck(40, 12),
 )
-STEP = (m.Push, m.Tick, m.Pull, m.Verdicts, m.Ticked, m.Values, m.Progress, m.Log)  # sent on every step
+# sent on every step
+STEP = (
+    m.Push,
+    m.Tick,
+    m.Pull,
+    m.PushResults,
+    m.TickAck,
+    m.PullReply,
+    m.ProgressReport,
+    m.LogMetrics,
+)
 
 
 def samples(*classes: type[Any]) -> Sequence[Any]:
@@ -163,10 +175,18 @@ def bare(*classes: type[Any]) -> Function:
 
 bench_bare_push, bench_encode_push, bench_decode_push = bare(m.Push), encode(m.Push), decode(m.Push)
 bench_bare_pull, bench_encode_pull, bench_decode_pull = bare(m.Pull), encode(m.Pull), decode(m.Pull)
-bench_bare_values, bench_encode_values, bench_decode_values = bare(m.Values), encode(m.Values), decode(m.Values)
-bench_bare_progress, bench_encode_progress = bare(m.Progress), encode(m.Progress)
-bench_decode_progress = decode(m.Progress)
-bench_bare_place, bench_encode_place, bench_decode_place = bare(m.Place), encode(m.Place), decode(m.Place)
+bench_bare_values, bench_encode_values, bench_decode_values = (
+    bare(m.PullReply),
+    encode(m.PullReply),
+    decode(m.PullReply),
+)
+bench_bare_progress, bench_encode_progress = bare(m.ProgressReport), encode(m.ProgressReport)
+bench_decode_progress = decode(m.ProgressReport)
+bench_bare_place, bench_encode_place, bench_decode_place = (
+    bare(m.PlaceSlices),
+    encode(m.PlaceSlices),
+    decode(m.PlaceSlices),
+)
 bench_bare_step, bench_encode_step, bench_decode_step = bare(*STEP), encode(*STEP), decode(*STEP)
 bench_bare_every, bench_encode_every, bench_decode_every = bare(), encode(), decode()
 

@@ -32,12 +32,12 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.chaos_worker import ACK, DATA_FILES, SIDE, counter_index, name_of
+from benchmarks.chaos_worker import ACK, DATA_FILES, SIDE, counter_index, counter_name
 from examples.digits import load
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.experiments import netlab
-from ps.launch.options import Place, RunOptions
+from ps.launch.options import ProcessPlacement, RunOptions
 from ps.launch.run import run_cluster
 
 SERVERS, WORKERS = 2, 3
@@ -61,16 +61,16 @@ def host_number(name: str) -> int:
     return int(number) + (1 if kind == "worker" else 1 + WORKERS)
 
 
-def place_locally(name: str) -> Place:
-    return Place(env={NAME: name})
+def place_locally(name: str) -> ProcessPlacement:
+    return ProcessPlacement(env={NAME: name})
 
 
-def place_on_netlab(name: str) -> Place:
+def place_on_netlab(name: str) -> ProcessPlacement:
     if name == "controller":
-        return Place((), netlab.ADDRESS.format(number=HOSTS + 1))
+        return ProcessPlacement((), netlab.ADDRESS.format(number=HOSTS + 1))
     number = host_number(name)
     prefix = (*netlab.executable(), "run", f"h{number}", "--")
-    return Place(prefix, netlab.ADDRESS.format(number=number), {NAME: name})
+    return ProcessPlacement(prefix, netlab.ADDRESS.format(number=number), {NAME: name})
 
 
 def children() -> dict[int, str]:
@@ -158,7 +158,7 @@ class FaultInjector:
         self.log(f"{fault} {label}" + (f": {seconds:.1f} s" if fault in ("stop", "cut") else ""))
         victim = os.pidfd_open(pid)
         if fault == "cut":
-            netlab.cut(f"h{host_number(processes[pid])}", seconds)
+            netlab.partition_host(f"h{host_number(processes[pid])}", seconds)
         else:
             signal.pidfd_send_signal(victim, signal.SIGKILL if fault == "kill" else signal.SIGSTOP)
         if kind == "server":
@@ -195,7 +195,7 @@ def read_acks(folder: Path, rank: int, last: bool = False) -> Array:
     return np.fromfile(path, ACK, offset=size - ACK.itemsize if last else 0)
 
 
-def run(folder: Path, consistency: str, place: Callable[[str], Place], chaos: FaultInjector | None) -> None:
+def run(folder: Path, consistency: str, place: Callable[[str], ProcessPlacement], chaos: FaultInjector | None) -> None:
     """Run the cluster, with faults if `chaos` is given. Exit if the run fails."""
 
     def control(config: RunConfig) -> ControlServer:
@@ -221,7 +221,7 @@ def run(folder: Path, consistency: str, place: Callable[[str], Place], chaos: Fa
         sys.exit(f"chaos: The run failed with exit code {code}. Use --folder to keep its files.")
 
 
-def counted(folder: Path) -> dict[str, Any]:
+def count_pushes(folder: Path) -> dict[str, Any]:
     """Verify exactly-once delivery using the servers' counters and the workers' logs.
 
     In the result, `lost` counts pushes of completed clocks that were not applied, `doubled` counts pushes applied more
@@ -232,7 +232,7 @@ def counted(folder: Path) -> dict[str, Any]:
     lost = doubled = 0
     with np.load(folder / "values.npz") as values:
         for server in range(SERVERS):
-            excess = (values[name_of(server)] - columns).astype(int)
+            excess = (values[counter_name(server)] - columns).astype(int)
             lost += int(-excess.clip(max=0).sum(axis=2).min(axis=1).sum())
             doubled += int(excess.clip(min=0).sum(axis=2).max(axis=1).sum())
         for version in values["versions"]:  # every push increments the version of every slice
@@ -249,7 +249,7 @@ def measure_progress(folder: Path) -> tuple[float, float]:
     return len(ns) / WORKERS / float(ns[-1] - ns[0]) * 1e9, float(np.diff(ns).max()) / 1e9
 
 
-def same_bytes(left: Path, right: Path) -> bool:
+def bitwise_equal(left: Path, right: Path) -> bool:
     with np.load(left / "values.npz") as a, np.load(right / "values.npz") as b:
         return a.files == b.files and all(a[name].tobytes() == b[name].tobytes() for name in a.files)
 
@@ -267,10 +267,10 @@ def main() -> None:
     add("--inside", action="store_true", help=argparse.SUPPRESS)  # already inside the netlab network
     options = parser.parse_args()
     if options.cuts and not options.inside:
-        if (reason := netlab.missing()) is not None:
+        if (reason := netlab.unavailable_reason()) is not None:
             parser.error(f"--cuts: {reason}")
         command = [sys.executable, "-m", "benchmarks.chaos", *sys.argv[1:], "--inside"]
-        sys.exit(netlab.on_hosts({f"h{n + 1}": None for n in range(HOSTS)}, f"chaos{os.getpid()}", command))
+        sys.exit(netlab.run_on_hosts({f"h{n + 1}": None for n in range(HOSTS)}, f"chaos{os.getpid()}", command))
     with tempfile.TemporaryDirectory(prefix="chaos-") as temporary:
         folder = options.folder or Path(temporary)
         faulty, baseline = folder / "troubled", folder / "calm"
@@ -282,13 +282,13 @@ def main() -> None:
         place = place_on_netlab if options.cuts else place_locally
         chaos = FaultInjector(faulty, options.seconds, options.every, random.Random(options.seed), options.cuts)
         run(faulty, options.consistency, place, chaos)
-        counts = counted(faulty)
+        counts = count_pushes(faulty)
         is_exact = options.consistency == "bsp"
         print(f"Repeating {counts['clocks']} clocks without faults" if is_exact else "Fault-free run", flush=True)
         (baseline / "until").write_text(str(counts["clocks"] if is_exact else counts["clocks"] // 10))
         run(baseline, options.consistency, place, None)
         (steps, standstill_s), (baseline_steps, _) = measure_progress(faulty), measure_progress(baseline)
-        same = same_bytes(faulty, baseline) if is_exact else None
+        same = bitwise_equal(faulty, baseline) if is_exact else None
     speeds = {"steps/s": round(steps, 1), "in peace": round(baseline_steps, 1), "standstill_s": round(standstill_s, 2)}
     print(json.dumps({"faults": dict(sorted(chaos.faults.items())), **counts, **speeds, "same bytes": same}))
     sys.exit(counts["lost"] > 0 or counts["doubled"] > 0 or same is False)

@@ -23,7 +23,7 @@ DATA_FILES = ("train-images", "train-labels", "test-images", "test-labels")
 ACK = np.dtype([("clock", np.int64), ("ns", np.int64)])  # an applied push and the time of its acknowledgment
 
 
-def name_of(server: int) -> str:
+def counter_name(server: int) -> str:
     """Return the name of a server's counter parameter.
 
     Counters have equal size and are registered first, so each server gets one.
@@ -49,7 +49,9 @@ def last_clock(folder: Path) -> int:
 
 def train(client: ps.Client, folder: Path) -> None:
     images, labels, *test = (np.load(folder.parent / f"{stem}.npy", mmap_mode="r") for stem in DATA_FILES)
-    counts = {name_of(server): np.zeros((client.size, 2, SIDE), np.float32) for server in range(client.config.servers)}
+    counts = {
+        counter_name(server): np.zeros((client.size, 2, SIDE), np.float32) for server in range(client.config.servers)
+    }
     client.register(counts)
     client.register(initial_values(images.shape[1], client.seed))
     values = client.pull()

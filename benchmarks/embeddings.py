@@ -22,7 +22,7 @@ import ps
 from ps.keyspace import Keyspace, Options
 from ps.optim import optimizer
 from ps.optim.base import Step
-from ps.tables.bucket import Bucket
+from ps.tables.bucket import TableBucket
 from ps.tables.rows import Lookup, Rows, Table
 from ps.types import Array
 
@@ -63,7 +63,7 @@ class ServerTable:
     def __init__(self, columns: int, rowwise: bool) -> None:
         self.keyspace, self.rule = Keyspace(), optimizer(f"adagrad:lr={LR}")
         self.keyspace.extend([Table(columns, rowwise=rowwise).parameter("t", Options())])
-        self.buckets = [Bucket(item, 1, 0) for item in self.keyspace.slices]
+        self.buckets = [TableBucket(item, 1, 0) for item in self.keyspace.slices]
 
     def fill(self, rows: int) -> None:
         """Create a row for every id below `rows`."""

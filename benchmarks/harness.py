@@ -31,8 +31,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ps.experiments.environment import git, processor
-from ps.kernels import IN_USE
+from ps.experiments.environment import cpu_model, run_git
+from ps.kernels import ACTIVE_BACKEND
 
 FOLDER = Path(__file__).resolve().parent
 REPEATS_FULL = 7
@@ -170,12 +170,12 @@ def measure(name: str, function: Function, *, full: bool) -> Result:
 def describe_machine() -> dict[str, str]:
     """Describe the hardware, software and commit, which must accompany published results."""
     return {
-        "cpu": f"{processor()}, {os.cpu_count()} cores",
+        "cpu": f"{cpu_model()}, {os.cpu_count()} cores",
         "system": platform.platform(),
         "python": platform.python_version(),
         "numpy": np.__version__,
-        "kernels": IN_USE,
-        "commit": git(FOLDER, "describe", "--always", "--dirty", "--exclude=*") or "unknown",
+        "kernels": ACTIVE_BACKEND,
+        "commit": run_git(FOLDER, "describe", "--always", "--dirty", "--exclude=*") or "unknown",
     }
 
 

@@ -25,7 +25,7 @@ import ps
 from ps.cli import help_sections, run
 from ps.cli.main import COMMANDS, app
 from ps.compression import COMPRESSORS, Codec
-from ps.config import SPELLED, ParameterRule, RunConfig
+from ps.config import FLAG_OPTIONS, ParameterRule, RunConfig
 from ps.config.conflicts import CONFLICTS
 from ps.consistency import CONSISTENCY, Consistency
 from ps.launch.config_file import flag_names
@@ -212,7 +212,7 @@ def help_text(help: str) -> str:
 def run_options() -> str:
     """Render the `RunConfig` options."""
     rows = []
-    for name in SPELLED:
+    for name in FLAG_OPTIONS:
         field = RunConfig.model_fields[name]
         flag = ", ".join(f"`{alias}`" for alias in flag_names(name))
         variable = flag.replace("--", "PS_").replace("-", "_").upper()

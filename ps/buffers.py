@@ -11,10 +11,10 @@ import numpy as np
 
 from ps.types import Array
 
-Empty: TypeAlias = Callable[[int, np.dtype[Any] | str], Array]  # (size, dtype) -> uninitialized array
+Allocator: TypeAlias = Callable[[int, np.dtype[Any] | str], Array]  # (size, dtype) -> uninitialized array
 
 
-def own_memory(size: int, dtype: np.dtype[Any] | str) -> Array:
+def allocate_private(size: int, dtype: np.dtype[Any] | str) -> Array:
     """Allocate an uninitialized array in this process's private memory."""
     return np.empty(size, dtype)
 
@@ -24,7 +24,7 @@ def aligned(nbytes: int) -> int:
     return nbytes + -nbytes % 64
 
 
-class UnderWay:
+class InFlightCounter:
     """A thread-safe count, per key, of the message chunks that a transport has not yet released."""
 
     def __init__(self) -> None:
@@ -56,7 +56,7 @@ def _dtype_code(dtype: np.dtype[Any] | str) -> str:
 class Pool:
     """A thread-safe pool of free buffers, keyed by dtype and size."""
 
-    def __init__(self, empty: Empty = own_memory) -> None:
+    def __init__(self, empty: Allocator = allocate_private) -> None:
         """Create a pool that calls `empty` whenever it needs a new array."""
         self._empty = empty
         self._free: dict[tuple[str, int], list[Array]] = {}
@@ -70,7 +70,7 @@ class Pool:
             array = free.pop() if free else None
         return Buffer(self, self._empty(size, dtype) if array is None else array)
 
-    def take_least(self, dtype: np.dtype[Any] | str, size: int) -> Buffer:
+    def take_at_least(self, dtype: np.dtype[Any] | str, size: int) -> Buffer:
         """Return a buffer of at least `size` elements, rounded up to a power of two so that it is easier to reuse."""
         return self.take(dtype, 1 << max((size - 1).bit_length(), 10))
 

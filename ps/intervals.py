@@ -9,7 +9,7 @@ Span: TypeAlias = tuple[int, int]
 Spans: TypeAlias = list[Span]
 
 
-def united(spans: Iterable[Span]) -> Spans:
+def union(spans: Iterable[Span]) -> Spans:
     """Return the normalized union of intervals, which may overlap, be empty or be unsorted."""
     merged: Spans = []
     for start, stop in sorted(spans):
@@ -22,7 +22,7 @@ def united(spans: Iterable[Span]) -> Spans:
     return merged
 
 
-def without(spans: Spans, removed: Spans) -> Spans:
+def difference(spans: Spans, removed: Spans) -> Spans:
     """Return the set difference `spans - removed`. Both inputs must be normalized."""
     remaining: Spans = []
     first = 0

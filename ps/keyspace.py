@@ -24,9 +24,9 @@ BUNDLE_MEMBER_BYTES_MAX = 4 * 1024  # smaller parameters are bundled; codecs ski
 PARAMETER_ELEMENTS_MAX = 1 << 40
 NAME_BYTES_MAX = 512
 BUCKETS_MAX, COLUMNS_MAX = 4096, 1 << 16  # limits per embedding table
-ASKED_MAX = 16  # cached name lists; a training loop looks up the same few at every step
+SLICE_ID_CACHE_SIZE = 16  # cached name lists; a training loop looks up the same few at every step
 
-MASTER: dict[str, str] = {  # registered dtype -> dtype of the server's master copy and of transfers
+MASTER_DTYPE: dict[str, str] = {  # registered dtype -> dtype of the server's master copy and of transfers
     "float16": "float32",
     "bfloat16": "float32",
     "float32": "float32",
@@ -89,7 +89,7 @@ class Parameter:
     def __post_init__(self) -> None:
         if not self.name or len(self.name.encode()) > NAME_BYTES_MAX:
             raise ConfigError(f"parameter name: expected 1 to {NAME_BYTES_MAX} bytes, got {self.name[:40]!r}")
-        if self.dtype not in MASTER:
+        if self.dtype not in MASTER_DTYPE:
             raise ConfigError(
                 f"parameter {self.name!r}: expected dtype float16, bfloat16, float32, float64 or an integer, "
                 f"got {self.dtype}; cast it before register"
@@ -100,7 +100,7 @@ class Parameter:
             raise ConfigError(
                 f"parameter {self.name!r}: expected at most {PARAMETER_ELEMENTS_MAX} elements, got shape {self.shape}"
             )
-        master = MASTER[self.dtype]
+        master = MASTER_DTYPE[self.dtype]
         object.__setattr__(self, "master", master)
         object.__setattr__(self, "trainable", not self.options.frozen and master.startswith("float"))
 
@@ -123,7 +123,7 @@ class Parameter:
         return math.prod(self.shape)
 
     @classmethod
-    def of(cls, name: str, values: Array, options: Options = Options()) -> Parameter:
+    def from_array(cls, name: str, values: Array, options: Options = Options()) -> Parameter:
         """Describe a parameter by the shape and dtype of its initial array."""
         return cls(name, tuple(values.shape), _dtype_name(values.dtype), options)
 
@@ -162,7 +162,7 @@ class Slice:
         return self.size // self.columns if self.columns else 1
 
 
-Kind: TypeAlias = tuple[str, Options, bool]  # (dtype, options, trainable), shared by all members of a bundle
+BundleKey: TypeAlias = tuple[str, Options, bool]  # (dtype, options, trainable), shared by all members of a bundle
 
 
 @dataclass
@@ -174,7 +174,8 @@ class Keyspace:
     slices_of: dict[str, range] = field(default_factory=dict)  # parameter name -> ids of its slices
     index_of: dict[str, int] = field(default_factory=dict)  # parameter name -> index in parameters
     tables: dict[str, Parameter] = field(default_factory=dict)  # by name
-    elsewhere: set[str] = field(default_factory=set)  # parameters owned by other stages of this worker's pipeline
+    # parameters owned by other stages of this worker's pipeline
+    other_stage_names: set[str] = field(default_factory=set)
     _slice_id_cache: dict[tuple[str, ...], list[int]] = field(default_factory=dict, repr=False, compare=False)
 
     def extend(self, batch: Sequence[Parameter]) -> range:
@@ -208,9 +209,9 @@ class Keyspace:
             ConfigError: The argument is a single string, or a name is not registered.
         """
         if requested is None:
-            if not (self.tables or self.elsewhere):
+            if not (self.tables or self.other_stage_names):
                 return list(self.index_of)
-            return [name for name in self.index_of if name not in self.tables and name not in self.elsewhere]
+            return [name for name in self.index_of if name not in self.tables and name not in self.other_stage_names]
         if isinstance(requested, str):
             raise ConfigError(f"names: expected a list of names, got the string {requested!r}; write [{requested!r}]")
         names = list(requested)
@@ -239,7 +240,7 @@ class Keyspace:
                 ranges = {self.slices_of[name] for name in key}  # members of a bundle share one range
             except KeyError as error:
                 raise self._unknown_name_error(error.args[0]) from None
-            if len(self._slice_id_cache) >= ASKED_MAX:
+            if len(self._slice_id_cache) >= SLICE_ID_CACHE_SIZE:
                 self._slice_id_cache.clear()
             ids = self._slice_id_cache[key] = sorted({slice_id for ids in ranges for slice_id in ids})
         return ids
@@ -263,13 +264,12 @@ class Keyspace:
 
 def _make_slices(batch: Sequence[Parameter], first: int) -> Iterator[Slice]:
     """Split the large parameters of a registration and bundle the small ones, in order of first appearance."""
-    bundles: dict[Kind, list[Piece]] = {}
+    bundles: dict[BundleKey, list[Piece]] = {}
     slices: list[tuple[int, Slice]] = []  # (index of first parameter, slice)
-    layout_cache: dict[
-        tuple[tuple[int, ...], str, Options], tuple[Kind, int, bool]
-    ] = {}  # many parameters share a shape
+    # many parameters share a shape
+    layout_cache: dict[tuple[tuple[int, ...], str, Options], tuple[BundleKey, int, bool]] = {}
 
-    def finish_bundle(key: Kind) -> None:
+    def finish_bundle(key: BundleKey) -> None:
         pieces = tuple(bundles.pop(key))
         size = pieces[-1].offset + pieces[-1].stop
         columns = _columns(batch[pieces[0].parameter - first], size) if len(pieces) == 1 else size
@@ -340,12 +340,12 @@ class PlacementMap:
     shard_S: Int64
     load_H: Int64
 
-    def of_shard(self, shard: int) -> Int64:
+    def slices_on(self, shard: int) -> Int64:
         """Return the sorted ids of the slices on a shard."""
         return np.flatnonzero(self.shard_S == shard)
 
 
-def place(slices: Sequence[Slice], before: PlacementMap) -> PlacementMap:
+def place_slices(slices: Sequence[Slice], before: PlacementMap) -> PlacementMap:
     """Extend the placement `before`, assigning each new slice to the shard with the fewest bytes.
 
     Adjacent slices, whose gradients are sent at the same time, thus go to different servers. The result is

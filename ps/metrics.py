@@ -73,7 +73,7 @@ Series = tuple[str, Labels]
 OTHER = "other"  # label value used once a metric has reached its series limit
 
 COUNT_MAX = 1 << 63  # limit on counts received from peers
-FRESH_MAX = 1024  # histogram values buffered before bucketing
+PENDING_VALUES_MAX = 1024  # histogram values buffered before bucketing
 EXACT = 64  # each integer below this has its own bucket
 LOG_BUCKETS = 653  # covers up to 1e18; the first and last buckets also hold out-of-range values
 LOG_BUCKET_MIN = 1e-9  # lower end of the first log bucket
@@ -257,7 +257,7 @@ class Metrics:
 
         def observe(values: Iterable[float]) -> None:
             pending.extend(values)
-            if len(pending) >= FRESH_MAX:
+            if len(pending) >= PENDING_VALUES_MAX:
                 with self._lock:
                     row.flush()
 
@@ -308,7 +308,7 @@ class _Distribution:
     def add(self, value: float) -> None:
         assert 0 <= value < math.inf, f"value: expected a finite number >= 0, got {value}"
         self.pending.append(value)
-        if len(self.pending) >= FRESH_MAX:
+        if len(self.pending) >= PENDING_VALUES_MAX:
             self.flush()
 
     @property

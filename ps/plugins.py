@@ -50,7 +50,7 @@ def parse_spec(spec: str) -> tuple[str, dict[str, str]]:
     return head, options
 
 
-def own_class(name: str) -> type[Any] | None:
+def import_class(name: str) -> type[Any] | None:
     """Import the class named by `package.module:Class`, or return None if `name` has another form.
 
     The current directory, which all processes of a run share, is searched last.
@@ -88,10 +88,10 @@ def build(family: str, table: Mapping[str, type[P]], spec: str, extra: Mapping[s
     head, _, rest = name.partition(":")
     if rest and head in table:
         raise ConfigError(f"{family}: {head}: expected options as key=value, got {rest!r}")
-    plugin = table.get(name) or own_class(name)
+    plugin = table.get(name) or import_class(name)
     if plugin is None:
         raise ConfigError(f"{family}: expected one of {', '.join(sorted(table))} or package.module:Class, got {name!r}")
-    return validated(family, name, plugin, {**options, **(extra or {})})
+    return instantiate(family, name, plugin, {**options, **(extra or {})})
 
 
 @cache
@@ -102,7 +102,7 @@ def _adapter(plugin: type[P]) -> Any:
     return pydantic.TypeAdapter(plugin)
 
 
-def validated(family: str, name: str, plugin: type[P], options: Mapping[str, Any]) -> P:
+def instantiate(family: str, name: str, plugin: type[P], options: Mapping[str, Any]) -> P:
     """Instantiate the dataclass `plugin`, validating the options against its annotations."""
     import pydantic
 
@@ -118,11 +118,11 @@ def validated(family: str, name: str, plugin: type[P], options: Mapping[str, Any
     try:
         instance: P = _adapter(plugin).validate_python(dict(options))
     except pydantic.ValidationError as error:
-        raise ConfigError(f"{family}: {name}: {describe(error)}") from None
+        raise ConfigError(f"{family}: {name}: {format_validation_error(error)}") from None
     return instance
 
 
-def describe(error: Any) -> str:
+def format_validation_error(error: Any) -> str:
     """Format a pydantic error as one line: `field: expected ..., got ...`."""
     messages = []
     for item in error.errors(include_url=False):

@@ -122,7 +122,7 @@ class Pareto(Stragglers):
 
 
 @dataclass(frozen=True)
-class Nobody(Stragglers):
+class NoStragglers(Stragglers):
     """No worker is slowed down."""
 
     def slowdown(self, rank: int, size: int, random: Random) -> float:
@@ -135,7 +135,7 @@ STRAGGLERS: dict[str, type[Stragglers]] = {
     "speeds": Speeds,
     "exponential": Exponential,
     "pareto": Pareto,
-    "none": Nobody,
+    "none": NoStragglers,
 }
 
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 JOIN_AHEAD_MAX = 1024  # how far a joining rank may exceed the known ranks; bounds the memory a peer can claim
 CONTROLLER = PeerId("controller")
-NOBODY = WorkerId(-1)
+NO_WORKER = WorkerId(-1)
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))

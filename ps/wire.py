@@ -15,15 +15,16 @@ from typing import Any, TypeVar
 import msgpack
 
 from ps.errors import FrameError
-from ps.wire_fields import LAYOUTS, pack_fields, short, unpack_fields, unpacked
+from ps.wire_fields import LAYOUTS, pack_fields, safe_unpack, summarize, unpack_fields
 
 WIRE_VERSION = 9
 HEADER_BYTES_MAX = 64 << 20
 JOB_BYTES = 16
 BUFFERS_MAX = 64 << 10  # per message
-STRANGER_BYTES_MAX = 4 << 10  # longest header without this job's id that is parsed, only to report a precise error
-PART_BYTES = 4 << 20  # larger payloads are split into chunks, so that processing overlaps with transfer
-LEAST_BYTES = 2 * PART_BYTES // BUFFERS_MAX  # minimum size charged per slice, which bounds the buffers per chunk
+# longest header without this job's id that is parsed, only to report a precise error
+FOREIGN_HEADER_BYTES_MAX = 4 << 10
+CHUNK_BYTES = 4 << 20  # larger payloads are split into chunks, so that processing overlaps with transfer
+SLICE_BYTES_MIN = 2 * CHUNK_BYTES // BUFFERS_MAX  # minimum size charged per slice, which bounds the buffers per chunk
 
 M = TypeVar("M")
 
@@ -55,7 +56,7 @@ def encode(job: bytes, *bodies: Any) -> bytes:
     return packed
 
 
-def claimed_job(header: bytes) -> bytes:
+def peek_job_id(header: bytes) -> bytes:
     """Extract the job id from a header, for use in a reply to its sender. Return zeros if there is none."""
     first = header[:1]
     offset = 1 if b"\x90" <= first <= b"\x9f" else {b"\xdc": 3, b"\xdd": 5}.get(first, 0)  # skip the tuple's length
@@ -73,23 +74,23 @@ def decode(header: bytes, job: bytes) -> list[Any]:
     """
     if len(header) > HEADER_BYTES_MAX:
         raise FrameError(f"header: expected at most {HEADER_BYTES_MAX} bytes, got {len(header)}")
-    if len(header) > STRANGER_BYTES_MAX and claimed_job(header) != job:
+    if len(header) > FOREIGN_HEADER_BYTES_MAX and peek_job_id(header) != job:
         raise FrameError(
             f"job id: expected this job's id at the start of the header, got {len(header)} bytes without it"
         )
     try:
-        values = unpacked(header)
+        values = safe_unpack(header)
     except ValueError as error:
         raise FrameError(f"header: expected one MessagePack tuple, got {error}") from None
     if type(values) is not list or len(values) < 3:
-        raise FrameError(f"header: expected a tuple (version, job, message, ...), got {short(values)}")
+        raise FrameError(f"header: expected a tuple (version, job, message, ...), got {summarize(values)}")
     version, header_job = values[:2]
     if version != WIRE_VERSION:
         raise FrameError(
-            f"wire version: expected {WIRE_VERSION}, got {short(version)}; install the same ps release on every host"
+            f"wire version: expected {WIRE_VERSION}, got {summarize(version)}; install the same ps release everywhere"
         )
     if header_job != job:
-        got = header_job.hex()[:8] if type(header_job) is bytes else short(header_job)
+        got = header_job.hex()[:8] if type(header_job) is bytes else summarize(header_job)
         raise FrameError(f"job id: expected this job's id, got {got}...; the peer belongs to another job")
     return [_decode_message(message) for message in values[2:]]
 
@@ -105,9 +106,9 @@ def _decode_message(values: Any) -> Any:
 
 def _decode_checked(values: Any) -> Any:
     if type(values) is not list or not values:
-        raise FrameError(f"message: expected a tuple (code, field, ...), got {short(values)}")
+        raise FrameError(f"message: expected a tuple (code, field, ...), got {summarize(values)}")
     code = values[0]
     cls = CODES.get(code) if type(code) is int else None
     if cls is None:
-        raise FrameError(f"message code: expected one of {sorted(CODES)}, got {short(code)}")
+        raise FrameError(f"message code: expected one of {sorted(CODES)}, got {summarize(code)}")
     return unpack_fields(cls, values[1:])

@@ -26,7 +26,7 @@ SHORT_BYTES = 512  # a header this short cannot claim enough memory to need a le
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class FieldType:
     """The packing and validation rules for one type of message field.
 
     Attributes:
@@ -37,17 +37,17 @@ class Kind:
     expected: str
     pack: Callable[[Any], Any]
     unpack: Callable[[Any], Any]  # raises ValueError, TypeError
-    quickly: tuple[str, str, str] | None = None
+    fast_path: tuple[str, str, str] | None = None
 
 
-def _integer(low: int, high: int) -> Kind:
+def _integer(low: int, high: int) -> FieldType:
     def unpack(value: Any) -> int:
         if type(value) is not int or not low <= value <= high:
             raise ValueError
         return value
 
     fast_path = f"type({{0}}) is int and {low} <= {{0}} <= {high}", "{0}", "{0}"
-    return Kind(f"an integer in [{low}, {high}]", int, unpack, fast_path)
+    return FieldType(f"an integer in [{low}, {high}]", int, unpack, fast_path)
 
 
 def _real(value: Any) -> float:
@@ -62,7 +62,7 @@ def _flag(value: Any) -> bool:
     return value
 
 
-def text(bytes_max: int) -> Kind:
+def text(bytes_max: int) -> FieldType:
     """Return the field type for a UTF-8 string of at most `bytes_max` bytes."""
 
     def unpack(value: Any) -> str:
@@ -70,7 +70,7 @@ def text(bytes_max: int) -> Kind:
             raise ValueError
         return value
 
-    return Kind(f"text of at most {bytes_max} bytes", str, unpack)
+    return FieldType(f"text of at most {bytes_max} bytes", str, unpack)
 
 
 NOT_NEGATIVE = bytes(range(128))  # valid last bytes of a non-negative little-endian integer
@@ -81,12 +81,12 @@ class _Int64Formats(dict[int, struct.Struct]):
 
     def __missing__(self, count: int) -> struct.Struct:
         packer = struct.Struct(f"<{count}q")
-        if count <= FORMS_MAX:  # bound the cache: the count may come from an unauthenticated peer
+        if count <= CACHED_FORMATS_MAX:  # bound the cache: the count may come from an unauthenticated peer
             self[count] = packer
         return packer
 
 
-FORMS, FORMS_MAX = _Int64Formats(), 4096
+FORMS, CACHED_FORMATS_MAX = _Int64Formats(), 4096
 
 
 def _unpack_numbers(value: Any) -> list[int]:
@@ -103,7 +103,7 @@ def _unpack_array(value: Any) -> Any:
     return np.frombuffer(value, "<i8").astype(np.int64, copy=False)  # raises ValueError for a truncated integer
 
 
-def _byte_list(expected: str, allowed: bytes) -> Kind:
+def _byte_list(expected: str, allowed: bytes) -> FieldType:
     """Return the field type for a list of one-byte integers drawn from `allowed`."""
 
     def unpack(value: Any) -> list[int]:
@@ -113,16 +113,16 @@ def _byte_list(expected: str, allowed: bytes) -> Kind:
 
     literal = repr(allowed).replace("{", "{{").replace("}", "}}")
     fast_path = f"type({{0}}) is bytes and not {{0}}.strip({literal})", "list({0})", "bytes({0})"
-    return Kind(f"packed |u1 {expected}", bytes, unpack, fast_path)
+    return FieldType(f"packed |u1 {expected}", bytes, unpack, fast_path)
 
 
 INT64 = _integer(-(2**63), 2**63 - 1)
 COUNT_MAX = 2**62
 COUNT = _integer(0, COUNT_MAX)  # clocks, versions, sequence numbers and ids; adding 1 cannot overflow int64
 RANK = _integer(-1, 2**31 - 1)  # -1 means no specific worker
-REAL = Kind("a finite float", float, _real, ("type({0}) is float and isfinite({0})", "{0}", "float({0})"))
-FLAG = Kind("a boolean", bool, _flag, ("type({0}) is bool", "{0}", "{0}"))
-COUNTS_E = Kind(  # decoded as a Python list, because most are short
+REAL = FieldType("a finite float", float, _real, ("type({0}) is float and isfinite({0})", "{0}", "float({0})"))
+FLAG = FieldType("a boolean", bool, _flag, ("type({0}) is bool", "{0}", "{0}"))
+COUNTS_E = FieldType(  # decoded as a Python list, because most are short
     "packed <i8 >= 0",
     lambda value: FORMS[len(value)].pack(*value),
     _unpack_numbers,
@@ -134,12 +134,12 @@ COUNTS_E = Kind(  # decoded as a Python list, because most are short
 )
 IDS_E = COUNTS_E  # slice ids; their order is not validated
 # Like COUNTS_E, but decoded as a NumPy array, for long lists.
-ARRAY = Kind("an array of packed <i8 >= 0", lambda value: np.asarray(value, "<i8").tobytes(), _unpack_array)
+ARRAY = FieldType("an array of packed <i8 >= 0", lambda value: np.asarray(value, "<i8").tobytes(), _unpack_array)
 CODES_E = _byte_list(">= 1 and <= 3", bytes((1, 2, 3)))
 CODECS_K = _byte_list(">= 0", bytes(range(256)))
 
 
-def listing(item_type: type[Any], count_max: int) -> Kind:
+def list_of(item_type: type[Any], count_max: int) -> FieldType:
     """Return the field type for at most `count_max` instances of a dataclass, each packed as a tuple of its fields."""
 
     def pack(value: Any) -> list[Any]:
@@ -150,10 +150,10 @@ def listing(item_type: type[Any], count_max: int) -> Kind:
             raise ValueError
         return tuple(unpack_fields(item_type, item) for item in value)
 
-    return Kind(f"a list of at most {count_max} {item_type.__name__}", pack, unpack)
+    return FieldType(f"a list of at most {count_max} {item_type.__name__}", pack, unpack)
 
 
-def table(item_type: type[Any], count_max: int) -> Kind:
+def table(item_type: type[Any], count_max: int) -> FieldType:
     """Return the field type for a long list of dataclass instances that mostly differ only in their first field.
 
     Each distinct combination of the other fields is sent once. The last decoded list is cached, because many peers send
@@ -172,7 +172,7 @@ def table(item_type: type[Any], count_max: int) -> Kind:
 
     @lru_cache(maxsize=1)
     def read(packed: bytes) -> tuple[Any, ...]:
-        first_fields, packed_variants, indices = unpacked(packed)
+        first_fields, packed_variants, indices = safe_unpack(packed)
         variant_P = np.frombuffer(indices, "<i4")
         if (
             not type(first_fields) is type(packed_variants) is list
@@ -193,19 +193,19 @@ def table(item_type: type[Any], count_max: int) -> Kind:
             raise ValueError
         return read(value)
 
-    return Kind(f"a table of at most {count_max} {item_type.__name__}", pack, unpack)
+    return FieldType(f"a table of at most {count_max} {item_type.__name__}", pack, unpack)
 
 
-def optional(kind: Kind) -> Kind:
+def optional(kind: FieldType) -> FieldType:
     """Return a field type that accepts None or a value of `kind`."""
-    return Kind(
+    return FieldType(
         f"none or {kind.expected}",
         lambda value: None if value is None else kind.pack(value),
         lambda value: None if value is None else kind.unpack(value),
     )
 
 
-def tuple_of(kind: Kind, count_max: int) -> Kind:
+def tuple_of(kind: FieldType, count_max: int) -> FieldType:
     """Return the field type for a tuple of at most `count_max` values of `kind`."""
 
     def unpack(value: Any) -> tuple[Any, ...]:
@@ -213,11 +213,13 @@ def tuple_of(kind: Kind, count_max: int) -> Kind:
             raise ValueError
         return tuple(kind.unpack(item) for item in value)
 
-    return Kind(f"a list of at most {count_max}: {kind.expected}", lambda value: [kind.pack(v) for v in value], unpack)
+    return FieldType(
+        f"a list of at most {count_max}: {kind.expected}", lambda value: [kind.pack(v) for v in value], unpack
+    )
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class MessageLayout:
     """The wire layout of a message class: field names, field types and length constraints.
 
     Attributes:
@@ -226,7 +228,7 @@ class Layout:
     """
 
     names: tuple[str, ...]
-    kinds: tuple[Kind, ...]
+    kinds: tuple[FieldType, ...]
     parallel: tuple[tuple[int, ...], ...]  # groups of field indices whose lengths must be equal
     per_entry: tuple[int, ...]  # indices of `_K` fields, which are empty or have one entry per slice
     entries: int  # index of a field with one entry per slice, or -1
@@ -234,10 +236,10 @@ class Layout:
     read: Callable[[Any], Any]
 
 
-class _Layouts(dict[type[Any], Layout]):
+class _Layouts(dict[type[Any], MessageLayout]):
     """A lazy cache of message layouts. It is thread-safe because only complete entries are stored."""
 
-    def __missing__(self, cls: type[Any]) -> Layout:
+    def __missing__(self, cls: type[Any]) -> MessageLayout:
         self[cls] = _layout(cls)
         return self[cls]
 
@@ -245,7 +247,7 @@ class _Layouts(dict[type[Any], Layout]):
 LAYOUTS = _Layouts()
 
 
-def _layout(cls: type[Any]) -> Layout:
+def _layout(cls: type[Any]) -> MessageLayout:
     """Derive the wire layout of a message class from its annotations.
 
     All `_E` fields (one entry per slice) must have the same length, and so must all `_P` fields. A `_K` field is empty
@@ -254,18 +256,18 @@ def _layout(cls: type[Any]) -> Layout:
     hints = get_type_hints(cls, include_extras=True)
     names = tuple(f.name for f in fields(cls))
     kinds = tuple(hints[name].__metadata__[0] for name in names)
-    assert all(isinstance(kind, Kind) for kind in kinds), cls
+    assert all(isinstance(kind, FieldType) for kind in kinds), cls
     indices = {axis: tuple(i for i, name in enumerate(names) if name.endswith(axis)) for axis in ("_E", "_P", "_K")}
     assert indices["_E"] or not indices["_K"], cls
     parallel = tuple(indices[axis] for axis in ("_E", "_P") if len(indices[axis]) > 1)
     axes = parallel, indices["_K"], indices["_E"][0] if indices["_E"] else -1
-    return Layout(names, kinds, *axes, *_generate_functions(cls, names, kinds, *axes))
+    return MessageLayout(names, kinds, *axes, *_generate_functions(cls, names, kinds, *axes))
 
 
 def _generate_functions(
     cls: type[Any],
     names: tuple[str, ...],
-    kinds: tuple[Kind, ...],
+    kinds: tuple[FieldType, ...],
     parallel: tuple[tuple[int, ...], ...],
     per_entry: tuple[int, ...],
     entries: int,
@@ -277,12 +279,12 @@ def _generate_functions(
     namespace: dict[str, Any] = {f"pack_{i}": kind.pack for i, kind in enumerate(kinds)}
     namespace |= {"cls": cls, "isfinite": math.isfinite, "NOT_NEGATIVE": NOT_NEGATIVE, "FORMS": FORMS}
     packed = [
-        (kind.quickly[2] if kind.quickly else f"pack_{i}({{0}})").format(f"message.{name}")
+        (kind.fast_path[2] if kind.fast_path else f"pack_{i}({{0}})").format(f"message.{name}")
         for i, (name, kind) in enumerate(zip(names, kinds, strict=True))
     ]
     lines = [f"def pack(code, message): return [code, {', '.join(packed)}]", "def read(values):"]
-    if kinds and all(kind.quickly for kind in kinds):
-        templates = [(f"v{i}", *kind.quickly) for i, kind in enumerate(kinds) if kind.quickly]
+    if kinds and all(kind.fast_path for kind in kinds):
+        templates = [(f"v{i}", *kind.fast_path) for i, kind in enumerate(kinds) if kind.fast_path]
         lengths = [" == ".join(f"len(v{index})" for index in indices) for indices in parallel]
         lengths += [f"(not v{index} or len(v{index}) == len(v{entries}))" for index in per_entry]
         variables = ", ".join(name for name, *_ in templates)
@@ -311,21 +313,21 @@ def unpack_fields(cls: type[M], values: Any) -> M:
     return cls(*checked)
 
 
-def _unpack_each(cls: type[Any], names: Sequence[str], kinds: Sequence[Kind], values: Any) -> list[Any]:
+def _unpack_each(cls: type[Any], names: Sequence[str], kinds: Sequence[FieldType], values: Any) -> list[Any]:
     if type(values) is not list or len(values) != len(names):
-        raise FrameError(f"{cls.__name__}: expected {len(names)} fields, got {short(values)}")
+        raise FrameError(f"{cls.__name__}: expected {len(names)} fields, got {summarize(values)}")
     checked: list[Any] = []
     try:
         for kind, value in zip(kinds, values, strict=True):
             checked.append(kind.unpack(value))
     except (ValueError, TypeError):
         bad = len(checked)
-        problem = f"{cls.__name__}.{names[bad]}: expected {kinds[bad].expected}, got {short(values[bad])}"
+        problem = f"{cls.__name__}.{names[bad]}: expected {kinds[bad].expected}, got {summarize(values[bad])}"
         raise FrameError(problem) from None
     return checked
 
 
-def _check_lengths(cls: type[Any], layout: Layout, values: list[Any]) -> None:
+def _check_lengths(cls: type[Any], layout: MessageLayout, values: list[Any]) -> None:
     for indices in layout.parallel:
         length = len(values[indices[0]])
         for index in indices:
@@ -338,14 +340,14 @@ def _check_lengths(cls: type[Any], layout: Layout, values: list[Any]) -> None:
             raise FrameError(f"{cls.__name__}.{layout.names[index]}: expected 0 or {entries} entries, got {length}")
 
 
-def short(value: Any) -> str:
+def summarize(value: Any) -> str:
     """Describe a value briefly for an error message, regardless of its size."""
     if isinstance(value, bytes | list | dict):
         return f"{type(value).__name__} of length {len(value)}"
     return repr(value[:60] if isinstance(value, str) else value)[:60]
 
 
-def unpacked(packed: bytes) -> Any:
+def safe_unpack(packed: bytes) -> Any:
     """Parse untrusted MessagePack bytes.
 
     Any parse failure raises ValueError with the name of the original exception.

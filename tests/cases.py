@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from ps.transport.fabric import PROVIDER
+from ps.transport.fabric import PROVIDER_ENV
 
 
-def spread(one_in: int, *axes: Iterable[Any]) -> list[Any]:
+def sampled_product(one_in: int, *axes: Iterable[Any]) -> list[Any]:
     """Return the product of the axes as pytest parameters, marking all but one in `one_in` as soak tests.
 
     The unmarked cases are on diagonals, so each value of an axis is covered if the other axes have at least `one_in`
@@ -32,4 +32,4 @@ def use_fabric(monkeypatch: pytest.MonkeyPatch) -> None:
         importlib.import_module("ps.transport._fabric")
     except ImportError:
         pytest.skip("libfabric support is missing. Run apt-get install libfabric-dev, then make native")
-    monkeypatch.setenv(PROVIDER, os.environ.get(PROVIDER, "tcp;ofi_rxm"))
+    monkeypatch.setenv(PROVIDER_ENV, os.environ.get(PROVIDER_ENV, "tcp;ofi_rxm"))

@@ -68,9 +68,8 @@ def check_for_leaked_threads() -> Iterator[None]:
     yield
     deadline = time.monotonic() + THREAD_GRACE_S
     leaked = [thread for thread in threading.enumerate() if thread not in before]
-    leaked = [
-        thread for thread in leaked if type(thread).__name__ != "GarbageCollectorThread"
-    ]  # pyzmq's, one per process
+    # pyzmq's, one per process
+    leaked = [thread for thread in leaked if type(thread).__name__ != "GarbageCollectorThread"]
     for thread in leaked:
         thread.join(max(0.0, deadline - time.monotonic()))
     leaked = [thread for thread in leaked if thread.is_alive()]

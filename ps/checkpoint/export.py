@@ -10,18 +10,18 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ps.checkpoint.folder import Folder
+from ps.checkpoint.folder import DirectoryBackend
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
-from ps.checkpoint.process_files import PartReader
-from ps.checkpoint.store import Store
-from ps.checkpoint.tensors import Content, Form, packed
+from ps.checkpoint.process_files import CheckpointFileReader
+from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece, numpy_dtype
-from ps.tables.keys import ids_of, names_in_files
+from ps.tables.keys import export_names, keys_to_ids
 from ps.types import Array, Int64
 
 
-def export(store: Store, manifest: Manifest, path: Path, since: Manifest | None = None) -> None:
+def export(store: CheckpointStore, manifest: Manifest, path: Path, since: Manifest | None = None) -> None:
     """Atomically write a checkpoint's parameters to `path` in their registered dtypes.
 
     A table NAME becomes the tensors NAME.ids and NAME.rows. Only one parameter and one slice are in memory at a time,
@@ -38,7 +38,7 @@ def export(store: Store, manifest: Manifest, path: Path, since: Manifest | None 
         ConfigError: The checkpoint is incomplete, or a table is missing from `since`.
         OSError: A file could not be read or written.
     """
-    slices, tensors = _ParameterReader(store, manifest), dict[str, Content]()
+    slices, tensors = _ParameterReader(store, manifest), dict[str, LazyTensor]()
     before = None if since is None else _ParameterReader(store, since)
     for index, parameter in enumerate(chain.from_iterable(manifest.parameters)):
         if parameter.buckets:
@@ -50,41 +50,41 @@ def export(store: Store, manifest: Manifest, path: Path, since: Manifest | None 
                 )
             tensors |= table_tensors
         else:
-            tensors[parameter.name] = Content(
-                Form(parameter.dtype, parameter.shape), partial(slices.array, index, parameter)
+            tensors[parameter.name] = LazyTensor(
+                TensorSpec(parameter.dtype, parameter.shape), partial(slices.array, index, parameter)
             )
     metadata = {"format": "pt", "writer": manifest.writer}
-    Folder(path.parent, make=False).put(path.name, packed(tensors, metadata))
+    DirectoryBackend(path.parent, create=False).put(path.name, encode_safetensors(tensors, metadata))
 
 
-class Change(NamedTuple):
+class BucketDelta(NamedTuple):
     """The difference between two versions of a bucket: a mask of new or changed rows, and the evicted keys."""
 
     is_new_R: Array
-    gone: Array
+    evicted_keys: Array
 
 
-def _diff_bucket(now: tuple[Array, Array], before: tuple[Array, Array]) -> Change:
+def _diff_bucket(now: tuple[Array, Array], before: tuple[Array, Array]) -> BucketDelta:
     """Compare two versions of a bucket bitwise. Each is given as (keys, rows)."""
     (key_R, row_RD), (old_key_R, old_RD) = now, before
     if not len(old_key_R):
-        return Change(np.ones(len(key_R), bool), old_key_R)
+        return BucketDelta(np.ones(len(key_R), bool), old_key_R)
     order = np.argsort(old_key_R)
     index_R = order[np.searchsorted(old_key_R, key_R, sorter=order).clip(max=len(order) - 1)]
     is_new_R = (old_key_R[index_R] != key_R) | (old_RD[index_R].view(np.uint32) != row_RD.view(np.uint32)).any(axis=1)
-    return Change(is_new_R, np.setdiff1d(old_key_R, key_R, assume_unique=True))
+    return BucketDelta(is_new_R, np.setdiff1d(old_key_R, key_R, assume_unique=True))
 
 
 class _ParameterReader:
     """A reader that reassembles parameters from a checkpoint's slices. Parameter indices span all registrations."""
 
-    def __init__(self, store: Store, manifest: Manifest) -> None:
+    def __init__(self, store: CheckpointStore, manifest: Manifest) -> None:
         self._manifest, self._url = manifest, store.url
         self._pieces: dict[int, list[tuple[int, Piece]]] = {}
         for slice_id, location in enumerate(manifest.slices):
             for piece in location.pieces:
                 self._pieces.setdefault(piece.parameter, []).append((slice_id, piece))
-        self._reader = lru_cache(None)(lambda file_name: PartReader(store, file_name))
+        self._reader = lru_cache(None)(lambda file_name: CheckpointFileReader(store, file_name))
         self._read_cached = lru_cache(4)(self._read)  # small parameters share slices, so avoid rereading those
 
     def array(self, index: int, parameter: Parameter) -> Array:
@@ -98,20 +98,20 @@ class _ParameterReader:
             flat[start:stop] = slice_values[offset : offset + stop - start]
         return flat.reshape(parameter.shape)
 
-    def table(self, index: int, parameter: Parameter, before: _ParameterReader | None) -> dict[str, Content]:
+    def table(self, index: int, parameter: Parameter, before: _ParameterReader | None) -> dict[str, LazyTensor]:
         """Return the export tensors of a table, sorted by id. Raise ConfigError if buckets are missing."""
         buckets = self._buckets(index, parameter)
         keys = [self._read(slice_id, keys_name) for slice_id in buckets]
-        ids_name, rows_name = names_in_files(parameter.name)
+        ids_name, rows_name = export_names(parameter.name)
         is_new = [np.ones(len(key_R), bool) for key_R in keys]
         evictions = {}
         if before is not None:
             pairs = zip(buckets, before._find_buckets(parameter), strict=True)
             changes = [_diff_bucket(self._rows(new), before._rows(old)) for new, old in pairs]
             is_new = [change.is_new_R for change in changes]
-            gone = np.sort(ids_of(np.concatenate([change.gone for change in changes])))
-            evictions = {f"{parameter.name}.gone": Content(Form("int64", gone.shape), lambda: gone)}
-        ids: Int64 = ids_of(np.concatenate([key_R[mask] for key_R, mask in zip(keys, is_new, strict=True)]))
+            gone = np.sort(keys_to_ids(np.concatenate([change.evicted_keys for change in changes])))
+            evictions = {f"{parameter.name}.gone": LazyTensor(TensorSpec("int64", gone.shape), lambda: gone)}
+        ids: Int64 = keys_to_ids(np.concatenate([key_R[mask] for key_R, mask in zip(keys, is_new, strict=True)]))
         order = np.argsort(ids)
 
         def rows() -> Array:
@@ -119,8 +119,8 @@ class _ParameterReader:
             return np.concatenate([self._read(slice_id, values_name)[mask] for slice_id, mask in pairs])[order]
 
         return {
-            ids_name: Content(Form("int64", ids.shape), lambda: ids[order]),
-            rows_name: Content(Form("float32", (len(ids), parameter.shape[1])), rows),
+            ids_name: LazyTensor(TensorSpec("int64", ids.shape), lambda: ids[order]),
+            rows_name: LazyTensor(TensorSpec("float32", (len(ids), parameter.shape[1])), rows),
             **evictions,
         }
 
@@ -148,7 +148,7 @@ class _ParameterReader:
         return self._read(slice_id, keys_name), self._read(slice_id, values_name)
 
     def _read(self, slice_id: int, name: Callable[[int], str]) -> Array:
-        return self._reader(self._manifest.slices[slice_id].part).array(name(slice_id))
+        return self._reader(self._manifest.slices[slice_id].part).read_array(name(slice_id))
 
     def _check_complete(self, parameter: Parameter, got: int, expected: int) -> None:
         if got != expected:

@@ -17,12 +17,12 @@ from ps.atomic_file import atomic_write, sync_directory
 from ps.errors import ConfigError
 
 
-class Folder:
+class DirectoryBackend:
     """A checkpoint storage backend for a directory. `CheckpointStore` documents the methods."""
 
-    def __init__(self, root: Path, make: bool) -> None:
+    def __init__(self, root: Path, create: bool) -> None:
         self._root = root
-        if not make:
+        if not create:
             if not root.is_dir():
                 problem = "is a file" if root.exists() else "does not exist"
                 raise ConfigError(f"{root}: The checkpoint directory {problem}. Check the path.")

@@ -9,14 +9,15 @@ from typing import Any
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ps.checkpoint.process_files import Part
+from ps.checkpoint.process_files import CheckpointFile
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 from ps.version import __version__
 
 VERSION = 2  # format 2 has tables; fields that older releases can ignore need no new version
-SUM = b',"crc32":'  # precedes the checksum of all earlier bytes, which catches corruption that is still valid JSON
+# precedes the checksum of all earlier bytes, which catches corruption that is still valid JSON
+CHECKSUM_PREFIX = b',"crc32":'
 
 
 def _now() -> str:
@@ -33,7 +34,7 @@ def keys_name(slice_id: int) -> str:
     return f"{slice_id}/keys"
 
 
-class SlicePlace(BaseModel, frozen=True):
+class SliceLocation(BaseModel, frozen=True):
     """The location of a saved slice: its checkpoint file (`part`) and the parameter ranges it holds (`pieces`)."""
 
     part: str
@@ -52,8 +53,8 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
     config: dict[str, Any]  # the RunConfig
     optimizer: str = ""  # the spec string requested by the script, if any
     parameters: tuple[tuple[Parameter, ...], ...]  # one tuple per registration
-    slices: tuple[SlicePlace, ...]  # by slice id; piece.parameter is an index across all registrations
-    parts: tuple[Part, ...]  # all checkpoint files except the manifest
+    slices: tuple[SliceLocation, ...]  # by slice id; piece.parameter is an index across all registrations
+    parts: tuple[CheckpointFile, ...]  # all checkpoint files except the manifest
     workers: dict[int, str] = {}  # rank -> name of the worker's state file
     job: dict[str, Any] = {}  # controller state to restore on resume
 
@@ -62,13 +63,13 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
         """The total size of the checkpoint's files, excluding the manifest."""
         return sum(file.nbytes for file in self.parts)
 
-    def text(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serialize the manifest as one line of JSON that ends with its own checksum."""
         body = self.model_dump_json().encode()[:-1]
-        return body + SUM + b"%d}\n" % zlib.crc32(body)
+        return body + CHECKSUM_PREFIX + b"%d}\n" % zlib.crc32(body)
 
 
-def parsed(raw: bytes, path: str) -> Manifest:
+def parse_manifest(raw: bytes, path: str) -> Manifest:
     """Parse and verify a manifest. Raise ConfigError naming `path` if it is corrupt, unrelated or too new."""
     try:
         fields = json.loads(raw)
@@ -85,10 +86,10 @@ def parsed(raw: bytes, path: str) -> Manifest:
             f"{path}: The manifest has format {version}, but this release reads formats up to {VERSION}. "
             f"Upgrade to {writer} or newer."
         )
-    body, _, checksum = raw.rpartition(SUM)
+    body, _, checksum = raw.rpartition(CHECKSUM_PREFIX)
     if checksum.rstrip(b"}\n") != b"%d" % zlib.crc32(body):
         raise ConfigError(f"{path}: The manifest has a wrong checksum. Use another checkpoint.")
     try:
         return Manifest.model_validate(fields)
     except ValidationError as error:
-        raise ConfigError(f"{path}: The manifest is not valid: {describe(error)}") from None
+        raise ConfigError(f"{path}: The manifest is not valid: {format_validation_error(error)}") from None

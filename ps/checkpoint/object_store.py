@@ -11,13 +11,13 @@ from obstore.store import from_url
 
 from ps.errors import ConfigError
 
-KINDS = ("s3", "gcs", "azure")
-PART_BYTES = 32 << 20  # a multipart upload has at most 10,000 chunks, so files can reach 320 GB
-UPLOADS = 4  # chunks uploaded concurrently
-REQUEST_S = 600  # timeout per chunk, generous enough for slow links
+SCHEMES = ("s3", "gcs", "azure")
+UPLOAD_CHUNK_BYTES = 32 << 20  # a multipart upload has at most 10,000 chunks, so files can reach 320 GB
+CONCURRENT_UPLOADS = 4  # chunks uploaded concurrently
+REQUEST_TIMEOUT_S = 600  # timeout per chunk, generous enough for slow links
 
 
-class Bucket:
+class ObjectStoreBackend:
     """A checkpoint storage backend for a cloud bucket. `CheckpointStore` documents the methods.
 
     The credentials, region and endpoint come from environment variables.
@@ -27,9 +27,9 @@ class Bucket:
         self._url = url.rstrip("/")
         try:
             kind = obstore.parse_scheme(url)
-            got = "" if kind in KINDS else f"a {kind} URL"
+            got = "" if kind in SCHEMES else f"a {kind} URL"
             # Plain HTTP is used only if AWS_ENDPOINT_URL requests it, for a service on a private network.
-            self._store = from_url(url, client_options={"timeout": f"{REQUEST_S}s", "allow_http": True})
+            self._store = from_url(url, client_options={"timeout": f"{REQUEST_TIMEOUT_S}s", "allow_http": True})
         except (BaseError, ValueError) as error:
             got = _first_line(error)
         if got:
@@ -40,7 +40,7 @@ class Bucket:
 
     def put(self, name: str, chunks: Iterable[memoryview]) -> None:
         with self._translate_errors(name):
-            obstore.put(self._store, name, chunks, chunk_size=PART_BYTES, max_concurrency=UPLOADS)
+            obstore.put(self._store, name, chunks, chunk_size=UPLOAD_CHUNK_BYTES, max_concurrency=CONCURRENT_UPLOADS)
 
     def create(self, name: str, data: bytes) -> None:
         with self._translate_errors(name):

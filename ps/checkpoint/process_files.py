@@ -8,15 +8,15 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ps.checkpoint.store import BLOCK_BYTES, Store
-from ps.checkpoint.tensors import Content, contents_of, packed, unpacked
+from ps.checkpoint.safetensors_format import LazyTensor, encode_safetensors, lazy_tensors, parse_header
+from ps.checkpoint.store import BLOCK_BYTES, CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
 from ps.types import Array
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class CheckpointFile:
     """The manifest entry for one checkpoint file: its name within the store, its size and its checksum."""
 
     name: str
@@ -24,13 +24,13 @@ class Part:
     crc32: int
 
 
-def write_part(
-    store: Store,
+def write_checkpoint_file(
+    store: CheckpointStore,
     name: str,
     arrays: Mapping[str, Array],
     text: Mapping[str, str] = {},
-    last: Mapping[str, Content] = {},
-) -> Part:
+    last: Mapping[str, LazyTensor] = {},
+) -> CheckpointFile:
     """Stream arrays into a checkpoint file, copying only those that are not contiguous.
 
     Args:
@@ -45,24 +45,24 @@ def write_part(
         OSError: The write failed.
     """
     try:
-        return Part(name, *store.put(name, packed(contents_of(arrays), text, last)))
+        return CheckpointFile(name, *store.put(name, encode_safetensors(lazy_tensors(arrays), text, last)))
     except ConfigError as error:
         raise ConfigError(f"{store.url}/{name}: {error}") from None
 
 
-class PartReader:
+class CheckpointFileReader:
     """A reader that fetches individual arrays from a checkpoint file."""
 
-    def __init__(self, store: Store, name: str) -> None:
+    def __init__(self, store: CheckpointStore, name: str) -> None:
         """Read the header. Raise OSError if that fails, or ConfigError if the file is not in safetensors format."""
         self._store, self._name = store, name
         try:
-            self._tensors, self.text = unpacked(lambda start, stop: store.get(name, start, stop))
+            self._tensors, self.metadata = parse_header(lambda start, stop: store.get(name, start, stop))
         except ValueError as error:
             raise self._corruption_error("a safetensors file", str(error)) from None
         self.names = list(self._tensors)
 
-    def array(self, name: str) -> Array:
+    def read_array(self, name: str) -> Array:
         """Read one array into new, writable memory. Raise ConfigError if it is missing or truncated."""
         if name not in self._tensors:
             raise self._corruption_error(f"an array {name!r}", "none")
@@ -78,7 +78,7 @@ class PartReader:
         return ConfigError(f"{self._store.url}/{self._name}: expected {expected}, got {got}. Use another checkpoint.")
 
 
-def checksum(store: Store, name: str) -> int:
+def checksum(store: CheckpointStore, name: str) -> int:
     """Read a stored file in blocks and return its CRC-32."""
     offset = crc32 = 0
     while block := store.get(name, offset, offset + BLOCK_BYTES):

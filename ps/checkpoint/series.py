@@ -6,14 +6,14 @@ import re
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 
-from ps.checkpoint.manifest import Manifest, parsed
-from ps.checkpoint.process_files import Part, checksum
-from ps.checkpoint.store import Store
+from ps.checkpoint.manifest import Manifest, parse_manifest
+from ps.checkpoint.process_files import CheckpointFile, checksum
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 
 MANIFEST = "manifest.json"
-BEGUN = "begun"  # marker file, written first; only directories that contain it are ever deleted
-READERS = 4  # files verified concurrently
+MARKER_FILE = "begun"  # marker file, written first; only directories that contain it are ever deleted
+VERIFY_THREADS = 4  # files verified concurrently
 _NAME = re.compile(r"([0-9]{8})/([^/]+)")
 
 
@@ -32,10 +32,10 @@ def worker_file(number: int, rank: int) -> str:
     return file_name(number, f"worker-{rank}.safetensors")
 
 
-class Series:
+class CheckpointSeries:
     """The numbered checkpoints in one store. Any method can raise OSError."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: CheckpointStore) -> None:
         self.store = store
         self._last_number = 0  # numbers are never reused: a slow process may still write to a discarded checkpoint
         self._damaged: set[int] = set()  # checkpoints that `newest` found corrupt
@@ -46,9 +46,9 @@ class Series:
 
     def unfinished(self) -> list[int]:
         """Return the numbers of checkpoints that have data files but no manifest: in progress or interrupted."""
-        return sorted(n for n, files in self._list_files().items() if files > {BEGUN} and MANIFEST not in files)
+        return sorted(n for n, files in self._list_files().items() if files > {MARKER_FILE} and MANIFEST not in files)
 
-    def next(self) -> int:
+    def reserve_number(self) -> int:
         """Atomically reserve a checkpoint number higher than all existing ones.
 
         The most recently started run owns the store. This keeps a replaced run that is still alive from mixing its
@@ -58,14 +58,16 @@ class Series:
             ConfigError: Another run has reserved a number since this run last did.
         """
         listing = self._list_files()
-        number = max(self._last_number, *(number for number, files in listing.items() if files & {BEGUN, MANIFEST}), 0)
+        number = max(
+            self._last_number, *(number for number, files in listing.items() if files & {MARKER_FILE, MANIFEST}), 0
+        )
         owns_store = not self._last_number or number == self._last_number
         while owns_store:
             number += 1
             if number in listing:
                 continue
             try:
-                self.store.create(file_name(number, BEGUN), b"")
+                self.store.create(file_name(number, MARKER_FILE), b"")
                 self._last_number = number
                 return number
             except FileExistsError:
@@ -78,7 +80,7 @@ class Series:
     def finish(self, manifest: Manifest) -> None:
         """Complete a checkpoint by writing its manifest. Raise FileExistsError if it already has one."""
         self._last_number = max(self._last_number, manifest.number)
-        self.store.create(file_name(manifest.number, MANIFEST), manifest.text())
+        self.store.create(file_name(manifest.number, MANIFEST), manifest.serialize())
 
     def open(self, number: int) -> Manifest:
         """Read a checkpoint's manifest. Raise ConfigError if it is missing, corrupt, unrelated or too new."""
@@ -90,7 +92,7 @@ class Series:
             raise ConfigError(
                 f"{self.store.url}: Checkpoint {number} does not exist. Available checkpoints: {known}."
             ) from None
-        manifest = parsed(bytes(raw), f"{self.store.url}/{name}")
+        manifest = parse_manifest(bytes(raw), f"{self.store.url}/{name}")
         if manifest.number != number:
             raise ConfigError(
                 f"{self.store.url}/{name}: expected checkpoint {number}, got {manifest.number}. Rename its directory "
@@ -104,7 +106,7 @@ class Series:
         for number in reversed(self.numbers()):
             try:
                 manifest = self.open(number)
-                problems = self.damage(manifest)
+                problems = self.verify(manifest)
             except ConfigError as error:
                 problems = [str(error)]
             if not problems:
@@ -113,7 +115,7 @@ class Series:
             warnings += problems
         return None, warnings
 
-    def damage(self, manifest: Manifest, *, sums: bool = True) -> list[str]:
+    def verify(self, manifest: Manifest, *, checksums: bool = True) -> list[str]:
         """Verify a checkpoint's files and return one message per problem.
 
         Sizes are always compared. If `checksums` is true, every byte is read and verified too.
@@ -126,9 +128,9 @@ class Series:
             for file in manifest.parts
             if sizes.get(file.name) != file.nbytes
         ]
-        if problems or not sums:
+        if problems or not checksums:
             return problems
-        with ThreadPoolExecutor(READERS) as threads:
+        with ThreadPoolExecutor(VERIFY_THREADS) as threads:
             actual_crcs = list(threads.map(lambda file: checksum(self.store, file.name), manifest.parts))
         return [
             self._mismatch_message(file, f"the checksum {file.crc32:08x}", f"{crc32:08x}")
@@ -136,7 +138,7 @@ class Series:
             if crc32 != file.crc32
         ]
 
-    def prune(self, keep: int = 3, but: int = 0) -> None:
+    def prune(self, keep: int = 3, protected: int = 0) -> None:
         """Delete all checkpoints, finished or not, that are older than the last `keep` finished ones.
 
         Args:
@@ -144,8 +146,8 @@ class Series:
             protected: The checkpoint that the run resumed from. It is retained because late joiners also load it.
         """
         retained = [number for number in self.numbers() if number not in self._damaged][-keep:]
-        old = [number for number in self._list_files() if retained and number < retained[0] and number != but]
-        self._delete(old, {MANIFEST}, None, {BEGUN})
+        old = [number for number in self._list_files() if retained and number < retained[0] and number != protected]
+        self._delete(old, {MANIFEST}, None, {MARKER_FILE})
 
     def discard(self, number: int) -> None:
         """Delete a checkpoint's data, for example to free space after a write failed on a full disk.
@@ -157,13 +159,13 @@ class Series:
     def _delete(self, numbers: Iterable[int], *steps: set[str] | None) -> None:
         """Delete the files of marked checkpoints in steps. Each step is a set of names, or None for the data files."""
         listing = self._list_files()
-        old = {number: listing[number] for number in numbers if BEGUN in listing.get(number, ())}
+        old = {number: listing[number] for number in numbers if MARKER_FILE in listing.get(number, ())}
         # The order is crash-safe: no manifest outlives its data files, and no data file outlives the marker.
         for names in steps:
             self.store.delete(
                 file_name(number, name)
                 for number, files in old.items()
-                for name in files & (names or files - {MANIFEST, BEGUN})
+                for name in files & (names or files - {MANIFEST, MARKER_FILE})
             )
 
     def _list_files(self) -> dict[int, set[str]]:
@@ -174,5 +176,5 @@ class Series:
                 listing.setdefault(int(match[1]), set()).add(match[2])
         return listing
 
-    def _mismatch_message(self, file: Part, expected: str, got: str) -> str:
+    def _mismatch_message(self, file: CheckpointFile, expected: str, got: str) -> str:
         return f"{self.store.url}/{file.name}: expected {expected}, got {got}"

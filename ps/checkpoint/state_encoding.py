@@ -8,17 +8,17 @@ from typing import Any
 import msgpack
 import numpy as np
 
-from ps.checkpoint.process_files import Part, PartReader, write_part
-from ps.checkpoint.store import Store
-from ps.checkpoint.tensors import NAMES
+from ps.checkpoint.process_files import CheckpointFile, CheckpointFileReader, write_checkpoint_file
+from ps.checkpoint.safetensors_format import SAFETENSORS_DTYPES
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.types import Array
 
-TREE = "tree"  # name of the tensor that holds the MessagePack data
+TREE_TENSOR = "tree"  # name of the tensor that holds the MessagePack data
 ARRAY, TUPLE, INTEGER = range(3)  # MessagePack extension type codes
 
 
-def write_state(store: Store, name: str, state: Mapping[str, Any]) -> Part:
+def write_state(store: CheckpointStore, name: str, state: Mapping[str, Any]) -> CheckpointFile:
     """Write a worker's state: nested dicts, lists, tuples, None, numbers, strings, bytes and NumPy values.
 
     Raises:
@@ -32,17 +32,19 @@ def write_state(store: Store, name: str, state: Mapping[str, Any]) -> Part:
             roots[key] = encoder.pack(value)
         except (TypeError, ValueError) as error:
             raise ConfigError(f"state {key!r}: {error}") from None
-    return write_part(store, name, {TREE: np.frombuffer(encoder.pack(roots), np.uint8), **encoder.arrays})
+    return write_checkpoint_file(
+        store, name, {TREE_TENSOR: np.frombuffer(encoder.pack(roots), np.uint8), **encoder.arrays}
+    )
 
 
-def read_state(store: Store, name: str, begin: str = "") -> dict[str, Any]:
+def read_state(store: CheckpointStore, name: str, prefix: str = "") -> dict[str, Any]:
     """Read the entries of a worker's saved state whose names start with `prefix`, without loading other arrays.
 
     Raises:
         ConfigError: The file is not a worker state file.
         OSError: The read failed.
     """
-    reader = PartReader(store, name)
+    reader = CheckpointFileReader(store, name)
 
     def unpack(data: bytes) -> Any:
         return msgpack.unpackb(data, ext_hook=decode_extension, strict_map_key=False)
@@ -54,12 +56,12 @@ def read_state(store: Store, name: str, begin: str = "") -> dict[str, Any]:
         if code == INTEGER:
             return int(value, 16)
         key, dtype, shape, is_scalar = value
-        array = reader.array(key)
+        array = reader.read_array(key)
         array = array if dtype is None else array.view(dtype).reshape(shape)
         return array[()] if is_scalar else array
 
-    roots = unpack(reader.array(TREE).tobytes())
-    return {key: unpack(root) for key, root in roots.items() if key.startswith(begin)}
+    roots = unpack(reader.read_array(TREE_TENSOR).tobytes())
+    return {key: unpack(root) for key, root in roots.items() if key.startswith(prefix)}
 
 
 class _StateEncoder:
@@ -99,7 +101,7 @@ class _StateEncoder:
         If safetensors lacks the dtype, the raw bytes are stored and the reference carries the dtype and shape.
         """
         key, dtype = str(len(self.arrays)), array.dtype
-        if dtype.name in NAMES:
+        if dtype.name in SAFETENSORS_DTYPES:
             self.arrays[key] = array
             return [key, None, None, is_scalar]
         if dtype.hasobject or np.dtype(dtype.str) != dtype:

@@ -9,23 +9,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
-from ps.checkpoint.folder import Folder
+from ps.checkpoint.folder import DirectoryBackend
 from ps.errors import ConfigError
 
 if TYPE_CHECKING:
-    from ps.checkpoint.object_store import Bucket
+    from ps.checkpoint.object_store import ObjectStoreBackend
 
 BLOCK_BYTES = 8 << 20  # small enough to stay in the CPU cache between checksumming and writing
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")  # one slash suffices: `s3:/bucket` is a typo, not a directory
 
 
-class Store:
+class CheckpointStore:
     """Thread-safe access to the files at one checkpoint location, named FILE or FOLDER/FILE.
 
     On storage failures, methods raise an OSError that names the file.
     """
 
-    def __init__(self, url: str, *, make: bool = True) -> None:
+    def __init__(self, url: str, *, create: bool = True) -> None:
         """Open a checkpoint location. An object store is not contacted until first use.
 
         Args:
@@ -36,7 +36,7 @@ class Store:
             ConfigError: The URL is invalid or the directory is unusable.
         """
         self.url = url.rstrip("/") or url
-        self._backend = _open_backend(url, make)
+        self._backend = _open_backend(url, create)
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, int]:
         """Write or replace a file atomically and durably, and return its size and CRC-32.
@@ -73,16 +73,16 @@ class Store:
         self._backend.delete(list(names))
 
 
-def _open_backend(url: str, make: bool) -> Folder | Bucket:
+def _open_backend(url: str, make: bool) -> DirectoryBackend | ObjectStoreBackend:
     if not url:  # usually an unset shell variable
         raise ConfigError("The checkpoint location is empty. Pass a path or a URL.")
     if not _URL.match(url):
-        return Folder(Path(url), make)
+        return DirectoryBackend(Path(url), make)
     components = urlsplit(url)
     if components.scheme.lower() != "file":
-        from ps.checkpoint.object_store import Bucket  # imported lazily because most runs do not need it
+        from ps.checkpoint.object_store import ObjectStoreBackend  # imported lazily because most runs do not need it
 
-        return Bucket(url)
+        return ObjectStoreBackend(url)
     if components.netloc not in ("", "localhost"):
         raise ConfigError(f"{url}: expected file:///PATH with three slashes, got the host {components.netloc!r}")
-    return Folder(Path(unquote(components.path)), make)
+    return DirectoryBackend(Path(unquote(components.path)), make)

@@ -5,40 +5,40 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from ps.checkpoint.process_files import Part
-from ps.checkpoint.store import Store
-from ps.messages import TEXT_MAX, Written
+from ps.checkpoint.process_files import CheckpointFile
+from ps.checkpoint.store import CheckpointStore
+from ps.messages import TEXT_MAX, CheckpointFileWritten
 
-Write = Callable[[Store, str], Part]  # writes one file, given the store and the file name
+WriteFile = Callable[[CheckpointStore, str], CheckpointFile]  # writes one file, given the store and the file name
 
 
-class Writer:
+class CheckpointWriter:
     """A queue that writes checkpoint files one at a time on a background thread.
 
     In synchronous mode, which the simulator uses, `write` finishes the file before it returns.
     """
 
-    def __init__(self, url: str, at_once: bool = False) -> None:
+    def __init__(self, url: str, synchronous: bool = False) -> None:
         self._url = url
-        self._store: Store | None = None
-        self._executor = None if at_once else ThreadPoolExecutor(1, "ps checkpoint")
-        self._pending: list[Future[Written]] = []
+        self._store: CheckpointStore | None = None
+        self._executor = None if synchronous else ThreadPoolExecutor(1, "ps checkpoint")
+        self._pending: list[Future[CheckpointFileWritten]] = []
 
     @property
-    def is_at_once(self) -> bool:
+    def is_synchronous(self) -> bool:
         """Whether files are written on the calling thread instead of in the background."""
         return self._executor is None
 
-    def write(self, cut: int, name: str, write_file: Write) -> None:
+    def write(self, cut: int, name: str, write_file: WriteFile) -> None:
         """Schedule `write_file` to write the file `name` for the controller's checkpoint attempt `cut`."""
         if self._executor is not None:
             self._pending.append(self._executor.submit(self._run_write, cut, name, write_file))
             return
-        done: Future[Written] = Future()
+        done: Future[CheckpointFileWritten] = Future()
         done.set_result(self._run_write(cut, name, write_file))
         self._pending.append(done)
 
-    def take_done(self) -> list[Written]:
+    def take_finished(self) -> list[CheckpointFileWritten]:
         """Return the results of the writes that finished since the last call, for reporting to the controller."""
         done = [future for future in self._pending if future.done()]
         if done:
@@ -55,11 +55,11 @@ class Writer:
         if self._executor is not None:
             self._executor.shutdown(cancel_futures=True)
 
-    def _run_write(self, cut: int, name: str, write_file: Write) -> Written:
+    def _run_write(self, cut: int, name: str, write_file: WriteFile) -> CheckpointFileWritten:
         try:
             if self._store is None:
-                self._store = Store(self._url)
+                self._store = CheckpointStore(self._url)
             file = write_file(self._store, name)
         except Exception as error:  # a storage failure must not stop training; the controller reports it
-            return Written(cut, name, 0, 0, f"{type(error).__name__}: {error}"[: TEXT_MAX // 4])
-        return Written(cut, name, file.nbytes, file.crc32)
+            return CheckpointFileWritten(cut, name, 0, 0, f"{type(error).__name__}: {error}"[: TEXT_MAX // 4])
+        return CheckpointFileWritten(cut, name, file.nbytes, file.crc32)

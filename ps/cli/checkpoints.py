@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from ps.cli.common import one_line
-from ps.cli.status import aligned
+from ps.cli.common import report_errors
+from ps.cli.status import align_columns
 from ps.errors import ConfigError
-from ps.launch.save import check_target
+from ps.launch.save import check_output_path
 from ps.strict_json import json_text
 
 if TYPE_CHECKING:
     from ps.checkpoint.manifest import Manifest
-    from ps.checkpoint.series import Series
+    from ps.checkpoint.series import CheckpointSeries
 
 CHECKPOINTS_HELP = """List, verify or export the checkpoints of a run.
 
@@ -34,7 +34,7 @@ Examples:
 
 
 @dataclass(frozen=True)
-class Row:
+class CheckpointRow:
     """One row of the checkpoint listing. Metadata fields are None if the manifest is missing or unreadable."""
 
     number: int
@@ -46,7 +46,7 @@ class Row:
     unfinished: bool = False
     damage: tuple[str, ...] = ()
 
-    def cells(self) -> tuple[str, ...]:
+    def format_cells(self) -> tuple[str, ...]:
         """Format the row as human-readable table cells."""
         state = "incomplete (in progress or interrupted)" if self.unfinished else "ok"
         size = None if self.bytes is None else f"{self.bytes / 1e6:,.1f} MB"
@@ -57,7 +57,7 @@ class Row:
         return (*(cell or "-" for cell in columns), f"DAMAGED: {'; '.join(self.damage)}" if self.damage else state)
 
 
-@one_line("checkpoints")
+@report_errors("checkpoints")
 def checkpoints(
     url: str = typer.Argument(..., metavar="URL", help="Checkpoint directory or URL.", show_default=False),
     check: bool = typer.Option(False, "--check", help="Verify checksums in addition to file sizes. Reads all data."),
@@ -79,19 +79,19 @@ def checkpoints(
     as_json: bool = typer.Option(False, "--json", help="Print the listing as JSON."),
 ) -> int:
     """List the checkpoints at `url`, or export one, and return the exit code."""
-    from ps.checkpoint.series import Series  # imported lazily so that usage errors are reported quickly
-    from ps.checkpoint.store import Store
+    from ps.checkpoint.series import CheckpointSeries  # imported lazily so that usage errors are reported quickly
+    from ps.checkpoint.store import CheckpointStore
 
     if export is not None:
-        check_target(export, "--export")
+        check_output_path(export, "--export")
     elif number is not None or since is not None:
         raise ConfigError(f"--{'since' if number is None else 'number'}: This option requires --export FILE.")
     try:
-        series = Series(Store(url, make=False))
+        series = CheckpointSeries(CheckpointStore(url, create=False))
         if export is not None:
             return _export(series, export, number, since)
         rows = [_inspect_checkpoint(series, checkpoint, check) for checkpoint in series.numbers()]
-        rows += [Row(checkpoint, unfinished=True) for checkpoint in series.unfinished()]
+        rows += [CheckpointRow(checkpoint, unfinished=True) for checkpoint in series.unfinished()]
     except OSError as error:
         raise ConfigError(f"{url}: Cannot read the checkpoints: {error}") from None
     rows.sort(key=lambda row: row.number)
@@ -99,30 +99,32 @@ def checkpoints(
         print(json_text({"checkpoints": [asdict(row) for row in rows]}))
     elif rows:
         header = ("number", "written (UTC)", "clock", "size", "parameters", "elements", "state")
-        print("\n".join(aligned([header, *(row.cells() for row in rows)])))
+        print("\n".join(align_columns([header, *(row.format_cells() for row in rows)])))
     else:
         print(f"No checkpoints in {url}")
     finished = [row for row in rows if not row.unfinished]
     return int(not finished or any(row.damage for row in finished))
 
 
-def _inspect_checkpoint(series: Series, number: int, check: bool) -> Row:
+def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool) -> CheckpointRow:
     try:
         manifest = series.open(number)
     except ConfigError as error:
-        return Row(number, damage=(_strip_url(series, str(error)),))
+        return CheckpointRow(number, damage=(_strip_url(series, str(error)),))
     parameters = list(chain.from_iterable(manifest.parameters))
     elements = sum(parameter.size for parameter in parameters)
-    problems = tuple(_strip_url(series, text) for text in series.damage(manifest, sums=check))
-    return Row(number, manifest.written, manifest.clock, manifest.nbytes, len(parameters), elements, damage=problems)
+    problems = tuple(_strip_url(series, text) for text in series.verify(manifest, checksums=check))
+    return CheckpointRow(
+        number, manifest.written, manifest.clock, manifest.nbytes, len(parameters), elements, damage=problems
+    )
 
 
-def _strip_url(series: Series, text: str) -> str:
+def _strip_url(series: CheckpointSeries, text: str) -> str:
     """Remove the store's URL from the start of a message, since it is the same in every row."""
     return text.removeprefix(f"{series.store.url}/")
 
 
-def _export(series: Series, path: str, number: int | None, since: int | None) -> int:
+def _export(series: CheckpointSeries, path: str, number: int | None, since: int | None) -> int:
     from ps.checkpoint.export import export
 
     manifest = _open_intact(series, number)
@@ -133,7 +135,7 @@ def _export(series: Series, path: str, number: int | None, since: int | None) ->
     return 0
 
 
-def _open_intact(series: Series, number: int | None) -> Manifest:
+def _open_intact(series: CheckpointSeries, number: int | None) -> Manifest:
     """Open checkpoint `number`, or the newest intact one. Raise ConfigError if it is missing or damaged."""
     if number is None:
         manifest, problems = series.newest()
@@ -143,7 +145,7 @@ def _open_intact(series: Series, number: int | None) -> Manifest:
             raise ConfigError(f"{series.store.url}: No intact checkpoint found.")
         return manifest
     manifest = series.open(number)
-    if problems := series.damage(manifest):
+    if problems := series.verify(manifest):
         raise ConfigError("; ".join(problems))
     return manifest
 

@@ -15,16 +15,16 @@ import typer
 from typer.core import TyperCommand
 
 from ps.errors import ConfigError, Error
-from ps.transport.key import VARIABLE
+from ps.transport.key import KEY_ENV
 
 F = TypeVar("F", bound=Callable[..., int])
 
-PORT = 7070  # default controller port
+DEFAULT_PORT = 7070  # default controller port
 KEY_HELP = "Cluster key file for authentication and encryption, created by psctl key. Defaults to $PS_KEY."
 CONTROLLER_HELP = "Address of the controller. Defaults to $PS_CONTROLLER."
 
 
-def one_line(command: str) -> Callable[[F], F]:
+def report_errors(command: str) -> Callable[[F], F]:
     """Return a decorator that reports a command's `ps` errors as one line on stderr instead of a traceback.
 
     The decorated command returns exit code 2 for a ConfigError and 1 for any other `ps` error.
@@ -44,15 +44,15 @@ def one_line(command: str) -> Callable[[F], F]:
     return decorate
 
 
-class WithScript(TyperCommand):
+class ScriptCommand(TyperCommand):
     """A command that takes a script with arguments and warns if its own flags appear among those arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, args)
-        self.tell(ctx)
+        self.warn_misplaced_flags(ctx)
         return rest
 
-    def tell(self, ctx: Any) -> None:
+    def warn_misplaced_flags(self, ctx: Any) -> None:
         """Warn about `psctl` flags placed after the script, unless the script's source mentions the same flag."""
         script, args = ctx.params.get("script"), ctx.params.get("args") or ()
         if script is not None and not ctx.params.get("quiet"):
@@ -76,7 +76,7 @@ def _read_source(script: str) -> str:
     return ""
 
 
-def parameter(name: str, kind: Any, default: Any) -> inspect.Parameter:
+def make_parameter(name: str, kind: Any, default: Any) -> inspect.Parameter:
     """Build a keyword-only parameter for a generated command signature."""
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kind)
 
@@ -84,7 +84,7 @@ def parameter(name: str, kind: Any, default: Any) -> inspect.Parameter:
 def key_flag() -> Any:
     """Return the Typer option for `--key`."""
     return typer.Option(
-        None, "--key", envvar=VARIABLE, metavar="FILE", help=KEY_HELP, show_default=False, show_envvar=False
+        None, "--key", envvar=KEY_ENV, metavar="FILE", help=KEY_HELP, show_default=False, show_envvar=False
     )
 
 

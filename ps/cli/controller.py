@@ -9,19 +9,27 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import PORT, one_line, parameter, with_parameters
-from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
+from ps.cli.common import DEFAULT_PORT, make_parameter, report_errors, with_parameters
+from ps.cli.flags import (
+    config_file_option,
+    http_option,
+    key_option,
+    log_to_option,
+    merge_config_file,
+    text_option,
+    validate_http,
+)
 from ps.cli.help_sections import SectionedCommand
-from ps.cli.run import config_options, rule_options
-from ps.control.addresses import check_reach
-from ps.controller.checkpoint_io import goes_on
-from ps.controller.rpc.wal import EventLog
+from ps.cli.run import config_options, stop_rule_options
+from ps.control.addresses import check_exposure
+from ps.controller.checkpoint_io import resolve_resume
+from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.launch.config_file import ControllerFile
 from ps.launch.controller import ControllerOptions, run_controller
-from ps.launch.options import LOG_DIR, checked_config, naming_lines, rules_of
-from ps.launch.save import check_target
-from ps.launch.sinks import LOG_TO, sinks_of
+from ps.launch.options import LOG_DIR, locate_errors, parse_stop_rules, validate_config
+from ps.launch.save import check_output_path
+from ps.launch.sinks import DEFAULT_SINKS, create_sinks
 from ps.transport.key import key_in
 
 CONTROLLER_HELP = """Run a standalone controller for one job.
@@ -45,50 +53,52 @@ Example:
 def options() -> list[inspect.Parameter]:
     """Return the flags of `psctl controller`."""
     return [
-        parameter("host", str, typer.Option("127.0.0.1", metavar="HOST", help="Address to listen on.")),
-        parameter(
+        make_parameter("host", str, typer.Option("127.0.0.1", metavar="HOST", help="Address to listen on.")),
+        make_parameter(
             "port",
             int,
-            typer.Option(PORT, metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free port."),
+            typer.Option(
+                DEFAULT_PORT, metavar="PORT", min=0, max=65535, help="Port to listen on; 0 picks a free port."
+            ),
         ),
-        parameter(
+        make_parameter(
             "insecure",
             bool,
             typer.Option(False, "--insecure", help="Allow listening beyond loopback without a key. Trusts every peer."),
         ),
         key_option(),
-        file_option(),
+        config_file_option(),
         *config_options(),
-        *rule_options(),
+        *stop_rule_options(),
         text_option("save", "FILE", "Save the final parameters to this safetensors file."),
         text_option("state", "FILE", "Write-ahead log from which a restarted controller resumes the running job."),
         http_option("Serve the dashboard and Prometheus metrics at this address"),
         text_option("log_dir", "DIR", f"Directory in which to create the job's log directory. [default: {LOG_DIR}]"),
         log_to_option(),
-        parameter("quiet", bool, typer.Option(False, "--quiet", help="Do not print progress.")),
+        make_parameter("quiet", bool, typer.Option(False, "--quiet", help="Do not print progress.")),
     ]
 
 
-@one_line("controller")
+@report_errors("controller")
 def controller(**flags: Any) -> int:
     """Validate the options, run the controller and return its exit code."""
-    options, locations = with_file(flags, ControllerFile)
+    options, locations = merge_config_file(flags, ControllerFile)
     output_paths = {name: options.pop(name) for name in ("save", "log_dir") if name in options}
     state = options.pop("state", None)
     stop_specs = [options.pop(name, None) for name in ("stop_after", "stop_when", "patience")]
-    log_to = options.pop("log_to", LOG_TO)
-    with naming_lines(locations):
-        sinks = sinks_of(log_to)
+    log_to = options.pop("log_to", DEFAULT_SINKS)
+    with locate_errors(locations):
+        sinks = create_sinks(log_to)
         key = key_in(options.pop("key", None))
-        http = checked_http(options.pop("http", None), flags["insecure"], key)
-        config, rules = checked_config(options, ranges=True), rules_of(*stop_specs)
+        http = validate_http(options.pop("http", None), flags["insecure"], key)
+        config, rules = validate_config(options, ranges=True), parse_stop_rules(*stop_specs)
         if output_paths.get("save") is not None:
-            check_target(output_paths["save"])
-    check_reach("--host", flags["host"], flags.pop("insecure"), key)
-    log = None if state is None else EventLog(Path(state), config)
+            check_output_path(output_paths["save"])
+    check_exposure("--host", flags["host"], flags.pop("insecure"), key)
+    log = None if state is None else WriteAheadLog(Path(state), config)
     if log is None or log.is_new:
         try:
-            config, notices = goes_on(config)
+            config, notices = resolve_resume(config)
         except OSError as error:
             raise ConfigError(f"--checkpoint-dir: Cannot read the checkpoints: {error}") from None
     else:

@@ -10,15 +10,15 @@ from dataclasses import asdict
 
 import typer
 
-from ps.cli.common import PORT, key_flag, one_line
+from ps.cli.common import DEFAULT_PORT, key_flag, report_errors
 from ps.control.addresses import split_address
-from ps.doctor.run_checks import examine
+from ps.doctor.run_checks import run_all_checks
 from ps.strict_json import json_text
 
-ERASE = "\r\x1b[K"  # ANSI sequence that clears the current line
+CLEAR_LINE = "\r\x1b[K"  # ANSI sequence that clears the current line
 
 
-@one_line("doctor")
+@report_errors("doctor")
 def doctor(
     controller: str = typer.Option(
         None,
@@ -41,18 +41,18 @@ def doctor(
 
     def show_progress(text: str) -> None:
         if is_terminal:
-            print(f"{ERASE}Checking {text} ...", end="", file=sys.stderr, flush=True)
+            print(f"{CLEAR_LINE}Checking {text} ...", end="", file=sys.stderr, flush=True)
 
     findings = []
-    for finding in examine(controller or None, PORT, key, show_progress):
+    for finding in run_all_checks(controller or None, DEFAULT_PORT, key, show_progress):
         findings.append(finding)
         if is_terminal:
-            print(ERASE, end="", file=sys.stderr, flush=True)
+            print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
         if not as_json:
             print(finding, flush=True)
     problems = sum(finding.level == "problem" for finding in findings)
     if is_terminal:
-        print(ERASE, end="", file=sys.stderr, flush=True)
+        print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
     if as_json:
         print(json_text({"problems": problems, "findings": [asdict(finding) for finding in findings]}))
     return int(problems > 0)

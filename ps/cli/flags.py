@@ -8,25 +8,25 @@ from typing import Any
 import typer
 from pydantic import BaseModel
 
-from ps.cli.common import key_flag, parameter
-from ps.control.addresses import check_reach, split_address
+from ps.cli.common import key_flag, make_parameter
+from ps.control.addresses import check_exposure, split_address
 from ps.control.admin_client import check_address
 from ps.errors import ConfigError
-from ps.launch.config_file import read_file
-from ps.launch.sinks import LOG_TO, SINKS
+from ps.launch.config_file import read_config_file
+from ps.launch.sinks import DEFAULT_SINKS, SINKS
 from ps.transport.key import Key
 
-ADDRESS = "HOST:PORT"
-DIAL_HELP = "Address of the controller. Defaults to $PS_CONTROLLER."
+ADDRESS_METAVAR = "HOST:PORT"
+CONTROLLER_HELP = "Address of the controller. Defaults to $PS_CONTROLLER."
 
 
 def text_option(name: str, metavar: str, help: str) -> inspect.Parameter:
     """Build an optional string flag that defaults to None."""
     flag = f"--{name.replace('_', '-')}"
-    return parameter(name, str | None, typer.Option(None, flag, metavar=metavar, help=help, show_default=False))
+    return make_parameter(name, str | None, typer.Option(None, flag, metavar=metavar, help=help, show_default=False))
 
 
-def file_option() -> inspect.Parameter:
+def config_file_option() -> inspect.Parameter:
     """Build the `--config` flag."""
     return text_option(
         "config", "FILE", "Read options from a TOML file. Keys are flag names with _ for -. Flags override the file."
@@ -36,11 +36,11 @@ def file_option() -> inspect.Parameter:
 def log_to_option() -> inspect.Parameter:
     """Build the `--log-to` flag."""
     return text_option(
-        "log_to", "SINK,...", f"Destinations for logged metrics: {', '.join(SINKS)}. [default: {LOG_TO}]"
+        "log_to", "SINK,...", f"Destinations for logged metrics: {', '.join(SINKS)}. [default: {DEFAULT_SINKS}]"
     )
 
 
-def with_file(arguments: dict[str, Any], schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
+def merge_config_file(arguments: dict[str, Any], schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
     """Merge command-line flags with the `--config` file. Flags take precedence.
 
     Args:
@@ -54,7 +54,7 @@ def with_file(arguments: dict[str, Any], schema: type[BaseModel]) -> tuple[dict[
         ConfigError: The file is invalid. The message includes the line number.
     """
     path = arguments.pop("config")
-    options, locations = ({}, {}) if path is None else read_file(path, schema)
+    options, locations = ({}, {}) if path is None else read_config_file(path, schema)
     flags = {name: text for name in schema.model_fields if (text := arguments.pop(name, None)) is not None}
     return {**options, **flags}, {name: location for name, location in locations.items() if name not in flags}
 
@@ -65,34 +65,34 @@ def controller_option() -> inspect.Parameter:
         None,
         "--controller",
         envvar="PS_CONTROLLER",
-        metavar=ADDRESS,
-        help=DIAL_HELP,
+        metavar=ADDRESS_METAVAR,
+        help=CONTROLLER_HELP,
         show_envvar=False,
         show_default=False,
     )
-    return parameter("controller", str | None, option)
+    return make_parameter("controller", str | None, option)
 
 
 def key_option() -> inspect.Parameter:
     """Build the `--key` flag."""
-    return parameter("key", str | None, key_flag())
+    return make_parameter("key", str | None, key_flag())
 
 
 def http_option(
     description: str = "Serve Prometheus metrics and the /alive and /ready probes at this address",
 ) -> inspect.Parameter:
     """Build the `--http` flag."""
-    return text_option("http", ADDRESS, f"{description}. Port 0 picks a free port.")
+    return text_option("http", ADDRESS_METAVAR, f"{description}. Port 0 picks a free port.")
 
 
-def checked_http(address: str | None, insecure: bool | None, key: Key | None) -> str | None:
+def validate_http(address: str | None, insecure: bool | None, key: Key | None) -> str | None:
     """Return the `--http` address. Raise ConfigError if it is malformed or would be exposed without a key."""
     if address is not None:
-        check_reach("--http", split_address("--http", address)[0], insecure, key)
+        check_exposure("--http", split_address("--http", address)[0], insecure, key)
     return address
 
 
-def needed_controller(address: str | None) -> str:
+def require_controller(address: str | None) -> str:
     """Return the controller's address. Raise ConfigError if it is missing or malformed."""
     if address is None:
         raise ConfigError("--controller: No controller address. Pass --controller HOST:PORT or set PS_CONTROLLER.")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import typer
 
-from ps.cli.common import one_line
+from ps.cli.common import report_errors
 from ps.transport.key import make_key, read_key
-from ps.web.auth import token
+from ps.web.auth import bearer_token
 
 
-@one_line("key")
+@report_errors("key")
 def key(
     file: str = typer.Argument(
         ..., metavar="FILE", help="Key file to create, or with --token an existing key file.", show_default=False
@@ -25,7 +25,7 @@ def key(
     never overwritten.
     """
     if show_token:
-        print(token(read_key(file, "FILE")))
+        print(bearer_token(read_key(file, "FILE")))
         return 0
     make_key(file)
     print(f"Created cluster key {file}. Copy it to every host (scp -p) and pass --key {file} to all commands.")

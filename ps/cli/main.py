@@ -11,7 +11,7 @@ from typer.core import TyperGroup
 
 import ps
 from ps.control.closed_stdio import open_standard_streams
-from ps.launch.startup import for_good
+from ps.launch.gc_freeze import freeze_allocations
 
 # Subcommand name -> module that registers it. To add a subcommand, write its module and list it here.
 COMMANDS = {
@@ -35,7 +35,7 @@ COMMANDS = {
 }
 
 
-class Lazy(TyperGroup):
+class LazyGroup(TyperGroup):
     """A command group that imports each subcommand's module on first use."""
 
     def list_commands(self, ctx: Any) -> list[str]:
@@ -52,7 +52,7 @@ class Lazy(TyperGroup):
         return command
 
 
-app = typer.Typer(cls=Lazy, add_completion=False, rich_markup_mode=None, no_args_is_help=False)
+app = typer.Typer(cls=LazyGroup, add_completion=False, rich_markup_mode=None, no_args_is_help=False)
 
 
 def _print_version(requested: bool) -> None:
@@ -74,7 +74,7 @@ def _psctl(
 def _preload_command(argv: list[str]) -> None:
     """Import the requested subcommand's modules and exempt them from garbage collection, which speeds up exit."""
     if argv and argv[0] in COMMANDS:
-        with for_good():
+        with freeze_allocations():
             importlib.import_module(COMMANDS[argv[0]])
 
 

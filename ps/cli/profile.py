@@ -7,13 +7,13 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import WithScript, one_line, parameter, with_parameters
+from ps.cli.common import ScriptCommand, make_parameter, report_errors, with_parameters
 from ps.cli.run import config_options
 from ps.predict.measure import measure
 from ps.predict.profile import Costs, Measured, write_profile
 
-OUT = "profile.json"
-OWN = ("servers", "workers", "consistency", "trace")  # options that the profiler sets itself
+DEFAULT_OUTPUT = "profile.json"
+FIXED_OPTIONS = ("servers", "workers", "consistency", "trace")  # options that the profiler sets itself
 PROFILE_HELP = """Measure the per-step costs of a training script.
 
 Runs SCRIPT briefly three times on this machine and writes a profile for psctl simulate --profile. Accepts the training
@@ -25,18 +25,18 @@ Example:
 """
 
 
-@one_line("profile")
+@report_errors("profile")
 def profile(**flags: Any) -> int:
     """Profile the script, write the profile file and print a summary."""
     out, script, args = Path(flags.pop("out")), flags.pop("script"), flags.pop("args") or ()
     measured = measure(script, args, {name: text for name, text in flags.items() if text is not None})
     write_profile(measured, out)
-    print(in_words(measured))
+    print(format_profile(measured))
     print(out)
     return 0
 
 
-def in_words(measured: Measured) -> str:
+def format_profile(measured: Measured) -> str:
     """Format a profile as a short multi-line summary."""
     low, high = measured.compute_s[0], measured.compute_s[-1]
     lines = [
@@ -57,18 +57,18 @@ def in_words(measured: Measured) -> str:
 
 def add_to(app: typer.Typer) -> None:
     """Register the `profile` command. Arguments after SCRIPT are passed to the script."""
-    out = typer.Option(OUT, "--out", "-o", metavar="FILE", help="Output file for the profile.")
+    out = typer.Option(DEFAULT_OUTPUT, "--out", "-o", metavar="FILE", help="Output file for the profile.")
     parameters = [
-        parameter("out", str, out),
-        *(option for option in config_options() if option.name not in OWN),
-        parameter(
+        make_parameter("out", str, out),
+        *(option for option in config_options() if option.name not in FIXED_OPTIONS),
+        make_parameter(
             "script", str, typer.Argument(..., metavar="SCRIPT", help="Python training script.", show_default=False)
         ),
-        parameter(
+        make_parameter(
             "args", list[str], typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False)
         ),
     ]
     command = with_parameters(profile, parameters)
-    app.command("profile", cls=WithScript, help=PROFILE_HELP, context_settings={"allow_interspersed_args": False})(
+    app.command("profile", cls=ScriptCommand, help=PROFILE_HELP, context_settings={"allow_interspersed_args": False})(
         command
     )

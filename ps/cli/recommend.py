@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import typer
 
-from ps.cli.common import WithScript, one_line
+from ps.cli.common import ScriptCommand, report_errors
 from ps.errors import ConfigError
 from ps.experiments.config_file import Link
 from ps.launch.options import check_script
-from ps.predict.measure import measure, observe_bare
-from ps.predict.recommend import COMPRESSIONS, advise, check_servers, in_lines, loopback_mbit
+from ps.predict.measure import measure, observe_empty_workload
+from ps.predict.recommend import COMPRESSIONS, advise, check_servers, format_advice, loopback_mbit
 
 RATE_HELP = "Link bandwidth per host in Mbit/s. [default: the measured loopback bandwidth]"
 SERVERS_HELP = "Server layouts to compare: colocated (one per worker), or a number N (on the first N hosts)."
@@ -17,7 +17,7 @@ HOSTS_HELP = "Number of hosts, with one worker each."
 OPTIMIZER_HELP = "Server-side optimizer, such as sgd:lr=0.1. [default: the script's optimizer]"
 
 
-@one_line("recommend")
+@report_errors("recommend")
 def recommend(
     script: str = typer.Argument(..., metavar="SCRIPT", help="Python training script.", show_default=False),
     args: list[str] = typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False),
@@ -37,7 +37,11 @@ def recommend(
     check_script("SCRIPT", script)
     check_servers(servers.split(","), hosts)
     link = Link(rate_mbit=loopback_mbit() if rate_mbit is None else rate_mbit, delay_ms=delay_ms)
-    script_args, overrides, bare = args or [], {} if optimizer is None else {"optimizer": optimizer}, observe_bare()
+    script_args, overrides, bare = (
+        args or [],
+        {} if optimizer is None else {"optimizer": optimizer},
+        observe_empty_workload(),
+    )
     profiles = {
         codec: measure(script, script_args, {**overrides, "compression": codec}, bare, with_check=codec == "none")
         for codec in COMPRESSIONS
@@ -45,10 +49,10 @@ def recommend(
     rate_source = "measured on loopback" if rate_mbit is None else "as given"
     print(f"{hosts} hosts, {link.rate_mbit:,.0f} Mbit/s ({rate_source}), {delay_ms:g} ms one way")
     advice = advise(profiles, hosts, link, servers.split(","), optimizer)
-    print(*in_lines(advice, hosts, [script, *script_args], optimizer), sep="\n")
+    print(*format_advice(advice, hosts, [script, *script_args], optimizer), sep="\n")
     return 0
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the `recommend` command. Arguments after SCRIPT are passed to the script."""
-    app.command("recommend", cls=WithScript, context_settings={"allow_interspersed_args": False})(recommend)
+    app.command("recommend", cls=ScriptCommand, context_settings={"allow_interspersed_args": False})(recommend)

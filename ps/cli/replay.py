@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from ps.cli.common import one_line
+from ps.cli.common import report_errors
 from ps.errors import ConfigError
-from ps.launch.save import check_target, write_safetensors
+from ps.launch.save import check_output_path, write_safetensors
 from ps.types import Array
 
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-    from ps.record.replay import Outcome
+    from ps.record.replay import ReplayResult
 
 REPLAY_HELP = """Replay a recorded run and verify its checksums.
 
@@ -43,7 +43,7 @@ def option(metavar: str, help: str) -> Any:
     return typer.Option(None, metavar=metavar, help=help, show_default=False)
 
 
-@one_line("replay")
+@report_errors("replay")
 def replay(
     folder: str = typer.Argument(..., metavar="DIR", help="Directory of the recording.", show_default=False),
     optimizer: str = option("SPEC", "Override the server-side optimizer, for example with adam:lr=0.001."),
@@ -53,13 +53,13 @@ def replay(
     save: str = option("FILE", "Save the replayed parameters to this safetensors file."),
 ) -> int:
     """Replay each server's recording in turn and return the exit code."""
-    from ps.record.reader import recordings  # imported lazily so that usage errors are reported quickly
-    from ps.record.replay import Changes, Replay, final_values, total
+    from ps.record.reader import open_recordings  # imported lazily so that usage errors are reported quickly
+    from ps.record.replay import Replay, ReplayOptions, combined_checksum, final_values
 
     if save is not None:
-        check_target(save)
-    changes = Changes(optimizer, lr, schedule, compression)
-    replays = [Replay(recording, changes) for recording in recordings(Path(folder))]
+        check_output_path(save)
+    changes = ReplayOptions(optimizer, lr, schedule, compression)
+    replays = [Replay(recording, changes) for recording in open_recordings(Path(folder))]
     with _make_progress_bar() as bar:
         tasks = [bar.add_task(server.recording.path.name, total=server.recording.nbytes) for server in replays]
         outcomes = [
@@ -69,7 +69,7 @@ def replay(
     for outcome in outcomes:
         print(_format_outcome(outcome, bool(changes)))
     print(_format_staleness(outcomes))
-    print(f"all servers: checksum {total(replays):08x}")
+    print(f"all servers: checksum {combined_checksum(replays):08x}")
     if save is not None:
         _save(final_values(replays), save)
     return int(not changes and any(server.recorded is not None and not server.is_equal for server in outcomes))
@@ -83,7 +83,7 @@ def _make_progress_bar() -> Progress:
     return Progress(console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
 
 
-def _format_outcome(outcome: Outcome, changed: bool) -> str:
+def _format_outcome(outcome: ReplayResult, changed: bool) -> str:
     counts = f"{outcome.records} records, {outcome.commits} commits in {outcome.seconds:.1f} s"
     if outcome.recorded is None:
         truncation = f"recording truncated after record {outcome.records} (server killed or disk full)"
@@ -93,7 +93,7 @@ def _format_outcome(outcome: Outcome, changed: bool) -> str:
     return f"server {outcome.shard}: {counts}; {checksums}"
 
 
-def _format_staleness(outcomes: list[Outcome]) -> str:
+def _format_staleness(outcomes: list[ReplayResult]) -> str:
     """Format the staleness histogram with buckets of doubling width, as in `0: 71%, 1 to 2: 20%, 3 to 6: 9%`."""
     counts: Counter[int] = sum((outcome.staleness for outcome in outcomes), Counter())
     ranges: Counter[int] = Counter()  # keyed by the bit length of staleness + 1

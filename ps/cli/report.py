@@ -6,12 +6,12 @@ from pathlib import Path
 
 import typer
 
-from ps.cli.common import one_line
-from ps.experiments.report import state, warnings, write_report
+from ps.cli.common import report_errors
+from ps.experiments.report import collect_warnings, format_progress, write_report
 from ps.experiments.results import read_results
 
 
-@one_line("report")
+@report_errors("report")
 def report(
     folder: str = typer.Argument(..., metavar="DIR", help="Results directory of psctl sweep.", show_default=False),
     out: str = typer.Option(None, metavar="FOLDER", help="Output directory. [default: DIR/report]", show_default=False),
@@ -23,7 +23,7 @@ def report(
     """
     results = read_results(Path(folder))
     html_path, findings = write_report(results, Path(out) if out else Path(folder) / "report")
-    for text in (state(results), *warnings(results), *findings):
+    for text in (format_progress(results), *collect_warnings(results), *findings):
         print(text)
     print(html_path)
     return 0

@@ -9,13 +9,21 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import WithScript, one_line, parameter, with_parameters
-from ps.cli.flags import checked_http, file_option, http_option, key_option, log_to_option, text_option, with_file
+from ps.cli.common import ScriptCommand, make_parameter, report_errors, with_parameters
+from ps.cli.flags import (
+    config_file_option,
+    http_option,
+    key_option,
+    log_to_option,
+    merge_config_file,
+    text_option,
+    validate_http,
+)
 from ps.cli.help_sections import SectionedCommand
-from ps.config import SPELLED, RunConfig
+from ps.config import FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.launch.config_file import RunFile, flag_names
-from ps.launch.options import LOG_DIR, RunOptions, naming_lines
+from ps.launch.options import LOG_DIR, RunOptions, locate_errors
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in
 
@@ -60,6 +68,7 @@ CONFIG_HELP = {
     "trace": "Record the most recent timing spans of each worker and server for psctl trace.",
 }
 
+# for fields whose metavar does not follow from their type
 METAVARS = {
     "servers": "N|colocated",
     "factors": "server|workers",
@@ -71,8 +80,8 @@ METAVARS = {
     "checkpoint_dir": "URL",
     "checkpoint_every": "TIME|CLOCKS",
     "resume": "auto|never|must|N",
-}  # for fields whose metavar does not follow from their type
-KINDS: dict[Any, str] = {int: "N", float: "X", bool: "BOOL"}
+}
+TYPE_METAVARS: dict[Any, str] = {int: "N", float: "X", bool: "BOOL"}
 
 RUN_HELP = """Run SCRIPT on a cluster of local or remote processes.
 
@@ -90,27 +99,27 @@ Examples:
 """
 
 
-class RunCommand(WithScript, SectionedCommand):
+class RunCommand(ScriptCommand, SectionedCommand):
     """The `run` command: takes a script with arguments and groups its flags in `--help`."""
 
 
 def config_options() -> list[inspect.Parameter]:
     """Return one flag per `RunConfig` field. Values stay strings, so that `RunConfig` does all validation."""
     options = []
-    for name in SPELLED:
+    for name in FLAG_OPTIONS:
         info = RunConfig.model_fields[name]
         default = info.default
         default_note = "" if default is None or default == math.inf else f" [default: {str(default).lower()}]"
         flags = flag_names(name)
-        metavar = METAVARS.get(name) or KINDS.get(info.annotation, "SPEC")
+        metavar = METAVARS.get(name) or TYPE_METAVARS.get(info.annotation, "SPEC")
         option = typer.Option(
             None, *flags, help=f"{CONFIG_HELP[name]}{default_note}", metavar=metavar, show_default=False
         )
-        options.append(parameter(name, str | None, option))
+        options.append(make_parameter(name, str | None, option))
     return options
 
 
-def rule_options() -> list[inspect.Parameter]:
+def stop_rule_options() -> list[inspect.Parameter]:
     """Return the flags that define stop rules."""
     patience = (
         "Stop after N logged values of metric NAME without improvement. Lower is better if NAME contains 'loss' or "
@@ -133,9 +142,9 @@ def run_options() -> list[inspect.Parameter]:
     return [
         text_option("save", "FILE", "Save the final parameters to this safetensors file."),
         text_option("record", "DIR", "Record all server updates in this new directory for psctl replay."),
-        *rule_options(),
+        *stop_rule_options(),
         text_option("evaluator", "FILE", evaluator),
-        parameter(
+        make_parameter(
             "max_restarts",
             int | None,
             typer.Option(
@@ -155,10 +164,10 @@ def run_options() -> list[inspect.Parameter]:
         text_option(
             "engine_args", "FLAGS", "Extra flags for the --on backend, in quotes, such as '-p gpu --gres=gpu:1'."
         ),
-        parameter(
+        make_parameter(
             "dry_run", bool, typer.Option(False, "--dry-run", help="With --on, print what would be launched and exit.")
         ),
-        parameter(
+        make_parameter(
             "page",
             bool | None,
             typer.Option(None, *flag_names("page"), help="Open the live dashboard in a browser.", show_default=False),
@@ -166,43 +175,43 @@ def run_options() -> list[inspect.Parameter]:
         http_option("Serve the dashboard and Prometheus metrics at this address"),
         text_option("log_dir", "DIR", f"Directory in which each run creates its log directory. [default: {LOG_DIR}]"),
         log_to_option(),
-        parameter(
+        make_parameter(
             "quiet", bool, typer.Option(False, "--quiet", help="Do not print progress. Script output is still shown.")
         ),
-        parameter("module", bool, typer.Option(False, "-m", help="Run SCRIPT as a module, like python -m.")),
-        parameter(
+        make_parameter("module", bool, typer.Option(False, "-m", help="Run SCRIPT as a module, like python -m.")),
+        make_parameter(
             "script", str, typer.Argument(..., metavar="SCRIPT", help="Python training script.", show_default=False)
         ),
-        parameter(
+        make_parameter(
             "args", list[str], typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False)
         ),
     ]
 
 
-@one_line("run")
+@report_errors("run")
 def run(**flags: Any) -> int:
     """Build the run options from the flags and config file, launch the run and return its exit code."""
-    options, locations = with_file(flags, RunFile)
+    options, locations = merge_config_file(flags, RunFile)
     config = {name: options.pop(name) for name in RunConfig.model_fields if name in options}
     args, dry_run = tuple(flags.pop("args") or ()), flags.pop("dry_run")
     if options.get("http") is not None:
-        with naming_lines(locations):
-            checked_http(options["http"], None, key_in(options.get("key")))
-    run = RunOptions(args=args, config=config, places=locations, **options, **flags)
+        with locate_errors(locations):
+            validate_http(options["http"], None, key_in(options.get("key")))
+    run = RunOptions(args=args, config=config, locations=locations, **options, **flags)
     if run.on is None:
         for flag, value in (("--hosts", run.hosts), ("--engine-args", run.engine_args), ("--dry-run", dry_run)):
             if value:
                 raise ConfigError(f"{flag}: This option requires --on ENGINE.")
     else:
-        from ps.launch.engines.submitting import submitted  # imported lazily: local runs do not need it
+        from ps.launch.engines.submitting import dry_run_or_submit  # imported lazily: local runs do not need it
 
-        if (code := submitted(run, sys.argv[2:], dry_run)) is not None:
+        if (code := dry_run_or_submit(run, sys.argv[2:], dry_run)) is not None:
             return code
     return run_cluster(run)
 
 
 def add_to(app: typer.Typer) -> None:
     """Register the `run` command with a signature generated from the fields of `RunConfig`."""
-    command = with_parameters(run, [key_option(), file_option(), *config_options(), *run_options()])
+    command = with_parameters(run, [key_option(), config_file_option(), *config_options(), *run_options()])
     # Stop parsing flags at SCRIPT; the remaining arguments belong to the script.
     app.command("run", cls=RunCommand, help=RUN_HELP, context_settings={"allow_interspersed_args": False})(command)

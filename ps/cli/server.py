@@ -8,27 +8,27 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import one_line, parameter, with_parameters
+from ps.cli.common import make_parameter, report_errors, with_parameters
 from ps.cli.flags import (
-    checked_http,
+    config_file_option,
     controller_option,
-    file_option,
     http_option,
     key_option,
-    needed_controller,
+    merge_config_file,
+    require_controller,
     text_option,
-    with_file,
+    validate_http,
 )
-from ps.control.addresses import check_reach, is_every_address, split_address
+from ps.control.addresses import check_exposure, is_wildcard, split_address
 from ps.errors import ConfigError
 from ps.launch.config_file import ServerFile
-from ps.launch.options import naming_lines
-from ps.launch.process.signals import Asked
-from ps.launch.serve.pool import serve_many
-from ps.transport.key import VARIABLE, key_in
-from ps.web.probes import VARIABLE as HTTP
+from ps.launch.options import locate_errors
+from ps.launch.process.signals import SignalWatcher
+from ps.launch.serve.pool import run_server_pool
+from ps.transport.key import KEY_ENV, key_in
+from ps.web.probes import HTTP_VARIABLE as HTTP
 
-LISTEN = "127.0.0.1:0"
+DEFAULT_LISTEN = "127.0.0.1:0"
 SERVER_HELP = """Run a server that holds one shard of the parameters.
 
 Runs until the job ends, and exits with code 1 if the job fails. Set PS_SHARD to request a specific shard, or PS_JOB to
@@ -37,25 +37,25 @@ join only a specific job. SIGTERM stops the server with exit code 143. The job c
 """
 
 
-@one_line("server")
+@report_errors("server")
 def server(**arguments: Any) -> int:
     """Validate the options, serve until the job ends and return the exit code."""
-    options, locations = with_file(arguments, ServerFile)
-    listen, advertise = options.get("listen", LISTEN), options.get("advertise", "")
-    with naming_lines(locations):
-        controller = needed_controller(options.get("controller"))
+    options, locations = merge_config_file(arguments, ServerFile)
+    listen, advertise = options.get("listen", DEFAULT_LISTEN), options.get("advertise", "")
+    with locate_errors(locations):
+        controller = require_controller(options.get("controller"))
         host, port = split_address("--listen", listen)
         key = key_in(options.get("key"))
-        check_reach("--listen", host, options.get("insecure", False), key)
-        http = checked_http(options.get("http") or os.environ.get(HTTP), options.get("insecure", False), key)
-        if is_every_address(host) and not advertise:
+        check_exposure("--listen", host, options.get("insecure", False), key)
+        http = validate_http(options.get("http") or os.environ.get(HTTP), options.get("insecure", False), key)
+        if is_wildcard(host) and not advertise:
             raise ConfigError(
                 f"--advertise: This option is required because --listen {listen} is a wildcard address. "
                 "Set it to the host name that workers should connect to."
             )
     os.environ["PS_CONTROLLER"] = controller
     if key is not None:
-        os.environ[VARIABLE] = key.path
+        os.environ[KEY_ENV] = key.path
     if http is not None:
         os.environ[HTTP] = http
     if (count := options.get("processes") or 1) > 1:
@@ -66,17 +66,19 @@ def server(**arguments: Any) -> int:
         if port:
             raise ConfigError(f"--listen: Use port 0 with --processes {count}; processes cannot share port {port}.")
         flags = [f"--advertise={advertise}"] if advertise else []
-        return serve_many(count, host, [*flags, *["--insecure"][: bool(options.get("insecure"))]])
+        return run_server_pool(count, host, [*flags, *["--insecure"][: bool(options.get("insecure"))]])
     try:
-        with Asked() as signals:
+        with SignalWatcher() as signals:
             from ps.launch.server import serve  # imported lazily so that usage errors are reported quickly
 
             end = serve(listen, advertise, signals)
     except KeyboardInterrupt:  # second Ctrl-C
         return 130
-    reason = f"Stopped by {signals.by}. The controller did not acknowledge in time." if end is None else end.reason
+    reason = (
+        f"Stopped by {signals.received}. The controller did not acknowledge in time." if end is None else end.reason
+    )
     print(f"psctl server: {reason}", file=sys.stderr)
-    return 128 + signals.number if signals.by else int(end is not None and end.failed)
+    return 128 + signals.number if signals.received else int(end is not None and end.failed)
 
 
 def add_to(app: typer.Typer) -> None:
@@ -84,13 +86,15 @@ def add_to(app: typer.Typer) -> None:
     options = [
         controller_option(),
         key_option(),
-        file_option(),
+        config_file_option(),
         text_option(
-            "listen", "HOST:PORT", f"Address to listen on for workers. Port 0 picks a free port. [default: {LISTEN}]"
+            "listen",
+            "HOST:PORT",
+            f"Address to listen on for workers. Port 0 picks a free port. [default: {DEFAULT_LISTEN}]",
         ),
         text_option("advertise", "HOST", "Host that workers connect to, if it differs from the --listen host."),
         http_option(),
-        parameter(
+        make_parameter(
             "processes",
             int | None,
             typer.Option(
@@ -100,7 +104,7 @@ def add_to(app: typer.Typer) -> None:
                 show_default="1",
             ),
         ),
-        parameter(
+        make_parameter(
             "insecure",
             bool | None,
             typer.Option(

@@ -6,21 +6,21 @@ from pathlib import Path
 
 import typer
 
-from ps.cli.common import one_line
+from ps.cli.common import report_errors
 from ps.cli.sweep import JOBS_HELP, run_sweep
 from ps.experiments.config_file import in_virtual_time, parse_experiment, read_experiment
 from ps.experiments.sweep import FOLDER
 from ps.experiments.tables import markdown
 from ps.launch.config_file import read_text
 from ps.predict.profile import read_profile
-from ps.predict.simulate import CLOCKS, check_workers, predict_experiment, table, write_csv
+from ps.predict.simulate import CLOCKS, check_workers, predict_experiment, prediction_table, write_csv
 
 OUT_HELP = f"Results directory, or CSV file with --profile. [default: {FOLDER}/NAME-virtual, or NAME-predicted.csv]"
 PROFILE_HELP = "Simulate timing only, using this output of psctl profile. Repeat for each codec in the experiment."
 CLOCKS_HELP = "Number of clocks to simulate per worker with --profile."
 
 
-@one_line("simulate")
+@report_errors("simulate")
 def simulate(
     file: Path = typer.Argument(..., metavar="FILE", help="An experiment file (TOML).", show_default=False),
     profile: list[Path] = typer.Option([], metavar="FILE", help=PROFILE_HELP, show_default=False),
@@ -44,7 +44,7 @@ def simulate(
     predictions = predict_experiment(experiment, file.parent, [read_profile(path) for path in profile], clocks)
     target = out if out is not None else Path(f"{experiment.name}-predicted.csv")
     write_csv(predictions, target)
-    print(markdown(table(predictions)))
+    print(markdown(prediction_table(predictions)))
     print(target)
     return 0
 

@@ -10,21 +10,21 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import CONTROLLER_HELP, key_flag, one_line
-from ps.control.addresses import is_every_address, joined, split_address
+from ps.cli.common import CONTROLLER_HELP, key_flag, report_errors
+from ps.control.addresses import is_wildcard, join_address, split_address
 from ps.control.admin_client import fetch_status
 from ps.errors import ConfigError, DeadlineError
 from ps.strict_json import json_text
 from ps.transport.key import Key, key_in
 from ps.units import format_memory
-from ps.web.auth import link
+from ps.web.auth import login_link
 
 WATCH_S = 1.0
-OF_TABLES = ("table_rows", "table_memory", "table_evictions")  # gauge names
-CLEAR = "\x1b[H\x1b[2J"  # ANSI sequence that clears the screen
+TABLE_GAUGES = ("table_rows", "table_memory", "table_evictions")  # gauge names
+CLEAR_SCREEN = "\x1b[H\x1b[2J"  # ANSI sequence that clears the screen
 
 
-@one_line("status")
+@report_errors("status")
 def status(
     controller: str = typer.Argument(
         ..., envvar="PS_CONTROLLER", metavar="HOST:PORT", help=CONTROLLER_HELP, show_default=False, show_envvar=False
@@ -54,7 +54,7 @@ def status(
         if as_json:
             print(json_text(snapshot), flush=True)
         else:
-            print((CLEAR if watch and sys.stdout.isatty() else "") + report(snapshot), flush=True)
+            print((CLEAR_SCREEN if watch and sys.stdout.isatty() else "") + format_status(snapshot), flush=True)
         if not watch or snapshot["stopped"] is not None:
             return 0
         time.sleep(WATCH_S)
@@ -65,12 +65,12 @@ def _dashboard_url(controller: str, snapshot: Mapping[str, Any], key: Key | None
     if not snapshot.get("http"):
         raise ConfigError(f"--dashboard: The controller at {controller} has no dashboard. Start it with --http.")
     host, port = split_address("http", snapshot["http"])
-    if is_every_address(host):
+    if is_wildcard(host):
         host = split_address("controller", controller)[0]
-    return link(joined(host, port), key)
+    return login_link(join_address(host, port), key)
 
 
-def report(snapshot: Mapping[str, Any]) -> str:
+def format_status(snapshot: Mapping[str, Any]) -> str:
     """Format a cluster status as tables of workers, servers and agents, followed by a job summary."""
     workers = [("worker", "state", "clock", "silent for", "logged")]
     for worker in snapshot["workers"]:
@@ -91,27 +91,27 @@ def report(snapshot: Mapping[str, Any]) -> str:
     if (submitted := snapshot.get("submitted")) is not None:
         command = shlex.join([submitted["script"], *submitted["args"]])
         job = f"{'' if submitted['begun'] else 'pending: '}{command}, submitted by {submitted['by']}\n{job}"
-    for name, rows, nbytes, evictions in reversed(tables(snapshot)):
+    for name, rows, nbytes, evictions in reversed(table_sizes(snapshot)):
         evicted = f", {evictions:,.0f} evicted" if evictions else ""
         job = f"table {name!r}: {rows:,.0f} rows, {format_memory(nbytes)}{evicted}\n{job}"
     if (memory := snapshot.get("memory")) is not None:
         job = f"memory: {memory['words']}\n{job}"
-    agent_lines = [*aligned(agents), ""] if len(agents) > 1 else []
-    return "\n".join([*aligned(workers), "", *aligned(servers), "", *agent_lines, job])
+    agent_lines = [*align_columns(agents), ""] if len(agents) > 1 else []
+    return "\n".join([*align_columns(workers), "", *align_columns(servers), "", *agent_lines, job])
 
 
-def tables(snapshot: Mapping[str, Any]) -> list[tuple[str, float, float, float]]:
+def table_sizes(snapshot: Mapping[str, Any]) -> list[tuple[str, float, float, float]]:
     """Return (name, rows, bytes, evicted rows) for each embedding table, summed over the servers' last reports."""
     sizes: dict[str, dict[str, float]] = {}
     for metrics in snapshot.get("metrics", {}).values():
         for name, labels, value in metrics["gauges"]:
-            if name in OF_TABLES:
-                size = sizes.setdefault(labels.get("table", ""), dict.fromkeys(OF_TABLES, 0.0))
+            if name in TABLE_GAUGES:
+                size = sizes.setdefault(labels.get("table", ""), dict.fromkeys(TABLE_GAUGES, 0.0))
                 size[name] += value
-    return [(name, *(size[gauge] for gauge in OF_TABLES)) for name, size in sorted(sizes.items())]  # type: ignore[misc]
+    return [(name, *(size[gauge] for gauge in TABLE_GAUGES)) for name, size in sorted(sizes.items())]  # type: ignore[misc]
 
 
-def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+def align_columns(rows: Sequence[Sequence[str]]) -> list[str]:
     """Format rows as lines of left-aligned columns."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]

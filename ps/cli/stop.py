@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import typer
 
-from ps.cli.common import CONTROLLER_HELP, key_flag, one_line
+from ps.cli.common import CONTROLLER_HELP, key_flag, report_errors
 from ps.control.admin_client import ask_stop
 from ps.transport.key import key_in
 
 
-@one_line("stop")
+@report_errors("stop")
 def stop(
     controller: str = typer.Argument(
         ..., envvar="PS_CONTROLLER", metavar="HOST:PORT", help=CONTROLLER_HELP, show_default=False, show_envvar=False

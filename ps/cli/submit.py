@@ -8,8 +8,8 @@ from contextlib import suppress
 
 import typer
 
-from ps.cli.common import key_flag, one_line
-from ps.cli.flags import ADDRESS, DIAL_HELP, needed_controller
+from ps.cli.common import key_flag, report_errors
+from ps.cli.flags import ADDRESS_METAVAR, CONTROLLER_HELP, require_controller
 from ps.cli.help_sections import SectionedCommand
 from ps.control import control_pb2 as pb
 from ps.control.agents import submit as submit_job
@@ -31,9 +31,11 @@ Example:
 """
 
 
-@one_line("submit")
+@report_errors("submit")
 def submit(
-    controller: str = typer.Option(None, envvar="PS_CONTROLLER", metavar=ADDRESS, help=DIAL_HELP, show_envvar=False),
+    controller: str = typer.Option(
+        None, envvar="PS_CONTROLLER", metavar=ADDRESS_METAVAR, help=CONTROLLER_HELP, show_envvar=False
+    ),
     key: str = key_flag(),
     detach: bool = typer.Option(False, "--detach", help="Return as soon as the controller accepts the job."),
     script: str = typer.Argument(
@@ -42,7 +44,7 @@ def submit(
     args: list[str] = typer.Argument(None, metavar="ARGS", help="Arguments for SCRIPT.", show_default=False),
 ) -> int:
     """Submit the job, print the controller's progress reports and return the job's exit code."""
-    address = needed_controller(controller)
+    address = require_controller(controller)
     cluster_key = key_in(key)
     try:
         for reply in submit_job(address, script, list(args or ()), cluster_key):

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from ps.cli.common import one_line
+from ps.cli.common import report_errors
 from ps.errors import ConfigError
-from ps.experiments.cells import Cell, check_cells, count_cells, matching
+from ps.experiments.cells import Cell, check_cells, count_cells, match_arms
 from ps.experiments.config_file import read_experiment, schema
-from ps.experiments.packages import need
-from ps.experiments.sweep import FOLDER, Sweep, jobs_for
+from ps.experiments.packages import require_packages
+from ps.experiments.sweep import FOLDER, Sweep, resolve_jobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -27,7 +27,7 @@ ONLY_HELP = "Run only the experiment arms whose names match this glob, such as '
 JOBS_HELP = "Number of cells to run in parallel. [default: one per core in virtual time, otherwise 1]"
 
 
-@one_line("sweep")
+@report_errors("sweep")
 def sweep(
     file: Path | None = typer.Argument(None, metavar="FILE", help="An experiment file (TOML).", show_default=False),
     out: Path | None = typer.Option(None, metavar="DIR", help=OUT_HELP, show_default=False),
@@ -50,7 +50,7 @@ def sweep(
     folder = out if out is not None else Path(FOLDER) / experiment.name
     if check:
         check_cells(experiment, file.parent)
-        cells = count_cells(experiment, matching(experiment, only))
+        cells = count_cells(experiment, match_arms(experiment, only))
         print(f"{file}: {cells} cells, {experiment.world}; results go to {folder}")
         return 0
     return run_sweep(file, folder, jobs, only=only)
@@ -61,25 +61,25 @@ def run_sweep(file: Path, folder: Path, jobs: int | None, virtual: bool = False,
 
     If `virtual` is true, use virtual time regardless of the file's `world` key.
     """
-    need("pyarrow")
-    with Shown() as view, closing(Sweep(file, folder, 1, view, virtual, only)) as runner:
-        runner.jobs = jobs_for(runner.experiment, jobs)
+    require_packages("pyarrow")
+    with SweepProgress() as view, closing(Sweep(file, folder, 1, view, virtual, only)) as runner:
+        runner.jobs = resolve_jobs(runner.experiment, jobs)
         runner.prepare()
         succeeded = runner.run()
     if runner.failed:
         count = f"{len(runner.failed)} of {runner.total} cells failed"
         print(f"psctl sweep: {count}. See each cell's output.log.", file=sys.stderr)
     print(f"Results are in {folder}. View them with: psctl report {folder}")
-    return 130 if runner.stopped and not runner.broken else int(not succeeded)
+    return 130 if runner.stopped and not runner.io_failed else int(not succeeded)
 
 
-class Shown:
+class SweepProgress:
     """Sweep progress display: one line per finished cell, plus a progress bar on a terminal."""
 
     def __init__(self) -> None:
         self._bar: Progress | None = None
 
-    def __enter__(self) -> Shown:
+    def __enter__(self) -> SweepProgress:
         if sys.stderr.isatty():
             from rich.console import Console
             from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
@@ -94,14 +94,14 @@ class Shown:
         if self._bar is not None:
             self._bar.stop()
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None:
+    def on_cell_finished(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None:
         """Print the result of a finished cell, or the reason it failed."""
         tuned = "".join(f", {key}={value}" for key, value in cell.tuned.items())
         name = f"{'tuning ' if cell.phase == 'tune' else ''}{cell.arm}{tuned}, seed {cell.seed}"
         if reason:
-            self.say(f"{name}: failed: {reason}")
+            self.show_message(f"{name}: failed: {reason}")
         elif outcome is not None:
-            self.say(f"{name}: {outcome['seconds']:.1f} s, {min(outcome['clocks'], default=0)} clocks")
+            self.show_message(f"{name}: {outcome['seconds']:.1f} s, {min(outcome['clocks'], default=0)} clocks")
 
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None:
         """Update the progress bar and the estimated time remaining."""
@@ -109,7 +109,7 @@ class Shown:
             left = "" if left_s is None else f"about {int(left_s) // 60}:{int(left_s) % 60:02d} left"
             self._bar.update(self._task, completed=done, total=total, left=left)
 
-    def say(self, text: str) -> None:
+    def show_message(self, text: str) -> None:
         """Print a line without disturbing the progress bar."""
         if self._bar is not None:
             self._bar.console.print(text, markup=False, highlight=False, soft_wrap=True)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import typer
 
-from ps.cli.common import one_line
+from ps.cli.common import report_errors
 from ps.errors import ConfigError
 from ps.experiments.tables import markdown
 from ps.experiments.trace import chrome_trace, latency_table, read_peers
@@ -16,7 +16,7 @@ DIR_HELP = "Log directory of a run (ps-logs/...) or of a sweep cell (cells/ID)."
 OUT_HELP = "Output file, to open in ui.perfetto.dev or chrome://tracing."
 
 
-@one_line("trace")
+@report_errors("trace")
 def trace(
     folder: str = typer.Argument(..., metavar="DIR", help=DIR_HELP, show_default=False),
     out: str = typer.Option("trace.json", "--out", "-o", metavar="FILE", help=OUT_HELP),

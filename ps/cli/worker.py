@@ -10,22 +10,22 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from ps.cli.common import WithScript, one_line, parameter, with_parameters
+from ps.cli.common import ScriptCommand, make_parameter, report_errors, with_parameters
 from ps.cli.flags import (
-    checked_http,
+    config_file_option,
     controller_option,
-    file_option,
     http_option,
     key_option,
-    needed_controller,
+    merge_config_file,
+    require_controller,
     text_option,
-    with_file,
+    validate_http,
 )
 from ps.errors import ConfigError
 from ps.launch.config_file import WorkerFile
-from ps.launch.options import LOG_DIR, check_script, cluster_environment, naming_lines
+from ps.launch.options import LOG_DIR, check_script, cluster_environment, locate_errors
 from ps.transport.key import Key, key_in
-from ps.web.probes import VARIABLE as HTTP
+from ps.web.probes import HTTP_VARIABLE as HTTP
 
 WORKER_HELP = """Run one worker, or an agent that waits for a job.
 
@@ -41,7 +41,7 @@ scripts inside its --directory. It exits with code 0 when the job ends, or 1 if 
 """
 
 
-class Divided(WithScript):
+class WorkerCommand(ScriptCommand):
     """The `worker` command, which takes either a script or an arbitrary command after `--`.
 
     For a command, `script` is set to None and `args` holds the whole command line.
@@ -56,27 +56,27 @@ class Divided(WithScript):
             if not command:
                 raise typer.BadParameter("expected a command after --, got none")
             ctx.params.update(script=None, args=command)
-        self.tell(ctx)
+        self.warn_misplaced_flags(ctx)
         return rest
 
 
-@one_line("worker")
+@report_errors("worker")
 def worker(**flags: Any) -> int:
     """Replace this process with the script or command, or run an agent if there is neither."""
     script, args = flags.pop("script"), list(flags.pop("args") or ())
-    options, locations = with_file(flags, WorkerFile)
+    options, locations = merge_config_file(flags, WorkerFile)
     controller = options.get("controller")
-    with naming_lines(locations):
-        controller = needed_controller(controller)
+    with locate_errors(locations):
+        controller = require_controller(controller)
         key = key_in(options.pop("key", None))
-        http = checked_http(options.pop("http", None), None, key)
+        http = validate_http(options.pop("http", None), None, key)
         if script is not None or args:
             return _exec_worker(script, args, controller, options, key, http)
         if http is not None:
             raise ConfigError("--http: Agents do not serve HTTP. Remove this option or pass a SCRIPT.")
-        from ps.launch.agent import checked_directory, run_agent  # imported lazily: loads the network stack
+        from ps.launch.agent import resolve_directory, run_agent  # imported lazily: loads the network stack
 
-        checked_directory(options.get("directory", "."))
+        resolve_directory(options.get("directory", "."))
     return run_agent(controller, options.get("directory", "."), options.get("log_dir", LOG_DIR), key)
 
 
@@ -121,18 +121,18 @@ def add_to(app: typer.Typer) -> None:
     options = [
         controller_option(),
         key_option(),
-        file_option(),
+        config_file_option(),
         http_option("Serve the worker's Prometheus metrics and the /alive and /ready probes at this address"),
         text_option(
             "directory", "DIR", "Directory from which an agent may run scripts. [default: the working directory]"
         ),
         text_option("log_dir", "DIR", f"Directory in which an agent stores its worker's logs. [default: {LOG_DIR}]"),
-        parameter(
+        make_parameter(
             "script",
             str | None,
             typer.Argument(None, metavar="[SCRIPT]", help="Python training script.", show_default=False),
         ),
-        parameter(
+        make_parameter(
             "args",
             list[str],
             typer.Argument(None, metavar="[ARGS]...", help="Arguments for SCRIPT.", show_default=False),
@@ -140,4 +140,4 @@ def add_to(app: typer.Typer) -> None:
     ]
     command = with_parameters(worker, options)
     settings = {"allow_interspersed_args": False}
-    app.command("worker", cls=Divided, help=WORKER_HELP, context_settings=settings)(command)
+    app.command("worker", cls=WorkerCommand, help=WORKER_HELP, context_settings=settings)(command)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from ps.client.validation import checked_number
 from ps.config import RunConfig
-from ps.config.pipeline import replicas
+from ps.config.pipeline import count_pipelines
 from ps.errors import ConfigError
 from ps.metrics import Metrics
 from ps.types import CONTROLLER
@@ -20,7 +20,7 @@ from ps.worker.runtime import Worker
 C = TypeVar("C", bound=type[Any])
 
 
-class Calls:
+class ClientBase:
     """State, properties and checks shared by all client mixins."""
 
     def __init__(self, worker: Worker) -> None:
@@ -43,7 +43,7 @@ class Calls:
     @property
     def part(self) -> int:
         """This worker's zero-based pipeline stage, or 0 without `--pipeline-stages`."""
-        return self._worker.part
+        return self._worker.stage
 
     @property
     def data_rank(self) -> int:
@@ -53,7 +53,7 @@ class Calls:
     @property
     def data_ranks(self) -> int:
         """The number of data shards: one per worker, or one per pipeline under pipeline parallelism."""
-        return replicas(self.size, self.config.parts)
+        return count_pipelines(self.size, self.config.parts)
 
     @property
     def clock(self) -> int:
@@ -78,7 +78,7 @@ class Calls:
     @property
     def lr(self) -> float:
         """The learning rate in effect at the last pull."""
-        return self._worker.session.lr * self._worker.notes.share
+        return self._worker.session.lr * self._worker.overrides.lr_multiplier
 
     @property
     def bundles(self) -> list[tuple[str, ...]]:
@@ -108,17 +108,17 @@ class Calls:
             name: A registered weight matrix.
             k: Rows per factor, usually the batch size.
         """
-        return self._worker.schemes.pay(name, k)
+        return self._worker.schemes.prefers_factors(name, k)
 
     @property
     def fetches_next(self) -> bool:
         """Whether the next pull fetches values from the servers instead of returning this worker's cache."""
-        return self._worker.session.pull_travels
+        return self._worker.session.is_pull_due
 
     @property
     def now(self) -> float:
         """Monotonic time in seconds. In a seeded cluster this is virtual time."""
-        return self._worker.port.now()
+        return self._worker.driver.now()
 
     @property
     def busy_s(self) -> float:
@@ -142,7 +142,7 @@ class Calls:
             self._worker.check_process()
             with self.lock:
                 self._worker.poll()
-        return self._worker.stopped is not None or self._worker.leaves
+        return self._worker.stopped is not None or self._worker.is_leaving
 
     # ---- checks -----------------------------------------------------------------------------------------------------
 
@@ -164,11 +164,11 @@ class Calls:
 
     def _check_registered(self, call: str) -> None:
         self._check_open(call)
-        if not self._worker.registration.batches:
+        if not self._worker.registrar.count:
             raise ConfigError(f"{call}: No parameters are registered. Call client.register({{name: array}}) first.")
 
 
-def one_at_a_time(*names: str) -> Callable[[C], C]:
+def synchronized(*names: str) -> Callable[[C], C]:
     """Return a class decorator that makes the named methods hold the instance's reentrant `lock`."""
 
     def decorate(cls: C) -> C:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass
 from typing import Any
 
-from ps.client.base import Calls
+from ps.client.base import ClientBase
 from ps.errors import ConfigError
-from ps.worker.ops.checkpoint import DATA_PLACE
+from ps.worker.ops.checkpoint import DATA_POSITION_KEY
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
@@ -18,14 +18,14 @@ RESIDUALS = "ps.compression"
 
 
 @dataclass
-class DataPlace:
+class DataPosition:
     """The information needed, in addition to the clock, to locate a worker within the data epochs."""
 
-    left_out: int = 0  # clocks skipped because an epoch ended early
+    skipped_clocks: int = 0  # clocks skipped because an epoch ended early
     workers: int = 0  # number of data shards that the position refers to; 0 until data is read
 
 
-class StateCalls(Calls):
+class CheckpointStateMixin(ClientBase):
     """Client methods that register, save and restore worker state."""
 
     def __init__(self, worker: Worker) -> None:
@@ -36,8 +36,8 @@ class StateCalls(Calls):
         self._deferred: set[str] = set()  # states that are up to date only when the next step begins
         self._captured: dict[str, Any] | None = None  # checkpoint state waiting for the deferred entries
         self.is_resuming = False  # true while restoring state from the same checkpoint as the servers' values
-        self._resumed = worker.keeping.resumed()  # checkpoint entries, each restored when it is registered
-        self.data_place = DataPlace(*self._resumed.pop(DATA_PLACE, ()))
+        self._resumed = worker.checkpointer.load_state()  # checkpoint entries, each restored when it is registered
+        self.data_place = DataPosition(*self._resumed.pop(DATA_POSITION_KEY, ()))
 
     def register_state(
         self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, moves_behind: bool = False
@@ -68,7 +68,7 @@ class StateCalls(Calls):
 
     def _restore_residuals(self) -> None:
         """Restore the checkpoint's residuals once all of their slices are registered."""
-        if self._worker.arrays.encoder.knows(self._resumed.get(RESIDUALS, {})):
+        if self._worker.arrays.encoder.can_load_state(self._resumed.get(RESIDUALS, {})):
             self.load_state({RESIDUALS: self._resumed.pop(RESIDUALS)})
 
     def _capture_state(self) -> None:
@@ -80,19 +80,19 @@ class StateCalls(Calls):
                     self.rank, ", ".join(names),
                 )  # fmt: skip
             self._resumed = {}
-        checkpoints = self._worker.keeping
+        checkpoints = self._worker.checkpointer
         if checkpoints.is_due and checkpoints.begin():
             self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
             if not self._deferred:
                 self._finish_state()
-        checkpoints.tell()
+        checkpoints.report_writes()
 
     def _finish_state(self) -> None:
         """Add the deferred entries to the captured state and write it. Called at the next step or on close."""
         if self._captured is not None:
             state, self._captured = self._captured, None
             state |= {name: self._states[name][0]() for name in self._deferred}
-            self._worker.keeping.write(state | {DATA_PLACE: list(astuple(self.data_place))})
+            self._worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
 
     def state(self) -> dict[str, Any]:
         """Return the current value of all registered worker state, by name."""

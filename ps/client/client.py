@@ -8,27 +8,27 @@ import traceback
 from collections.abc import Callable
 from typing import Any, SupportsFloat
 
-from ps.client.base import one_at_a_time
-from ps.client.lbfgs import MinimisingCalls
-from ps.client.p2p import MailCalls
+from ps.client.base import synchronized
+from ps.client.lbfgs import LbfgsMixin
+from ps.client.p2p import P2PMixin
 from ps.client.validation import checked_number
 from ps.config.conflicts import check_conflicts
 from ps.config.features import DYNAMIC_LOCAL_STEPS
 from ps.errors import ConfigError
-from ps.messages import Barrier, Done, EpochDone, SetLr, Skipped, Stop
+from ps.messages import Barrier, Done, EpochDone, ExamplesSkipped, SetLr, Stop
 from ps.types import Clock, WorkerId
-from ps.worker.ops.data_leases import Leases, enable_leases
+from ps.worker.ops.data_leases import DatasetLeases, enable_leases
 from ps.worker.runtime import Worker
 
 REASON_BYTES_MAX = 8000
 
 
-@one_at_a_time(
+@synchronized(
     "register", "pull", "pull_later", "push", "step_to", "tick", "push_pull", "push_pull_later", "measure_link",
     "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
     "close",
 )  # fmt: skip
-class Client(MinimisingCalls, MailCalls):
+class Client(LbfgsMixin, P2PMixin):
     """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
 
     Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in
@@ -39,7 +39,7 @@ class Client(MinimisingCalls, MailCalls):
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
         self.idle_clock: Callable[[float], None] = self._idle_clock  # takes a timeout; framework wrappers override it
-        self._leases: dict[str, Leases] = {}  # by dataset name
+        self._leases: dict[str, DatasetLeases] = {}  # by dataset name
         self._diverged: set[str] = set()  # metrics whose last value was not finite
         self.on_close: Callable[[], None] = lambda: None  # shuts down an embedded cluster
 
@@ -80,23 +80,26 @@ class Client(MinimisingCalls, MailCalls):
         seconds = self._timeout(timeout)
         worker = self._worker
         worker.settle("barrier", seconds)
-        if worker.leaves:  # the other workers no longer wait for this one
+        if worker.is_leaving:  # the other workers no longer wait for this one
             return
-        if worker.passed and not worker.has_ticked:
-            worker.passed -= 1
+        if worker.barriers_to_skip and not worker.has_ticked:
+            worker.barriers_to_skip -= 1
             return
-        number, worker.behind = worker.barriers + 1, None
+        number, worker.blocker = worker.barriers + 1, None
 
         def send_request() -> None:
             self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, worker.has_ticked))
 
         send_request()
         worker.wait(
-            lambda: worker.barrier_opened >= number, seconds, lambda: worker.missing.at_barrier(number), send_request
+            lambda: worker.barrier_opened >= number,
+            seconds,
+            lambda: worker.stalls.describe_barrier(number),
+            send_request,
         )
         worker.barriers = number
-        worker.session.met(worker.arrays.summed)
-        worker.pace.begin(worker.port.now())
+        worker.session.invalidate_cache(worker.arrays.accumulators)
+        worker.step_timer.begin(worker.driver.now())
 
     def stop(self, reason: str) -> None:
         """Stop the job gracefully: `should_stop` becomes true on every worker.
@@ -127,11 +130,11 @@ class Client(MinimisingCalls, MailCalls):
             raise ConfigError(f"set_lr: lr: expected a finite number >= 0, got {rate!r}")
         if clock < 0:
             raise ConfigError(f"set_lr: at_clock: expected a clock >= 0, got {clock!r}")
-        worker.lr_asked += 1
-        number = worker.lr_asked
+        worker.lr_request_id += 1
+        number = worker.lr_request_id
         self._post(SetLr(WorkerId(self.rank), worker.incarnation, number, rate, Clock(clock)))
         worker.wait(
-            lambda: worker.lr_set >= number, seconds, lambda: "set_lr: not all servers have confirmed the change"
+            lambda: worker.lr_applied_id >= number, seconds, lambda: "set_lr: not all servers have confirmed the change"
         )
 
     def take_steps(self, share: float) -> None:
@@ -160,7 +163,7 @@ class Client(MinimisingCalls, MailCalls):
 
     def spend(self, seconds: float) -> None:
         """Simulate compute time by sleeping, or by advancing virtual time in a seeded cluster."""
-        self._worker.port.spend(seconds)
+        self._worker.driver.spend(seconds)
 
     # ---- data epochs ------------------------------------------------------------------------------------------------
 
@@ -179,8 +182,8 @@ class Client(MinimisingCalls, MailCalls):
 
     def epoch_skipped(self, epoch: int, examples: int, clocks: int = 0) -> None:
         """Record the examples and clocks that this worker skipped because the epoch ended early."""
-        self.data_place.left_out += clocks
-        self._post(Skipped(WorkerId(self.rank), self._worker.incarnation, epoch, examples))
+        self.data_place.skipped_clocks += clocks
+        self._post(ExamplesSkipped(WorkerId(self.rank), self._worker.incarnation, epoch, examples))
 
     def data_clock(self, steps: Callable[[int], int]) -> int:
         """Return this worker's position in the data, in clocks since the start of the first epoch.
@@ -192,12 +195,12 @@ class Client(MinimisingCalls, MailCalls):
         """
         position, size = self.data_place, self.data_ranks
         if position.workers not in (0, size):
-            epoch, step = divmod(self.clock + position.left_out, steps(position.workers))
-            position.left_out = epoch * steps(size) + step * steps(size) // steps(position.workers) - self.clock
+            epoch, step = divmod(self.clock + position.skipped_clocks, steps(position.workers))
+            position.skipped_clocks = epoch * steps(size) + step * steps(size) // steps(position.workers) - self.clock
         position.workers = size
-        return self.clock + position.left_out
+        return self.clock + position.skipped_clocks
 
-    def leases(self, data: str, examples: int, epochs: int, size: int) -> Leases:
+    def leases(self, data: str, examples: int, epochs: int, size: int) -> DatasetLeases:
         """Start leasing ranges of a dataset from the controller. Most scripts use `ps.data.leased` instead.
 
         Args:
@@ -207,7 +210,7 @@ class Client(MinimisingCalls, MailCalls):
             size: Examples per lease.
         """
         self._check_open("leases")
-        leases = Leases(self._worker, lambda timeout_s: self.idle_clock(timeout_s), data, examples, epochs, size)
+        leases = DatasetLeases(self._worker, lambda timeout_s: self.idle_clock(timeout_s), data, examples, epochs, size)
         self.register_state(
             f"ps.data.{data}",
             leases.state,
@@ -253,17 +256,17 @@ class Client(MinimisingCalls, MailCalls):
                 self._finish_state()
                 worker.finish(seconds)
                 worker.settle("close", seconds)
-                worker.stay(seconds)
+                worker.linger_for_peers(seconds)
                 for leases in self._leases.values():
                     leases.report()
-                if not worker.leaves:  # otherwise the controller removes it, and its rank may already be reused
-                    worker.perform(worker.session.leave(worker.port.now()))
+                if not worker.is_leaving:  # otherwise the controller removes it, and its rank may already be reused
+                    worker.perform(worker.session.leave(worker.driver.now()))
                     worker.wait(
                         lambda: worker.session.has_left,
                         seconds,
                         lambda: "close: a server has not confirmed that this worker left",
                     )
-                worker.keeping.end(seconds)
+                worker.checkpointer.drain(seconds)
         except BaseException as failure:  # includes interrupts, which also leave the shutdown incomplete
             error = f"{type(failure).__name__}: {failure}"  # reported so that the other workers stop waiting
             raise
@@ -271,10 +274,10 @@ class Client(MinimisingCalls, MailCalls):
             if self._pending is not None:
                 self._pending.end()
             text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")
-            worker.reports.report(worker.port.now(), at_once=True)
-            self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.leaves and not text))
-            worker.port.close()
-            worker.keeping.close()
+            worker.reports.report(worker.driver.now(), force=True)
+            self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving and not text))
+            worker.driver.close()
+            worker.checkpointer.close()
             self.on_close()
 
     def __enter__(self) -> Client:

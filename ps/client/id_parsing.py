@@ -7,12 +7,12 @@ from typing import Any
 import numpy as np
 
 from ps.errors import ConfigError
-from ps.tables.keys import FLOATS, ids_in
+from ps.tables.keys import FLOAT_IDS_HINT, column_to_ids
 from ps.types import Array, Int64
 
 TEXT, INTEGERS = (str, bytes), (int, np.integer)
-FILL = "replace missing values with a placeholder such as '' or -1"
-RAGGED = "expected a rectangular array, got lists of several lengths; concatenate them into one flat array"
+MISSING_VALUE_HINT = "replace missing values with a placeholder such as '' or -1"
+RAGGED_MESSAGE = "expected a rectangular array, got lists of several lengths; concatenate them into one flat array"
 
 
 def ids(column: Any, field: str = "") -> Int64:
@@ -29,25 +29,27 @@ def ids(column: Any, field: str = "") -> Int64:
     Raises:
         ConfigError: The column has missing values, mixed types or an unsupported type.
     """
-    array = one_shape("ids", column)
+    array = as_rectangular_array("ids", column)
     if array.dtype.kind not in "iu" and not hasattr(column, "dtype"):
         array = np.asarray(column, object)  # NumPy would convert a mixed list to strings
     if array.dtype.kind in "OT":
         array = _to_uniform_type(array)
     if array.dtype.kind not in "iuUSOT" and array.size:
-        remedy = f"; {FLOATS}" if array.dtype.kind == "f" else ""
+        remedy = f"; {FLOAT_IDS_HINT}" if array.dtype.kind == "f" else ""
         raise ConfigError(f"ids: expected a column of integers or text, got {array.dtype}{remedy}")
-    return ids_in(array.reshape(-1), str(field)).reshape(array.shape)
+    return column_to_ids(array.reshape(-1), str(field)).reshape(array.shape)
 
 
-def one_shape(label: str, values: Any) -> Array:
+def as_rectangular_array(label: str, values: Any) -> Array:
     """Convert `values` to an array. Ragged lists and masked values raise a ConfigError that starts with `label`."""
     if isinstance(values, np.ma.MaskedArray) and np.ma.is_masked(values):
-        raise ConfigError(f"{label}: expected an array without masked values, got some; {FILL} using .filled(...)")
+        raise ConfigError(
+            f"{label}: expected an array without masked values, got some; {MISSING_VALUE_HINT} using .filled(...)"
+        )
     try:
         return np.asarray(values)
     except ValueError:
-        raise ConfigError(f"{label}: {RAGGED}") from None
+        raise ConfigError(f"{label}: {RAGGED_MESSAGE}") from None
 
 
 def _to_uniform_type(array: Array) -> Array:
@@ -56,9 +58,9 @@ def _to_uniform_type(array: Array) -> Array:
     allowed_types = TEXT if values and isinstance(values[0], TEXT) else INTEGERS
     for index, value in enumerate(values):
         if isinstance(value, list | tuple | np.ndarray):
-            raise ConfigError(f"ids: {RAGGED}")
+            raise ConfigError(f"ids: {RAGGED_MESSAGE}")
         if not isinstance(value, allowed_types) or isinstance(value, bool):
-            remedy = "convert all values to strings" if isinstance(value, TEXT + INTEGERS) else FILL
+            remedy = "convert all values to strings" if isinstance(value, TEXT + INTEGERS) else MISSING_VALUE_HINT
             raise ConfigError(f"ids: expected a column of integers or text, got {value!r} at index {index}; {remedy}")
     if allowed_types is TEXT or not values:
         return array

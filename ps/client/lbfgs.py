@@ -10,19 +10,19 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from ps import kernels
-from ps.client.overrides import TellingCalls
-from ps.client.training import TrainingCalls
+from ps.client.overrides import OverridesMixin
+from ps.client.training import TrainingMixin
 from ps.client.validation import checked_mapping, checked_number
 from ps.config.conflicts import check_conflicts
 from ps.config.features import COMPRESSED_PARAMETERS, HALF_PRECISION, LBFGS, TABLES
 from ps.errors import ConfigError
-from ps.messages import MEMORY_MAX, Found, Portion
+from ps.messages import MEMORY_MAX, MinimizeResult, WorkItem
 from ps.types import Array, Int64
 from ps.wire_fields import COUNT_MAX
-from ps.worker.lbfgs.evaluate import Minimising, Plan
+from ps.worker.lbfgs.evaluate import LbfgsEvaluator, LbfgsSettings
 
-Gradient: TypeAlias = Callable[[dict[str, Array], Int64], tuple[float, Mapping[str, Array]]]
-SAME = 1e-5  # relative tolerance for comparing float32 results
+LossAndGradient: TypeAlias = Callable[[dict[str, Array], Int64], tuple[float, Mapping[str, Array]]]
+RELATIVE_TOLERANCE = 1e-5  # relative tolerance for comparing float32 results
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,14 +42,14 @@ class Minimum:
     why: str
 
 
-class MinimisingCalls(TrainingCalls, TellingCalls):
+class LbfgsMixin(TrainingMixin, OverridesMixin):
     """Client methods for full-batch L-BFGS."""
 
     _logged_step = -1  # last step whose loss was logged
 
     def minimize(
         self,
-        gradient: Gradient,
+        gradient: LossAndGradient,
         examples: int,
         *,
         steps: int = 100,
@@ -86,19 +86,21 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         values = self.pull(timeout=timeout)  # also waits until all servers have committed the earlier clocks
         fixed = {name: value for name, value in values.items() if not self._worker.keyspace.parameter(name).trainable}
 
-        def compute(values: Mapping[str, Array], work_item: Portion) -> tuple[float | None, Mapping[str, Array]]:
+        def compute(values: Mapping[str, Array], work_item: WorkItem) -> tuple[float | None, Mapping[str, Array]]:
             return self._evaluate_work_item(gradient, {**fixed, **values}, work_item)
 
-        plan = plan._replace(shown=self._data_fingerprint(gradient, values))
-        result = Minimising(self._worker, plan, compute, self._timeout(timeout)).run()
-        self._worker.pace.begin(self.now)  # the work items have already been timed
+        plan = plan._replace(fingerprint=self._data_fingerprint(gradient, values))
+        result = LbfgsEvaluator(self._worker, plan, compute, self._timeout(timeout)).run()
+        self._worker.step_timer.begin(self.now)  # the work items have already been timed
         if result is None:
             return Minimum(math.nan, 0, 0, "this worker was asked to leave")
         summary, minimum = result
         self.write(minimum)
         self.tick(timeout=timeout)
         self._log_loss(summary)
-        return Minimum(math.nan if summary.loss is None else summary.loss, summary.steps, summary.passes, summary.why)
+        return Minimum(
+            math.nan if summary.loss is None else summary.loss, summary.steps, summary.passes, summary.reason
+        )
 
     minimise = minimize
 
@@ -108,13 +110,13 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
         features = {
             LBFGS: True,
             TABLES: next(map(repr, keyspace.tables), ""),
-            COMPRESSED_PARAMETERS: any(codecs.of_push(item) or codecs.of_pull(item) for item in trainable),
+            COMPRESSED_PARAMETERS: any(codecs.push_codec(item) or codecs.pull_codec(item) for item in trainable),
             HALF_PRECISION: next(
                 (repr(p.name) for p in keyspace.parameters if p.trainable and p.dtype != p.master), ""
             ),
         }
         check_conflicts(features, self.config.settings())
-        if self._worker.unfinished.has_pushed:
+        if self._worker.loop_checker.has_pushed:
             raise ConfigError(
                 "minimize: This worker has already pushed in the current clock. Call client.tick() first."
             )
@@ -122,16 +124,15 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
             raise ConfigError("minimize: There are no trainable parameters. Register a float array that is not frozen.")
 
     def _evaluate_work_item(
-        self, gradient: Gradient, values: dict[str, Array], work_item: Portion
+        self, gradient: LossAndGradient, values: dict[str, Array], work_item: WorkItem
     ) -> tuple[float | None, Mapping[str, Array]]:
         """Evaluate one work item, logging the loss once per step. The returned loss is None on NaN or Inf."""
         if work_item.steps != self._logged_step:
             self._log_loss(work_item)
         loss, sums = self._call_gradient(gradient, values, work_item.start, work_item.stop)
         if math.isfinite(loss) and all(kernels.all_finite(grad.reshape(-1)) for grad in sums.values()):
-            if (
-                work_item.loss is None and work_item.start == 0 and work_item.stop > 1
-            ):  # only the first work item of the first pass
+            # only the first work item of the first pass
+            if work_item.loss is None and work_item.start == 0 and work_item.stop > 1:
                 self._check_sum(gradient, values)
             return loss, sums
         if work_item.loss is None:
@@ -141,14 +142,14 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
             )
         return None, sums
 
-    def _data_fingerprint(self, gradient: Gradient, values: dict[str, Array]) -> float:
+    def _data_fingerprint(self, gradient: LossAndGradient, values: dict[str, Array]) -> float:
         """Compute a fingerprint from the first row, to detect workers that have different data."""
         loss, sums = self._call_gradient(gradient, values, 0, 1)
         fingerprint = loss + sum(float(np.abs(grad).sum(dtype=np.float64)) for grad in sums.values())
         return fingerprint if math.isfinite(fingerprint) else 0.0  # the first work item reports the error
 
     def _call_gradient(
-        self, gradient: Gradient, values: dict[str, Array], start: int, stop: int
+        self, gradient: LossAndGradient, values: dict[str, Array], start: int, stop: int
     ) -> tuple[float, dict[str, Array]]:
         """Call the script's gradient function on rows [start, stop) and validate its result."""
         result: Any = gradient(values, np.arange(start, stop))
@@ -156,7 +157,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
             raise ConfigError(f"minimize: gradient: expected (loss, gradients by name), got {type(result).__name__}")
         return checked_number("minimize: gradient: loss", result[0]), self._checked_sums(result[1])
 
-    def _check_sum(self, gradient: Gradient, values: dict[str, Array]) -> None:
+    def _check_sum(self, gradient: LossAndGradient, values: dict[str, Array]) -> None:
         """Use the first two rows to reject a function that returns means, which would stop the solver too early."""
         both, *single = (self._call_gradient(gradient, values, *rows) for rows in ((0, 2), (0, 1), (1, 2)))
         pairs = {"loss": tuple(np.array(result[0]) for result in (both, *single))}
@@ -168,7 +169,7 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
                     "that does not depend on them. Multiply a mean by len(rows)."
                 )
 
-    def _log_loss(self, progress: Portion | Found) -> None:
+    def _log_loss(self, progress: WorkItem | MinimizeResult) -> None:
         if progress.loss is not None:
             self._logged_step = progress.steps
             self._worker.reports.log(("loss",), (progress.loss,))
@@ -190,17 +191,17 @@ class MinimisingCalls(TrainingCalls, TellingCalls):
 def _is_mean(combined: Array, first: Array, second: Array) -> bool:
     """Return whether `combined` is the mean of the other two. Zero is inconclusive and returns False."""
     size = float(np.abs(combined).sum())
-    return 0 < size < math.inf and float(np.abs(combined - (first + second) / 2).sum()) <= SAME * size
+    return 0 < size < math.inf and float(np.abs(combined - (first + second) / 2).sum()) <= RELATIVE_TOLERANCE * size
 
 
-def _checked_plan(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> Plan:
+def _checked_plan(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> LbfgsSettings:
     """Validate the arguments of `minimize` and build the solver plan."""
     rows = 0 if portion is None else _checked_count("portion", portion, COUNT_MAX)
     threshold = checked_number("minimize: tolerance", tolerance)
     if not 0 <= threshold < math.inf:
         raise ConfigError(f"minimize: tolerance: expected a finite number >= 0, got {tolerance!r}")
     counts = _checked_count("steps", steps, COUNT_MAX), _checked_count("memory", memory, MEMORY_MAX)
-    return Plan(_checked_count("examples", examples, COUNT_MAX), rows, *counts, threshold)
+    return LbfgsSettings(_checked_count("examples", examples, COUNT_MAX), rows, *counts, threshold)
 
 
 def _checked_count(name: str, value: Any, maximum: int) -> int:

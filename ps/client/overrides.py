@@ -6,15 +6,15 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from ps.client.base import Calls
+from ps.client.base import ClientBase
 from ps.client.validation import checked_arrays, checked_mapping, checked_number
-from ps.compression.overrides import Rule
+from ps.compression.overrides import OptimizerOverride
 from ps.consistency import Gather
 from ps.errors import ConfigError
 from ps.types import Array
 
 
-class TellingCalls(Calls):
+class OverridesMixin(ClientBase):
     """Client methods that override a parameter's optimizer or overwrite its values."""
 
     def step_by(self, names: Iterable[str], optimizer: str, lr: float, *, owner: int = 0) -> None:
@@ -44,8 +44,8 @@ class TellingCalls(Calls):
             raise ConfigError(f"step_by: lr: expected a finite number >= 0, got {rate!r}")
         if not 0 <= owner < 2**63:
             raise ConfigError(f"step_by: owner: expected an integer >= 0, got {owner!r}")
-        rule = Rule(optimizer, rate, owner)
-        self._worker.notes.follow(checked_arrays(self._worker.keyspace, "step_by", names), rule)
+        rule = OptimizerOverride(optimizer, rate, owner)
+        self._worker.overrides.set_optimizer(checked_arrays(self._worker.keyspace, "step_by", names), rule)
 
     @property
     def can_write(self) -> bool:
@@ -84,4 +84,4 @@ class TellingCalls(Calls):
             if np.isinf(array).any():
                 raise ConfigError(f"write: {name!r}: expected finite numbers, or NaN to keep an element, got Inf")
             arrays[name] = array
-        self._worker.notes.write(arrays)
+        self._worker.overrides.write(arrays)

@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from ps.client.base import Calls
+from ps.client.base import ClientBase
 from ps.errors import ConfigError, StoppedError
 from ps.keyspace import NAME_BYTES_MAX
 from ps.types import Array
-from ps.worker.io.p2p import DTYPES, MAIL_BYTES_MAX, PROMPT_BYTES
+from ps.worker.io.p2p import DTYPES, IMMEDIATE_ACK_BYTES, UNCONSUMED_BYTES_MAX
 
 
-class MailCalls(Calls):
+class P2PMixin(ClientBase):
     """Client methods that exchange arrays between pipeline stages through named mailboxes."""
 
     def send(self, name: str, array: Array, to: int, *, timeout: float | None = None) -> None:
@@ -45,14 +45,14 @@ class MailCalls(Calls):
         if array.dtype.name not in DTYPES:
             raise ConfigError(f"send {name!r}: expected an array of numbers, got dtype {array.dtype}")
         array, rank = array.astype(array.dtype.newbyteorder("="), copy=False), self.data_rank * stages + int(to)
-        mail = worker.mail
+        mail = worker.p2p
         assert mail is not None
 
         def has_room() -> bool:
-            waiting = mail.waiting_bytes[rank]
-            return not waiting or waiting + array.nbytes <= MAIL_BYTES_MAX or rank in mail.over
+            waiting = mail.unconsumed_bytes[rank]
+            return not waiting or waiting + array.nbytes <= UNCONSUMED_BYTES_MAX or rank in mail.ended_peers
 
-        worker.wait(has_room, seconds, worker.missing.at_mail, lambda: mail.ask(rank))
+        worker.wait(has_room, seconds, worker.stalls.describe_p2p, lambda: mail.request_status(rank))
         mail.put(rank, name, array)
         worker.outbox.flush()
 
@@ -66,23 +66,23 @@ class MailCalls(Calls):
         """
         self._check_open("receive")
         seconds, worker = self._timeout(timeout), self._worker
-        if worker.mail is None:
+        if worker.p2p is None:
             raise ConfigError("receive: This run has only one pipeline stage. Start it with --pipeline-stages N.")
         _check_name("receive", name)
         worker.poll()
-        mail, worker.behind = worker.mail, None
+        mail, worker.blocker = worker.p2p, None
 
         worker.wait(
-            lambda: mail.is_here(name) or mail.is_over(name),
+            lambda: mail.has_next(name) or mail.is_closed(name),
             seconds,
-            lambda: worker.missing.at_mail(name, mail.unread),
-            lambda: mail.ask(mail.sender_of.get(name, -1)),
+            lambda: worker.stalls.describe_p2p(name, mail.unread),
+            lambda: mail.request_status(mail.sender_of.get(name, -1)),
         )
-        if not mail.is_here(name):
-            ended = "; ".join(f"worker {rank}: {body.why}" for rank, body in sorted(mail.over.items()))
+        if not mail.has_next(name):
+            ended = "; ".join(f"worker {rank}: {body.reason}" for rank, body in sorted(mail.ended_peers.items()))
             raise StoppedError(f"receive {name!r}: No more messages can arrive at clock {self.clock}: {ended}")
         array = mail.take(name)
-        if array.nbytes >= PROMPT_BYTES:  # smaller arrays are acknowledged with the next outgoing message
+        if array.nbytes >= IMMEDIATE_ACK_BYTES:  # smaller arrays are acknowledged with the next outgoing message
             worker.outbox.flush()
         return array
 

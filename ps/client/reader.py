@@ -9,33 +9,34 @@ from typing import Any, NamedTuple, TypeAlias, overload
 import numpy as np
 
 from ps import wire
-from ps.client.snapshot import Kept, Renewal, Snapshot, checked_age, checked_timeout, checked_version
+from ps.client.snapshot import Snapshot, SnapshotBuilder, SnapshotCache, checked_age, checked_timeout, checked_version
 from ps.client.validation import checked_names, checked_rows
-from ps.compression.codecs import RAW, SAME
+from ps.compression.codecs import RAW, UNCHANGED
 from ps.config import RunConfig
 from ps.consistency import Cadence
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.kernels.rows import UInt64
 from ps.keyspace import Keyspace
-from ps.messages import Enroll, Enrolled, Led, Place, Read, Stop, Values
-from ps.tables.frame import packed_keys, read_page
-from ps.tables.keys import ids_of
+from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, PullReply, Read, Stop
+from ps.tables.frame import decode_page, pack_keys
+from ps.tables.keys import keys_to_ids
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, Array, Float32, Int64, PeerId, WorkerId, server_peer
-from ps.worker.encoding.arrays import Arrays
+from ps.worker.encoding.arrays import WorkerArrays
 from ps.worker.encoding.table_rows import PulledRows
-from ps.worker.io.driver import Port
+from ps.worker.io.driver import Driver
 
-LOOK_S = 1.0  # interval at which a wait checks whether the reader was closed or the servers exited
+POLL_INTERVAL_S = 1.0  # interval at which a wait checks whether the reader was closed or the servers exited
 
-Take: TypeAlias = Callable[[int, Array | None, int, int], None]  # slice id, values (None if unchanged), version, clock
+# slice id, values (None if unchanged), version, clock
+SliceCallback: TypeAlias = Callable[[int, Array | None, int, int], None]
 
 
-class Wanted(NamedTuple):
+class PendingRead(NamedTuple):
     """The outstanding slices of a read request to one server, and the callback that receives them."""
 
-    left: set[int]  # slice ids
-    take: Take
+    remaining: set[int]  # slice ids
+    on_slice: SliceCallback
 
 
 class Reader:
@@ -46,7 +47,7 @@ class Reader:
     """
 
     def __init__(
-        self, port: Port, job: bytes, timeout_s: float = 60.0, is_dismissed: Callable[[], bool] = lambda: False
+        self, port: Driver, job: bytes, timeout_s: float = 60.0, is_dismissed: Callable[[], bool] = lambda: False
     ) -> None:
         """Join the job. `is_dismissed` returns true once the controller has told all processes to exit."""
         self._port, self._job = port, job
@@ -54,15 +55,15 @@ class Reader:
         self._shard_S: list[int] = []
         self._config: RunConfig | None = None
         self._stopped: Stop | None = None
-        self._pending_reads: dict[int, Wanted] = {}  # by read id
+        self._pending_reads: dict[int, PendingRead] = {}  # by read id
         self._next_id = 1
         self._is_dismissed = is_dismissed
         self._dismissed_at = float("inf")
         self._primary_changed = False  # a shard's primary changed since the last request
         self._lock = RLock()
         self._closed = False
-        self.kept = Kept()  # cache for `snapshot`
-        self._arrays = Arrays(self._keyspace, Cadence(), keeps_replica=False)
+        self.kept = SnapshotCache()  # cache for `snapshot`
+        self._arrays = WorkerArrays(self._keyspace, Cadence(), has_cache=False)
         self._set_deadline(timeout_s)
         self._post(CONTROLLER, Enroll(WorkerId(-1), True, 0))
         self._wait(lambda: self._config is not None, "the controller has not answered the join request")
@@ -117,7 +118,7 @@ class Reader:
             self._begin_read(timeout)
             lookups = checked_rows(self._keyspace, "pull", rows)
             array_names = checked_names(self._keyspace, "pull", names, lookups)
-            outputs, table_rows = self._arrays.outputs(array_names, None), PulledRows(self._keyspace, lookups)
+            outputs, table_rows = self._arrays.allocate_outputs(array_names, None), PulledRows(self._keyspace, lookups)
 
             def on_slice(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
@@ -125,7 +126,7 @@ class Reader:
 
             def on_rows(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
-                table_rows.take(slice_id, values_N)
+                table_rows.store(slice_id, values_N)
 
             self._read(self._keyspace.slice_ids(array_names), on_slice)
             if lookups:
@@ -143,13 +144,13 @@ class Reader:
 
             def on_page(slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
                 assert values_N is not None
-                key_U, rows, cursor_S[slice_id] = read_page(values_N.view(np.uint8).copy(), table.shape[1])
+                key_U, rows, cursor_S[slice_id] = decode_page(values_N.view(np.uint8).copy(), table.shape[1])
                 pages.append((key_U, rows))
 
             while remaining:
                 self._read(remaining, on_page, cursor_S.copy())
                 remaining = [slice_id for slice_id in remaining if cursor_S[slice_id]]
-        ids = ids_of(np.concatenate([key for key, _ in pages]))
+        ids = keys_to_ids(np.concatenate([key for key, _ in pages]))
         order = np.argsort(ids)
         return ids[order], np.concatenate([rows for _, rows in pages]).reshape(-1, table.shape[1])[order]
 
@@ -178,15 +179,15 @@ class Reader:
         """
         age_s, version, seconds = checked_age(max_age), checked_version(have), checked_timeout(timeout)
         with self._lock:
-            if not self.kept.last.version or self._port.now() - self.kept.asked_at > age_s:
+            if not self.kept.last.version or self._port.now() - self.kept.refreshed_at > age_s:
                 self._begin_read(seconds)
-                builder = Renewal(self.kept, self._keyspace, self._arrays, self._port.now())
+                builder = SnapshotBuilder(self.kept, self._keyspace, self._arrays, self._port.now())
                 slice_ids = [
                     i for i, item in enumerate(self._keyspace.slices[: len(builder.mark_S)]) if item.table is None
                 ]
-                self._read(slice_ids, builder.take, builder.mark_S.copy())
-                builder.end()
-            return None if self.kept.last.version == version else self.kept.given()
+                self._read(slice_ids, builder.add_slice, builder.mark_S.copy())
+                builder.finish()
+            return None if self.kept.last.version == version else self.kept.copy_latest()
 
     def close(self) -> None:
         """Disconnect the reader. The job is not affected."""
@@ -210,7 +211,7 @@ class Reader:
     def _read(
         self,
         slices: list[int],
-        on_slice: Take,
+        on_slice: SliceCallback,
         mark_S: list[int] | None = None,
         keys: Callable[[int], UInt64] | None = None,
     ) -> None:
@@ -228,19 +229,19 @@ class Reader:
         shard_by_read: dict[int, int] = {}
         for shard in sorted(slices_by_shard):
             shard_by_read[self._next_id] = shard
-            self._pending_reads[self._next_id] = Wanted(slices_by_shard[shard], on_slice)
+            self._pending_reads[self._next_id] = PendingRead(slices_by_shard[shard], on_slice)
             self._next_id += 1
         try:
             while waiting := [i for i in shard_by_read if i in self._pending_reads]:
                 self._primary_changed = False
                 silent = ", ".join(f"server {shard_by_read[i]}" for i in waiting)
                 for i in waiting:
-                    remaining = sorted(self._pending_reads[i].left)
+                    remaining = sorted(self._pending_reads[i].remaining)
                     mark_K = [] if mark_S is None else [mark_S[slice_id] for slice_id in remaining]
                     self._request(
                         shard_by_read[i],
                         Read(i, remaining, mark_K),
-                        [] if keys is None else packed_keys([keys(bucket) for bucket in remaining]),
+                        [] if keys is None else pack_keys([keys(bucket) for bucket in remaining]),
                     )
                 retry_at = self._port.now() + self.config.resend_s
                 self._wait(
@@ -267,7 +268,7 @@ class Reader:
             self._check_open()
             if self._is_dismissed():
                 self._dismissed_at = min(self._dismissed_at, now)
-                if now >= self._dismissed_at + LOOK_S:  # any reply that was in flight has arrived by now
+                if now >= self._dismissed_at + POLL_INTERVAL_S:  # any reply that was in flight has arrived by now
                     reason = "" if self._stopped is None else f": {self._stopped.reason}"
                     raise StoppedError(f"read: {missing}; the job has ended and its servers have exited{reason}")
             if unless_stopped and self._stopped is not None:
@@ -275,7 +276,7 @@ class Reader:
             if now >= self._deadline:
                 suffix = "" if self._stopped is None else f"; the job has stopped: {self._stopped.reason}"
                 raise DeadlineError(f"read: after {self._timeout_s:g} s {missing}{suffix}")
-            self._receive(self._port.recv(min(self._deadline, retry_at, now + LOOK_S)))
+            self._receive(self._port.recv(min(self._deadline, retry_at, now + POLL_INTERVAL_S)))
 
     def _poll(self) -> None:
         while (item := self._port.recv(0.0)) is not None:
@@ -294,28 +295,28 @@ class Reader:
 
     def _handle(self, body: Any, buffers: Sequence[Array]) -> None:
         match body:
-            case Enrolled():
+            case EnrollReply():
                 self._config = RunConfig.model_validate_json(body.config)
-            case Led(shard, seat, place):
-                self._port.is_led(shard, seat, place)
+            case PrimaryChanged(shard, seat, place):
+                self._port.set_primary(shard, seat, place)
                 self._primary_changed = True
             case Stop():
                 self._stopped = body
-            case Place():
-                self._keyspace.extend([spec.parameter() for spec in body.specs])
+            case PlaceSlices():
+                self._keyspace.extend([spec.to_parameter() for spec in body.specs])
                 self._shard_S.extend(body.shard_E.tolist())
-            case Values() if body.id in self._pending_reads:
+            case PullReply() if body.id in self._pending_reads:
                 self._handle_values(body, buffers)
             case _:
                 pass
 
-    def _handle_values(self, body: Values, buffers: Sequence[Array]) -> None:
+    def _handle_values(self, body: PullReply, buffers: Sequence[Array]) -> None:
         remaining, on_slice = self._pending_reads[body.id]
         columns = (body.slice_E, body.codec_K or [RAW] * len(buffers), body.version_E, body.min_clock_E, buffers)
         for slice_id, codec, version, clock, buffer in zip(*columns, strict=True):
             if slice_id in remaining:  # otherwise a duplicate reply to a retried request
                 remaining.remove(slice_id)
-                values_N = None if codec == SAME else buffer.view(self._keyspace.slices[slice_id].dtype)
+                values_N = None if codec == UNCHANGED else buffer.view(self._keyspace.slices[slice_id].dtype)
                 on_slice(slice_id, values_N, version, clock)
         if not remaining:
             del self._pending_reads[body.id]

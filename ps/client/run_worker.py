@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any
 
 from ps.client.client import Client
-from ps.worker.io.driver import Port
+from ps.worker.io.driver import Driver
 from ps.worker.runtime import Worker
 
 
-def run_client(port: Port, job: bytes, rank: int, train: Callable[[Client], Any]) -> Any:
+def run_client(port: Driver, job: bytes, rank: int, train: Callable[[Client], Any]) -> Any:
     """Join as `rank`, run `train(client)` and leave. An exception in `train` fails the job and is re-raised."""
     client = Client(Worker(port, job, rank))
     try:

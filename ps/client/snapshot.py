@@ -10,7 +10,7 @@ from ps.client.validation import checked_number
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace
 from ps.types import Array
-from ps.worker.encoding.arrays import Arrays
+from ps.worker.encoding.arrays import WorkerArrays
 
 
 @dataclass(frozen=True, slots=True, repr=False, eq=False)
@@ -25,41 +25,41 @@ class Snapshot:
         return f"Snapshot(version={self.version}, clock={self.clock}, values of {len(self.values)} parameters)"
 
 
-class Kept:
+class SnapshotCache:
     """A reader's latest snapshot. `mark_S` holds each slice's cached version plus 1, or 0 if it is not cached."""
 
     def __init__(self) -> None:
         self.last = Snapshot({}, 0, 0)
         self.mark_S: list[int] = []
-        self.asked_at = 0.0
+        self.refreshed_at = 0.0
 
-    def given(self) -> Snapshot:
+    def copy_latest(self) -> Snapshot:
         """Return the snapshot with a new dictionary, which the caller may modify."""
         return Snapshot(dict(self.last.values), self.last.version, self.last.clock)
 
 
-class Renewal:
+class SnapshotBuilder:
     """A builder that combines the cached snapshot with newer slices from the servers."""
 
-    def __init__(self, cache: Kept, keyspace: Keyspace, arrays: Arrays, now: float) -> None:
+    def __init__(self, cache: SnapshotCache, keyspace: Keyspace, arrays: WorkerArrays, now: float) -> None:
         self._cache, self._keyspace, self._arrays, self._now = cache, keyspace, arrays, now
         self.mark_S = cache.mark_S + [0] * (len(keyspace.slices) - len(cache.mark_S))
         self._names = keyspace.names(None)  # fixed now, because more may be registered during the read
-        self._fresh = arrays.outputs([name for name in self._names if name not in cache.last.values], None)
+        self._fresh = arrays.allocate_outputs([name for name in self._names if name not in cache.last.values], None)
         self._unchanged: list[int] = []  # slice ids
         self._clocks: list[int] = []
 
-    def take(self, slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
+    def add_slice(self, slice_id: int, values_N: Array | None, version: int, clock: int) -> None:
         """Add a server's reply for one slice. `values_N` is None if the slice is unchanged."""
         self._clocks.append(clock)
         if values_N is None:
             self._unchanged.append(slice_id)
             return
         self.mark_S[slice_id] = version + 1
-        self._fresh |= self._arrays.outputs(self._parameter_names(slice_id) - self._fresh.keys(), None)
+        self._fresh |= self._arrays.allocate_outputs(self._parameter_names(slice_id) - self._fresh.keys(), None)
         self._arrays.deliver(slice_id, values_N, self._fresh)
 
-    def end(self) -> None:
+    def finish(self) -> None:
         """Complete the snapshot and store it in the cache. Call it after all slices have arrived."""
         old, fresh = self._cache.last.values, self._fresh
         for slice_id in self._unchanged:  # fill in the unchanged slices of partly changed parameters
@@ -72,7 +72,7 @@ class Renewal:
         values = {name: fresh[name] if name in fresh else old[name] for name in self._names}
         # Slice versions never decrease between snapshots, so equal sums imply equal versions.
         self._cache.last = Snapshot(values, sum(self.mark_S), min(self._clocks, default=0))
-        self._cache.mark_S, self._cache.asked_at = self.mark_S, self._now
+        self._cache.mark_S, self._cache.refreshed_at = self.mark_S, self._now
 
     def _parameter_names(self, slice_id: int) -> set[str]:
         return {self._keyspace.parameters[piece.parameter].name for piece in self._keyspace.slices[slice_id].pieces}

@@ -9,7 +9,7 @@ from ps.config.conflicts import check_conflicts
 from ps.config.features import TABLES, WEIGHT_DECAY
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.tables.keys import names_in_files
+from ps.tables.keys import export_names
 
 
 def check_tables(config: RunConfig, options: Mapping[str, Options], tables: Iterable[str]) -> None:
@@ -24,7 +24,7 @@ def check_names(names: Iterable[str], tables: Iterable[str]) -> None:
     """Raise ConfigError if a parameter name collides with a name under which a table is saved."""
     known = set(names)
     for table in tables:
-        for saved_name in names_in_files(table):
+        for saved_name in export_names(table):
             if saved_name in known:
                 raise ConfigError(
                     f"parameter {saved_name!r}: --save uses this name for the table {table!r}. Rename the parameter."

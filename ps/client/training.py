@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ps.client.checkpoint_state import StateCalls
+from ps.client.checkpoint_state import CheckpointStateMixin
 from ps.client.table_rules import check_names, check_tables
 from ps.client.validation import (
     Gradients,
@@ -18,20 +18,20 @@ from ps.client.validation import (
     checked_rows,
     checked_table,
     checked_weight,
-    nonfinite,
+    report_nonfinite,
 )
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.tables.rows import Lookup, Merged, Table, remember_lookups
+from ps.tables.rows import Lookup, MergedRows, Table, remember_lookups
 from ps.types import Array
-from ps.worker.ops.bandwidth_probe import measure
+from ps.worker.ops.bandwidth_probe import ensure_bandwidth
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push_future import Accumulated, PushFuture, Refused
 from ps.worker.runtime import Worker
 
 
-class TrainingCalls(StateCalls):
+class TrainingMixin(CheckpointStateMixin):
     """Client methods that exchange parameter values and gradients with the servers."""
 
     def __init__(self, worker: Worker) -> None:
@@ -92,15 +92,15 @@ class TrainingCalls(StateCalls):
         worker.poll()
         worker.settle("register", seconds)
         registration = {name: tables[name] if name in tables else arrays[name] for name in values}
-        worker.registration.register(registration, resolved, optimizer, seconds)
-        outputs = worker.arrays.outputs(arrays, checked_out(worker.keyspace, out, list(arrays)))
-        if worker.registration.is_alone:  # the servers hold exactly what this worker sent, so skip the pull
+        worker.registrar.register(registration, resolved, optimizer, seconds)
+        outputs = worker.arrays.allocate_outputs(arrays, checked_out(worker.keyspace, out, list(arrays)))
+        if worker.registrar.is_sole_writer:  # the servers hold exactly what this worker sent, so skip the pull
             for name, array in arrays.items():
                 np.copyto(outputs[name], array)
         else:
             worker.pull(list(arrays), outputs, seconds)
         self._restore_residuals()
-        worker.pace.begin(worker.port.now())
+        worker.step_timer.begin(worker.driver.now())
         return outputs
 
     def pull(
@@ -126,7 +126,7 @@ class TrainingCalls(StateCalls):
             DeadlineError: The wait timed out. The message names the worker, server, slice and clock.
         """
         array_names, outputs, lookups = self._prepare_pull("pull", names, out, rows)
-        self._worker.unfinished.looked()
+        self._worker.loop_checker.on_pull()
         self._worker.pull(array_names, outputs, self._timeout(timeout), lookups)
         return outputs
 
@@ -146,7 +146,7 @@ class TrainingCalls(StateCalls):
             A future. Call its `wait` method with the names that you need first.
         """
         array_names, outputs, lookups = self._prepare_pull("pull_later", names, out, rows)
-        self._worker.unfinished.looked()
+        self._worker.loop_checker.on_pull()
         self._pending = self._worker.pull_later(array_names, outputs, self._timeout(timeout), lookups)
         return self._pending
 
@@ -163,7 +163,7 @@ class TrainingCalls(StateCalls):
         keyspace = self._worker.keyspace
         lookups = checked_rows(keyspace, call, rows)
         array_names = checked_names(keyspace, call, names, lookups)
-        outputs = self._worker.arrays.outputs(array_names, checked_out(keyspace, out, array_names))
+        outputs = self._worker.arrays.allocate_outputs(array_names, checked_out(keyspace, out, array_names))
         remember_lookups(self._lookups, lookups)
         return array_names, outputs, lookups
 
@@ -198,16 +198,16 @@ class TrainingCalls(StateCalls):
         self._check_registered("push")
         self._finish_pull()
         self._finish_state()
-        self._worker.pace.computed()
+        self._worker.step_timer.end_compute()
         weight, arrays = checked_weight(weight), checked_grads(self._worker, grads, self._lookups)
-        if nonfinite_names := nonfinite(self._worker, arrays):
+        if nonfinite_names := report_nonfinite(self._worker, arrays):
             return PushFuture(
-                self._worker, self._worker.pushing, self.clock, local=Refused(f"NaN or Inf in {nonfinite_names}")
+                self._worker, self._worker.pusher, self.clock, local=Refused(f"NaN or Inf in {nonfinite_names}")
             )
         clock, accumulates = self.clock, self._worker.session.cadence.accumulates
-        sent, buffered = self._worker.pushing.push(arrays, weight, copy, self._timeout(timeout))
+        sent, buffered = self._worker.pusher.push(arrays, weight, copy, self._timeout(timeout))
         return PushFuture(
-            self._worker, self._worker.pushing, clock, sent, buffered, Accumulated() if accumulates else None
+            self._worker, self._worker.pusher, clock, sent, buffered, Accumulated() if accumulates else None
         )
 
     def step_to(self, values: Mapping[str, Array], weight: float = 1.0, *, timeout: float | None = None) -> None:
@@ -230,13 +230,15 @@ class TrainingCalls(StateCalls):
             )
         self._finish_pull()
         self._finish_state()
-        self._worker.pace.computed()
+        self._worker.step_timer.end_compute()
         weight, arrays = checked_weight(weight), checked_grads(self._worker, values)
-        if nonfinite(self._worker, arrays):
+        if report_nonfinite(self._worker, arrays):
             raise ConfigError(
                 "step_to: The values contain NaN or Inf, so training has diverged. Lower the learning rate."
             )
-        self._worker.pushing.step_to({n: a for n, a in arrays.items() if not isinstance(a, Factors | Merged)}, weight)
+        self._worker.pusher.step_to(
+            {n: a for n, a in arrays.items() if not isinstance(a, Factors | MergedRows)}, weight
+        )
 
     def tick(self, *, timeout: float | None = None) -> None:
         """Finish this worker's current clock (`Clock()` in Petuum).
@@ -247,7 +249,7 @@ class TrainingCalls(StateCalls):
         self._check_registered("tick")
         self._finish_pull()
         self._finish_state()
-        self._worker.pace.computed()
+        self._worker.step_timer.end_compute()
         self._worker.tick(self._timeout(timeout))
         self._end_of_clock()
 
@@ -294,9 +296,9 @@ class TrainingCalls(StateCalls):
         array_names, outputs, lookups = self._prepare_pull("push_pull", names, out, rows)
         self._finish_state()
         worker, seconds, weight = self._worker, self._timeout(timeout), checked_weight(weight)
-        worker.pace.computed()
+        worker.step_timer.end_compute()
         arrays = checked_grads(worker, grads, previous_lookups)
-        if nonfinite(worker, arrays):
+        if report_nonfinite(worker, arrays):
             worker.tick(seconds)
             pull = worker.pull_later(array_names, outputs, seconds, lookups)
         else:
@@ -305,8 +307,8 @@ class TrainingCalls(StateCalls):
         return pull
 
     def _end_of_clock(self) -> None:
-        now = self._worker.port.now()
-        self._worker.pace.begin(now)
+        now = self._worker.driver.now()
+        self._worker.step_timer.begin(now)
         self._worker.reports.report(now)
         self._capture_state()
 
@@ -320,4 +322,4 @@ class TrainingCalls(StateCalls):
         """
         self._check_registered("measure_link")
         self._finish_pull()
-        measure(self._worker, self._worker.schemes, self._timeout(timeout))
+        ensure_bandwidth(self._worker, self._worker.schemes, self._timeout(timeout))

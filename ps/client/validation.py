@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from ps import kernels
-from ps.client.id_parsing import one_shape
+from ps.client.id_parsing import as_rectangular_array
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, numpy_dtype
-from ps.tables.rows import Lookup, Merged, Rows, Table
+from ps.tables.rows import Lookup, MergedRows, Rows, Table
 from ps.types import Array
 
 if TYPE_CHECKING:
@@ -22,31 +22,36 @@ if TYPE_CHECKING:
 log = logging.getLogger("ps")
 
 Gradients: TypeAlias = Mapping[str, Array | Factors | Rows]  # by parameter name
-Fitted: TypeAlias = Array | Factors | Merged
+CheckedGradient: TypeAlias = Array | Factors | MergedRows
 
 WEIGHT_MAX = 1e12  # weights within [1 / max, max] keep weight sums and weighted gradients in float32 range
 
 
-def checked_grads(worker: Worker, grads: Gradients, lookups: Mapping[str, Lookup] = {}) -> dict[str, Fitted]:
+def checked_grads(worker: Worker, grads: Gradients, lookups: Mapping[str, Lookup] = {}) -> dict[str, CheckedGradient]:
     """Validate gradients and convert each to its parameter's master dtype.
 
     Factors are multiplied out unless sending them is faster. `lookups` holds the recently pulled rows of each table.
     """
     keyspace = worker.keyspace
-    arrays: dict[str, Fitted] = {}
+    arrays: dict[str, CheckedGradient] = {}
     for name, grad in checked_mapping("push", grads).items():
         parameter = keyspace.parameter(name)
-        if name in keyspace.elsewhere:
+        if name in keyspace.other_stage_names:
             raise ConfigError(
                 f"push of {name!r}: Another pipeline stage owns this parameter. Push only this stage's parameters."
             )
-        if not (parameter.trainable or name in worker.notes.learns):
+        if not (parameter.trainable or name in worker.overrides.overridden_names):
             reason = "is frozen" if parameter.options.frozen else f"has dtype {parameter.dtype}"
             raise ConfigError(
                 f"push of {name!r}: expected a trainable parameter, got one that {reason}. Remove it from the push."
             )
         if isinstance(grad, Rows):
-            rows = Rows(*(one_shape(f"push of {name!r}: {field}", getattr(grad, field)) for field in ("ids", "grads")))
+            rows = Rows(
+                *(
+                    as_rectangular_array(f"push of {name!r}: {field}", getattr(grad, field))
+                    for field in ("ids", "grads")
+                )
+            )
             arrays[name] = rows.merged(parameter, lookups.get(name))
         elif parameter.buckets:
             raise ConfigError(f"push of {name!r}: expected ps.Rows(ids, grads) for a table, got {type(grad).__name__}")
@@ -54,16 +59,16 @@ def checked_grads(worker: Worker, grads: Gradients, lookups: Mapping[str, Lookup
             arrays[name] = grad.fitted(parameter) if isinstance(grad, Factors) else _to_master_array(grad, parameter)
     for name, grad in arrays.items():
         if isinstance(grad, Factors):
-            arrays[name] = worker.schemes.chosen(name, grad)
+            arrays[name] = worker.schemes.select(name, grad)
     return arrays
 
 
-def nonfinite(worker: Worker, grads: Mapping[str, Fitted]) -> str:
+def report_nonfinite(worker: Worker, grads: Mapping[str, CheckedGradient]) -> str:
     """Return the comma-separated names of gradients with NaN or Inf. If there are any, log and count a dropped push.
 
     Factors are skipped because they were checked when they were selected for sending.
     """
-    arrays = {name: a.grad_UD if isinstance(a, Merged) else a for name, a in grads.items()}
+    arrays = {name: a.grad_UD if isinstance(a, MergedRows) else a for name, a in grads.items()}
     names = ", ".join(
         [name for name, a in arrays.items() if not (isinstance(a, Factors) or kernels.all_finite(a.reshape(-1)))]
     )
@@ -134,7 +139,7 @@ def checked_rows(keyspace: Keyspace, call: str, rows: Mapping[str, Any] | None) 
         if not (table := keyspace.parameter(name)).buckets:
             raise ConfigError(f"{call}: rows[{name!r}]: expected a table, got an array; pass it in `names` instead")
         label = f"{call} of {name!r}"
-        lookups[name] = Lookup(label, table, one_shape(label, ids))
+        lookups[name] = Lookup(label, table, as_rectangular_array(label, ids))
     return lookups
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from ps.errors import ConfigError
 
 COLOCATED = "colocated"
-SHARES_MAX = 3  # upper limit on shards per machine at the top of a server range
+SHARDS_PER_MACHINE_MAX = 3  # upper limit on shards per machine at the top of a server range
 ENDPOINT = "ipc://@ps-{job}-{shard}"  # abstract socket, so kill -9 leaves no file behind
 
 
@@ -18,7 +18,7 @@ def is_colocated(options: Mapping[str, Any]) -> bool:
     return options.get("servers") == COLOCATED
 
 
-def counted(options: Mapping[str, Any], ranges: bool = False) -> dict[str, Any]:
+def resolve_counts(options: Mapping[str, Any], ranges: bool = False) -> dict[str, Any]:
     """Replace "colocated" and ranges in run options with the numeric fields that `RunConfig` takes.
 
     Args:
@@ -54,7 +54,7 @@ def _parse_range(name: str, value: Any, ranges: bool, other_forms: str = "") -> 
 def shards_for(least: int, most: int) -> int:
     """Return a shard count that divides evenly, or nearly so, among any number of machines in the range."""
     even = math.lcm(*range(least, most + 1))
-    return even if even <= SHARES_MAX * most else SHARES_MAX * most
+    return even if even <= SHARDS_PER_MACHINE_MAX * most else SHARDS_PER_MACHINE_MAX * most
 
 
 def endpoint(job: bytes, shard: int) -> str:

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 from ps.client.aio import AsyncClient
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.client.snapshot import Kept, Snapshot
-from ps.cluster.colocated import counted
-from ps.config import ALIASES, SPELLED, RunConfig
-from ps.controller.checkpoint_io import goes_on
+from ps.client.snapshot import Snapshot, SnapshotCache
+from ps.cluster.colocated import resolve_counts
+from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
+from ps.controller.checkpoint_io import resolve_resume
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.metrics import Snapshot as Measures
-from ps.server.replay_log.format import new_folder
+from ps.server.replay_log.format import create_recording_dir
 from ps.server.storage.values import checksum
 from ps.types import Array, Float32, Int64
 
@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 
     from ps.sim.network import Network
 
-Plain = Callable[[Client], Any]
-HERE: ContextVar[Client | None] = ContextVar("client", default=None)  # returned by `connect` in an in-process script
-Train = Plain | Callable[[AsyncClient], Awaitable[Any]]
+SyncTrain = Callable[[Client], Any]
+# returned by `connect` in an in-process script
+CURRENT_CLIENT: ContextVar[Client | None] = ContextVar("client", default=None)
+Train = SyncTrain | Callable[[AsyncClient], Awaitable[Any]]
 
 
 class Backend(Protocol):
@@ -42,7 +43,7 @@ class Backend(Protocol):
 
     failures: list[BaseException]  # worker exceptions in chronological order
 
-    def start(self, train: Plain) -> None: ...
+    def start(self, train: SyncTrain) -> None: ...
     def join(self, timeout: float | None) -> bool: ...
     def running(self) -> dict[int, int]: ...  # rank -> clock of the workers that have not returned
     def results(self) -> list[Any]: ...  # in rank order; None for a worker without a result
@@ -87,14 +88,14 @@ class LocalCluster:
         staleness: str | None = None,
         **options: Any,
     ) -> None:
-        self.config = RunConfig.check(counted({"servers": servers, "workers": workers, "seed": seed, **options}))
+        self.config = RunConfig.check(resolve_counts({"servers": servers, "workers": workers, "seed": seed, **options}))
         self._pid = os.getpid()
         self._started = self._closed = False
-        self._snapshot_cache, self._snapshot_lock = Kept(), Lock()  # shared by all readers
+        self._snapshot_cache, self._snapshot_lock = SnapshotCache(), Lock()  # shared by all readers
         self._aborted_ranks: list[int] = []  # ranks that were still running when the cluster was closed
         self._backend: Backend
         self.config = _resolve_resume(self.config, recording=record is not None)
-        folder = None if record is None else new_folder("record", Path(record))
+        folder = None if record is None else create_recording_dir("record", Path(record))
         if seed is None:
             replicas = None if self.config.replicas == 1 else self.config.replicas
             for name, value in (("network", network), ("staleness", staleness), ("replicas", replicas)):
@@ -102,13 +103,13 @@ class LocalCluster:
                     raise ConfigError(
                         f"{name}: LocalCluster supports this option only in the simulator. Also pass seed=0."
                     )
-            from ps.cluster.threads import Threads
+            from ps.cluster.threads import ThreadBackend
 
-            self._backend = Threads(self.config, folder)
+            self._backend = ThreadBackend(self.config, folder)
         else:
-            from ps.sim.cluster import Virtual
+            from ps.sim.cluster import VirtualBackend
 
-            self._backend = Virtual(self.config, network, staleness, folder)
+            self._backend = VirtualBackend(self.config, network, staleness, folder)
 
     def run(self, train: Train, *, timeout: float | None = None) -> list[Any]:
         """Run `train(client)` on every worker and wait for all of them to finish.
@@ -288,10 +289,10 @@ def _check_timeout(call: str, timeout: float | None) -> None:
         raise ConfigError(f"{call}: timeout: expected seconds > 0, or None for no limit, got {timeout!r}")
 
 
-def _as_sync(train: Any) -> Plain:
+def _as_sync(train: Any) -> SyncTrain:
     """Wrap an async training function so that it runs in its own event loop. Other functions are returned as is."""
     if not (inspect.iscoroutinefunction(train) or inspect.iscoroutinefunction(type(train).__call__)):
-        sync_train: Plain = train
+        sync_train: SyncTrain = train
         return sync_train
 
     def run(client: Client) -> Any:
@@ -324,7 +325,7 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
     """
     if role not in ("worker", "reader"):
         raise ConfigError(f"connect: role: expected 'worker' or 'reader', got {role!r}")
-    if role == "worker" and (client := HERE.get()) is not None:
+    if role == "worker" and (client := CURRENT_CLIENT.get()) is not None:
         return client
     if os.environ.get("PS_CONTROLLER"):
         from ps.cluster import processes
@@ -335,14 +336,16 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
             "connect: A reader needs a running cluster, but PS_CONTROLLER is not set. Set it, or use "
             "LocalCluster.pull to read from a cluster in this process."
         )
-    from ps.cluster.threads import embedded
+    from ps.cluster.threads import start_embedded_cluster
 
-    return embedded(_resolve_resume(RunConfig.check(counted(options_from_environment())), recording=False))
+    return start_embedded_cluster(
+        _resolve_resume(RunConfig.check(resolve_counts(options_from_environment())), recording=False)
+    )
 
 
 def options_from_environment() -> dict[str, Any]:
     """Read and validate the run options in PS_<NAME> variables. A ConfigError names the responsible variables."""
-    known = {f"PS_{name.upper()}": name for name in (*SPELLED, *ALIASES)}
+    known = {f"PS_{name.upper()}": name for name in (*FLAG_OPTIONS, *ALIASES)}
     options: dict[str, Any] = {}
     for variable, value in sorted(os.environ.items()):
         if variable in known:
@@ -364,7 +367,7 @@ def options_from_environment() -> dict[str, Any]:
 
 def _resolve_resume(config: RunConfig, recording: bool) -> RunConfig:
     """Select the checkpoint to resume from, if any, and report the choice on stderr."""
-    config, messages = goes_on(config, records=recording)
+    config, messages = resolve_resume(config, records=recording)
     for message in messages:
         print(f"ps: {message}", file=sys.stderr)
     return config
@@ -372,7 +375,7 @@ def _resolve_resume(config: RunConfig, recording: bool) -> RunConfig:
 
 def _validation_error(options: Mapping[str, Any]) -> str:
     try:
-        RunConfig.check(counted(options))
+        RunConfig.check(resolve_counts(options))
     except ConfigError as error:
         return str(error)
     return ""

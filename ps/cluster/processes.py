@@ -27,52 +27,52 @@ import numpy as np
 from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.control.addresses import is_loopback, joined, split_address, that_answers
-from ps.control.handshake import HELLO_S, Hello, LinkEnd, Welcome
+from ps.control.addresses import find_listening_address, is_loopback, join_address, split_address
+from ps.control.handshake import HELLO_S, ControlWelcome, Hello, LinkEnd
 from ps.control.link import ControlLink
 from ps.errors import ConfigError, OutboxFull
 from ps.messages import Stop
 from ps.metrics import Metrics, Snapshot
 from ps.transport.base import Message, Transport, Unreachable
 from ps.transport.key import Key, key_of_environment
-from ps.transport.link_rates import Cards
+from ps.transport.link_rates import EmulatedNics
 from ps.transport.shaped import ShapedTransport
 from ps.transport.zmq import ZmqTransport
 from ps.types import CONTROLLER, Array, PeerId, server_peer, worker_peer
-from ps.web.probes import own_of_process
+from ps.web.probes import process_probes
 from ps.wire import JOB_BYTES
-from ps.worker.io.driver import TransportPort
-from ps.worker.io.reports import MEASURED_S
+from ps.worker.io.driver import TransportDriver
+from ps.worker.io.reports import METRICS_INTERVAL_S
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
 
 JOIN_S = HELLO_S + 15.0  # exceeds the controller's timeout, whose error names the missing peer
-LEAVES = "PS_LEAVES"  # set by `psctl worker`: leave gracefully on SIGTERM; a value above 1 is the exit code
-LINKS = "PS_LINKS"  # set by experiments to emulate slow links
+LEAVES_VARIABLE = "PS_LEAVES"  # set by `psctl worker`: leave gracefully on SIGTERM; a value above 1 is the exit code
+LINKS_VARIABLE = "PS_LINKS"  # set by experiments to emulate slow links
 TCP = "tcp://"
-DIALS = 8  # concurrent server address lookups
-SWITCH_S = 0.0005  # GIL switch interval; Python's default is 5 ms
+RESOLVER_THREADS = 8  # concurrent server address lookups
+SWITCH_INTERVAL_S = 0.0005  # GIL switch interval; Python's default is 5 ms
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
-KEEP_BYTES = 1 << 30  # freed memory that stays mapped
-MAPPED_ALONE_BYTES = 32 << 20  # glibc's largest mmap threshold; smaller buffers reuse heap memory
+TRIM_THRESHOLD_BYTES = 1 << 30  # freed memory that stays mapped
+MMAP_THRESHOLD_BYTES = 32 << 20  # glibc's largest mmap threshold; smaller buffers reuse heap memory
 
 
-class ClusterPort(TransportPort):
+class ClusterDriver(TransportDriver):
     """The network driver of a cluster process. Controller messages use gRPC, and all others use ZeroMQ."""
 
     def __init__(self, address: PeerId, key: Key | None = None) -> None:
         self._endpoints: dict[PeerId, str] = {}
         self._key = key  # authenticates both data and control connections
         self.transport = ZmqTransport(address, b"", self._endpoints.get, key=key)
-        self.over = Event()  # set when the control connection is closed or lost
+        self.disconnected = Event()  # set when the control connection is closed or lost
         self.end: LinkEnd | None = None  # how the control connection ended
         self.ended_at = 0.0  # time.monotonic()
-        super().__init__(over_links(self.transport))
-        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S))
+        super().__init__(with_emulated_links(self.transport))
+        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
         keep_freed_memory()
 
-    def join(self, controller: str, hello: Hello, timeout_s: float) -> Welcome:
+    def join(self, controller: str, hello: Hello, timeout_s: float) -> ControlWelcome:
         """Connect to the controller at "host:port" and block until admitted. Raises the errors of `ControlLink`."""
         self._hello = hello
         try:
@@ -90,14 +90,15 @@ class ClusterPort(TransportPort):
             raise
         welcome = self.link.welcome
         self.transport.job = welcome.job
-        if welcome.config.transport != "zmq" and LINKS not in os.environ:  # shared memory would bypass emulated links
+        # shared memory would bypass emulated links
+        if welcome.config.transport != "zmq" and LINKS_VARIABLE not in os.environ:
             try:
-                self.transport.share(welcome.config.transport == "fabric")
+                self.transport.enable_zero_copy(welcome.config.transport == "fabric")
             except ConfigError:
                 self.close()
                 raise
         if hello.role != "server":  # servers only reply to incoming connections
-            with ThreadPoolExecutor(DIALS) as pool:
+            with ThreadPoolExecutor(RESOLVER_THREADS) as pool:
                 endpoints = pool.map(_resolve_endpoint, welcome.servers, welcome.servers.values())
                 self._endpoints.update(zip(map(server_peer, welcome.servers), endpoints, strict=True))
         if welcome.config.workers_meet and hello.role == "worker":
@@ -107,7 +108,7 @@ class ClusterPort(TransportPort):
     def _listen(self, place: str) -> None:
         """Listen for connections from other workers."""
         try:
-            self.place = self.transport.listen(place)
+            self.listen_address = self.transport.listen(place)
         except ConfigError as error:
             self.close()
             raise ConfigError(f"environment variable PS_PORT: {error}") from None
@@ -115,27 +116,27 @@ class ClusterPort(TransportPort):
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
         return self.transport.empty(size, dtype)
 
-    def is_read_by(self, peer: PeerId) -> bool:
-        return self.transport.is_read_by(peer)
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
+        return self.transport.is_zero_copy_reader(peer)
 
-    def is_led(self, shard: int, seat: int, place: str) -> None:
-        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, place)
-        self.transport.leave(server_peer(shard))
+    def set_primary(self, shard: int, replica_id: int, address: str) -> None:
+        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, address)
+        self.transport.disconnect(server_peer(shard))
 
-    def is_reached(self, worker: int, place: str) -> None:
-        self._endpoints[worker_peer(worker)] = place
+    def set_worker_address(self, worker: int, address: str) -> None:
+        self._endpoints[worker_peer(worker)] = address
 
-    def follows(self, shard: int, place: str) -> None:
+    def follow_primary(self, shard: int, place: str) -> None:
         """Make this server a follower that connects to the shard's primary."""
         self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, place)
 
-    def leads(self, shard: int) -> None:
+    def become_primary(self, shard: int) -> None:
         """Make this server the shard's primary."""
-        self.transport.leave(server_peer(shard))
+        self.transport.disconnect(server_peer(shard))
         del self._endpoints[server_peer(shard)]
-        self.is_known_as(server_peer(shard))
+        self.set_address(server_peer(shard))
 
-    def is_known_as(self, address: PeerId) -> None:
+    def set_address(self, address: PeerId) -> None:
         self.transport.address = address
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
@@ -145,19 +146,19 @@ class ClusterPort(TransportPort):
         else:
             super().send_nowait(to, message)
 
-    def measured(self, metrics: Metrics) -> None:
+    def publish_metrics(self, metrics: Metrics) -> None:
         self.update_process_gauges(metrics)
         self.send_metrics(metrics.snapshot())
 
     def update_process_gauges(self, metrics: Metrics) -> None:
         """Record this process's CPU time and number of shared-memory peers."""
         metrics.gauge("cpu", time.process_time())
-        metrics.gauge("neighbours", self.transport.neighbours)
+        metrics.gauge("neighbours", self.transport.zero_copy_readers)
 
     def send_metrics(self, snapshot: Snapshot) -> None:
         """Send a metrics snapshot to the controller, dropping it if the connection is down or full."""
         with suppress(Unreachable, OutboxFull):
-            self.link.metrics(json.dumps(snapshot.to_dict()))
+            self.link.send_metrics(json.dumps(snapshot.to_dict()))
 
     def close(self) -> None:
         """Deliver pending control messages, then close all connections."""
@@ -165,22 +166,22 @@ class ClusterPort(TransportPort):
         super().close()
 
     def _on_control_message(self, header: bytes) -> None:
-        self.transport.hand_in(CONTROLLER, Message(header))
+        self.transport.inject(CONTROLLER, Message(header))
 
     def _on_disconnect(self, end: LinkEnd) -> None:
         self.end, self.ended_at = end, time.monotonic()
-        self.over.set()
-        if not end.gone and self._hello.role != "server":  # workers and readers may not have received a Stop yet
+        self.disconnected.set()
+        if not end.lost and self._hello.role != "server":  # workers and readers may not have received a Stop yet
             self._on_control_message(wire.encode(self.transport.job, Stop(end.reason[:1000], end.failed)))
-        if end.gone:
-            until = " until it is back" if end.stays else ""
+        if end.lost:
+            until = " until it is back" if end.may_reconnect else ""
             effect = "Training continues, but workers cannot join, register or pass a barrier"
             log.warning("%s. %s%s.", end.reason.rstrip("."), effect, until)
         self.transport.wake()
 
     def _on_reconnect(self) -> None:
         self.end = None
-        self.over.clear()
+        self.disconnected.clear()
         log.warning("The controller at %s is back.", self.link.address)
 
 
@@ -196,7 +197,7 @@ def _listen_endpoint(controller: str, job: bytes) -> str:
     family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:  # connecting a UDP socket selects the route without sending
         probe.connect(address)
-        return f"{TCP}{joined(probe.getsockname()[0], number('PS_PORT', 0))}"
+        return f"{TCP}{join_address(probe.getsockname()[0], int_from_env('PS_PORT', 0))}"
 
 
 def _resolve_endpoint(shard: int, endpoint: str) -> str:
@@ -204,12 +205,12 @@ def _resolve_endpoint(shard: int, endpoint: str) -> str:
     if not endpoint.startswith(TCP):
         return endpoint
     host, port = split_address("data_address", endpoint.removeprefix(TCP))
-    address = that_answers(host, port)
+    address = find_listening_address(host, port)
     if address is None:
         remedy = "Check that it is running and advertises a reachable host (psctl server --advertise)."
         log.warning("Server %d does not respond at %s. %s", shard, endpoint, remedy)
         return endpoint
-    return f"{TCP}{joined(address, port)}"
+    return f"{TCP}{join_address(address, port)}"
 
 
 def keep_freed_memory() -> None:
@@ -217,8 +218,8 @@ def keep_freed_memory() -> None:
     libc = ctypes.CDLL(None)
     if hasattr(libc, "mallopt"):
         libc.mallopt(M_ARENA_MAX, 1)  # libzmq's thread allocates buffers that this thread frees
-        libc.mallopt(M_MMAP_THRESHOLD, MAPPED_ALONE_BYTES)
-        libc.mallopt(M_TRIM_THRESHOLD, KEEP_BYTES)
+        libc.mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        libc.mallopt(M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 def join_worker(key: str | None = None) -> Client:
@@ -231,22 +232,22 @@ def join_worker(key: str | None = None) -> Client:
         ConfigError: A variable is invalid, or the controller rejected the connection.
         DeadlineError: The controller did not respond in time.
     """
-    rank = number("PS_RANK", -1)
+    rank = int_from_env("PS_RANK", -1)
     cluster_key = key_of_environment(key)
-    probes = own_of_process(cluster_key)
-    port = ClusterPort(worker_peer(rank), cluster_key)
-    welcome = port.join(*named(Hello("worker", rank=rank)))
+    probes = process_probes(cluster_key)
+    port = ClusterDriver(worker_peer(rank), cluster_key)
+    welcome = port.join(*join_args_from_env(Hello("worker", rank=rank)))
     try:
         client = Client(Worker(port, welcome.job, rank, welcome.config.timeout_s))
-        client._worker.reports.measured_s = figures_s(MEASURED_S)
+        client._worker.reports.metrics_interval_s = report_interval_s(METRICS_INTERVAL_S)
     except BaseException:
         port.close()
         raise
-    probes.joined(worker_peer(client.rank), client._worker.metrics)
-    if (code := number(LEAVES, 0)) > 1:
+    probes.mark_joined(worker_peer(client.rank), client._worker.metrics)
+    if (code := int_from_env(LEAVES_VARIABLE, 0)) > 1:
         atexit.register(_set_exit_code, code, client, os.getpid())
     atexit.register(_close_at_exit, client, os.getpid())
-    if os.environ.get(LEAVES) and threading.current_thread() is threading.main_thread():
+    if os.environ.get(LEAVES_VARIABLE) and threading.current_thread() is threading.main_thread():
         _leave_on_sigterm(client)
     return client
 
@@ -259,7 +260,7 @@ def _leave_on_sigterm(client: Client) -> None:
 
     def handle(signum: int, _: FrameType | None) -> None:
         signal.signal(signum, signal.SIG_DFL)
-        client._worker.leaves = True
+        client._worker.is_leaving = True
         message = (
             f"ps: worker {client.rank}: SIGTERM: client.should_stop is true, and the other workers continue. "
             "Send SIGTERM again to exit immediately."
@@ -272,10 +273,10 @@ def _leave_on_sigterm(client: Client) -> None:
 
 def join_reader(key: str | None = None) -> Reader:
     """Join the cluster at PS_CONTROLLER as a reader. See `join_worker` for the argument and errors."""
-    port = ClusterPort(PeerId(f"reader:{secrets.token_hex(8)}"), key_of_environment(key))
-    welcome = port.join(*named(Hello("reader")))
+    port = ClusterDriver(PeerId(f"reader:{secrets.token_hex(8)}"), key_of_environment(key))
+    welcome = port.join(*join_args_from_env(Hello("reader")))
     try:
-        return Reader(port, welcome.job, welcome.config.timeout_s, lambda: port.end is not None and not port.end.gone)
+        return Reader(port, welcome.job, welcome.config.timeout_s, lambda: port.end is not None and not port.end.lost)
     except BaseException:
         port.close()
         raise
@@ -305,11 +306,11 @@ _exit_on_finalize: _ExitOnFinalize | None = None
 def _set_exit_code(code: int, client: Client, pid: int) -> None:
     """Exit with `code` if the worker was asked to leave, because a scheduler would take 0 to mean finished."""
     global _exit_on_finalize
-    if client._worker.leaves and os.getpid() == pid and getattr(sys, "last_value", None) is None:
+    if client._worker.is_leaving and os.getpid() == pid and getattr(sys, "last_value", None) is None:
         _exit_on_finalize = _ExitOnFinalize(code)
 
 
-def named(hello: Hello) -> tuple[str, Hello, float]:
+def join_args_from_env(hello: Hello) -> tuple[str, Hello, float]:
     """Build the arguments of `ClusterPort.join` from PS_CONTROLLER and PS_JOB."""
     address = os.environ.get("PS_CONTROLLER", "")
     if not address:
@@ -329,15 +330,15 @@ def job_id() -> bytes:
     return job
 
 
-def over_links(transport: ZmqTransport) -> Transport:
+def with_emulated_links(transport: ZmqTransport) -> Transport:
     """Wrap the transport in emulated links if PS_LINKS is set to "host:layout file". Readers are never throttled."""
-    text = os.environ.get(LINKS)
+    text = os.environ.get(LINKS_VARIABLE)
     if text is None or transport.address.startswith("reader:"):
         return transport
     host, _, path = text.partition(":")
     try:
-        nics = Cards(Path(path))
-        if host not in nics.layout.hosts:
+        nics = EmulatedNics(Path(path))
+        if host not in nics.topology.hosts:
             nics.close()
             raise ValueError(f"the file has no host {host!r}")
     except (OSError, ValueError) as error:
@@ -349,7 +350,7 @@ def over_links(transport: ZmqTransport) -> Transport:
     return ShapedTransport(transport, nics, host, transport.queued_bytes_max)
 
 
-def number(variable: str, default: int) -> int:
+def int_from_env(variable: str, default: int) -> int:
     """Read an integer from an environment variable. Raises ConfigError if it is malformed."""
     text = os.environ.get(variable, str(default))
     if not text.removeprefix("-").isdecimal():
@@ -357,7 +358,7 @@ def number(variable: str, default: int) -> int:
     return int(text)
 
 
-def figures_s(maximum: float) -> float:
+def report_interval_s(maximum: float) -> float:
     """Return the seconds between this process's metric reports: PS_FIGURES_S, capped at `maximum`.
 
     PS_FIGURES_S is the launcher's reporting interval. Sending less often would make its reports stale.

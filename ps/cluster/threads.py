@@ -26,20 +26,22 @@ from ps.transport.base import Message, Unreachable
 from ps.transport.memory import MemoryNetwork, MemoryTransport
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.wire import JOB_BYTES
-from ps.worker.io.driver import TransportPort
+from ps.worker.io.driver import TransportDriver
 from ps.worker.runtime import Worker
 
 IDLE_S = 0.5  # maximum time between timer checks
-SWITCH_S = 0.0005  # GIL switch interval, so that a busy training loop does not delay servers by the default 5 ms
-SWITCHED = 16  # add one interval per this many workers, because every waiting thread wakes once per interval
+# GIL switch interval, so that a busy training loop does not delay servers by the default 5 ms
+SWITCH_INTERVAL_S = 0.0005
+# add one interval per this many workers, because every waiting thread wakes once per interval
+WORKERS_PER_SWITCH_INTERVAL = 16
 CLOSE_S = 5.0  # time that `close` waits for threads before abandoning them
 
 
-class Killed(BaseException):
+class WorkerKilled(BaseException):
     """Raised in a worker's thread at its next client call after it was killed."""
 
 
-class Gone:
+class DeadTransport:
     """A stub that replaces the transport of a killed worker."""
 
     def __init__(self, address: PeerId) -> None:
@@ -49,13 +51,13 @@ class Gone:
         raise Unreachable(f"{self.address}: it was killed")
 
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
-        raise Killed
+        raise WorkerKilled
 
     def close(self) -> None:
         """Do nothing; the real transport is already closed."""
 
 
-class WorkerPort(TransportPort):
+class KillableDriver(TransportDriver):
     """A worker driver that can simulate a crash."""
 
     def __init__(self, transport: MemoryTransport) -> None:
@@ -64,20 +66,22 @@ class WorkerPort(TransportPort):
 
     def spend(self, seconds: float) -> None:
         if self._killed.wait(seconds):
-            raise Killed
+            raise WorkerKilled
 
     def kill(self) -> None:
         """Kill the worker. The transport closes first, so that it cannot send a final message."""
         self.close()
-        self._transport = Gone(self._transport.address)
+        self._transport = DeadTransport(self._transport.address)
         self._killed.set()
 
 
-class Threads:
+class ThreadBackend:
     """The backend of LocalCluster without a seed."""
 
     def __init__(self, config: RunConfig, record: Path | None = None) -> None:
-        sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_S * (1 + config.workers // SWITCHED)))
+        sys.setswitchinterval(
+            min(sys.getswitchinterval(), SWITCH_INTERVAL_S * (1 + config.workers // WORKERS_PER_SWITCH_INTERVAL))
+        )
         self.config, self.job = config, secrets.token_bytes(JOB_BYTES)
         self.network = MemoryNetwork()
         self.failures: list[BaseException] = []
@@ -87,7 +91,7 @@ class Threads:
         self.controller = ControllerRuntime(build_controller(config, self._finalizer), self.job, transport.send_nowait)
         self._transports: list[MemoryTransport] = [transport]
         self._servers: dict[int, Server] = {}
-        self._ports: dict[int, WorkerPort] = {}
+        self._ports: dict[int, KillableDriver] = {}
         self._clients: dict[int, Client] = {}
         self._workers: list[threading.Thread] = []
         self._results: dict[int, Any] = {}
@@ -106,7 +110,7 @@ class Threads:
 
     def start(self, train: Callable[[Client], Any]) -> None:
         for rank in range(self.config.workers):
-            self._ports[rank] = WorkerPort(self.network.open(worker_peer(rank)))
+            self._ports[rank] = KillableDriver(self.network.open(worker_peer(rank)))
             self._workers.append(self._make_thread(f"worker {rank}", self._run_worker, rank, train))
         for thread in self._workers:
             thread.start()
@@ -132,7 +136,7 @@ class Threads:
             reader = self._idle_readers.pop() if self._idle_readers else None
             if reader is None:
                 self._readers += 1
-                port = TransportPort(self.network.open(PeerId(f"reader:{self._readers}")))
+                port = TransportDriver(self.network.open(PeerId(f"reader:{self._readers}")))
         if reader is None:
             reader = Reader(port, self.job, self.config.timeout_s)
         try:
@@ -244,7 +248,7 @@ class Threads:
 
         try:
             self._results[rank] = run_client(self._ports[rank], self.job, rank, track_and_train)
-        except Killed:
+        except WorkerKilled:
             pass
         except BaseException as error:
             self.failures.append(error)
@@ -255,16 +259,16 @@ class Threads:
                     self._all_ended.set()
 
 
-def embedded(config: RunConfig) -> Client:
+def start_embedded_cluster(config: RunConfig) -> Client:
     """Start an in-process cluster and return its only worker's client. Closing the client shuts the cluster down."""
     print(
         f"ps: PS_CONTROLLER is not set. Starting an embedded one-worker cluster "
         f"({config.consistency}, {config.optimizer_in_words})",
         file=sys.stderr,
     )
-    cluster = Threads(config)
+    cluster = ThreadBackend(config)
     try:
-        client = Client(Worker(TransportPort(cluster.network.open(worker_peer(0))), cluster.job, 0))
+        client = Client(Worker(TransportDriver(cluster.network.open(worker_peer(0))), cluster.job, 0))
     except BaseException:
         cluster.close()
         raise

@@ -6,7 +6,7 @@ Frame layouts follow the header described in `ps.compression.frame`.
 
 from __future__ import annotations
 
-from ps.compression.base import Codec, Memory, wrong_id
+from ps.compression.base import Codec, Memory, codec_id_error
 from ps.compression.bf16 import Bf16
 from ps.compression.dgc import Dgc
 from ps.compression.fp16 import Fp16
@@ -48,6 +48,6 @@ def compressor(spec: str) -> Codec | Identity:
         ConfigError: The name or an option is invalid, or the codec's `ID` is reserved or does not fit in a byte.
     """
     codec = build("compression", COMPRESSORS, spec)
-    if isinstance(codec, Codec) and (problem := wrong_id(codec)):
+    if isinstance(codec, Codec) and (problem := codec_id_error(codec)):
         raise ConfigError(f"compression: {type(codec).__name__}: {problem}")
     return codec

@@ -16,7 +16,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.buffers import Pool
-from ps.messages.codec_ids import TAKEN
+from ps.messages.codec_ids import RESERVED_IDS
 from ps.types import Array, Float32, UInt8
 
 
@@ -146,10 +146,10 @@ class Codec(ABC):
             self.decode_add(frame, memory.residual_N, 1.0)
 
 
-def wrong_id(codec: Codec) -> str | None:
+def codec_id_error(codec: Codec) -> str | None:
     """Return an error message if the codec's `ID` is missing, reserved or not a byte, and otherwise None."""
     codec_id = getattr(codec, "ID", None)
-    if isinstance(codec_id, int) and 0 <= codec_id <= 255 and codec_id not in TAKEN:
+    if isinstance(codec_id, int) and 0 <= codec_id <= 255 and codec_id not in RESERVED_IDS:
         return None
-    reserved = ", ".join(f"{reserved_id} ({meaning})" for reserved_id, meaning in TAKEN.items())
+    reserved = ", ".join(f"{reserved_id} ({meaning})" for reserved_id, meaning in RESERVED_IDS.items())
     return f"ID: expected a number from 1 to 254 that is none of {reserved}, got {codec_id}"

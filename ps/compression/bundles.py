@@ -22,7 +22,7 @@ from ps.keyspace import Keyspace, Slice
 from ps.types import Float, Int64, UInt8
 
 
-def incomplete(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
+def find_partial(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
     """Find the bundles that `names` covers only partly, and return slice id -> positions of the named members."""
     names = list(names)
     counts = Counter(keyspace.slices_of[name].start for name in names)
@@ -37,7 +37,7 @@ def incomplete(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
     return {i: np.searchsorted(parameter_M[i], np.sort(members[i])) for i in partial_ids}
 
 
-def elements(item: Slice, positions: Int64) -> Int64:
+def element_indices(item: Slice, positions: Int64) -> Int64:
     """Return the indices within the slice of the given members' elements, in order."""
     pieces = [item.pieces[position] for position in positions.tolist()]
     offset_K, size_K = np.array([(piece.offset, piece.stop) for piece in pieces], np.int64).reshape(-1, 2).T
@@ -109,7 +109,7 @@ def mean(item: Slice, weight_CM: Float, grads: Sequence[Float], adds: bool, out_
     """
     patterns_CP, pattern_M = np.unique(weight_CM, axis=1, return_inverse=True)
     for number, weight_C in enumerate(patterns_CP.T):
-        indices = elements(item, np.flatnonzero(pattern_M.reshape(-1) == number))
+        indices = element_indices(item, np.flatnonzero(pattern_M.reshape(-1) == number))
         rows = np.flatnonzero(weight_C).tolist()
         if not rows:
             out_N[indices] = 0

@@ -16,11 +16,11 @@ from ps.compression.base import Codec
 from ps.compression.none import Identity
 from ps.errors import FrameError
 from ps.keyspace import Slice
-from ps.messages.codec_ids import FACTORS, NOTES, RAW, ROWS, SAME, SOME
+from ps.messages.codec_ids import FACTORS, OVERRIDE_IDS, PARTIAL_BUNDLE, RAW, TABLE_ROWS, UNCHANGED
 from ps.tables.frame import check as check_rows
 from ps.types import Array, Float, Float32
 
-__all__ = ["FACTORS", "RAW", "SAME", "SOME", "Codecs", "Frame", "checked"]
+__all__ = ["FACTORS", "RAW", "UNCHANGED", "PARTIAL_BUNDLE", "Codecs", "Frame", "validate_frame"]
 
 
 class Frame(NamedTuple):
@@ -41,7 +41,7 @@ class Frame(NamedTuple):
         """The payload size in bytes, including the shared buffer."""
         return int(self.data.nbytes + (0 if self.shared is None else self.shared.nbytes))
 
-    def copied(self) -> Frame:
+    def copy(self) -> Frame:
         """Return a deep copy of the frame."""
         return Frame(self.codec, self.data.copy(), None if self.shared is None else self.shared.copy())
 
@@ -56,36 +56,36 @@ class Codecs:
     push: str = "none"
     pull: str = "none"
 
-    def of_push(self, item: Slice) -> Codec | None:
+    def push_codec(self, item: Slice) -> Codec | None:
         """Return the codec for pushes to a slice, or None if they are uncompressed."""
         return _if_applicable(self._configured_push_codec(item), item)
 
-    def of_pull(self, item: Slice) -> Codec | None:
+    def pull_codec(self, item: Slice) -> Codec | None:
         """Return the codec for pulls of a slice, or None if they are uncompressed."""
         return _if_applicable(_cached_codec(item.options.pull_compression or self.pull), item)
 
     def push_bytes(self, item: Slice) -> int:
         """Return the maximum payload size of a push to a slice, in bytes."""
-        return _bytes_max(self.of_push(item), item)
+        return _bytes_max(self.push_codec(item), item)
 
     def pull_bytes(self, item: Slice) -> int:
         """Return the maximum payload size of a pull of a slice, in bytes."""
-        return _bytes_max(self.of_pull(item), item)
+        return _bytes_max(self.pull_codec(item), item)
 
-    def feeds_back(self, item: Slice) -> bool:
+    def has_error_feedback(self, item: Slice) -> bool:
         """Return whether a slice's compression errors and rejected pushes are added to its next push."""
         return self._configured_push_codec(item).error_feedback
 
     def check_push(self, item: Slice, frame: Frame) -> None:
         """Raise FrameError unless an encoded (not raw) frame is a valid push to the slice."""
-        if frame.codec == SOME and frame.shared is None:
+        if frame.codec == PARTIAL_BUNDLE and frame.shared is None:
             bundles.check(item, frame.data)
-        elif frame.codec == ROWS and item.table is not None and frame.shared is None:
+        elif frame.codec == TABLE_ROWS and item.table is not None and frame.shared is None:
             check_rows(item, frame.data)
-        elif frame.codec in NOTES and frame.shared is None:
+        elif frame.codec in OVERRIDE_IDS and frame.shared is None:
             overrides.check(item, frame.codec, frame.data)
         elif frame.codec != FACTORS or item.dtype != "float32":
-            checked(self.of_push(item), frame, item)
+            validate_frame(self.push_codec(item), frame, item)
         else:
             factors.check(frame.data, frame.shared, item.rows, item.columns)
 
@@ -119,12 +119,12 @@ class Codecs:
                 kernels.divide(out_N, total, out_N)
 
     def _required_push_codec(self, item: Slice) -> Codec:
-        codec = self.of_push(item)
+        codec = self.push_codec(item)
         assert codec is not None  # frames are validated on arrival
         return codec
 
     @property
-    def of_anything(self) -> bool:
+    def is_enabled(self) -> bool:
         """Whether the run compresses pushes or pulls by default, ignoring per-parameter settings."""
         return not all(isinstance(_cached_codec(spec), Identity) for spec in (self.push, self.pull))
 
@@ -132,7 +132,7 @@ class Codecs:
         return _cached_codec(item.options.push_compression or self.push)
 
 
-def checked(codec: Codec | None, frame: Frame, item: Slice) -> Codec:
+def validate_frame(codec: Codec | None, frame: Frame, item: Slice) -> Codec:
     """Validate a received frame against the slice's codec, and return that codec.
 
     Raises:

@@ -20,7 +20,7 @@ SERVER_FLOPS = {True: 6e10, False: 6e9}  # keyed by whether native kernels are i
 
 
 @dataclass(frozen=True)
-class Machine:
+class HardwareProfile:
     """Hardware parameters of the cost model. `ps.worker.ops.bandwidth_probe` can measure the bandwidth.
 
     Attributes:
@@ -32,7 +32,7 @@ class Machine:
     server_flops: float = SERVER_FLOPS[False]
 
 
-def link_s(nbytes: int, link_bytes_per_s: float) -> float:
+def transfer_s(nbytes: int, link_bytes_per_s: float) -> float:
     """Return the seconds needed to send `nbytes` one way over a link."""
     return nbytes / link_bytes_per_s
 
@@ -48,12 +48,12 @@ def factor_bytes(k: int, m: int, n: int, shards: int, slices: int) -> int:
     return FRAME_HEADER_BYTES * slices + FLOAT_BYTES * k * (m + shards * n)
 
 
-def multiply_s(k: int, m: int, n: int, shards: int, machine: Machine) -> float:
+def multiply_s(k: int, m: int, n: int, shards: int, machine: HardwareProfile) -> float:
     """Return the seconds that the servers need to multiply one push's factors in parallel: 2 K M N / (S F)."""
     return 2 * k * m * n / (shards * machine.server_flops)
 
 
-class Choice(NamedTuple):
+class PushCost(NamedTuple):
     """The dense and factored costs of one push, and the faster scheme. A tie selects dense."""
 
     scheme: Scheme
@@ -64,23 +64,23 @@ class Choice(NamedTuple):
 
 
 def best_scheme(
-    k: int, m: int, n: int, *, shards: int, slices: int, dense_bytes: int, machine: Machine = Machine()
-) -> Choice:
+    k: int, m: int, n: int, *, shards: int, slices: int, dense_bytes: int, machine: HardwareProfile = HardwareProfile()
+) -> PushCost:
     """Choose a factored push if sending and multiplying the factors is faster than sending the dense gradient.
 
     `dense_bytes` is the size of the dense push after compression. With no compression and one shard, factors win if 4
     (M N - K (M + N)) / BW > 2 K M N / F.
     """
     nbytes = factor_bytes(k, m, n, shards, slices)
-    dense_s = link_s(dense_bytes, machine.link_bytes_per_s)
-    factor_s = link_s(nbytes, machine.link_bytes_per_s) + multiply_s(k, m, n, shards, machine)
-    return Choice("factors" if factor_s < dense_s else "dense", dense_bytes, nbytes, dense_s, factor_s)
+    dense_s = transfer_s(dense_bytes, machine.link_bytes_per_s)
+    factor_s = transfer_s(nbytes, machine.link_bytes_per_s) + multiply_s(k, m, n, shards, machine)
+    return PushCost("factors" if factor_s < dense_s else "dense", dense_bytes, nbytes, dense_s, factor_s)
 
 
 # ---- one step of a whole cluster ----------------------------------------------------------------------------------
 
 
-class Step(NamedTuple):
+class StepCost(NamedTuple):
     """Estimated seconds from computing a gradient to having the updated parameters, for each scheme.
 
     Attributes:
@@ -100,8 +100,16 @@ class Step(NamedTuple):
 
 
 def step_s(
-    k: int, m: int, n: int, *, workers: int, shards: int, slices: int, dense_bytes: int, machine: Machine = Machine()
-) -> Step:
+    k: int,
+    m: int,
+    n: int,
+    *,
+    workers: int,
+    shards: int,
+    slices: int,
+    dense_bytes: int,
+    machine: HardwareProfile = HardwareProfile(),
+) -> StepCost:
     """Estimate the duration of one step under each communication scheme.
 
     Pushes and pulls do not overlap, and a worker's NIC carries its traffic to both servers and workers. With P = S, and
@@ -114,15 +122,14 @@ def step_s(
         (workers - 1) * factor_bytes(k, m, n, 1, slices),
     )
     link = machine.link_bytes_per_s
-    nic_bytes_per_s = link * max(
-        1.0, workers / shards
-    )  # when workers outnumber servers, each gets only a share of a server's NIC
-    push_s, pull_s = link_s(push_bytes, link), link_s(FLOAT_BYTES * m * n, link)
+    # when workers outnumber servers, each gets only a share of a server's NIC
+    nic_bytes_per_s = link * max(1.0, workers / shards)
+    push_s, pull_s = transfer_s(push_bytes, link), transfer_s(FLOAT_BYTES * m * n, link)
     on_servers_s, on_worker_s = (workers * multiply_s(k, m, n, parallelism, machine) for parallelism in (shards, 1))
-    return Step(
-        dense=link_s(dense_bytes, link) + pull_s,
+    return StepCost(
+        dense=transfer_s(dense_bytes, link) + pull_s,
         factors=push_s + on_servers_s + pull_s,
-        workers=max(push_s, link_s(push_bytes + broadcast_bytes, nic_bytes_per_s)) + on_servers_s + on_worker_s,
+        workers=max(push_s, transfer_s(push_bytes + broadcast_bytes, nic_bytes_per_s)) + on_servers_s + on_worker_s,
     )
 
 
@@ -135,4 +142,4 @@ CODEC_BYTES_PER_S = {True: (8e9, 15e9), False: (0.7e9, 1.0e9)}  # keyed by wheth
 def encoded_s(dense_bytes: int, encoded_bytes: int, link_bytes_per_s: float, native: bool) -> float:
     """Return the seconds for one compressed push and pull, including encoding and decoding."""
     encoder, decoder = CODEC_BYTES_PER_S[native]
-    return 2 * (link_s(encoded_bytes, link_bytes_per_s) + dense_bytes / encoder + dense_bytes / decoder)
+    return 2 * (transfer_s(encoded_bytes, link_bytes_per_s) + dense_bytes / encoder + dense_bytes / decoder)

@@ -10,8 +10,8 @@ from pydantic import Field
 
 from ps import kernels
 from ps.compression.base import Codec, Memory
-from ps.compression.sparse import Values, add_sparse, check_sparse, frame_bytes_max, put_largest
-from ps.compression.topk import count
+from ps.compression.sparse import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
+from ps.compression.topk import selected_count
 from ps.errors import ConfigError
 from ps.types import Float32, UInt8
 
@@ -39,7 +39,7 @@ class Dgc(Codec):
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9  # worker-side momentum coefficient
     masking: bool = True  # also reset the velocity of the elements that are sent
     stage: Annotated[int, Field(ge=0)] = 100  # frames between 4x density reductions; 0: start at `ratio`
-    values: Values = "fp32"  # precision of the transmitted values
+    values: ValueFormat = "fp32"  # precision of the transmitted values
 
     ID: ClassVar[int] = 9
     REFUSES: ClassVar[dict[str, str]] = dict.fromkeys(
@@ -58,7 +58,7 @@ class Dgc(Codec):
         memory.arrays = {"velocity": np.zeros(memory.size, np.float32)}
         return memory
 
-    def share(self, encoded: int) -> float:
+    def density(self, encoded: int) -> float:
         """Return the fraction of elements to send after `encoded` earlier frames."""
         stages = encoded // self.stage + 1 if self.stage else 64
         return max(self.ratio, 0.25 ** min(stages, 64))
@@ -66,14 +66,14 @@ class Dgc(Codec):
     def bytes_max(self, rows: int, columns: int) -> int:
         """Return an upper bound on the frame size at the initial, highest density."""
         n = rows * columns
-        return frame_bytes_max(n, count(self.share(0), n), self.values == "fp16")
+        return frame_bytes_max(n, selected_count(self.density(0), n), self.values == "fp16")
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
         velocity_N, residual_N = memory.arrays["velocity"], memory.residual_N
         assert residual_N is not None
         kernels.momentum_accumulate(grad_N, velocity_N, residual_N, self.momentum)
-        k = count(self.share(memory.encoded), memory.size)
-        length, index_K, value_K = put_largest(self, residual_N, k, self.values == "fp16", frame)
+        k = selected_count(self.density(memory.encoded), memory.size)
+        length, index_K, value_K = encode_largest(self, residual_N, k, self.values == "fp16", frame)
         kernels.scatter_add(index_K, value_K, residual_N, -1.0)
         if self.masking:
             kernels.clear(index_K, velocity_N)
@@ -83,7 +83,9 @@ class Dgc(Codec):
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
         """Validate a frame. The receiver does not track the sender's density schedule, so any k within it is valid."""
         n = rows * columns
-        check_sparse(self, frame, n, count(self.ratio, n), count(self.share(0), n), self.values == "fp16")
+        check_sparse(
+            self, frame, n, selected_count(self.ratio, n), selected_count(self.density(0), n), self.values == "fp16"
+        )
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
         add_sparse(frame, out_N, weight)

@@ -22,19 +22,19 @@ from ps.messages import FACTORS
 from ps.optim.base import Step
 from ps.types import UInt8
 
-HEAD, PUSH = struct.Struct("<BBHIQddd"), struct.Struct("<IIQd")
+HEADER, SUMMAND = struct.Struct("<BBHIQddd"), struct.Struct("<IIQd")
 
 
 class Summand(NamedTuple):
     """Identifies one factored push within a commit, together with its weight."""
 
     worker: int
-    sent: int  # see `ps.compression.factors`
+    broadcast_tag: int  # see `ps.compression.factors`
     seq: int
     weight: float
 
 
-class Told(NamedTuple):
+class StepDescriptor(NamedTuple):
     """The inputs of one commit, whose gradient was the weighted sum of the `summands` divided by `total`.
 
     `spec` names the script's optimizer override, or is empty if the run's optimizer applies.
@@ -46,30 +46,30 @@ class Told(NamedTuple):
     spec: str = ""
 
 
-def told_bytes(pushes: int, spec: int = 0) -> int:
+def descriptor_bytes(pushes: int, spec: int = 0) -> int:
     """Return the size in bytes of a step descriptor with `pushes` summands and an optimizer spec of `spec` bytes."""
-    return HEAD.size + PUSH.size * pushes + spec
+    return HEADER.size + SUMMAND.size * pushes + spec
 
 
-def encode(descriptor: Told) -> UInt8:
+def encode(descriptor: StepDescriptor) -> UInt8:
     """Serialize a step descriptor into a frame."""
     summands, total, step, spec = *descriptor[:3], descriptor.spec.encode()
-    head = HEAD.pack(FACTORS, VERSION, len(spec), len(summands), step.number, total, step.lr, step.weight_decay)
-    return np.frombuffer(b"".join([head, *(PUSH.pack(*summand) for summand in summands), spec]), np.uint8)
+    head = HEADER.pack(FACTORS, VERSION, len(spec), len(summands), step.number, total, step.lr, step.weight_decay)
+    return np.frombuffer(b"".join([head, *(SUMMAND.pack(*summand) for summand in summands), spec]), np.uint8)
 
 
-def decode(frame: UInt8) -> Told:
+def decode(frame: UInt8) -> StepDescriptor:
     """Parse a step descriptor, or raise FrameError if the frame is malformed."""
-    if frame.nbytes < HEAD.size:
-        raise FrameError(f"step descriptor: length: expected at least {HEAD.size}, got {frame.nbytes}")
-    codec_id, version, spec_bytes, pushes, step, total, lr, decay = HEAD.unpack_from(frame.data)
+    if frame.nbytes < HEADER.size:
+        raise FrameError(f"step descriptor: length: expected at least {HEADER.size}, got {frame.nbytes}")
+    codec_id, version, spec_bytes, pushes, step, total, lr, decay = HEADER.unpack_from(frame.data)
     for field, expected, got in (
         ("codec", FACTORS, codec_id),
         ("version", VERSION, version),
-        ("length", told_bytes(pushes, spec_bytes), frame.nbytes),
+        ("length", descriptor_bytes(pushes, spec_bytes), frame.nbytes),
     ):
         if expected != got:
             raise FrameError(f"step descriptor: {field}: expected {expected}, got {got}")
     end = frame.nbytes - spec_bytes
-    summands = [Summand(*summand) for summand in PUSH.iter_unpack(frame.data[HEAD.size : end])]
-    return Told(summands, total, Step(lr, decay, step), bytes(frame[end:]).decode())
+    summands = [Summand(*summand) for summand in SUMMAND.iter_unpack(frame.data[HEADER.size : end])]
+    return StepDescriptor(summands, total, Step(lr, decay, step), bytes(frame[end:]).decode())

@@ -87,10 +87,10 @@ class Factors:
     @property
     def is_safe(self) -> bool:
         """Whether the factors are finite and their product fits in float32, by a stricter test than the server's."""
-        return bound(self.u, self.v) <= _FLOAT32_MAX / 2
+        return product_bound(self.u, self.v) <= _FLOAT32_MAX / 2
 
 
-def bound(u_KM: Array, v_KN: Array) -> float:
+def product_bound(u_KM: Array, v_KN: Array) -> float:
     """Return an upper bound on the magnitudes in u^T v, including rounding. Not finite if a factor is not."""
     u_K, v_K = (np.abs(factor).max(axis=1, initial=0).astype(np.float64) for factor in (u_KM, v_KN))
     with np.errstate(all="ignore"):
@@ -100,26 +100,26 @@ def bound(u_KM: Array, v_KN: Array) -> float:
 # ---- frames -------------------------------------------------------------------------------------------------------
 
 
-def shared(factors: Factors) -> Float32:
+def shared_buffer(factors: Factors) -> Float32:
     """Return a flat float32 copy of V, the buffer that a parameter's frames share."""
     return np.array(factors.v, np.float32).reshape(-1)
 
 
-def sent_by(incarnation: int) -> int:
+def make_broadcast_tag(incarnation: int) -> int:
     """Return the broadcast tag of a worker incarnation. It is nonzero, and consecutive incarnations differ."""
     return 1 + incarnation % 0xFFFF
 
 
-def sent(frame: UInt8) -> int:
+def read_broadcast_tag(frame: UInt8) -> int:
     """Return a frame's broadcast tag, which is 0 if the frame was sent only to servers."""
     return int(HEADER.unpack_from(frame.data)[2])
 
 
-def encode(factors: Factors, first: int, last: int, sent: int = 0) -> UInt8:
+def encode(factors: Factors, first: int, last: int, broadcast_tag: int = 0) -> UInt8:
     """Encode the frame for parameter rows `first` up to but excluding `last`."""
     k, rows, columns = factors.k, last - first, factors.v.shape[1]
     frame = np.empty(HEADER_BYTES + 4 * k * rows, np.uint8)
-    frame[:HEADER_BYTES] = np.frombuffer(HEADER.pack(FACTORS, VERSION, sent, k, rows * columns), np.uint8)
+    frame[:HEADER_BYTES] = np.frombuffer(HEADER.pack(FACTORS, VERSION, broadcast_tag, k, rows * columns), np.uint8)
     frame[HEADER_BYTES:].view(np.float32).reshape(k, rows)[:] = factors.u[:, first:last]
     return frame
 
@@ -147,7 +147,7 @@ def check(frame: UInt8, v: Array | None, rows: int, columns: int) -> None:
         if expected != got:
             _reject(field, expected, got)
     u_KM, v_KN = _unpack_factors(frame, v)
-    if not (largest := bound(u_KM, v_KN)) <= _FLOAT32_MAX:
+    if not (largest := product_bound(u_KM, v_KN)) <= _FLOAT32_MAX:
         _reject("U^T V", "finite", f"up to {largest:g}")
 
 

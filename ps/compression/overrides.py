@@ -16,24 +16,24 @@ import numpy as np
 
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Slice
-from ps.messages.codec_ids import RULE
+from ps.messages.codec_ids import OPTIMIZER_OVERRIDE
 from ps.optim import optimizer
 from ps.optim.base import Optimizer
 from ps.types import Array, Float, Int64, UInt8
 
 SPEC_BYTES_MAX = 4 << 10
-HEAD = struct.Struct("<dqI")  # precedes each optimizer spec: learning rate, owner, spec length
+OVERRIDE_HEADER = struct.Struct("<dqI")  # precedes each optimizer spec: learning rate, owner, spec length
 
 
 def check(item: Slice, codec: int, frame: UInt8) -> None:
     """Raise FrameError unless `frame` is a valid override of the kind `codec` for this slice."""
-    if codec == RULE:
-        rules_of(item, frame)
+    if codec == OPTIMIZER_OVERRIDE:
+        decode_overrides(item, frame)
     else:
         check_written(item, frame)
 
 
-class Rule(NamedTuple):
+class OptimizerOverride(NamedTuple):
     """An optimizer spec and learning rate that replace the run's for some parameters.
 
     `owner` identifies which of the script's optimizers manages the parameters; see `Client.step_by`.
@@ -63,7 +63,7 @@ def _build_optimizer(spec: str) -> Optimizer:
 # ---- optimizer overrides ----
 
 
-def rules_frame(override_M: Sequence[Rule | None]) -> UInt8:
+def encode_overrides(override_M: Sequence[OptimizerOverride | None]) -> UInt8:
     """Encode an optimizer override, or None for no change, for each parameter in a slice.
 
     The frame holds a u32 per parameter, followed by the distinct overrides. Each u32 is a 1-based index into them, or 0
@@ -74,16 +74,20 @@ def rules_frame(override_M: Sequence[Rule | None]) -> UInt8:
     parts = [np.array([number_of[override] for override in override_M], "<u4").tobytes()]
     for override in overrides:
         spec = override.spec.encode()
-        parts += HEAD.pack(override.lr, override.owner, len(spec)), spec
+        parts += OVERRIDE_HEADER.pack(override.lr, override.owner, len(spec)), spec
     return np.frombuffer(b"".join(parts), np.uint8)
 
 
-def rules_of(item: Slice, frame: UInt8) -> list[tuple[Int64, Rule]]:
+def decode_overrides(item: Slice, frame: UInt8) -> list[tuple[Int64, OptimizerOverride]]:
     """Decode a frame into (parameter positions in the slice, override) pairs, or raise FrameError."""
     members = len(item.pieces)
     if frame.nbytes < (begin := 4 * members):
         _reject("optimizer overrides", f"at least {begin} bytes", frame.nbytes)
-    number_M, rest, overrides = frame[:begin].view("<u4"), memoryview(frame[begin:].tobytes()), list[Rule]()
+    number_M, rest, overrides = (
+        frame[:begin].view("<u4"),
+        memoryview(frame[begin:].tobytes()),
+        list[OptimizerOverride](),
+    )
     while rest and len(overrides) < members:
         override, rest = _parse_override(rest)
         overrides.append(override)
@@ -96,18 +100,18 @@ def rules_of(item: Slice, frame: UInt8) -> list[tuple[Int64, Rule]]:
     return [(np.flatnonzero(number_M == number), override) for number, override in enumerate(overrides, 1)]
 
 
-def _parse_override(rest: memoryview) -> tuple[Rule, memoryview]:
+def _parse_override(rest: memoryview) -> tuple[OptimizerOverride, memoryview]:
     """Parse one optimizer override and return it with the remaining bytes."""
-    if len(rest) < HEAD.size:
-        _reject("optimizer override", f"at least {HEAD.size} bytes", len(rest))
-    lr, owner, size = HEAD.unpack_from(rest)
-    if not size <= min(SPEC_BYTES_MAX, len(rest) - HEAD.size):
+    if len(rest) < OVERRIDE_HEADER.size:
+        _reject("optimizer override", f"at least {OVERRIDE_HEADER.size} bytes", len(rest))
+    lr, owner, size = OVERRIDE_HEADER.unpack_from(rest)
+    if not size <= min(SPEC_BYTES_MAX, len(rest) - OVERRIDE_HEADER.size):
         _reject("optimizer override", f"a complete spec of at most {SPEC_BYTES_MAX} bytes", size)
     if not (math.isfinite(lr) and min(lr, owner) >= 0):
         _reject("optimizer override", "a finite learning rate >= 0 and an owner >= 0", f"{lr} and {owner}")
-    end = HEAD.size + size
+    end = OVERRIDE_HEADER.size + size
     try:
-        override = Rule(str(rest[HEAD.size : end], "utf-8"), lr, owner)
+        override = OptimizerOverride(str(rest[OVERRIDE_HEADER.size : end], "utf-8"), lr, owner)
         override.optimizer  # noqa: B018
     except (ConfigError, UnicodeDecodeError) as error:
         raise FrameError(f"optimizer override: {error}") from None
@@ -125,12 +129,12 @@ def check_written(item: Slice, frame: Array) -> None:
         _reject("written values", "finite numbers, and NaN where nothing was written", "Inf")
 
 
-def write(written_N: Float, out_N: Float) -> None:
+def apply_written(written_N: Float, out_N: Float) -> None:
     """Copy the written (non-NaN) elements into `out_N`."""
     np.copyto(out_N, written_N, where=~np.isnan(written_N))
 
 
-def clash(written: Sequence[tuple[int, Float]]) -> tuple[tuple[int, float], tuple[int, float]] | None:
+def find_write_conflict(written: Sequence[tuple[int, Float]]) -> tuple[tuple[int, float], tuple[int, float]] | None:
     """Find two workers that wrote different values to the same element.
 
     Args:
@@ -148,7 +152,7 @@ def clash(written: Sequence[tuple[int, Float]]) -> tuple[tuple[int, float], tupl
         if differs_N.any():
             index = int(np.argmax(differs_N))
             return (int(writer_N[index]), float(merged_N[index])), (worker, float(written_N[index]))
-        write(written_N, merged_N)
+        apply_written(written_N, merged_N)
         writer_N[is_written_N] = worker
     return None
 

@@ -43,7 +43,7 @@ class Qsgd(Codec):
     @property
     def bits(self) -> int:
         """The number of bits per encoded element."""
-        return kernels.bits_of_levels(self.levels)
+        return kernels.bits_per_code(self.levels)
 
     def bytes_max(self, rows: int, columns: int) -> int:
         n = rows * columns

@@ -22,9 +22,9 @@ from ps.compression.fp16 import check_halves
 from ps.compression.frame import HEADER_BYTES, check_finite, check_prefix, expect, put_header, read_header, refuse
 from ps.types import Array, Float32, UInt8
 
-Values = Literal["fp32", "fp16"]
+ValueFormat = Literal["fp32", "fp16"]
 PAIRS, BITMAP, VARINT = 0, 1, 2
-HALVES = 4  # header flag: the values are float16
+FP16_FLAG = 4  # header flag: the values are float16
 _BLOCK = kernels.HALF_BLOCK
 
 
@@ -38,13 +38,13 @@ def frame_bytes_max(n: int, k: int, halves: bool) -> int:
     return HEADER_BYTES + min(4 * k, -(-n // 8)) + value_bytes(k, halves)
 
 
-def put_largest(codec: Codec, value_N: Float32, k: int, halves: bool, frame: UInt8) -> tuple[int, Array, Float32]:
+def encode_largest(codec: Codec, value_N: Float32, k: int, halves: bool, frame: UInt8) -> tuple[int, Array, Float32]:
     """Encode the k elements of largest magnitude, and return (frame length, indices, values as they will decode)."""
     index_K, value_K = np.empty(k, np.uint32), np.empty(k, np.float32)
     kernels.largest(value_N, index_K)
     kernels.gather(value_N, index_K, value_K)
     layout, size = min(enumerate(_index_bytes(index_K, value_N.size)), key=lambda item: item[1])
-    body = put_header(codec, frame, value_N.size, layout + HALVES * halves, k)
+    body = put_header(codec, frame, value_N.size, layout + FP16_FLAG * halves, k)
     if layout == PAIRS:
         body[:size].view(np.uint32)[:] = index_K
     elif layout == BITMAP:
@@ -64,9 +64,9 @@ def put_largest(codec: Codec, value_N: Float32, k: int, halves: bool, frame: UIn
 def check_sparse(codec: Codec, frame: UInt8, n: int, k_min: int, k_max: int, halves: bool) -> None:
     """Raise FrameError unless `frame` is a valid sparse frame with `k_min` to `k_max` of n elements."""
     flags, k = check_prefix(codec, frame, n)
-    layout = flags - HALVES * halves
+    layout = flags - FP16_FLAG * halves
     if layout not in (PAIRS, BITMAP, VARINT):
-        refuse(codec, "flags", f"{HALVES * halves} to {HALVES * halves + VARINT}", flags)
+        refuse(codec, "flags", f"{FP16_FLAG * halves} to {FP16_FLAG * halves + VARINT}", flags)
     if not k_min <= k <= k_max:
         refuse(codec, "k", k_min if k_min == k_max else f"{k_min} to {k_max}", k)
     values = value_bytes(k, halves)
@@ -86,7 +86,7 @@ def check_sparse(codec: Codec, frame: UInt8, n: int, k_min: int, k_max: int, hal
 def add_sparse(frame: UInt8, out_N: Float32, weight: float) -> Array:
     """Decode a sparse frame, add float32(weight) * value to `out_N` at its indices, and return the indices."""
     flags, k, _ = read_header(frame)
-    values_offset, index_K = frame.size - value_bytes(k, bool(flags & HALVES)), np.empty(k, np.uint32)
+    values_offset, index_K = frame.size - value_bytes(k, bool(flags & FP16_FLAG)), np.empty(k, np.uint32)
     index, body, layout = frame[HEADER_BYTES:values_offset], frame[values_offset:], flags & 3
     if layout == PAIRS:
         index_K[:] = index.view(np.uint32)
@@ -94,7 +94,7 @@ def add_sparse(frame: UInt8, out_N: Float32, weight: float) -> Array:
         kernels.bitmap_decode(index, index_K)
     else:
         kernels.varint_decode(index, index_K)
-    if flags & HALVES:
+    if flags & FP16_FLAG:
         value_K = np.zeros(k, np.float32)
         kernels.half_decode_add(body, _BLOCK, value_K, 1.0)
     else:

@@ -8,10 +8,12 @@ from ps.compression.codecs import Codecs
 from ps.keyspace import Slice
 from ps.units import format_bytes
 
-WHY = "it applies only to trainable float32 parameters with at least min_elements (default 1,024) elements"
+ELIGIBILITY_HINT = "it applies only to trainable float32 parameters with at least min_elements (default 1,024) elements"
 
 
-def summary(slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool, is_first: bool = True) -> str:
+def describe_compression(
+    slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool, is_first: bool = True
+) -> str:
     """Describe the push size, pull size and extra memory of one registration, or return "" if there is no compression.
 
     Args:
@@ -25,7 +27,7 @@ def summary(slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool,
     total = pushed = pulled = residuals = views = 0
     names: list[set[str]] = [set(), set()]
     for item in slices:
-        push, pull = codecs.of_push(item), codecs.of_pull(item)
+        push, pull = codecs.push_codec(item), codecs.pull_codec(item)
         total += item.nbytes
         pushed += codecs.push_bytes(item)
         pulled += codecs.pull_bytes(item)
@@ -35,7 +37,7 @@ def summary(slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool,
             used.update({"raw"} if codec is None else {type(codec).__name__.lower()})
     if all(used <= {"raw"} for used in names):
         is_unused = is_first and codecs != Codecs() and any(item.trainable for item in slices)
-        return f"{codecs.push} encodes none of these parameters: {WHY}" if is_unused else ""
+        return f"{codecs.push} encodes none of these parameters: {ELIGIBILITY_HINT}" if is_unused else ""
     push_names, pull_names = ("+".join(sorted(used, key=lambda name: name == "raw")) for used in names)
     server_views = views if shared else views * workers
     return (

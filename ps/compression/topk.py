@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.compression.base import Codec, Memory
-from ps.compression.sparse import Values, add_sparse, check_sparse, frame_bytes_max, put_largest
+from ps.compression.sparse import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
 from ps.types import Float32, UInt8
 
 
@@ -27,20 +27,20 @@ class TopK(Codec):
     """
 
     ratio: Annotated[float, Field(gt=0, le=1)] = 0.01  # fraction of the elements to send
-    values: Values = "fp32"  # precision of the transmitted values
+    values: ValueFormat = "fp32"  # precision of the transmitted values
 
     ID: ClassVar[int] = 7
 
     def bytes_max(self, rows: int, columns: int) -> int:
         n = rows * columns
-        return frame_bytes_max(n, count(self.ratio, n), self.values == "fp16")
+        return frame_bytes_max(n, selected_count(self.ratio, n), self.values == "fp16")
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
         c_N, halves = grad_N, self.values == "fp16"
         if memory.residual_N is not None:
             kernels.accumulate(grad_N, memory.residual_N)
             c_N = memory.residual_N
-        length, index_K, value_K = put_largest(self, c_N, count(self.ratio, memory.size), halves, frame)
+        length, index_K, value_K = encode_largest(self, c_N, selected_count(self.ratio, memory.size), halves, frame)
         if memory.residual_N is not None:
             kernels.scatter_add(index_K, value_K, memory.residual_N, -1.0)
         memory.encoded += 1
@@ -48,13 +48,13 @@ class TopK(Codec):
 
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
         n = rows * columns
-        k = count(self.ratio, n)
+        k = selected_count(self.ratio, n)
         check_sparse(self, frame, n, k, k, self.values == "fp16")
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
         add_sparse(frame, out_N, weight)
 
 
-def count(ratio: float, n: int) -> int:
+def selected_count(ratio: float, n: int) -> int:
     """Return how many of n elements to send: ceil(ratio * n), and at least one unless n is 0."""
     return min(n, max(1, math.ceil(ratio * n)))

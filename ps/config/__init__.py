@@ -25,12 +25,12 @@ from ps.keyspace import SLICE_ELEMENTS_MAX, SLICE_ELEMENTS_MIN, Options
 from ps.optim import optimizer, schedule
 from ps.optim.base import Optimizer
 from ps.optim.schedules import Schedule
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 from ps.stragglers import slowdowns
 
 SliceElements = Annotated[int, Field(ge=SLICE_ELEMENTS_MIN, le=SLICE_ELEMENTS_MAX)]
 ALIASES = {"pipeline_stages": "parts"}  # user-facing option name -> field that stores it
-NEAR = 3  # number of similar names suggested for a pattern that matches nothing
+SUGGESTIONS_MAX = 3  # number of similar names suggested for a pattern that matches nothing
 
 
 class ParameterRule(BaseModel, frozen=True, extra="forbid"):
@@ -109,7 +109,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         try:
             config = cls(**{ALIASES.get(name, name): value for name, value in options.items()})
         except ValidationError as error:
-            field, colon, details = describe(error).partition(":")
+            field, colon, details = format_validation_error(error).partition(":")
             raise ConfigError(f"{aliases.get(field, field)}{colon}{details}") from None
         config.model(), config.rule(), config.rates(), config._select_codecs(allow_divergent)
         slowdowns(config.stragglers)
@@ -221,7 +221,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         unmatched = [rule.match for rule in self.parameters if not any(fnmatchcase(name, rule.match) for name in names)]
         if not unmatched:
             return ""
-        similar = get_close_matches(unmatched[0], names, NEAR, cutoff=0)
+        similar = get_close_matches(unmatched[0], names, SUGGESTIONS_MAX, cutoff=0)
         more = f", ... ({len(names)} in total)" if len(names) > len(similar) else ""
         return (
             f"parameters: No parameter registered so far matches {', '.join(map(repr, unmatched))}. "
@@ -239,5 +239,6 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         return self.on_worker_loss == "wait"
 
 
-UNSPELLED = ("parameters", "workers_max", "server_machines")  # set by a TOML table or by a range such as 2:4
-SPELLED = tuple(name for name in RunConfig.model_fields if name not in UNSPELLED)  # options with a flag and a variable
+OPTIONS_WITHOUT_FLAG = ("parameters", "workers_max", "server_machines")  # set by a TOML table or by a range such as 2:4
+# options with a flag and a variable
+FLAG_OPTIONS = tuple(name for name in RunConfig.model_fields if name not in OPTIONS_WITHOUT_FLAG)

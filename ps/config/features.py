@@ -20,7 +20,7 @@ from ps.optim.nesterov import Nesterov
 from ps.optim.sgd import Sgd
 from ps.stragglers import slowdowns
 
-AUTO = "auto"  # `--compression auto`: `ps.config.auto` selects the codec when parameters are registered
+AUTO = "auto"  # `--compression auto`: `ps.config.auto_compression` selects the codec when parameters are registered
 
 # Stability limits of error feedback under local steps. docs/benchmarks/local-steps.md has the measurements.
 TOPK_GAIN_PER_RATIO_MAX = 75

@@ -10,7 +10,7 @@ from ps.config.features import PIPELINE, Settings
 from ps.consistency import Consistency
 
 
-def replicas(workers: int, parts: int) -> int:
+def count_pipelines(workers: int, parts: int) -> int:
     """Return the number of pipelines (model copies) that the workers form. An incomplete pipeline counts as one."""
     return -(-workers // parts)
 

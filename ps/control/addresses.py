@@ -8,7 +8,7 @@ import socket
 from ps.errors import ConfigError
 from ps.transport.key import Key
 
-DIAL_S = 2.0  # connection timeout per resolved address
+CONNECT_TIMEOUT_S = 2.0  # connection timeout per resolved address
 
 
 def split_address(flag: str, address: str) -> tuple[str, int]:
@@ -22,7 +22,7 @@ def split_address(flag: str, address: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def joined(host: str, port: int) -> str:
+def join_address(host: str, port: int) -> str:
     """Format a host and port as host:port, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -35,7 +35,7 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def is_every_address(host: str) -> bool:
+def is_wildcard(host: str) -> bool:
     """Return whether `host` is a wildcard address, which can be bound but not connected to."""
     try:
         return ipaddress.ip_address(host).is_unspecified
@@ -43,7 +43,7 @@ def is_every_address(host: str) -> bool:
         return host == "*"
 
 
-def check_reach(flag: str, host: str, insecure: bool | None, key: Key | None) -> None:
+def check_exposure(flag: str, host: str, insecure: bool | None, key: Key | None) -> None:
     """Refuse to listen on a non-loopback address unless there is a cluster key or `--insecure` was passed.
 
     Args:
@@ -62,13 +62,13 @@ def check_reach(flag: str, host: str, insecure: bool | None, key: Key | None) ->
         )
 
 
-def that_answers(host: str, port: int) -> str | None:
+def find_listening_address(host: str, port: int) -> str | None:
     """Return the first IP address of `host` that accepts a connection on `port`, or None.
 
     A name may resolve to both IPv4 and IPv6 addresses while the server listens on only one. Each is tried in turn.
     """
     try:
-        with socket.create_connection((host, port), DIAL_S) as connection:
+        with socket.create_connection((host, port), CONNECT_TIMEOUT_S) as connection:
             return str(connection.getpeername()[0])
     except (OSError, UnicodeError):  # UnicodeError means an invalid host name
         return None

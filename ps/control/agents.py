@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from ps.control import control_pb2 as pb
 from ps.control.admin_client import check_address, fetch_status
 from ps.control.handshake import Refusal
-from ps.control.key_check import KEY_S, check_key
+from ps.control.key_check import KEY_CHECK_INTERVAL_S, check_key
 from ps.control.rpc import SERVICE, channel, grpc
 from ps.errors import ConfigError, DeadlineError, PeerError, StoppedError
 from ps.transport.key import Key
@@ -33,7 +33,7 @@ class AgentLink:
 
     def __init__(self, address: str, job: bytes, directory: str, timeout_s: float, key: Key | None = None) -> None:
         self.address, self._key = check_address("--controller", address), key
-        self.gone = ""  # why the stream closed; set after all earlier frames have been received
+        self.close_reason = ""  # why the stream closed; set after all earlier frames have been received
         self._outgoing: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._incoming: queue.SimpleQueue[pb.ToAgent | str] = queue.SimpleQueue()  # frames, then the reason for closing
         hello = pb.AgentHello(
@@ -57,17 +57,17 @@ class AgentLink:
             self.close()
             raise
 
-    def take(self, timeout: float) -> pb.ToAgent | None:
+    def receive(self, timeout: float) -> pb.ToAgent | None:
         """Return the next frame, or None after `timeout` seconds or once the stream has closed."""
         try:
-            item = None if self.gone else self._incoming.get(timeout > 0, timeout)
+            item = None if self.close_reason else self._incoming.get(timeout > 0, timeout)
         except queue.Empty:
             return None
         if isinstance(item, str):
-            self.gone, item = item, None
+            self.close_reason, item = item, None
         return item
 
-    def exited(self, end: pb.Exited) -> None:
+    def report_exit(self, end: pb.Exited) -> None:
         """Report the worker's exit to the controller without blocking."""
         self._send(pb.FromAgent(exited=end))
 
@@ -83,16 +83,16 @@ class AgentLink:
 
     def _await_admission(self, timeout_s: float) -> bytes:
         deadline = time.monotonic() + timeout_s
-        while (frame := self.take(min(KEY_S, deadline - time.monotonic()))) is None:
-            if self.gone:
-                raise ConfigError(f"controller: {self.gone}")
+        while (frame := self.receive(min(KEY_CHECK_INTERVAL_S, deadline - time.monotonic()))) is None:
+            if self.close_reason:
+                raise ConfigError(f"controller: {self.close_reason}")
             check_key(self.address, self._key)
             if time.monotonic() >= deadline:
                 raise DeadlineError(
                     f"Cannot reach a controller at {self.address} after {timeout_s:g} s. Start it or check the address."
                 )
         if frame.HasField("refusal"):
-            raise ConfigError(str(refusal_of(frame.refusal)))
+            raise ConfigError(str(decode_refusal(frame.refusal)))
         if frame.HasField("goodbye"):
             raise StoppedError(f"The job at {self.address} has already ended: {frame.goodbye.reason}")
         return bytes(frame.admitted.job)
@@ -125,7 +125,7 @@ def submit(address: str, script: str, args: list[str], key: Key | None = None) -
             for raw in call:
                 reply = pb.SubmitReply.FromString(raw)
                 if reply.HasField("refusal"):
-                    raise ConfigError(str(refusal_of(reply.refusal)))
+                    raise ConfigError(str(decode_refusal(reply.check)))
                 yield reply
                 if reply.HasField("ended"):
                     return
@@ -137,6 +137,6 @@ def submit(address: str, script: str, args: list[str], key: Key | None = None) -
         raise PeerError(f"The controller at {address} is unreachable ({reason}), so the job's outcome is unknown.")
 
 
-def refusal_of(packed: pb.Refusal) -> Refusal:
+def decode_refusal(packed: pb.Refusal) -> Refusal:
     """Convert a protobuf refusal to a `Refusal`, which formats as an error message."""
     return Refusal(packed.field, packed.expected, packed.got, packed.remedy)

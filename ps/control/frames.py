@@ -10,7 +10,7 @@ from pydantic import ValidationError
 
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
-from ps.control.handshake import Goodbye, Hello, Refusal, Role, Welcome
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, Role
 from ps.errors import FrameError
 from ps.wire import JOB_BYTES
 
@@ -22,7 +22,7 @@ _ROLES_BY_NUMBER: dict[int, Role] = {int(number): role for role, number in _ROLE
 
 
 @dataclass(frozen=True, slots=True)
-class Body:
+class MessageFrame:
     """A control message encoded by `ps.wire`, with the sequence number by which the receiver acknowledges it."""
 
     encoded: bytes
@@ -40,44 +40,44 @@ class MetricsJson:
 class Leaving:
     """A peer's notice that it is about to disconnect, with the reason."""
 
-    why: str
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class Alive:
+class HeartbeatFrame:
     """A heartbeat, which shows that a server's serving thread is responsive."""
 
 
 @dataclass(frozen=True, slots=True)
-class Got:
+class AckFrame:
     """An acknowledgment of all messages up to this sequence number."""
 
     number: int
 
 
-ToController: TypeAlias = Hello | Body | MetricsJson | Leaving | Alive | Got
-FromController: TypeAlias = Welcome | Body | Refusal | Goodbye | Got
+ToController: TypeAlias = Hello | MessageFrame | MetricsJson | Leaving | HeartbeatFrame | AckFrame
+FromController: TypeAlias = ControlWelcome | MessageFrame | Refusal | Goodbye | AckFrame
 
 
-def to_controller(frame: ToController) -> bytes:
+def encode_peer_frame(frame: ToController) -> bytes:
     """Serialize a frame that a peer sends to the controller."""
     match frame:
         case Hello():
             packed = pb.ToController(hello=_pack_hello(frame))
-        case Body(encoded, number):
+        case MessageFrame(encoded, number):
             packed = pb.ToController(message=encoded, number=number)
-        case Got(number):
+        case AckFrame(number):
             packed = pb.ToController(got=number)
         case MetricsJson(text):
             packed = pb.ToController(metrics=text)
         case Leaving(reason):
             packed = pb.ToController(leaving=reason)
-        case Alive():
+        case HeartbeatFrame():
             packed = pb.ToController(alive=pb.Alive())
     return packed.SerializeToString()  # type: ignore[no-any-return]
 
 
-def read_to_controller(raw: bytes) -> ToController:
+def decode_peer_frame(raw: bytes) -> ToController:
     """Parse a frame from a peer. Raises FrameError if it is malformed."""
     try:
         frame = pb.ToController.FromString(raw)
@@ -87,31 +87,31 @@ def read_to_controller(raw: bytes) -> ToController:
         case "hello":
             return _read_hello(frame.hello)
         case "message":
-            return Body(frame.message, frame.number)
+            return MessageFrame(frame.message, frame.number)
         case "got":
-            return Got(frame.got)
+            return AckFrame(frame.got)
         case "metrics":
             return MetricsJson(frame.metrics)
         case "leaving":
-            return Leaving(frame.leaving[:LEAVING_MAX])
+            return Leaving(frame.announce_leaving[:LEAVING_MAX])
         case "alive":
-            return Alive()
+            return HeartbeatFrame()
         case _:
             raise FrameError("an empty or unknown control frame from a peer")
 
 
-def from_controller(frame: FromController) -> bytes:
+def encode_controller_frame(frame: FromController) -> bytes:
     """Serialize a frame that the controller sends to a peer."""
     match frame:
-        case Welcome():
+        case ControlWelcome():
             fields = {
                 name: getattr(frame, name) for name in ("job", "shard", "servers", "seat", "line", "stays", "got")
             }
             welcome = pb.Welcome(config=frame.config.model_dump_json(), **fields)
             packed = pb.FromController(welcome=welcome)
-        case Body(encoded, number):
+        case MessageFrame(encoded, number):
             packed = pb.FromController(message=encoded, number=number)
-        case Got(number):
+        case AckFrame(number):
             packed = pb.FromController(got=number)
         case Refusal(field, expected, got, remedy):
             packed = pb.FromController(refusal=pb.Refusal(field=field, expected=expected, got=got, remedy=remedy))
@@ -120,7 +120,7 @@ def from_controller(frame: FromController) -> bytes:
     return packed.SerializeToString()  # type: ignore[no-any-return]
 
 
-def read_from_controller(raw: bytes) -> FromController:
+def decode_controller_frame(raw: bytes) -> FromController:
     """Parse a frame from the controller. Raises FrameError if it is malformed."""
     try:
         frame = pb.FromController.FromString(raw)
@@ -130,11 +130,11 @@ def read_from_controller(raw: bytes) -> FromController:
         case "welcome":
             return _read_welcome(frame.welcome)
         case "message":
-            return Body(frame.message, frame.number)
+            return MessageFrame(frame.message, frame.number)
         case "got":
-            return Got(frame.got)
+            return AckFrame(frame.got)
         case "refusal":
-            refusal = frame.refusal
+            refusal = frame.check
             return Refusal(refusal.field, refusal.expected, refusal.got, refusal.remedy)
         case "goodbye":
             return Goodbye(frame.goodbye.reason, frame.goodbye.failed, frame.goodbye.again)
@@ -191,7 +191,7 @@ def _read_hello(hello: pb.Hello) -> Hello:
     )
 
 
-def _read_welcome(welcome: pb.Welcome) -> Welcome:
+def _read_welcome(welcome: pb.Welcome) -> ControlWelcome:
     if len(welcome.job) != JOB_BYTES:
         raise FrameError(f"Welcome.job: expected {JOB_BYTES} bytes, got {len(welcome.job)}")
     try:
@@ -202,4 +202,4 @@ def _read_welcome(welcome: pb.Welcome) -> Welcome:
             f"Welcome.config: expected a RunConfig of this release, got {problem['loc']}: {problem['msg']}"
         ) from None
     session = (welcome.seat, welcome.line, welcome.stays, welcome.got)
-    return Welcome(welcome.job, config, welcome.shard, dict(welcome.servers), *session)
+    return ControlWelcome(welcome.job, config, welcome.shard, dict(welcome.servers), *session)

@@ -10,7 +10,7 @@ from typing import Literal
 
 from ps.compression import COMPRESSORS
 from ps.config import RunConfig
-from ps.control.host_info import available_bytes, machine_name
+from ps.control.host_info import available_bytes, machine_id
 from ps.version import __version__
 from ps.wire import JOB_BYTES, WIRE_VERSION
 
@@ -40,7 +40,7 @@ class Hello:
     codecs: tuple[str, ...] = tuple(sorted(COMPRESSORS))
     release: str = __version__
     shard: int = -1  # servers: the requested shard, or -1 for any
-    machine: str = field(default_factory=machine_name)  # equal for peers that share RAM
+    machine: str = field(default_factory=machine_id)  # equal for peers that share RAM
     memory_available: int = field(default_factory=available_bytes)  # bytes, or 0 if unknown
     line: int = 0  # when reconnecting: the connection number from Welcome
     got: int = 0  # when reconnecting: sequence number of the last message received
@@ -48,7 +48,7 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True)
-class Welcome:
+class ControlWelcome:
     """The controller's reply that admits a peer.
 
     Attributes:
@@ -98,12 +98,12 @@ class LinkEnd:
 
     reason: str
     failed: bool
-    gone: bool  # the connection was lost without a Goodbye
-    again: bool = False  # the server may rejoin as a new one
-    stays: bool = False  # the controller may restart; messages are buffered until then
+    lost: bool  # the connection was lost without a Goodbye
+    may_rejoin: bool = False  # the server may rejoin as a new one
+    may_reconnect: bool = False  # the controller may restart; messages are buffered until then
 
 
-def check(hello: Hello, job: bytes) -> Refusal | None:
+def check_hello(hello: Hello, job: bytes) -> Refusal | None:
     """Return a refusal if a Hello is invalid or incompatible with this job. The server count is not checked here."""
     texts = {
         "data_address": hello.data_address,
@@ -150,7 +150,7 @@ def _check_role(hello: Hello) -> Refusal | None:
     return None
 
 
-def seat(hello: Hello, connected: Mapping[int, str], servers: int) -> int | Refusal:
+def assign_shard(hello: Hello, connected: Mapping[int, str], servers: int) -> int | Refusal:
     """Return the shard for a joining primary, or a refusal. `connected` maps occupied shards to their addresses."""
     duplicates = [shard for shard, address in connected.items() if address == hello.data_address]
     free = [shard for shard in range(servers) if shard not in connected]

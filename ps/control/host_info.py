@@ -8,30 +8,30 @@ from collections.abc import Callable
 from pathlib import Path
 
 CGROUP = Path("/sys/fs/cgroup")
-OWN_GROUPS = Path("/proc/self/cgroup")
+PROC_CGROUP = Path("/proc/self/cgroup")
 NO_LIMIT = 1 << 60  # bytes; cgroup v1 reports "unlimited" as a number above this
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
-def machine_name() -> str:
+def machine_id() -> str:
     """Return an id shared by all processes that draw on the same memory.
 
     It consists of the host name, the kernel's boot id and the cgroup with the tightest memory limit, if there is one.
     """
     boot = BOOT_ID.read_text().strip() if BOOT_ID.is_file() else ""
-    limits = [(limit, group) for group in groups("memory") if (limit := memory_limit(group)) is not None]
+    limits = [(limit, group) for group in cgroups("memory") if (limit := memory_limit(group)) is not None]
     group = f"/{min(limits)[1].stat().st_ino}" if limits else ""
     return f"{socket.gethostname()}/{boot}{group}"
 
 
-def groups(controller: str) -> list[Path]:
+def cgroups(controller: str) -> list[Path]:
     """Return this process's cgroup and its ancestors for the "memory" or "cpu" controller.
 
     A batch system or systemd may set a limit on any of them. In a container, the kernel may report the host's path.
     Only existing directories are returned, and the container's own cgroup is then the root.
     """
     try:
-        rows = [line.split(":", 2) for line in OWN_GROUPS.read_text().splitlines()]
+        rows = [line.split(":", 2) for line in PROC_CGROUP.read_text().splitlines()]
     except OSError:
         rows = []
     v1_path = next((path for _, names, path in rows if controller in names.split(",")), None)  # v1 has one tree each
@@ -48,10 +48,10 @@ def available_bytes() -> int:
         free = meminfo()["MemAvailable"]
     except (OSError, KeyError):
         return 0
-    return max(min([free, *map(group_free, groups("memory"))]), 1)
+    return max(min([free, *map(cgroup_free_bytes, cgroups("memory"))]), 1)
 
 
-def group_free(group: Path) -> int:
+def cgroup_free_bytes(group: Path) -> int:
     """Return the bytes remaining under a cgroup's memory limit, counting reclaimable page cache as free."""
     limit, used = memory_limit(group), _read_first(group, "memory.current", "memory.usage_in_bytes")
     if limit is None or used is None:
@@ -70,18 +70,18 @@ def memory_limit(group: Path) -> float | None:
 
 def core_limit(group: Path) -> float | None:
     """Return a cgroup's CPU quota in cores, or None if it is unlimited."""
-    quota, period = limit_of("cpu.cfs_quota_us", group), limit_of("cpu.cfs_period_us", group)
-    return quota / period if quota is not None and period and quota > 0 else limit_of("cpu.max", group)
+    quota, period = read_cgroup_value("cpu.cfs_quota_us", group), read_cgroup_value("cpu.cfs_period_us", group)
+    return quota / period if quota is not None and period and quota > 0 else read_cgroup_value("cpu.max", group)
 
 
-def least(limit: Callable[[Path], float | None], controller: str) -> float | None:
+def tightest_limit(limit: Callable[[Path], float | None], controller: str) -> float | None:
     """Return the lowest limit among this process's cgroups, or None if none has one."""
-    return min((value for group in groups(controller) if (value := limit(group)) is not None), default=None)
+    return min((value for group in cgroups(controller) if (value := limit(group)) is not None), default=None)
 
 
 def _read_first(group: Path, *names: str) -> float | None:
     """Read the first of these files that exists. Their names differ between cgroup v2 and v1."""
-    return next((limit_of(name, group) for name in names if (group / name).is_file()), None)
+    return next((read_cgroup_value(name, group) for name in names if (group / name).is_file()), None)
 
 
 def meminfo() -> dict[str, int]:
@@ -90,7 +90,7 @@ def meminfo() -> dict[str, int]:
     return {row[0].rstrip(":"): int(row[1]) << 10 for row in rows}
 
 
-def limit_of(name: str, root: Path = CGROUP) -> float | None:
+def read_cgroup_value(name: str, root: Path = CGROUP) -> float | None:
     """Read a cgroup file as a number or as quota divided by period. Return None if it is missing or "max"."""
     path = root / name
     if not path.is_file():

@@ -8,8 +8,8 @@ import ssl
 from ps.control.addresses import split_address
 from ps.transport.key import Key, OtherKey
 
-KEY_S = 1.0  # check the key after this long without a reply
-LOOK_S = 2.0  # probe timeout; a running controller completes the TLS handshake within milliseconds
+KEY_CHECK_INTERVAL_S = 1.0  # check the key after this long without a reply
+PROBE_TIMEOUT_S = 2.0  # probe timeout; a running controller completes the TLS handshake within milliseconds
 REMEDY = "Use the same --key FILE (or PS_KEY) for all processes."
 
 
@@ -44,7 +44,7 @@ def _fetch_certificate(address: str) -> bytes | None:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     try:
-        with socket.create_connection(split_address("controller", address), LOOK_S) as connection:
+        with socket.create_connection(split_address("controller", address), PROBE_TIMEOUT_S) as connection:
             try:
                 with context.wrap_socket(connection) as tls:
                     return tls.getpeercert(binary_form=True)

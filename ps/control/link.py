@@ -17,20 +17,20 @@ from typing import Any
 from ps.control import loop as loops
 from ps.control.addresses import split_address
 from ps.control.frames import (
-    Alive,
-    Body,
+    AckFrame,
     FromController,
-    Got,
+    HeartbeatFrame,
     Leaving,
+    MessageFrame,
     MetricsJson,
     ToController,
-    read_from_controller,
-    to_controller,
+    decode_controller_frame,
+    encode_peer_frame,
 )
-from ps.control.handshake import Goodbye, Hello, LinkEnd, Refusal, Welcome
-from ps.control.key_check import KEY_S, check_key
-from ps.control.outbox import Outbox
-from ps.control.resend_buffer import GOT_EVERY, Kept
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd, Refusal
+from ps.control.key_check import KEY_CHECK_INTERVAL_S, check_key
+from ps.control.outbox import FrameQueue
+from ps.control.resend_buffer import ACK_EVERY, ResendBuffer
 from ps.control.rpc import SERVICE, aio, aio_channel, grpc
 from ps.errors import ConfigError, DeadlineError, FrameError, OutboxFull, PeerError, StoppedError
 from ps.transport.base import Unreachable
@@ -40,16 +40,16 @@ from ps.wire import HEADER_BYTES_MAX
 log = logging.getLogger("ps")
 
 CLOSE_S = 2.0  # time that `close` waits for queued frames to be delivered
-REDIAL_S = 0.1
-ANEW_S, ANEW_S_MAX = 1.0, 30.0  # initial and maximum timeout of one reconnection attempt
-WAY_S = 5.0  # added to deadlines to allow for a delayed event loop thread
-ALIVE_S = 0.25  # heartbeat interval of servers in replicated jobs
-HANGS_S = 10.0  # heartbeats stop once the serving thread has been unresponsive for this long
+RETRY_S = 0.1
+RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S_MAX = 1.0, 30.0  # initial and maximum timeout of one reconnection attempt
+LOOP_SLACK_S = 5.0  # added to deadlines to allow for a delayed event loop thread
+HEARTBEAT_S = 0.25  # heartbeat interval of servers in replicated jobs
+UNRESPONSIVE_S = 10.0  # heartbeats stop once the serving thread has been unresponsive for this long
 
 _RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.OK)
 
 
-class Over(StoppedError):
+class JobEndedError(StoppedError):
     """Raised when a peer tries to join a job that has already ended."""
 
     def __init__(self, reason: str, failed: bool) -> None:
@@ -60,7 +60,7 @@ class Over(StoppedError):
         self.failed = failed
 
 
-class NotNeeded(StoppedError):
+class ServerNotNeededError(StoppedError):
     """Raised when a job needs no further server at present. The server may try again later."""
 
 
@@ -91,31 +91,36 @@ class ControlLink:
         on_end: Callable[[LinkEnd], None],
         timeout_s: float = 60.0,
         key: Key | None = None,
-        on_return: Callable[[], None] = lambda: None,
+        on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
         split_address("controller", address)  # gRPC would retry a malformed address until the timeout
         self.address, self.hello = address, hello
         self.rejected = 0  # number of malformed frames received
-        self._on_message, self._on_end, self._on_reconnect, self._timeout_s = on_message, on_end, on_return, timeout_s
+        self._on_message, self._on_end, self._on_reconnect, self._timeout_s = (
+            on_message,
+            on_end,
+            on_reconnect,
+            timeout_s,
+        )
         self._key, self._pid = key, os.getpid()
         self._lock = threading.Lock()
         self._queued_bytes = 0  # bytes queued but not yet written to the stream
         self._end_reason = ""  # why sending is no longer possible
-        self._resend_buffer = Kept()  # used only if the controller can restart
+        self._resend_buffer = ResendBuffer()  # used only if the controller can restart
         self._last_sent = self._last_received = 0  # sequence numbers
         self._unacknowledged = 0  # messages received since the last acknowledgment
         self._connected = threading.Event()  # also set once the link has ended permanently
         self._reached = False
         self._alive_at = time.monotonic()
-        self._outbox = Outbox()
+        self._outbox = FrameQueue()
         self._closing = asyncio.Event()
         self._is_closed = False
         self._received_goodbye = False
-        self._welcomed: Future[Welcome] = Future()
-        self._loop = loops.enter()
+        self._welcomed: Future[ControlWelcome] = Future()
+        self._loop = loops.acquire()
         self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
         try:
-            self.welcome: Welcome = self._welcomed.result(timeout_s + WAY_S)
+            self.welcome: ControlWelcome = self._welcomed.result(timeout_s + LOOP_SLACK_S)
         except FutureTimeout:
             self.close()
             raise DeadlineError(self._timeout_message()) from None
@@ -131,17 +136,17 @@ class ControlLink:
             OutboxFull: 64 MiB are already waiting to be delivered.
             ConfigError: The caller is a forked child of the process that connected.
         """
-        self._post(Body(header))
+        self._post(MessageFrame(header))
 
-    def metrics(self, json: str) -> None:
+    def send_metrics(self, json: str) -> None:
         """Queue this peer's metrics snapshot as JSON. Raises the same errors as `send`."""
         self._post(MetricsJson(json))
 
-    def leaving(self, reason: str) -> None:
+    def announce_leaving(self, reason: str) -> None:
         """Tell the controller why this peer is about to disconnect. Raises the same errors as `send`."""
         self._post(Leaving(reason))
 
-    def is_at_work(self) -> None:
+    def mark_alive(self) -> None:
         """Record that the serving thread is responsive. Heartbeats continue only while this is called regularly."""
         self._alive_at = time.monotonic()
 
@@ -159,7 +164,12 @@ class ControlLink:
             ConfigError: The caller is a forked child of the process that connected.
         """
         loops.check_process(self._pid)
-        if self._resend_buffer and self.hello.role == "worker" and not self._connected.is_set() and not loops.is_here():
+        if (
+            self._resend_buffer
+            and self.hello.role == "worker"
+            and not self._connected.is_set()
+            and not loops.in_loop_thread()
+        ):
             wait_s = min(self._timeout_s, self._welcomed.result().config.timeout_s)
             warning = "Waiting up to %g s for the controller at %s to restart, to report this worker's exit."
             log.warning(warning, wait_s, self.address)
@@ -171,25 +181,25 @@ class ControlLink:
             self._end_reason = self._end_reason or "this link was closed"
         self._loop.call_soon_threadsafe(self._closing.set)
         try:
-            if not loops.is_here():
-                self._task.result(CLOSE_S + WAY_S)
+            if not loops.in_loop_thread():
+                self._task.result(CLOSE_S + LOOP_SLACK_S)
         except Exception:  # the constructor or `on_end` has already reported the failure
             self._task.cancel()
         finally:
-            loops.leave()
+            loops.release()
 
     def _post(self, frame: ToController) -> None:
         loops.check_process(self._pid)
-        raw = to_controller(frame)
+        raw = encode_peer_frame(frame)
         with self._lock:  # frames must be sent in call order
             if self._end_reason:
                 raise Unreachable(f"controller: {self._end_reason}")
             waiting = max(self._queued_bytes, self._resend_buffer.nbytes)
             if waiting and waiting + len(raw) > HEADER_BYTES_MAX:
                 raise OutboxFull(f"The send queue to the controller at {self.address} is full ({waiting} bytes).")
-            if isinstance(frame, Body) and self._welcomed.result().stays:
+            if isinstance(frame, MessageFrame) and self._welcomed.result().stays:
                 self._last_sent += 1
-                raw = to_controller(replace(frame, number=self._last_sent))
+                raw = encode_peer_frame(replace(frame, number=self._last_sent))
                 self._resend_buffer.add(self._last_sent, raw)
             if self._connected.is_set():
                 self._queued_bytes += len(raw)
@@ -241,7 +251,7 @@ class ControlLink:
     async def _poll_key(self) -> None:
         """Probe the controller's key periodically while it is unreachable, and raise on a mismatch."""
         while True:
-            await asyncio.sleep(KEY_S)
+            await asyncio.sleep(KEY_CHECK_INTERVAL_S)
             if not self._reached:
                 await asyncio.to_thread(check_key, self.address, self._key)
 
@@ -250,7 +260,7 @@ class ControlLink:
         try:
             async with asyncio.timeout(self._timeout_s):
                 call, raw = await self._connect(self.hello)
-                welcome = self._expect_welcome(read_from_controller(raw))
+                welcome = self._expect_welcome(decode_controller_frame(raw))
                 self._connected.set()  # set first, because the caller may send as soon as it is admitted
                 self._welcomed.set_result(welcome)
                 return call
@@ -273,7 +283,7 @@ class ControlLink:
             try:
                 await call.wait_for_connection()
                 self._reached = True  # from now on the controller may have received the Hello
-                await call.write(to_controller(hello))
+                await call.write(encode_peer_frame(hello))
                 raw = await call.read()
                 if raw is not aio.EOF:
                     return call, raw
@@ -287,14 +297,14 @@ class ControlLink:
                     f"controller: The service at {self.address} is not a ps controller (gRPC status {code.name})."
                 )
             self._reached = False
-            await asyncio.sleep(REDIAL_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _connect_with_backoff(self, hello: Hello) -> tuple[Any, bytes]:
         """Connect with exponential backoff and a new channel per attempt, since gRPC's own timeout is 20 s.
 
         An attempt that has reached the controller is never abandoned: the controller would treat the peer as lost.
         """
-        wait_s = ANEW_S
+        wait_s = RECONNECT_TIMEOUT_S
         while True:
             await self._channel.close()
             self._channel, self._reached = aio_channel(self.address, self._key), False
@@ -305,7 +315,7 @@ class ControlLink:
                     return await attempt
             finally:
                 attempt.cancel()
-            wait_s = min(2 * wait_s, ANEW_S_MAX)
+            wait_s = min(2 * wait_s, RECONNECT_TIMEOUT_S_MAX)
 
     async def _reconnect(self) -> Any:
         """Reconnect and resend unacknowledged messages.
@@ -316,23 +326,23 @@ class ControlLink:
         hello = replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received)
         try:
             call, raw = await self._connect_with_backoff(hello)
-            frame = read_from_controller(raw)
+            frame = decode_controller_frame(raw)
         except (ConfigError, FrameError) as error:
             frame = Refusal("controller", "the job's controller", str(error), "")
-        if not isinstance(frame, Welcome):
+        if not isinstance(frame, ControlWelcome):
             end = LinkEnd(
-                f"the controller at {self.address} refused to let this process reconnect", failed=True, gone=True
+                f"the controller at {self.address} refused to let this process reconnect", failed=True, lost=True
             )
             if isinstance(frame, Goodbye):
-                end = LinkEnd(frame.reason, frame.failed, gone=False, again=frame.again)
+                end = LinkEnd(frame.reason, frame.failed, lost=False, may_rejoin=frame.again)
             with self._lock:
                 self._end_reason = end.reason
             self._on_end(end)
             return None
         with self._lock:
-            self._resend_buffer.got(frame.got)
-            self._outbox, self._queued_bytes = Outbox(), self._resend_buffer.nbytes
-            for buffered in self._resend_buffer.left():
+            self._resend_buffer.acknowledge(frame.got)
+            self._outbox, self._queued_bytes = FrameQueue(), self._resend_buffer.nbytes
+            for buffered in self._resend_buffer.unacknowledged():
                 self._outbox.put(buffered)
             self._end_reason = ""
             self._connected.set()
@@ -349,14 +359,14 @@ class ControlLink:
             f"Cannot reach a controller at {self.address} after {self._timeout_s:g} s. Start it or check the address."
         )
 
-    def _expect_welcome(self, frame: FromController) -> Welcome:
+    def _expect_welcome(self, frame: FromController) -> ControlWelcome:
         match frame:
-            case Welcome():
+            case ControlWelcome():
                 return frame
             case Refusal():
                 raise ConfigError(str(frame))
             case Goodbye(reason, failed, again):
-                raise NotNeeded(reason) if again else Over(reason, failed)
+                raise ServerNotNeededError(reason) if again else JobEndedError(reason, failed)
             case _:
                 raise FrameError("expected Welcome, got another frame")
 
@@ -381,42 +391,42 @@ class ControlLink:
             return
         with suppress(Unreachable):
             while True:
-                if time.monotonic() - self._alive_at < HANGS_S:
+                if time.monotonic() - self._alive_at < UNRESPONSIVE_S:
                     with suppress(OutboxFull):
-                        self._post(Alive())
-                await asyncio.sleep(ALIVE_S)
+                        self._post(HeartbeatFrame())
+                await asyncio.sleep(HEARTBEAT_S)
 
     async def _read(self, call: Any) -> None:
-        end = LinkEnd(f"the controller at {self.address} is unreachable", failed=True, gone=True)
+        end = LinkEnd(f"the controller at {self.address} is unreachable", failed=True, lost=True)
         try:
             while (raw := await call.read()) is not aio.EOF:
                 try:
-                    frame = read_from_controller(raw)
+                    frame = decode_controller_frame(raw)
                 except FrameError:
                     self.rejected += 1
                     continue
-                if isinstance(frame, Body):
+                if isinstance(frame, MessageFrame):
                     self._on_message(frame.encoded)
                     self._acknowledge(frame.number)
-                elif isinstance(frame, Got):
+                elif isinstance(frame, AckFrame):
                     with self._lock:
-                        self._resend_buffer.got(frame.number)
+                        self._resend_buffer.acknowledge(frame.number)
                 elif isinstance(frame, Goodbye):
                     self._received_goodbye = True
-                    end = LinkEnd(frame.reason, frame.failed, gone=False, again=frame.again)
+                    end = LinkEnd(frame.reason, frame.failed, lost=False, may_rejoin=frame.again)
                     break
         except aio.AioRpcError as error:
             end = replace(end, reason=f"{end.reason} ({error.code().name})")
         except Exception as error:  # `on_message` failed; report it, or the caller would wait forever
             reason = f"handling a control message failed: {type(error).__name__}: {error}"
-            end = LinkEnd(reason, failed=True, gone=True)
+            end = LinkEnd(reason, failed=True, lost=True)
         with self._lock:
             if self._is_closed:
                 return
             if not self._received_goodbye:
                 self._connected.clear()
-            if end.gone and self._welcomed.result().stays:
-                end = replace(end, stays=True)
+            if end.lost and self._welcomed.result().stays:
+                end = replace(end, may_reconnect=True)
             else:
                 self._end_reason = end.reason
         self._on_end(end)
@@ -424,14 +434,14 @@ class ControlLink:
     def _acknowledge(self, number: int) -> None:
         """Record a received message, and periodically acknowledge so that the controller can free its resend buffer."""
         self._last_received, self._unacknowledged = max(self._last_received, number), self._unacknowledged + 1
-        if number and self._unacknowledged >= GOT_EVERY:
+        if number and self._unacknowledged >= ACK_EVERY:
             self._unacknowledged = 0
             with suppress(Unreachable, OutboxFull):
-                self._post(Got(number))
+                self._post(AckFrame(number))
 
     async def _write(self, call: Any) -> None:
         try:
-            while (raw := await self._outbox.take()) is not None:
+            while (raw := await self._outbox.get()) is not None:
                 await call.write(raw)
                 with self._lock:
                     self._queued_bytes -= len(raw)

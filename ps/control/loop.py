@@ -18,7 +18,7 @@ import uvloop
 from ps.control.closed_stdio import open_standard_files
 from ps.errors import ConfigError, DeadlineError
 
-END_S = 3.0  # time for remaining tasks to exit after the last connection closes, before the thread is abandoned
+SHUTDOWN_S = 3.0  # time for remaining tasks to exit after the last connection closes, before the thread is abandoned
 
 T = TypeVar("T")
 
@@ -29,7 +29,7 @@ _loop: asyncio.AbstractEventLoop | None = None
 _thread: threading.Thread | None = None
 
 
-def enter() -> asyncio.AbstractEventLoop:
+def acquire() -> asyncio.AbstractEventLoop:
     """Return the shared loop, starting it if necessary. Match each call with one call to `release`.
 
     Raises:
@@ -47,7 +47,7 @@ def enter() -> asyncio.AbstractEventLoop:
         return _loop
 
 
-def leave() -> None:
+def release() -> None:
     """Release the loop. The last user stops it and, unless running on the loop's thread, joins that thread."""
     global _users, _pid, _loop, _thread
     with _lock:
@@ -57,7 +57,7 @@ def leave() -> None:
         ending, _pid, _loop, _thread = (_loop, _thread), 0, None, None
         ending[0].call_soon_threadsafe(ending[0].stop)
         if threading.current_thread() is not ending[1]:
-            ending[1].join(2 * END_S)
+            ending[1].join(2 * SHUTDOWN_S)
 
 
 def check_process(pid: int) -> None:
@@ -69,7 +69,7 @@ def check_process(pid: int) -> None:
         )
 
 
-def is_here() -> bool:
+def in_loop_thread() -> bool:
     """Return whether the caller runs on the event loop thread, where blocking on the loop would deadlock."""
     return threading.current_thread() is _thread
 
@@ -92,7 +92,7 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
         for task in remaining:
             task.cancel()
         if remaining:
-            loop.run_until_complete(asyncio.wait(remaining, timeout=END_S))
+            loop.run_until_complete(asyncio.wait(remaining, timeout=SHUTDOWN_S))
         gc.collect()  # gRPC stops its thread when its last object is freed, which requires this loop
     finally:
         asyncio.set_event_loop(None)

@@ -11,7 +11,7 @@ BYTES_MAX = HEADER_BYTES_MAX  # limit on queued bytes; an empty queue accepts on
 FRAMES_MAX = 1 << 16
 
 
-class Outbox:
+class FrameQueue:
     """The frames waiting to be written to one peer. Use it only on the event loop thread."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class Outbox:
         self._has_ended = False
         self._changed = asyncio.Event()
 
-    def takes(self, nbytes: int) -> bool:
+    def has_room(self, nbytes: int) -> bool:
         """Return whether the queue has room for a frame of this size."""
         return not self._frames or (self._nbytes + nbytes <= BYTES_MAX and len(self._frames) < FRAMES_MAX)
 
@@ -35,7 +35,7 @@ class Outbox:
         self._has_ended = True
         self._changed.set()
 
-    async def take(self) -> bytes | None:
+    async def get(self) -> bytes | None:
         """Wait for the next frame and return it, or return None at the end of the stream."""
         while not self._frames:
             if self._has_ended:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 
-GOT_EVERY = 64  # messages per acknowledgment
+ACK_EVERY = 64  # messages per acknowledgment
 
 
-class Kept:
+class ResendBuffer:
     """Unacknowledged frames in order of increasing sequence number."""
 
     def __init__(self) -> None:
@@ -22,11 +22,11 @@ class Kept:
         self._frames.append((number, frame))
         self.nbytes += len(frame)
 
-    def got(self, number: int) -> None:
+    def acknowledge(self, number: int) -> None:
         """Discard all frames up to and including this sequence number."""
         while self._frames and self._frames[0][0] <= number:
             self.nbytes -= len(self._frames.popleft()[1])
 
-    def left(self) -> list[bytes]:
+    def unacknowledged(self) -> list[bytes]:
         """Return the unacknowledged frames, oldest first."""
         return [frame for _, frame in self._frames]

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from ps.control.addresses import is_loopback, split_address
-from ps.transport.key import NAME, Key
+from ps.transport.key import CERTIFICATE_NAME, Key
 from ps.wire import HEADER_BYTES_MAX
 
 # gRPC's fork handlers occasionally hang the child, and training scripts fork for data loading. Without the handlers, a
@@ -79,7 +79,7 @@ def add_port(server: aio.Server, address: str, key: Key | None) -> int:
         return 0
 
 
-_TARGET_NAME = ("grpc.ssl_target_name_override", NAME)
+_TARGET_NAME = ("grpc.ssl_target_name_override", CERTIFICATE_NAME)
 
 
 def _channel_options(address: str) -> tuple[tuple[str, int], ...]:

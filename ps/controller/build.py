@@ -6,9 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from ps.config import RunConfig
-from ps.config.auto import AUTO, Decision, decide, decided
+from ps.config.auto_compression import AUTO, Decision, select_codec, with_selected_codec
 from ps.consistency import Gather
-from ps.controller.checkpoint_io import BackgroundFinalizer, add_checkpoints
+from ps.controller.checkpoint_io import BackgroundFinalizer, enable_checkpoints
 from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 
@@ -29,14 +29,14 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
         config.epoch_share,
         config.lease_s,
         config.restart_s,
-        tells_rest=isinstance(decision, Gather) and decision.by == "version",
-        settle=partial(_choose_codecs, config) if config.compression == AUTO else None,
+        reports_idle=isinstance(decision, Gather) and decision.by == "version",
+        choose_codecs=partial(_choose_codecs, config) if config.compression == AUTO else None,
         check_optimizer=config.with_optimizer,
         workers_max=config.workers_max,
-        parts=config.parts,
-        all_meet=config.factors == "workers",
+        stages=config.parts,
+        all_to_all=config.factors == "workers",
     )
-    add_checkpoints(controller, config, finalizer)
+    enable_checkpoints(controller, config, finalizer)
     return controller
 
 
@@ -44,5 +44,5 @@ def _choose_codecs(
     config: RunConfig, parameters: list[Parameter], bandwidth: float
 ) -> tuple[Decision, list[Parameter]]:
     """Resolve `compression=auto` for these parameters, given the measured bandwidth in bytes per second."""
-    decision = decide(parameters, bandwidth)
-    return decision, [replace(p, options=decided(config, p.options, decision.spec)) for p in parameters]
+    decision = select_codec(parameters, bandwidth)
+    return decision, [replace(p, options=with_selected_codec(config, p.options, decision.spec)) for p in parameters]

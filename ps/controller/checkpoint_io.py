@@ -9,25 +9,25 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
-from ps.checkpoint.manifest import VERSION, Manifest, SlicePlace
-from ps.checkpoint.process_files import Part
-from ps.checkpoint.series import Series, shard_file, worker_file
+from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
+from ps.checkpoint.process_files import CheckpointFile
+from ps.checkpoint.series import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.state_encoding import read_state
-from ps.checkpoint.store import Store
+from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
-from ps.config.auto import Decision
+from ps.config.auto_compression import Decision
 from ps.config.every import every
 from ps.consistency import Gather
-from ps.controller.core.checkpoint import Checkpoints, Made
+from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
 from ps.controller.core.controller import Controller
-from ps.controller.core.registration import Batch
-from ps.controller.core.registration_conflicts import Claim
+from ps.controller.core.registration import RegistrationState
+from ps.controller.core.registration_conflicts import RequestedParameters
 from ps.errors import ConfigError
-from ps.intervals import Spans, united
+from ps.intervals import Spans, union
 from ps.messages import Spec
 
-KEPT = 3  # number of checkpoints to retain
-LEASED = "ps.data."  # prefix of the worker state entries that record progress on leased datasets
+CHECKPOINTS_KEPT = 3  # number of checkpoints to retain
+LEASE_STATE_PREFIX = "ps.data."  # prefix of the worker state entries that record progress on leased datasets
 
 
 class BackgroundFinalizer:
@@ -48,7 +48,7 @@ class BackgroundFinalizer:
             self._thread.join(timeout_s)
 
 
-def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[str]]:
+def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[str]]:
     """Select the checkpoint to resume from.
 
     Args:
@@ -68,11 +68,11 @@ def goes_on(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[s
         config = config.model_copy(update={"checkpoint_dir": location})
     if config.resume == "never":
         return config, []
-    series, notices = Series(Store(location)), list[str]()
+    series, notices = CheckpointSeries(CheckpointStore(location)), list[str]()
     if config.resume.isdecimal():
         manifest: Manifest | None = series.open(int(config.resume))
         assert manifest is not None
-        if problems := series.damage(manifest):
+        if problems := series.verify(manifest):
             raise ConfigError(
                 f"resume: The checkpoint is corrupt ({problems[0]}). Choose another or use --resume auto."
             )
@@ -111,7 +111,7 @@ def _check_compatible(config: RunConfig, manifest: Manifest) -> None:
             )
 
 
-def add_checkpoints(controller: Controller, config: RunConfig, finalizer: BackgroundFinalizer | None) -> None:
+def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: BackgroundFinalizer | None) -> None:
     """Enable checkpointing if it is configured, and restore the checkpoint that `config.resume` selects.
 
     Args:
@@ -123,10 +123,10 @@ def add_checkpoints(controller: Controller, config: RunConfig, finalizer: Backgr
     """
     if config.checkpoint_dir is None:
         return
-    series, decision = Series(Store(config.checkpoint_dir)), config.model().commit(config.workers)
+    series, decision = CheckpointSeries(CheckpointStore(config.checkpoint_dir)), config.model().commit(config.workers)
 
-    def finish(attempt: Made) -> None:
-        manifest = None if attempt.why else _build_manifest(config, controller, attempt)
+    def finish(attempt: CheckpointAttempt) -> None:
+        manifest = None if attempt.error else _build_manifest(config, controller, attempt)
         finalize = partial(_finalize, checkpoints, series, manifest, attempt)
         if finalizer is None:
             finalize()
@@ -135,44 +135,48 @@ def add_checkpoints(controller: Controller, config: RunConfig, finalizer: Backgr
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
     interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
-    controller.checkpoints = checkpoints = Checkpoints(
-        controller, interval, exact, exchange_period, series.next(), finish, config.parts
+    controller.checkpoints = checkpoints = CheckpointCoordinator(
+        controller, interval, exact, exchange_period, series.reserve_number(), finish, config.parts
     )
     if config.resume.isdecimal():
-        checkpoints.began_from = int(config.resume)
-        manifest = series.open(checkpoints.began_from)
+        checkpoints.resumed_from = int(config.resume)
+        manifest = series.open(checkpoints.resumed_from)
         _resume(controller, manifest)
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
 
 
-def _completed_ranges(store: Store, manifest: Manifest) -> dict[str, Spans]:
+def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, Spans]:
     """Return the completed ranges of each leased dataset, merged from the manifest and the saved worker states."""
     completed = {data: [(start, stop) for start, stop in done] for data, done in manifest.job["leased"].items()}
     for name in manifest.workers.values():
-        for key, state in read_state(store, name, LEASED).items():
+        for key, state in read_state(store, name, LEASE_STATE_PREFIX).items():
             done = [(0, state["floor"]), *((start, stop) for start, stop in state["done"])]
-            completed.setdefault(key.removeprefix(LEASED), []).extend(done)
-    return {data: united(done) for data, done in completed.items()}
+            completed.setdefault(key.removeprefix(LEASE_STATE_PREFIX), []).extend(done)
+    return {data: union(done) for data, done in completed.items()}
 
 
 def _resume(controller: Controller, manifest: Manifest) -> None:
     registrations = []
     for parameters, registration in zip(manifest.parameters, manifest.job["batches"], strict=True):
-        resolved = tuple(map(Spec.of, parameters))
+        resolved = tuple(map(Spec.from_parameter, parameters))
         requested = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in registration["asked"]) or resolved
         registrations.append(
-            (Claim(requested, manifest.optimizer), resolved, Decision(registration["spec"], registration["why"]))
+            (
+                RequestedParameters(requested, manifest.optimizer),
+                resolved,
+                Decision(registration["spec"], registration["why"]),
+            )
         )
-    controller.batches.resume(registrations, f"as in checkpoint {manifest.number}")
+    controller.registry.resume(registrations, f"as in checkpoint {manifest.number}")
     controller.epoch_ended = manifest.job["epoch_ended"]
     min_clock = min(manifest.clocks.values(), default=manifest.clock)
     for rank, member in controller.members.items():
         member.clock = manifest.clocks.get(rank, min_clock)
 
 
-def _build_manifest(config: RunConfig, controller: Controller, attempt: Made) -> Manifest:
-    registry = controller.batches
+def _build_manifest(config: RunConfig, controller: Controller, attempt: CheckpointAttempt) -> Manifest:
+    registry = controller.registry
     keyspace, shard_S = registry.keyspace, registry.map.shard_S.tolist()
     return Manifest(
         version=VERSION if keyspace.tables else 1,
@@ -181,37 +185,42 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Made) ->
         clocks=attempt.clocks,
         config=config.model_dump(mode="json"),
         optimizer=registry.optimizer,
-        parameters=tuple(tuple(spec.parameter() for spec in registration.place.specs) for registration in registry.all),
+        parameters=tuple(
+            tuple(spec.to_parameter() for spec in registration.placement.specs)
+            for registration in registry.registrations
+        ),
         slices=tuple(
-            SlicePlace(part=shard_file(attempt.number, shard), pieces=item.pieces)
+            SliceLocation(part=shard_file(attempt.number, shard), pieces=item.pieces)
             for shard, item in zip(shard_S, keyspace.slices, strict=True)
         ),
-        parts=tuple(Part(file.name, file.nbytes, file.crc32) for file in attempt.parts.values()),
+        parts=tuple(CheckpointFile(file.name, file.nbytes, file.crc32) for file in attempt.files.values()),
         workers={rank: worker_file(attempt.number, rank) for rank in sorted(attempt.clocks)},
         job={
-            "batches": [_describe_registration(registration) for registration in registry.all],
+            "batches": [_describe_registration(registration) for registration in registry.registrations],
             "leased": attempt.leased,
             "epoch_ended": controller.epoch_ended,
         },
     )
 
 
-def _describe_registration(registration: Batch) -> Mapping[str, Any]:
+def _describe_registration(registration: RegistrationState) -> Mapping[str, Any]:
     """Describe a registration for the manifest.
 
     `asked` holds the requested specs if they differ from the final ones.
     """
-    [claim, *_] = registration.claims.all
-    requested = [] if claim.specs == registration.place.specs else [asdict(spec) for spec in claim.specs]
+    [claim, *_] = registration.votes.requests
+    requested = [] if claim.specs == registration.placement.specs else [asdict(spec) for spec in claim.specs]
     return {"asked": requested, **registration.decision._asdict()}
 
 
-def _finalize(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, attempt: Made) -> None:
+def _finalize(
+    checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
+) -> None:
     """Commit a checkpoint, or discard it if `manifest` is None, and report the result to the coordinator."""
-    failed, next_number = attempt.why, 0
+    failed, next_number = attempt.error, 0
     try:
         failed = _commit(checkpoints, series, manifest, attempt)
-        next_number = series.next()
+        next_number = series.reserve_number()
     except ConfigError as error:
         failed = str(error)
     except OSError:  # a safe guess unless another job shares the directory
@@ -220,16 +229,18 @@ def _finalize(checkpoints: Checkpoints, series: Series, manifest: Manifest | Non
         checkpoints.on_finalized(next_number, failed)
 
 
-def _commit(checkpoints: Checkpoints, series: Series, manifest: Manifest | None, attempt: Made) -> str:
+def _commit(
+    checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
+) -> str:
     """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
-    failed = attempt.why
+    failed = attempt.error
     try:
         if manifest is None:
             series.discard(attempt.number)
         else:
             series.finish(manifest)
             checkpoints.last = attempt
-            series.prune(KEPT, checkpoints.began_from)
+            series.prune(CHECKPOINTS_KEPT, checkpoints.resumed_from)
     except (OSError, ConfigError) as error:
         failed = failed or f"checkpoint {attempt.number}: {error}"
     return failed and f"{failed}; training continues and checkpointing will be retried"

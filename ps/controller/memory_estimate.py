@@ -12,12 +12,12 @@ from ps.config import RunConfig
 from ps.consistency import Cadence, Gather
 from ps.keyspace import Slice
 from ps.optim.base import Optimizer
-from ps.tables.bucket import bytes_at_most
+from ps.tables.bucket import max_bucket_bytes
 from ps.units import format_memory
 
 
 @dataclass(frozen=True, slots=True)
-class Bill:
+class MemoryEstimate:
     """The estimated memory use of a job in bytes. It omits up to about 20 MB per process.
 
     Attributes:
@@ -38,15 +38,15 @@ class Bill:
     tables: tuple[int, ...]
     worker: int
     frames: tuple[int, ...]
-    followed: bool = False
+    replicated: bool = False
 
-    def __add__(self, other: Bill) -> Bill:
+    def __add__(self, other: MemoryEstimate) -> MemoryEstimate:
         """Combine the estimates for two disjoint sets of slices."""
         servers, replies, tables, frames = (
             tuple(map(add, getattr(self, name), getattr(other, name)))
             for name in ("servers", "replies", "tables", "frames")
         )
-        return Bill(
+        return MemoryEstimate(
             self.elements + other.elements,
             self.values + other.values,
             servers,
@@ -54,14 +54,14 @@ class Bill:
             tables,
             self.worker + other.worker,
             frames,
-            self.followed,
+            self.replicated,
         )
 
     def __str__(self) -> str:
         low, high = (format_memory(extreme(self.servers)) for extreme in (min, max))
         each = " each" if len(self.servers) > 1 and low == high else ""
         servers = f"servers {low} to {high}" if low != high else f"server{'s' * bool(each)} {high}{each}"
-        servers += ", and the same for each follower" if self.followed else ""
+        servers += ", and the same for each follower" if self.replicated else ""
         replies = max(self.replies)
         servers += f", and up to {format_memory(replies)} for in-flight replies" if replies >= 1 << 20 else ""
         servers += f", and up to {format_memory(max(self.tables))} for tables" if any(self.tables) else ""
@@ -71,7 +71,7 @@ class Bill:
         )
 
 
-def bill_of(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> Bill:
+def estimate_memory(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> MemoryEstimate:
     """Estimate the memory that these slices need.
 
     Args:
@@ -84,16 +84,16 @@ def bill_of(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) 
     worker = 0
     for item, shard in zip(slices, shard_S, strict=True):
         servers[shard] += _server_bytes(config, optimizer, codecs, item, is_synchronous)
-        if item.trainable and not is_synchronous and codecs.of_pull(item) is None:
+        if item.trainable and not is_synchronous and codecs.pull_codec(item) is None:
             replies[shard] += item.nbytes * (config.workers - 1)
         if item.trainable and is_synchronous and config.transport != "zmq":
             frames[shard] += _frame_bytes(codecs, item)
         if item.table is not None:
-            tables[shard] += bytes_at_most(item.table, len(optimizer.state))
+            tables[shard] += max_bucket_bytes(item.table, len(optimizer.state))
         worker += _worker_bytes(config, cadence, codecs, item)
     elements, values = (sum(item.size for item in slices), sum(item.nbytes for item in slices))
     per_shard = tuple(servers), tuple(replies), tuple(tables)
-    return Bill(elements, values, *per_shard, worker, tuple(frames), config.replicas > 1)
+    return MemoryEstimate(elements, values, *per_shard, worker, tuple(frames), config.replicas > 1)
 
 
 def _server_bytes(config: RunConfig, optimizer: Optimizer, codecs: Codecs, item: Slice, is_synchronous: bool) -> int:
@@ -102,7 +102,7 @@ def _server_bytes(config: RunConfig, optimizer: Optimizer, codecs: Codecs, item:
         return item.nbytes
     n, workers = item.nbytes, config.workers
     copies = 1 + len(optimizer.state) + config.keep_versions + workers * optimizer.needs_base
-    if codecs.of_pull(item) is not None:
+    if codecs.pull_codec(item) is not None:
         copies += 1 if is_synchronous else workers
     return n * copies + (workers * _frame_bytes(codecs, item) if is_synchronous else 0)
 
@@ -111,10 +111,10 @@ def _worker_bytes(config: RunConfig, cadence: Cadence, codecs: Codecs, item: Sli
     """Return a slice's worker memory: unacknowledged pushes, cache, accumulators, residuals and views."""
     if not item.trainable:
         return 0
-    codec = codecs.of_push(item)
+    codec = codecs.push_codec(item)
     frames = config.inflight_clocks if cadence.lazy else 1
     copies = int(cadence.lazy or cadence.steps_locally) + cadence.accumulates
-    copies += _codec_state_arrays(codec) + (codecs.of_pull(item) is not None)
+    copies += _codec_state_arrays(codec) + (codecs.pull_codec(item) is not None)
     copies += len(config.rule().state) if cadence.follows and config.rule().adds_up else 0
     if config.factors == "workers" and item.rows > 1 and item.dtype == "float32":  # updated locally
         copies += 1 + len(config.rule().state)
@@ -124,7 +124,7 @@ def _worker_bytes(config: RunConfig, cadence: Cadence, codecs: Codecs, item: Sli
 
 def _frame_bytes(codecs: Codecs, item: Slice) -> int:
     """Return the largest size of a slice's push, which is uncompressed during a codec's warmup."""
-    codec = codecs.of_push(item)
+    codec = codecs.push_codec(item)
     return item.nbytes if codec is None or codec.warmup else codecs.push_bytes(item)
 
 

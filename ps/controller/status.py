@@ -11,7 +11,7 @@ if TYPE_CHECKING:  # a standalone controller should not load the server code
     from ps.server.runtime import Server
 
 
-def of_job(core: Controller) -> dict[str, Any]:
+def job_status(core: Controller) -> dict[str, Any]:
     """Return the status fields common to all execution modes.
 
     `workers` lists each worker's rank, state, clock and logged metrics. `stopped` is the stop reason or None. See
@@ -29,7 +29,7 @@ def _checkpoint_status(core: Controller) -> dict[str, Any]:
     if core.checkpoints is None:
         return {"checkpoint": None, "checkpoint_error": "", "checkpoint_every_s": None}
     latest = core.checkpoints.last
-    fields = {"checkpoint_error": core.checkpoints.failed, "checkpoint_every_s": core.checkpoints.every_s}
+    fields = {"checkpoint_error": core.checkpoints.error, "checkpoint_every_s": core.checkpoints.every_s}
     if latest is None:
         return fields | {"checkpoint": None}
     clock = latest.clock or min(latest.clocks.values())
@@ -48,4 +48,4 @@ def status(core: Controller, servers: Mapping[int, Server]) -> dict[str, Any]:
         }
         for shard, server in sorted(servers.items())
     ]
-    return of_job(core) | {"servers": shards}
+    return job_status(core) | {"servers": shards}

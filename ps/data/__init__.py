@@ -14,7 +14,7 @@ import numpy as np
 from ps.client.client import Client
 from ps.config.conflicts import check_conflicts
 from ps.config.features import DATA_LEASES
-from ps.data.rows import Rows, rows_of
+from ps.data.rows import RowGetter, rows_of
 from ps.errors import ConfigError
 from ps.intervals import Span
 from ps.keyspace import NAME_BYTES_MAX
@@ -71,7 +71,7 @@ def shard(arrays: Sequence[Any], client: Client, *, batch: int, epochs: int) -> 
 
 
 def _batches(
-    rows: tuple[Rows, ...], examples: int, client: Client, batch: int, epochs: int
+    rows: tuple[RowGetter, ...], examples: int, client: Client, batch: int, epochs: int
 ) -> Iterator[tuple[Any, ...]]:
     steps = steps_per_epoch(examples, client.data_ranks, batch)
     start = client.data_clock(lambda workers: steps_per_epoch(examples, workers, batch))
@@ -147,7 +147,7 @@ def leased(
     return LeasedBatches(client, name, (examples, epochs, batch, size), balanced, make, timeout)
 
 
-def _select_rows(rows: tuple[Rows, ...], indices: Iterator[Array]) -> Iterable[Any]:
+def _select_rows(rows: tuple[RowGetter, ...], indices: Iterator[Array]) -> Iterable[Any]:
     return (tuple(take(i) for take in rows) if rows else i for i in indices)
 
 

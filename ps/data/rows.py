@@ -10,12 +10,12 @@ import numpy as np
 from ps.errors import ConfigError
 from ps.types import Array, Int64
 
-Rows = Callable[[Array], Any]  # maps row indices to the rows, in the same order
+RowGetter = Callable[[Array], Any]  # maps row indices to the rows, in the same order
 ARRAYS_MAX = 1000
 _REMEDY = "convert it to a NumPy array, or pass ps.data.leased the number of examples and a loader"
 
 
-def rows_of(call: str, arrays: Iterable[Any]) -> tuple[int, tuple[Rows, ...]]:
+def rows_of(call: str, arrays: Iterable[Any]) -> tuple[int, tuple[RowGetter, ...]]:
     """Return the number of examples and a row-indexing function for each array.
 
     Args:
@@ -45,7 +45,7 @@ def rows_of(call: str, arrays: Iterable[Any]) -> tuple[int, tuple[Rows, ...]]:
     return int(lengths[0]), tuple(_row_getter(prefix, array, int(lengths[0])) for array in columns)
 
 
-def _row_getter(prefix: str, array: Any, examples: int) -> Rows:
+def _row_getter(prefix: str, array: Any, examples: int) -> RowGetter:
     if isinstance(array, np.ndarray):
         return array.__getitem__
     if hasattr(array, "iloc"):  # in pandas, [] selects labels and columns

@@ -46,7 +46,7 @@ def problem(subject: str, detail: str, remedy: str) -> Finding:
     return Finding("problem", subject, detail, remedy)
 
 
-def look(subject: str, check: Check) -> Iterator[Finding]:
+def run_check(subject: str, check: Check) -> Iterator[Finding]:
     """Run a check and yield its findings, reporting import, OS and ps errors as problems."""
     try:
         yield from check()

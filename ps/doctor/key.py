@@ -7,7 +7,7 @@ from ps.errors import ConfigError
 from ps.transport.key import Key, key_in
 
 
-def key_in_use(path: str | None) -> tuple[Key | None, Finding]:
+def check_key(path: str | None) -> tuple[Key | None, Finding]:
     """Load the key file, if any, and return the key with a finding. Raise ImportError if a dependency is missing."""
     try:
         key = key_in(path)

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 PINGS = 200
 SLOW_US = 1000.0  # about ten times the round trip on an idle machine
 HOST = "127.0.0.1"
-READER = """
+SHM_READER_SCRIPT = """
 import sys
-from ps.transport.shm_region import mapped
-sys.exit(mapped(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3])) is None)
+from ps.transport.shm_region import map_peer_region
+sys.exit(map_peer_region(int(sys.argv[1]), int(sys.argv[2]), bytes.fromhex(sys.argv[3])) is None)
 """
 
 
-def data_plane() -> Iterator[Finding]:
+def check_data_plane() -> Iterator[Finding]:
     """Check the ZeroMQ round-trip time between two threads over loopback."""
     rtt_us = ping_us(PINGS)
     subject, detail = "data plane", "" if rtt_us is None else f"{rtt_us:.0f} us for a round trip over ZeroMQ on {HOST}"
@@ -76,27 +76,29 @@ def _echo(server: ZmqTransport, worker: ZmqTransport) -> None:
                 server.send_nowait(*item)
 
 
-def neighbours() -> Iterator[Finding]:
+def check_shared_memory() -> Iterator[Finding]:
     """Check that a second process can map this process's shared memory, as peers on one host do."""
-    from ps.transport.shm_region import Region
+    from ps.transport.shm_region import SharedRegion
 
     subject = "shared memory"
     remedy = "optional: check that the container exposes /proc and that Python was built on Linux 5.3 or newer"
     try:
-        region = Region()
+        region = SharedRegion()
     except OSError as error:
         yield warning(subject, f"unavailable ({error}): falling back to sockets at half the speed", remedy)
         return
     with closing(region):
         args = str(os.getpid()), str(region.fd), region.token.hex()
-        result = subprocess.run([sys.executable, "-c", READER, *args], capture_output=True, timeout=WAIT_S, check=False)
+        result = subprocess.run(
+            [sys.executable, "-c", SHM_READER_SCRIPT, *args], capture_output=True, timeout=WAIT_S, check=False
+        )
     if result.returncode == 0:
         yield ok(subject, "available for zero-copy transfers between local processes")
     else:
         yield warning(subject, "not readable by other processes: falling back to sockets at half the speed", remedy)
 
 
-def control_plane() -> Iterator[Finding]:
+def check_control_plane() -> Iterator[Finding]:
     """Start a temporary controller and check that it answers a gRPC status request."""
     from ps.config import RunConfig
     from ps.control.admin_client import fetch_status
@@ -110,7 +112,7 @@ def control_plane() -> Iterator[Finding]:
     yield ok("control plane", f"a controller on {HOST} answered over gRPC in {elapsed_ms:.0f} ms")
 
 
-def port_free(port: int) -> Finding:
+def check_port(port: int) -> Finding:
     """Check that a controller could listen on `port`."""
     with socket.socket() as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from ps.control.host_info import core_limit, least, meminfo, memory_limit
+from ps.control.host_info import core_limit, meminfo, memory_limit, tightest_limit
 from ps.doctor.finding import Finding, ok, warning
 from ps.launch.process.exit_fd import has_pidfd
 from ps.units import format_memory
@@ -19,11 +19,11 @@ FILES_MIN = 4096  # each peer connection uses a few file descriptors
 SHM_BYTES_MIN = 1 << 30
 MEMORY_BYTES_MIN = 1 << 30
 CORES_MIN = 2  # one for compute and one for communication
-LONG_AGO = 1_735_689_600.0  # 2025-01-01; an earlier time means that the clock was never set
+EARLIEST_BOOT_TIME = 1_735_689_600.0  # 2025-01-01; an earlier time means that the clock was never set
 SHM = Path("/dev/shm")
 
 
-def files_limit(soft: int, hard: int) -> Finding:
+def check_open_files(soft: int, hard: int) -> Finding:
     """Check the soft and hard limits on open files. -1 means unlimited."""
     if soft == resource.RLIM_INFINITY or soft >= FILES_MIN:
         return ok("open files", "no limit" if soft == resource.RLIM_INFINITY else f"limit {soft}")
@@ -35,7 +35,7 @@ def files_limit(soft: int, hard: int) -> Finding:
     return warning("open files", detail, f"ulimit -n {FILES_MIN}{hard_limit_hint}")
 
 
-def shared_memory(nbytes: int | None) -> Finding:
+def check_shm_size(nbytes: int | None) -> Finding:
     """Check the size of /dev/shm, which is None if it does not exist."""
     remedy = "data loaders pass batches through it: docker run --shm-size=1g, or mount -o remount,size=1G /dev/shm"
     if nbytes is None:
@@ -46,7 +46,7 @@ def shared_memory(nbytes: int | None) -> Finding:
     return warning("/dev/shm", f"{detail}, expected {format_memory(SHM_BYTES_MIN)} or more", remedy)
 
 
-def memory(total: int, available: int, limit: float | None) -> Finding:
+def check_memory(total: int, available: int, limit: float | None) -> Finding:
     """Check the available memory. Arguments are in bytes; `limit` is the container's limit, if any."""
     detail = f"{format_memory(available)} of {format_memory(total)} available"
     detail += "" if limit is None else f", this container may use {format_memory(limit)}"
@@ -55,7 +55,7 @@ def memory(total: int, available: int, limit: float | None) -> Finding:
     return warning("memory", detail, "servers keep parameters and optimizer state in RAM: free some or add more")
 
 
-def cores(usable: int, quota: float | None) -> Finding:
+def check_cores(usable: int, quota: float | None) -> Finding:
     """Check the number of cores in the CPU affinity mask (`usable`) and the container's CPU quota, if any."""
     detail = f"{usable} usable" + ("" if quota is None else f", container CPU quota {quota:g}")
     if min(usable, usable if quota is None else quota) >= CORES_MIN:
@@ -63,22 +63,22 @@ def cores(usable: int, quota: float | None) -> Finding:
     return warning("cores", detail, "training and communication share one core: add cores (taskset, docker --cpus)")
 
 
-def clock(now: float, since_boot_s: float) -> Finding:
+def check_boot_time(now: float, since_boot_s: float) -> Finding:
     """Check that the wall clock (Unix time) and the uptime imply a plausible boot time."""
-    detail = f"{utc(now)}, booted {utc(now - since_boot_s)}"
-    if now - since_boot_s >= LONG_AGO:
+    detail = f"{format_utc(now)}, booted {format_utc(now - since_boot_s)}"
+    if now - since_boot_s >= EARLIEST_BOOT_TIME:
         return ok("clock", detail)
     return warning("clock", f"{detail}, which is implausible", "set the clock: timedatectl set-ntp true")
 
 
-def malloc(tunable: bool, libc: str) -> Finding:
+def check_malloc(tunable: bool, libc: str) -> Finding:
     """Check that the C library supports mallopt, which is used to keep freed buffers mapped."""
     if tunable:
         return ok("malloc", f"{libc}, keeps freed buffers mapped")
     return warning("malloc", f"{libc}, has no mallopt: large messages take about twice as long", "use a glibc system")
 
 
-def ends(pidfd: bool) -> Finding:
+def check_pidfd(pidfd: bool) -> Finding:
     """Check whether process exits can be detected with pidfd_open instead of one thread per process."""
     if pidfd:
         return ok("ends of processes", "detected with pidfd_open")
@@ -86,23 +86,23 @@ def ends(pidfd: bool) -> Finding:
     return warning("ends of processes", detail, "optional: use Linux 5.3 or newer and a Python that was built on it")
 
 
-def limits() -> Iterator[Finding]:
+def check_limits() -> Iterator[Finding]:
     """Check this machine's open file limit, /dev/shm, memory, cores, malloc and pidfd support."""
-    yield files_limit(*resource.getrlimit(resource.RLIMIT_NOFILE))
+    yield check_open_files(*resource.getrlimit(resource.RLIMIT_NOFILE))
     shm = os.statvfs(SHM) if SHM.is_dir() else None
-    yield shared_memory(None if shm is None else shm.f_blocks * shm.f_frsize)
+    yield check_shm_size(None if shm is None else shm.f_blocks * shm.f_frsize)
     memory_info = meminfo()
-    yield memory(memory_info["MemTotal"], memory_info["MemAvailable"], least(memory_limit, "memory"))
-    yield cores(len(os.sched_getaffinity(0)), least(core_limit, "cpu"))
-    yield malloc(hasattr(ctypes.CDLL(None), "mallopt"), " ".join(platform.libc_ver()).strip() or "unknown libc")
-    yield ends(has_pidfd())
+    yield check_memory(memory_info["MemTotal"], memory_info["MemAvailable"], tightest_limit(memory_limit, "memory"))
+    yield check_cores(len(os.sched_getaffinity(0)), tightest_limit(core_limit, "cpu"))
+    yield check_malloc(hasattr(ctypes.CDLL(None), "mallopt"), " ".join(platform.libc_ver()).strip() or "unknown libc")
+    yield check_pidfd(has_pidfd())
 
 
-def clocks() -> Iterator[Finding]:
+def check_clock() -> Iterator[Finding]:
     """Check this machine's wall clock."""
-    yield clock(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
+    yield check_boot_time(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
 
 
-def utc(seconds: float) -> str:
+def format_utc(seconds: float) -> str:
     """Format a Unix time like `2026-11-21 07:25 UTC`."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))

@@ -4,26 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from ps.doctor.cluster import cluster
-from ps.doctor.finding import Check, Finding, look
-from ps.doctor.key import key_in_use
-from ps.doctor.loopback import control_plane, data_plane, neighbours, port_free
-from ps.doctor.machine import clocks, limits
-from ps.doctor.packages import kernels, packages, python
+from ps.doctor.cluster import check_cluster
+from ps.doctor.finding import Check, Finding, run_check
+from ps.doctor.key import check_key
+from ps.doctor.loopback import check_control_plane, check_data_plane, check_port, check_shared_memory
+from ps.doctor.machine import check_clock, check_limits
+from ps.doctor.packages import check_kernels, check_packages, check_python
 
 MACHINE: dict[str, Check] = {
-    "Python": python,
-    "packages": packages,
-    "kernels": kernels,
-    "limits": limits,
-    "clock": clocks,
-    "data plane": data_plane,
-    "shared memory": neighbours,
-    "control plane": control_plane,
+    "Python": check_python,
+    "packages": check_packages,
+    "kernels": check_kernels,
+    "limits": check_limits,
+    "clock": check_clock,
+    "data plane": check_data_plane,
+    "shared memory": check_shared_memory,
+    "control plane": check_control_plane,
 }
 
 
-def examine(
+def run_all_checks(
     controller: str | None, port: int, key_file: str | None, on_progress: Callable[[str], None]
 ) -> Iterator[Finding]:
     """Check this machine and, optionally, a cluster, yielding findings as they are produced.
@@ -36,17 +36,17 @@ def examine(
     """
     for subject, check in MACHINE.items():
         on_progress(subject)
-        yield from look(subject, check)
+        yield from run_check(subject, check)
     if controller is None:
-        yield port_free(port)
-    yield from look("key", lambda: _check_key_and_cluster(controller, key_file, on_progress))
+        yield check_port(port)
+    yield from run_check("key", lambda: _check_key_and_cluster(controller, key_file, on_progress))
 
 
 def _check_key_and_cluster(
     controller: str | None, key_file: str | None, on_progress: Callable[[str], None]
 ) -> Iterator[Finding]:
     """Check the key file and then, unless it is invalid, the cluster."""
-    key, finding = key_in_use(key_file)
+    key, finding = check_key(key_file)
     yield finding
     if controller is not None and finding.level == "ok":
-        yield from look("cluster", lambda: cluster(controller, on_progress, key))
+        yield from run_check("cluster", lambda: check_cluster(controller, on_progress, key))

@@ -13,14 +13,14 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from ps.cluster.colocated import counted, is_colocated
-from ps.config import SPELLED, RunConfig
+from ps.cluster.colocated import is_colocated, resolve_counts
+from ps.config import FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.experiments.config_file import Arm, Experiment, Fault, Launch, Links, Setting, World
-from ps.launch.config_file import unknown_key
-from ps.launch.options import look_beside, rules_of
+from ps.launch.config_file import format_unknown_key
+from ps.launch.options import add_script_dir_to_path, parse_stop_rules
 from ps.launch.stop_rules import StopAfter
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 
 Phase = Literal["tune", "final"]
 Settings = dict[str, Setting]
@@ -58,7 +58,7 @@ class Cell(BaseModel):
     faults: list[Fault]
     timeout_s: float
 
-    def with_own_checkpoints(self) -> Cell:
+    def with_isolated_checkpoints(self) -> Cell:
         """Return a copy that checkpoints to its own subfolder and never resumes, so that the whole run is measured."""
         if (checkpoint_dir := self.options.get("checkpoint_dir")) is None:
             return self
@@ -68,7 +68,7 @@ class Cell(BaseModel):
     @property
     def config(self) -> RunConfig:
         """The run configuration, with `servers = "colocated"` resolved to a number."""
-        return RunConfig.check(counted(self.options))
+        return RunConfig.check(resolve_counts(self.options))
 
     @property
     def hosts(self) -> dict[str, str]:
@@ -82,13 +82,13 @@ class Cell(BaseModel):
         }
 
 
-def arms(experiment: Experiment) -> dict[str, tuple[Arm, Settings]]:
+def expand_arms(experiment: Experiment) -> dict[str, tuple[Arm, Settings]]:
     """Return each arm and its settings by name. Arms are the product of the `compare` entries and the grid."""
     by_name: dict[str, tuple[Arm, Settings]] = {}
     varied = {name for name, values in experiment.grid.items() if len(values) > 1}
     for arm in experiment.compare or [Arm.model_validate({"name": ""})]:
-        for settings in product(experiment.grid):
-            labels = [arm.name, *(spelled(name, value) for name, value in settings.items() if name in varied)]
+        for settings in expand_grid(experiment.grid):
+            labels = [arm.name, *(format_setting(name, value) for name, value in settings.items() if name in varied)]
             name = ", ".join(filter(None, labels)) or experiment.name
             if name in by_name:
                 raise ConfigError(
@@ -98,10 +98,10 @@ def arms(experiment: Experiment) -> dict[str, tuple[Arm, Settings]]:
     return by_name
 
 
-def tuned_by(experiment: Experiment) -> dict[str, str]:
+def tuning_sources(experiment: Experiment) -> dict[str, str]:
     """Map each arm to the arm whose tuning result it uses: itself, unless `tune.at` shares the tuning."""
     tuning_point = experiment.tune.at if experiment.tune is not None else {}
-    all_arms = arms(experiment)
+    all_arms = expand_arms(experiment)
     names = {(arm.name, frozenset(settings.items())): name for name, (arm, settings) in all_arms.items()}
     return {
         name: names[arm.name, frozenset((settings | tuning_point).items())]
@@ -109,9 +109,9 @@ def tuned_by(experiment: Experiment) -> dict[str, str]:
     }
 
 
-def matching(experiment: Experiment, pattern: str) -> list[str]:
+def match_arms(experiment: Experiment, pattern: str) -> list[str]:
     """Return the arm names that match a glob pattern. Raise ConfigError if none does."""
-    all_arms = list(arms(experiment))
+    all_arms = list(expand_arms(experiment))
     matches = fnmatch.filter(all_arms, pattern)
     if not matches:
         examples = "; ".join(all_arms[:_MAX_ARMS_SHOWN]) + (
@@ -125,11 +125,11 @@ def tuning_cells(experiment: Experiment, folder: Path, names: Sequence[str] | No
     """Return the hyperparameter tuning runs for the named arms (default: all). Empty without [tune]."""
     if experiment.tune is None:
         return []
-    all_arms = arms(experiment)
+    all_arms = expand_arms(experiment)
     return [
         make_cell(experiment, folder, name, *all_arms[name], settings, "tune", seed)
         for name in _arms_to_tune(experiment, names)
-        for settings in product(experiment.tune.grid)
+        for settings in expand_grid(experiment.tune.grid)
         for seed in experiment.tune.seeds
     ]
 
@@ -142,7 +142,7 @@ def final_cells(experiment: Experiment, folder: Path, chosen: Mapping[str, Setti
         folder: Base folder for script paths.
         chosen: The tuned settings of each arm to run; each is {} without [tune].
     """
-    all_arms = arms(experiment)
+    all_arms = expand_arms(experiment)
     return [
         make_cell(experiment, folder, name, *all_arms[name], tuned, "final", seed)
         for seed in experiment.seeds
@@ -159,36 +159,36 @@ def check_cells(experiment: Experiment, folder: Path) -> None:
 def count_cells(experiment: Experiment, names: Sequence[str] | None = None) -> int:
     """Return the number of tuning and final runs for the named arms (default: all)."""
     tune = experiment.tune
-    tuning_runs_per_arm = 0 if tune is None else len(list(product(tune.grid))) * len(tune.seeds)
-    num_arms = len(arms(experiment)) if names is None else len(names)
+    tuning_runs_per_arm = 0 if tune is None else len(list(expand_grid(tune.grid))) * len(tune.seeds)
+    num_arms = len(expand_arms(experiment)) if names is None else len(names)
     return len(_arms_to_tune(experiment, names)) * tuning_runs_per_arm + num_arms * len(experiment.seeds)
 
 
 def _arms_to_tune(experiment: Experiment, names: Sequence[str] | None) -> list[str]:
-    sources = tuned_by(experiment)
+    sources = tuning_sources(experiment)
     return list(dict.fromkeys(sources[name] for name in (sources if names is None else names)))
 
 
 def untuned_cells(experiment: Experiment, folder: Path) -> list[Cell]:
     """Return the final runs with the first tuning candidate substituted for the tuned settings."""
-    first = next(product(experiment.tune.grid)) if experiment.tune is not None else {}
-    return final_cells(experiment, folder, dict.fromkeys(arms(experiment), first))
+    first = next(expand_grid(experiment.tune.grid)) if experiment.tune is not None else {}
+    return final_cells(experiment, folder, dict.fromkeys(expand_arms(experiment), first))
 
 
-def worlds(experiment: Experiment) -> set[World]:
+def execution_modes(experiment: Experiment) -> set[World]:
     """Return the execution modes that the experiment uses, including those for tuning."""
     modes: set[World] = {experiment.world}
     if (tune := experiment.tune) is not None:
-        modes |= {_tuning_world(tune.world or experiment.world, arm) for arm, _ in arms(experiment).values()}
+        modes |= {_tuning_world(tune.world or experiment.world, arm) for arm, _ in expand_arms(experiment).values()}
     return modes
 
 
-def product(grid: Mapping[str, list[Setting]]) -> Iterator[Settings]:
+def expand_grid(grid: Mapping[str, list[Setting]]) -> Iterator[Settings]:
     """Yield every combination of the grid's values. An empty grid yields one empty combination."""
     return (dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values()))
 
 
-def spelled(name: str, value: Setting) -> str:
+def format_setting(name: str, value: Setting) -> str:
     """Format a setting for an arm name: strings appear alone, other values as `name=value`."""
     if isinstance(value, str):
         return value
@@ -215,11 +215,11 @@ def make_cell(
     return cell
 
 
-def is_of(cell: Cell, experiment: Experiment) -> bool:
+def belongs_to(cell: Cell, experiment: Experiment) -> bool:
     """Return whether the current experiment definition could produce this cell. Does not access any files."""
-    arm, arm_settings = arms(experiment).get(cell.arm, (None, {}))
+    arm, arm_settings = expand_arms(experiment).get(cell.arm, (None, {}))
     tune = experiment.tune
-    tuned = [{}] if tune is None else list(product(tune.grid))
+    tuned = [{}] if tune is None else list(expand_grid(tune.grid))
     seeds = experiment.seeds if cell.phase == "final" else tune.seeds if tune is not None else []
     if arm is None or cell.seed not in seeds or cell.tuned not in tuned:
         return False
@@ -267,12 +267,11 @@ def _build_cell(
         )
     substitutions = {**settings, _SEED: seed}
     template = _Substituter(substitutions)
-    run = {**experiment.run, **{key: value for key, value in settings.items() if key in SPELLED}}
+    run = {**experiment.run, **{key: value for key, value in settings.items() if key in FLAG_OPTIONS}}
     options = template.fill_all(run, "run")
     if arm.launch == "ranks":
-        template = _Substituter(
-            substitutions
-        )  # reset `used`: the worker count is the only option that these processes see
+        # reset `used`: the worker count is the only option that these processes see
+        template = _Substituter(substitutions)
         template.fill(run.get(_WORKERS), f"run.{_WORKERS}")
     if experiment.max_restarts:
         options.setdefault("on_worker_loss", "wait")  # same default as `psctl run --max-restarts`
@@ -307,7 +306,7 @@ def _build_cell(
 
 def _check_used(launch: Launch, unreferenced: set[str]) -> None:
     """Reject settings without effect: those used by no placeholder that are neither run nor link options."""
-    unused = unreferenced - set(_LINK_SETTINGS) - ({_WORKERS} if launch == "ranks" else set(SPELLED))
+    unused = unreferenced - set(_LINK_SETTINGS) - ({_WORKERS} if launch == "ranks" else set(FLAG_OPTIONS))
     if not unused:
         return
     name = min(unused)
@@ -317,7 +316,7 @@ def _check_used(launch: Launch, unreferenced: set[str]) -> None:
             f"delay_ms. Reference it in args as {{{name}}}, or set it only for other arms under [[compare]]."
         )
     if name in Experiment.model_fields:
-        raise ConfigError(unknown_key(("grid", name), (), Experiment.model_fields))
+        raise ConfigError(format_unknown_key(("grid", name), (), Experiment.model_fields))
     raise ConfigError(
         f"{name}: This setting has no effect because it is not a run option, rate_mbit or delay_ms. "
         f"Check its spelling, or reference it as {{{name}}} in args or an option."
@@ -330,7 +329,7 @@ def _apply_link_settings(links: Links, settings: Settings) -> Links:
     try:
         Links.model_validate(overrides)
     except ValidationError as error:
-        raise ConfigError(describe(error)) from None
+        raise ConfigError(format_validation_error(error)) from None
     return links.model_copy(update=overrides)
 
 
@@ -369,18 +368,18 @@ def _resolve_script(script: Path) -> tuple[str, str]:
     """Return the script's absolute path and content hash. Editing the script therefore changes the cell ids."""
     if not script.is_file():
         raise ConfigError(f"script: File not found: {str(script)!r}")
-    return str(script.resolve()), digest_of(script)
+    return str(script.resolve()), file_sha256(script)
 
 
-def digest_of(script: Path) -> str:
+def file_sha256(script: Path) -> str:
     """Return the SHA-256 hex digest of a file's contents."""
     return hashlib.sha256(script.read_bytes()).hexdigest()
 
 
 def _validate_cell(cell: Cell) -> None:
-    look_beside(cell.script)
+    add_script_dir_to_path(cell.script)
     config = cell.config
-    rules = rules_of(cell.stop_after, cell.stop_when, cell.patience)
+    rules = parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)
     if cell.faults and cell.launch == "ranks":
         raise ConfigError('faults: Fault injection is not supported for arms with launch = "ranks".')
     for fault in cell.faults:

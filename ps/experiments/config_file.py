@@ -10,16 +10,16 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from ps.config import SPELLED
+from ps.config import FLAG_OPTIONS
 from ps.errors import ConfigError
-from ps.launch.config_file import no_toml, read_text, unknown_key
-from ps.plugins import describe
+from ps.launch.config_file import format_toml_error, format_unknown_key, read_text
+from ps.plugins import format_validation_error
 
 World = Literal["virtual", "processes", "netlab"]
 Launch = Literal["ps", "ranks"]
 Setting = str | int | float | bool
 Best = Literal["max", "min"]
-TCP_SHARE = 1448 / 1514  # TCP payload as a fraction of a full Ethernet frame
+TCP_PAYLOAD_FRACTION = 1448 / 1514  # TCP payload as a fraction of a full Ethernet frame
 Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 
 
@@ -33,7 +33,7 @@ def _reject_duplicates(values: list[Any]) -> list[Any]:
 Seeds = Annotated[
     list[Annotated[int, Field(ge=0, lt=1 << 63)]], Field(min_length=1), AfterValidator(_reject_duplicates)
 ]
-Values = Annotated[list[Setting], Field(min_length=1), AfterValidator(_reject_duplicates)]
+GridValues = Annotated[list[Setting], Field(min_length=1), AfterValidator(_reject_duplicates)]
 _WORLD = re.compile(r"""(?m)^(\s*world\s*=\s*)("\w*"|'\w*')""")
 
 
@@ -52,7 +52,7 @@ class Link(Section):
     @property
     def bytes_per_s(self) -> float:
         """The TCP payload throughput in bytes per second, or infinity if the link is unlimited."""
-        return math.inf if self.rate_mbit is None else self.rate_mbit * 1e6 / 8 * TCP_SHARE
+        return math.inf if self.rate_mbit is None else self.rate_mbit * 1e6 / 8 * TCP_PAYLOAD_FRACTION
 
     @property
     def delay_s(self) -> float:
@@ -117,7 +117,7 @@ class Tune(Section):
     metric: str
     best: Best
     seeds: Seeds = [101]
-    grid: Annotated[dict[str, Values], Field(min_length=1)]
+    grid: Annotated[dict[str, GridValues], Field(min_length=1)]
     stop_after: str | None = None  # overrides the experiment's value for tuning runs
     stop_when: str | None = None
     world: World | None = None  # execution mode for tuning runs; arms with launch = "ranks" are never simulated
@@ -166,7 +166,7 @@ class Experiment(Section):
     max_restarts: Annotated[int, Field(ge=0)] = 0  # per worker
     links: Links = Links()
     faults: list[Fault] = []
-    grid: dict[str, Values] = {}
+    grid: dict[str, GridValues] = {}
     compare: list[Arm] = []
     tune: Tune | None = None
     report: Report
@@ -174,11 +174,11 @@ class Experiment(Section):
     @model_validator(mode="after")
     def _check_settings(self) -> Experiment:
         for name in self.run:
-            if name == "seed" or name not in (*SPELLED, "parameters"):
+            if name == "seed" or name not in (*FLAG_OPTIONS, "parameters"):
                 if name == "seed":
                     raise ValueError("run.seed: Use the top-level `seeds` list instead.")
-                known = [option for option in SPELLED if option != "seed"]
-                raise ValueError(unknown_key(("run", name), known, Experiment.model_fields, "option"))
+                known = [option for option in FLAG_OPTIONS if option != "seed"]
+                raise ValueError(format_unknown_key(("run", name), known, Experiment.model_fields, "option"))
         if self.tune is not None and (overlap := set(self.tune.seeds) & set(self.seeds)):
             raise ValueError(f"tune.seeds: Seed {min(overlap)} is also in `seeds`. Tune with separate seeds.")
         if self.tune is not None and self.tune.metric == self.report.metric:
@@ -237,9 +237,9 @@ def parse_experiment(path: Path, source: str) -> Experiment:
     try:
         return Experiment.model_validate(tomllib.loads(source))
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(no_toml(str(path), source, str(error))) from None
+        raise ConfigError(format_toml_error(str(path), source, str(error))) from None
     except ValidationError as error:
-        raise ConfigError(f"{path}: {_with_known_fields(describe(error), error)}") from None
+        raise ConfigError(f"{path}: {_with_known_fields(format_validation_error(error), error)}") from None
 
 
 def _with_known_fields(message: str, error: ValidationError) -> str:
@@ -247,13 +247,13 @@ def _with_known_fields(message: str, error: ValidationError) -> str:
     fields = Experiment.model_fields
     for item in error.errors():
         if item["type"] == "list_type" and item["loc"][0] == "grid" and item["loc"][-1] in fields:
-            return unknown_key(item["loc"], (), fields)  # a top-level field was placed under [grid]
+            return format_unknown_key(item["loc"], (), fields)  # a top-level field was placed under [grid]
     extra = [item["loc"] for item in error.errors() if item["type"] == "extra_forbidden"]
     if not extra:
         return message
     tables: dict[str, type[Section]] = {"links": Links, "faults": Fault, "tune": Tune, "report": Report}
     table = tables.get(str(extra[0][0]), Experiment) if len(extra[0]) > 1 else Experiment
-    return unknown_key(extra[0], table.model_fields, fields)
+    return format_unknown_key(extra[0], table.model_fields, fields)
 
 
 def schema() -> dict[str, Any]:

@@ -9,24 +9,24 @@ from dataclasses import dataclass
 import numpy as np
 
 from ps.experiments.config_file import Report
-from ps.experiments.statistics import BOOTSTRAP_LEAST, SIGNS_LEAST, Interval, Verdict, judge
-from ps.experiments.summary import Summary
+from ps.experiments.statistics import BOOTSTRAP_MIN_PAIRS, SIGN_TEST_MIN_PAIRS, Interval, Ranking, rank_arms
+from ps.experiments.summary import ArmSummary
 
-Words = Callable[[Interval], str]
-COST_WORDS = {"seconds": ("Seconds", "s"), "mb": ("Bytes", "MB")}
+GapFormatter = Callable[[Interval], str]
+COST_NAMES = {"seconds": ("Seconds", "s"), "mb": ("Bytes", "MB")}
 
 
 @dataclass(frozen=True)
-class Finding:
+class Comparison:
     """The result of comparing one metric across arms with the same time axis and conditions."""
 
     measure: str
     sentence: str
     leader: str | None
-    behind: tuple[tuple[str, str, int], ...]  # (arm, gap to the leader, number of seed pairs), closest first
+    gaps: tuple[tuple[str, str, int], ...]  # (arm, gap to the leader, number of seed pairs), closest first
 
 
-def findings(group: Sequence[Summary], report: Report, condition: str = "") -> list[Finding]:
+def compare_arms(group: Sequence[ArmSummary], report: Report, condition: str = "") -> list[Comparison]:
     """Compare arms on the final metric and, if there is a target, on the time and bytes needed to reach it.
 
     A non-empty `condition` is appended to each finding's title.
@@ -34,33 +34,33 @@ def findings(group: Sequence[Summary], report: Report, condition: str = "") -> l
     suffix = f" ({condition})" if condition else ""
     comparisons = [_compare_metric(group, report, f"Final {report.metric}{suffix}")]
     if report.target is not None:
-        for cost, (name, _) in COST_WORDS.items():
-            comparisons.append(_compare_cost(group, cost, f"{name} to {target_words(report)}{suffix}"))
+        for cost, (name, _) in COST_NAMES.items():
+            comparisons.append(_compare_cost(group, cost, f"{name} to {format_target(report)}{suffix}"))
     return comparisons
 
 
-def target_words(report: Report) -> str:
+def format_target(report: Report) -> str:
     """Format the target, such as "accuracy >= 0.97"."""
     return f"{report.metric} {'>=' if report.best == 'max' else '<='} {report.target:g}"
 
 
-def _compare_metric(group: Sequence[Summary], report: Report, measure: str) -> Finding:
-    values = {summary.arm: summary.finals() for summary in group}
-    ranking = judge(values, report.best)
+def _compare_metric(group: Sequence[ArmSummary], report: Report, measure: str) -> Comparison:
+    values = {summary.arm: summary.final_values() for summary in group}
+    ranking = rank_arms(values, report.best)
     if ranking is None:
-        return Finding(measure, f"{measure}: no finite value was logged.", None, ())
+        return Comparison(measure, f"{measure}: no finite value was logged.", None, ())
     mean = float(np.mean([*values[ranking.leader].values()]))
     head = f"{measure}: {'highest' if report.best == 'max' else 'lowest'} for {ranking.leader}, on average {mean:.4g}."
     return _make_finding(measure, head, ranking, _format_difference)
 
 
-def _compare_cost(group: Sequence[Summary], cost: str, measure: str) -> Finding:
-    unit = COST_WORDS[cost][1]
-    values = {summary.arm: summary.costs(cost) for summary in group}
-    ranking = judge(values, "min")
+def _compare_cost(group: Sequence[ArmSummary], cost: str, measure: str) -> Comparison:
+    unit = COST_NAMES[cost][1]
+    values = {summary.arm: summary.log_costs(cost) for summary in group}
+    ranking = rank_arms(values, "min")
     if ranking is None:
         reason = "not measured for any arm" if any(summary.reached for summary in group) else "no arm reached it"
-        return Finding(measure, f"{measure}: {reason}.", None, ())
+        return Comparison(measure, f"{measure}: {reason}.", None, ())
     mean = math.exp(float(np.mean([*values[ranking.leader].values()])))
     leader, incomplete = ranking.leader, [summary for summary in group if summary.reached < len(summary.runs)]
     mean_text = f"{mean:.4g} {unit} (geometric mean)"
@@ -73,27 +73,27 @@ def _compare_cost(group: Sequence[Summary], cost: str, measure: str) -> Finding:
     names = [summary.arm for summary in incomplete]
     counts = _join([f"{summary.arm} in {summary.reached} of {len(summary.runs)} runs" for summary in incomplete], names)
     tail = f" Reached by {counts}; only those runs are included." if incomplete else ""
-    return Finding(measure, finding.sentence + tail, finding.leader, finding.behind)
+    return Comparison(measure, finding.sentence + tail, finding.leader, finding.gaps)
 
 
-def _format_success_count(leader: str, group: Sequence[Summary]) -> str:
+def _format_success_count(leader: str, group: Sequence[ArmSummary]) -> str:
     [leading] = [summary for summary in group if summary.arm == leader]
     others = [summary.reached for summary in group if summary.arm != leader]
     comparison = ""
     if others and leading.reached >= max(others):
         comparison = ", more than any other" if leading.reached > max(others) else ", as many as any other"
-    return f"{leader} reached it in {leading.reached} of {counted(len(leading.runs), 'run')}{comparison}"
+    return f"{leader} reached it in {leading.reached} of {pluralize(len(leading.runs), 'run')}{comparison}"
 
 
-def _make_finding(measure: str, head: str, ranking: Verdict, format_gap: Words) -> Finding:
+def _make_finding(measure: str, head: str, ranking: Ranking, format_gap: GapFormatter) -> Comparison:
     behind = tuple(
         (arm, "no seeds in common", 0) if lead is None else (arm, format_gap(lead), lead.n)
         for arm, lead in ranking.leads.items()
     )
-    return Finding(measure, f"{head} {_conclusion(ranking, behind)}", ranking.leader, behind)
+    return Comparison(measure, f"{head} {_conclusion(ranking, behind)}", ranking.leader, behind)
 
 
-def _conclusion(ranking: Verdict, behind: Sequence[tuple[str, str, int]]) -> str:
+def _conclusion(ranking: Ranking, behind: Sequence[tuple[str, str, int]]) -> str:
     if not behind:
         return "There is no other arm to compare with."
     if ranking.won:
@@ -125,18 +125,18 @@ def _has_bounds(lead: Interval | None) -> bool:
     return lead is not None and not math.isnan(lead.low)
 
 
-def counted(n: int, noun: str) -> str:
+def pluralize(n: int, noun: str) -> str:
     """Format a count with its noun: "1 pair", "2 pairs"."""
     return f"{n} {noun}" if n == 1 else f"{n} {noun}s"
 
 
-def caution(comparisons: Sequence[Finding]) -> str:
+def describe_method(comparisons: Sequence[Comparison]) -> str:
     """Describe the statistical method and its limits at this number of seeds; "" if nothing was compared."""
-    pairs = [n for finding in comparisons for _, _, n in finding.behind if n]
+    pairs = [n for finding in comparisons for _, _, n in finding.gaps if n]
     if not pairs:
         return ""
     least, most = min(pairs), max(pairs)
-    count = counted(most, "pair") if least == most else f"{least} to {most} pairs"
+    count = pluralize(most, "pair") if least == most else f"{least} to {most} pairs"
     head = f"Arms are compared seed by seed ({count})"
     if most == 1:
         return f"{head}. One seed supports no conclusion: use at least 3, preferably 6."
@@ -144,11 +144,11 @@ def caution(comparisons: Sequence[Finding]) -> str:
     bootstrap += " (by Student's t if most differences are nearly equal)"
     t_test = "by Student's t on the paired differences, which assumes that they are normally distributed"
     caveat = " No distribution-free test reaches 95% with fewer than 6 pairs, so treat small leads with caution."
-    method = bootstrap if least >= BOOTSTRAP_LEAST else t_test
-    if least < BOOTSTRAP_LEAST <= most:
-        method = f"{bootstrap}; below {BOOTSTRAP_LEAST} pairs {t_test}"
+    method = bootstrap if least >= BOOTSTRAP_MIN_PAIRS else t_test
+    if least < BOOTSTRAP_MIN_PAIRS <= most:
+        method = f"{bootstrap}; below {BOOTSTRAP_MIN_PAIRS} pairs {t_test}"
     scope = "Each interval applies to one comparison; an arm wins only if all of its comparisons are significant."
-    return f"{head}, {method}.{caveat if least < SIGNS_LEAST else ''} {scope}"
+    return f"{head}, {method}.{caveat if least < SIGN_TEST_MIN_PAIRS else ''} {scope}"
 
 
 def _format_difference(lead: Interval) -> str:

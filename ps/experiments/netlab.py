@@ -18,15 +18,15 @@ from threading import Lock, Timer
 
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
-from ps.launch.options import Place
+from ps.launch.options import ProcessPlacement
 
 COMMAND = "netlab"
 BUNDLED = Path(__file__).parent / "emulator" / "__main__.py"
 CAPABILITIES = 1 << 12 | 1 << 21  # CAP_NET_ADMIN and CAP_SYS_ADMIN
 ADDRESS = "10.77.0.{number}"
-FREE_MBIT = 10_000  # rate used for an unlimited link
-COMMAND_S = 60.0
-SLOTS = "netlab-slots"  # file in the sweep folder: the number of job slots that may have leftover hosts
+UNLIMITED_MBIT = 10_000  # rate used for an unlimited link
+COMMAND_TIMEOUT_S = 60.0
+SLOTS_FILE = "netlab-slots"  # file in the sweep folder: the number of job slots that may have leftover hosts
 _CUTS: Counter[str] = Counter()  # active partitions per host
 _LOCK = Lock()  # makes updating _CUTS and running the matching command atomic with respect to timer threads
 
@@ -36,7 +36,7 @@ def executable() -> tuple[str, ...]:
     return (COMMAND,) if shutil.which(COMMAND) else (sys.executable, "-I", str(BUNDLED))
 
 
-def missing() -> str | None:
+def unavailable_reason() -> str | None:
     """Return the reason why netlab cannot be used on this machine, or None if it can."""
     bundled = shutil.which(COMMAND) is None
     if bundled and shutil.which("ip") is None:
@@ -48,7 +48,7 @@ def missing() -> str | None:
     return None
 
 
-def name_of(sweep: Path, slot: int) -> str:
+def network_name(sweep: Path, slot: int) -> str:
     """Return the network name for a sweep's job slot. It is stable, so a cell can clean up after its predecessor."""
     return f"ps{hashlib.sha256(str(sweep.resolve()).encode()).hexdigest()[:8]}s{slot}"
 
@@ -64,24 +64,26 @@ def remove_idle(sweep: Path, jobs: int) -> None:
         ConfigError: netlab timed out.
         OSError: The slot count cannot be read or written.
     """
-    slots_file = sweep / SLOTS
+    slots_file = sweep / SLOTS_FILE
     text = slots_file.read_text() if slots_file.is_file() else "0"
     for slot in range(jobs, int(text) if text.isdecimal() else 0):
-        _run_unchecked("down", network=name_of(sweep, slot))
+        _run_unchecked("down", network=network_name(sweep, slot))
     slots_file.write_text(str(jobs))
 
 
-def inside(cell: Cell, network: str, command: Sequence[str]) -> int:
+def run_in_network(cell: Cell, network: str, command: Sequence[str]) -> int:
     """Run `command` on the controller host of a temporary network for `cell` and return its exit code.
 
     Raises:
         ConfigError: The hosts cannot be created.
     """
     rates = {host: cell.links.of(host).rate_mbit for host in sorted(set(cell.hosts.values()), key=_host_number)}
-    return on_hosts(rates, network, command, 2 * cell.links.delay_ms)
+    return run_on_hosts(rates, network, command, 2 * cell.links.delay_ms)
 
 
-def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[str], round_trip_ms: float = 0) -> int:
+def run_on_hosts(
+    rates: Mapping[str, float | None], network: str, command: Sequence[str], round_trip_ms: float = 0
+) -> int:
     """Create temporary hosts with the given Mbit/s rates, run `command` on an extra host, and return its exit code.
 
     Raises:
@@ -92,7 +94,7 @@ def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         delay = ["--rtt", f"{round_trip_ms:g}"] if round_trip_ms else []
-        _netlab("up", str(len(rates) + 1), "--rate", str(FREE_MBIT), *delay)
+        _netlab("up", str(len(rates) + 1), "--rate", str(UNLIMITED_MBIT), *delay)
         for host, rate_mbit in rates.items():
             if rate_mbit is not None:
                 _netlab("limit", host, f"{rate_mbit:g}")
@@ -101,20 +103,20 @@ def on_hosts(rates: Mapping[str, float | None], network: str, command: Sequence[
         _down()
 
 
-def place_of(cell: Cell) -> Callable[[str], Place]:
+def make_placement(cell: Cell) -> Callable[[str], ProcessPlacement]:
     """Return a function that maps a process name ("worker 0", "server 1", "controller") to its emulated host."""
     hosts = cell.hosts
 
-    def place(name: str) -> Place:
+    def place(name: str) -> ProcessPlacement:
         if name == "controller":
-            return Place((), ADDRESS.format(number=len(set(hosts.values())) + 1))
+            return ProcessPlacement((), ADDRESS.format(number=len(set(hosts.values())) + 1))
         host = hosts[name.replace(" ", ":")]
-        return Place((*executable(), "run", host, "--"), ADDRESS.format(number=_host_number(host)))
+        return ProcessPlacement((*executable(), "run", host, "--"), ADDRESS.format(number=_host_number(host)))
 
     return place
 
 
-def cut(host: str, seconds: float) -> None:
+def partition_host(host: str, seconds: float) -> None:
     """Disconnect a host for `seconds`. This affects all peers on it, including their control connections."""
     with _LOCK:
         _netlab("cut", host)
@@ -157,6 +159,8 @@ def _netlab(*args: str) -> None:
 def _run_unchecked(*args: str, network: str | None = None) -> subprocess.CompletedProcess[str]:
     env = None if network is None else {**os.environ, "NETLAB": network}
     try:
-        return subprocess.run([*executable(), *args], capture_output=True, text=True, timeout=COMMAND_S, env=env)
+        return subprocess.run(
+            [*executable(), *args], capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, env=env
+        )
     except subprocess.TimeoutExpired:
-        raise ConfigError(f"{COMMAND} {' '.join(args)}: Timed out after {COMMAND_S:g} s.") from None
+        raise ConfigError(f"{COMMAND} {' '.join(args)}: Timed out after {COMMAND_TIMEOUT_S:g} s.") from None

@@ -7,7 +7,7 @@ from importlib.util import find_spec
 from ps.errors import ConfigError
 
 
-def need(*packages: str) -> None:
+def require_packages(*packages: str) -> None:
     """Raise ConfigError with installation instructions if any of the packages is missing."""
     for package in packages:
         if find_spec(package) is None:

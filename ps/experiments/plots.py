@@ -10,22 +10,22 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from ps.experiments.cells import Settings, arms, spelled
+from ps.experiments.cells import Settings, expand_arms, format_setting
 from ps.experiments.config_file import Best
-from ps.experiments.findings import target_words
+from ps.experiments.findings import format_target
 from ps.experiments.results import AXES, Results
-from ps.experiments.run_metrics import COSTS, Spent, curve, spent, staleness
+from ps.experiments.run_metrics import COSTS, StepBreakdown, curve, staleness, step_breakdown
 from ps.experiments.statistics import Curve, band
-from ps.experiments.style import WIDTH_IN, Picture, line_style, picture, styled
-from ps.experiments.summary import Spread, Summary
+from ps.experiments.style import WIDTH_IN, RenderedPlot, line_style, plot_style, render_plot
+from ps.experiments.summary import ArmSummary, Spread
 from ps.metrics import value_of
 
 LINES_MAX = 7  # arms per line plot
-MARKS = 8  # markers per line
-HIDDEN = 0.1  # fraction of the worst values that is cropped from the learning curves
+MARKERS_PER_LINE = 8  # markers per line
+CROPPED_FRACTION = 0.1  # fraction of the worst values that is cropped from the learning curves
 GAP = 0.7  # space between two arms' bars, in bar heights
 COST_LABELS = {"seconds": "seconds ({axis})", "mb": "MB pushed and pulled", "commits": "updates per slice"}
-PARTS = (  # components of a step: field, label, color, hatch
+STEP_COMPONENTS = (  # components of a step: field, label, color, hatch
     ("compute_s", "compute", "#0072B2", ""),
     ("gate_s", "waiting for other workers", "#E69F00", "////"),
     ("rest_s", "communication and other", "#DDDDDD", "...."),
@@ -36,38 +36,38 @@ Kind = Literal["curves", "staleness", "time", "speedup", "map"]
 _PLOT_NAME = re.compile(rf"({'|'.join(get_args(Kind))})-({'|'.join(AXES)})(-\d+)?(-part\d+)?")
 
 
-def named(kind: Kind, tag: str) -> str:
+def plot_name(kind: Kind, tag: str) -> str:
     """Return a plot's file stem. `tag` is the time axis plus any suffix needed to make the name unique."""
     name = f"{kind}-{tag}"
-    assert is_named(name), name
+    assert is_plot_name(name), name
     return name
 
 
-def is_named(name: str) -> bool:
+def is_plot_name(name: str) -> bool:
     """Return whether a file stem has the format that `plot_name` generates."""
     return _PLOT_NAME.fullmatch(name) is not None
 
 
-def pictures(group: Sequence[Summary], results: Results, tag: str) -> list[Picture]:
+def plot_group(group: Sequence[ArmSummary], results: Results, tag: str) -> list[RenderedPlot]:
     """Draw learning curves, staleness and step times for comparable arms. `tag` identifies them in file names."""
-    plots: list[Picture | None] = []
+    plots: list[RenderedPlot | None] = []
     size = math.ceil(len(group) / math.ceil(len(group) / LINES_MAX))  # spread the arms evenly over the plots
     for page, first in enumerate(range(0, len(group), size)):
         subset, suffix = group[first : first + size], f"-part{page + 1}" if len(group) > size else ""
         plots += [
-            curves(subset, results, named("curves", tag + suffix)),
-            stalenesses(subset, results, named("staleness", tag + suffix)),
+            plot_learning_curves(subset, results, plot_name("curves", tag + suffix)),
+            plot_staleness(subset, results, plot_name("staleness", tag + suffix)),
         ]
-    return [plot for plot in (*plots, times(group, named("time", tag))) if plot is not None]
+    return [plot for plot in (*plots, plot_step_breakdown(group, plot_name("time", tag))) if plot is not None]
 
 
-def overviews(group: Sequence[Summary], results: Results) -> list[Picture]:
+def plot_overviews(group: Sequence[ArmSummary], results: Results) -> list[RenderedPlot]:
     """Draw the speedup plot and heatmaps, which span all conditions of one time axis."""
-    speed = speedup(group, results, named("speedup", group[0].axis))
-    return [*([] if speed is None else [speed]), *maps(group, results)]
+    speed = plot_speedup(group, results, plot_name("speedup", group[0].axis))
+    return [*([] if speed is None else [speed]), *plot_heatmaps(group, results)]
 
 
-def curves(group: Sequence[Summary], results: Results, name: str) -> Picture | None:
+def plot_learning_curves(group: Sequence[ArmSummary], results: Results, name: str) -> RenderedPlot | None:
     """Plot the metric against time, bytes and updates, with the median and range over seeds."""
     from matplotlib.figure import Figure
 
@@ -75,7 +75,7 @@ def curves(group: Sequence[Summary], results: Results, name: str) -> Picture | N
     curves_by_arm = {summary.arm: {cost: _curves(summary, report.metric, cost) for cost in COSTS} for summary in group}
     if not any(by_cost["seconds"] for by_cost in curves_by_arm.values()):
         return None
-    with styled(name):
+    with plot_style(name):
         figure = Figure(figsize=(WIDTH_IN, 2.4), layout="constrained")
         panels = figure.subplots(1, len(COSTS), sharey=True)
         for panel, cost in zip(panels, COSTS, strict=True):
@@ -89,37 +89,37 @@ def curves(group: Sequence[Summary], results: Results, name: str) -> Picture | N
         panels[0].set_ylabel(report.metric)
         panels[0].set_ylim(**_y_limit(curves_by_arm, report.best))
         _add_legend(figure, panels[0], 4)
-        dotted = "" if report.target is None else f" Dotted: {target_words(report)}."
+        dotted = "" if report.target is None else f" Dotted: {format_target(report)}."
         caption = (
             f"Line: median over seeds; band: minimum to maximum.{dotted} Finished runs keep their last value. "
             "The worst 10% of values are cropped."
         )
-        return picture(figure, name, f"{report.metric} over time, bytes and updates", caption)
+        return render_plot(figure, name, f"{report.metric} over time, bytes and updates", caption)
 
 
 def _y_limit(curves_by_arm: Mapping[str, Mapping[str, Sequence[Curve]]], best: Best) -> dict[str, float]:
     """Return a y-axis limit that crops the worst values, which would otherwise flatten the curves."""
     value_N = np.concatenate([value_N for by_cost in curves_by_arm.values() for _, value_N in by_cost["seconds"]])
     if best == "max":
-        return {"bottom": float(np.quantile(value_N, HIDDEN))}
-    return {"top": float(np.quantile(value_N, 1 - HIDDEN))}
+        return {"bottom": float(np.quantile(value_N, CROPPED_FRACTION))}
+    return {"top": float(np.quantile(value_N, 1 - CROPPED_FRACTION))}
 
 
-def _curves(summary: Summary, metric: str, cost: str) -> list[Curve]:
+def _curves(summary: ArmSummary, metric: str, cost: str) -> list[Curve]:
     per_run = [curve(run.points.of(metric), cost) for run in summary.runs if run.points is not None]
     return [points for points in per_run if len(points[0])]
 
 
 def _draw_band(panel: Any, seeds: Sequence[Curve], index: int, label: str) -> None:
     x_N, low_N, median_N, high_N = band(seeds)
-    style, every = line_style(index), max(1, len(x_N) // MARKS)
+    style, every = line_style(index), max(1, len(x_N) // MARKERS_PER_LINE)
     first = index * every // LINES_MAX % every  # stagger the markers so that similar curves stay visible
     panel.plot(x_N, median_N, label=label, markevery=(first, every), drawstyle="steps-post", **style)
     if len(seeds) > 1:
         panel.fill_between(x_N, low_N, high_N, step="post", color=style["color"], alpha=0.18, linewidth=0)
 
 
-def stalenesses(group: Sequence[Summary], results: Results, name: str) -> Picture | None:
+def plot_staleness(group: Sequence[ArmSummary], results: Results, name: str) -> RenderedPlot | None:
     """Plot each arm's staleness distribution over all of its runs."""
     from matplotlib.figure import Figure
 
@@ -127,7 +127,7 @@ def stalenesses(group: Sequence[Summary], results: Results, name: str) -> Pictur
     histograms = {arm: histogram for arm, histogram in by_arm.items() if histogram is not None}
     if not histograms:
         return None
-    with styled(name):
+    with plot_style(name):
         figure = Figure(figsize=(WIDTH_IN / 2, 2.4), layout="constrained")
         panel = figure.subplots()
         for arm, histogram in histograms.items():
@@ -138,22 +138,22 @@ def stalenesses(group: Sequence[Summary], results: Results, name: str) -> Pictur
         panel.set_ylabel("fraction of pushes")
         panel.set_ylim(bottom=0)
         _add_legend(figure, panel, 2)
-        return picture(figure, name, "Staleness", "All pushes of all seeds, with one point per observed staleness.")
+        return render_plot(figure, name, "Staleness", "All pushes of all seeds, with one point per observed staleness.")
 
 
-def times(group: Sequence[Summary], name: str) -> Picture | None:
+def plot_step_breakdown(group: Sequence[ArmSummary], name: str) -> RenderedPlot | None:
     """Plot each worker's step time, split into compute, waiting and communication."""
     from matplotlib.figure import Figure
 
     rows = [row for summary in group for row in _mean_steps(summary)]
     if not rows:
         return None
-    with styled(name):
+    with plot_style(name):
         y_N = np.arange(len(rows)) + GAP * np.cumsum([first for first, *_ in rows])
         figure = Figure(figsize=(WIDTH_IN, 0.9 + 0.17 * y_N[-1]), layout="constrained")
         panel = figure.subplots()
         left_N = np.zeros(len(rows))
-        for component, label, color, hatch in PARTS:
+        for component, label, color, hatch in STEP_COMPONENTS:
             width_N = np.array([means[component] for *_, means in rows])
             style: dict[str, Any] = {"color": color, "hatch": hatch, "edgecolor": "0.25", "linewidth": 0.4}
             panel.barh(y_N, width_N, left=left_N, label=label, height=0.78, **style)
@@ -169,33 +169,36 @@ def times(group: Sequence[Summary], name: str) -> Picture | None:
             "Mean over seeds; a step runs from tick to tick. Waiting: a server delayed the pull until another worker "
             "caught up. Communication and other: the remainder, including transfer, encoding and applying updates."
         )
-        return picture(figure, name, "Step time breakdown", caption)
+        return render_plot(figure, name, "Step time breakdown", caption)
 
 
-def _mean_steps(summary: Summary) -> list[tuple[bool, str, dict[str, float]]]:
+def _mean_steps(summary: ArmSummary) -> list[tuple[bool, str, dict[str, float]]]:
     """Return one bar per worker: (is the arm's first bar, label, mean seconds per step component)."""
-    by_rank: dict[int, list[Spent]] = defaultdict(list)
+    by_rank: dict[int, list[StepBreakdown]] = defaultdict(list)
     for run in summary.runs:
-        for rank, breakdown in spent(run).items():
+        for rank, breakdown in step_breakdown(run).items():
             by_rank[rank].append(breakdown)
     return [
         (
             rank == min(by_rank),
             f"{summary.arm}   {rank}" if rank == min(by_rank) else str(rank),
-            {name: float(np.mean([getattr(breakdown, name) for breakdown in breakdowns])) for name, *_ in PARTS},
+            {
+                name: float(np.mean([getattr(breakdown, name) for breakdown in breakdowns]))
+                for name, *_ in STEP_COMPONENTS
+            },
         )
         for rank, breakdowns in sorted(by_rank.items())
     ]
 
 
-def speedup(group: Sequence[Summary], results: Results, name: str) -> Picture | None:
+def plot_speedup(group: Sequence[ArmSummary], results: Results, name: str) -> RenderedPlot | None:
     """Plot the throughput speedup against the number of workers, if the experiment varies it."""
     from matplotlib.figure import Figure
 
     lines = _throughputs(group, results)
     if not lines:
         return None
-    with styled(name):
+    with plot_style(name):
         figure = Figure(figsize=(WIDTH_IN / 2, 2.6), layout="constrained")
         panel = figure.subplots()
         for index, (label, by_workers) in enumerate(lines.items()):
@@ -215,29 +218,29 @@ def speedup(group: Sequence[Summary], results: Results, name: str) -> Picture | 
             "Total steps per second, relative to the per-worker rate of the smallest cluster. Line: median over "
             "seeds; band: minimum to maximum."
         )
-        return picture(figure, name, "Speedup by number of workers", caption)
+        return render_plot(figure, name, "Speedup by number of workers", caption)
 
 
-def _throughputs(group: Sequence[Summary], results: Results) -> dict[str, dict[int, Spread]]:
+def _throughputs(group: Sequence[ArmSummary], results: Results) -> dict[str, dict[int, Spread]]:
     """Return steps per second by worker count, for each set of arms that differ only in that count."""
-    all_arms, grid = arms(results.experiment), results.experiment.grid
+    all_arms, grid = expand_arms(results.experiment), results.experiment.grid
     lines: dict[str, dict[int, Spread]] = defaultdict(dict)
     for summary in group:
         arm, settings = all_arms[summary.arm]
         if "workers" in settings:
             others = {n: v for n, v in settings.items() if n != "workers" and len(grid.get(n, ())) > 1}
-            label = ", ".join(filter(None, (arm.name, *(spelled(n, v) for n, v in others.items()))))
+            label = ", ".join(filter(None, (arm.name, *(format_setting(n, v) for n, v in others.items()))))
             lines[label or "measured"][len(summary.runs[0].outcome.clocks)] = summary.spread("steps_per_s")
     return {label: dict(sorted(by_workers.items())) for label, by_workers in lines.items() if len(by_workers) > 1}
 
 
-def maps(group: Sequence[Summary], results: Results) -> list[Picture]:
+def plot_heatmaps(group: Sequence[ArmSummary], results: Results) -> list[RenderedPlot]:
     """Draw a heatmap of the final metric for each `compare` entry, if the grid varies exactly two settings."""
     varied = [name for name, values in results.experiment.grid.items() if len(values) > 1]
     if len(varied) != 2:
         return []
     by_base: dict[str, list[tuple[Settings, float]]] = defaultdict(list)
-    base = arms(results.experiment)
+    base = expand_arms(results.experiment)
     for summary in group:
         arm, settings = base[summary.arm]
         by_base[arm.name].append((settings, summary.spread("final").median))
@@ -249,18 +252,18 @@ def _heatmap(
     varied: Sequence[str],
     arm: str,
     index: int,
-    group: Sequence[Summary],
+    group: Sequence[ArmSummary],
     results: Results,
-) -> Picture:
+) -> RenderedPlot:
     from matplotlib.figure import Figure
 
     rows, columns = (results.experiment.grid[name] for name in varied)
     value_RC = np.full((len(rows), len(columns)), np.nan)
     for settings, value in cells:
         value_RC[rows.index(settings[varied[0]]), columns.index(settings[varied[1]])] = value
-    name = named("map", group[0].axis + (f"-{index + 1}" if index else ""))
+    name = plot_name("map", group[0].axis + (f"-{index + 1}" if index else ""))
     metric = results.experiment.report.metric
-    with styled(name):
+    with plot_style(name):
         figure = Figure(figsize=(1.6 + 0.75 * len(columns), 1.1 + 0.4 * len(rows)), layout="constrained")
         panel = figure.subplots()
         image = panel.imshow(value_RC, cmap="cividis", aspect="auto")
@@ -276,7 +279,9 @@ def _heatmap(
         panel.grid(visible=False)
         figure.colorbar(image, label=f"final {metric}")
         arm_suffix = f" of {arm}" if arm else ""
-        return picture(figure, name, f"Final {metric}{arm_suffix} over {' and '.join(varied)}", "Median over seeds.")
+        return render_plot(
+            figure, name, f"Final {metric}{arm_suffix} over {' and '.join(varied)}", "Median over seeds."
+        )
 
 
 def _add_legend(figure: Any, panel: Any, columns: int) -> None:

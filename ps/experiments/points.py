@@ -13,19 +13,19 @@ import numpy as np
 from ps.atomic_file import atomic_write
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
-from ps.launch.stop_rules import RUN
+from ps.launch.stop_rules import RUN_RANK
 from ps.strict_json import json_text
 
 if TYPE_CHECKING:
     import pyarrow
 
 Axis = Literal["virtual", "emulated", "wall"]
-FIGURES_S = 0.5  # interval between system metric samples; bytes and commits are interpolated linearly
-FIGURES = "ps/"  # name prefix of system metrics
+SYSTEM_METRICS_INTERVAL_S = 0.5  # interval between system metric samples; bytes and commits are interpolated linearly
+SYSTEM_METRICS_PREFIX = "ps/"  # name prefix of system metrics
 _COUNTERS = {"pushed_mb": "ps/pushed_mb", "pulled_mb": "ps/pulled_mb", "commits": "ps/commits"}
 
 
-def axis_of(cell: Cell, links: str) -> Axis:
+def time_axis(cell: Cell, links: str) -> Axis:
     """Return the kind of time a cell measures: virtual, emulated or wall. Different kinds are never compared."""
     if cell.world == "virtual":
         return "virtual"
@@ -37,10 +37,10 @@ def axis_of(cell: Cell, links: str) -> Axis:
 def read_log(path: Path) -> list[dict[str, Any]]:
     """Read the metric rows of a run.jsonl. Raise ConfigError if one has missing or invalid fields."""
     lines = enumerate(path.read_bytes().splitlines(), 1)
-    return [row for number, line in lines if (row := logged_row(line, path, number)) is not None]
+    return [row for number, line in lines if (row := parse_log_row(line, path, number)) is not None]
 
 
-def logged_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
+def parse_log_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
     """Parse one line of run.jsonl into a metric row. Return None for events and truncated or interleaved lines.
 
     Raises:
@@ -53,7 +53,7 @@ def logged_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
     if not isinstance(row, dict) or "name" not in row:
         return None
     try:
-        row["rank"] = RUN if row["rank"] is None else int(row["rank"])
+        row["rank"] = RUN_RANK if row["rank"] is None else int(row["rank"])
         row |= {"seconds": float(row["time"]), "clock": int(row["clock"]), "value": float(row["value"])}
     except (KeyError, TypeError, ValueError) as error:
         text = line[:80].decode(errors="replace")
@@ -63,14 +63,14 @@ def logged_row(line: bytes, path: Path, number: int) -> dict[str, Any] | None:
     return row
 
 
-def points(cell: Cell, rows: list[dict[str, Any]], axis: Axis, start_s: float) -> pyarrow.Table:
+def build_points(cell: Cell, rows: list[dict[str, Any]], axis: Axis, start_s: float) -> pyarrow.Table:
     """Build a cell's table, with one row per value that the script logged and system metrics as extra columns.
 
     Times are relative to `start_s`, the end of the first clock, so they exclude process startup.
     """
     import pyarrow as pa
 
-    logged = [row for row in rows if not row["name"].startswith(FIGURES)]
+    logged = [row for row in rows if not row["name"].startswith(SYSTEM_METRICS_PREFIX)]
     seconds = np.array([row["seconds"] for row in logged], np.float64)
     constants = {
         "cell": cell.id,
@@ -101,7 +101,7 @@ def write_points(table: pyarrow.Table, environment: Mapping[str, Any], path: Pat
 
 
 @contextmanager
-def wholly_read(path: Path) -> Iterator[None]:
+def wrap_parquet_errors(path: Path) -> Iterator[None]:
     """Convert errors raised while reading a Parquet file into a one-line ConfigError that names the file."""
     import pyarrow as pa
 

@@ -13,23 +13,23 @@ from typing import Any
 
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell
-from ps.experiments.points import logged_row
-from ps.launch.options import Place, rules_of, threads_of
-from ps.launch.process.supervisor import Exit, Supervisor
-from ps.launch.run import used
-from ps.launch.stop_rules import RUN, Progress, Report, Rule
+from ps.experiments.points import parse_log_row
+from ps.launch.options import ProcessPlacement, parse_stop_rules, threads_per_worker
+from ps.launch.process.supervisor import ProcessExit, Supervisor
+from ps.launch.run import resource_usage
+from ps.launch.stop_rules import RUN_RANK, MetricReport, RunProgress, StopRule
 
 TICK_S = 0.1
 
 
-def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, Any]:
+def run(cell: Cell, folder: Path, place: Callable[[str], ProcessPlacement]) -> dict[str, Any]:
     """Run `workers` processes until they exit or a stop rule fires, and return the outcome.
 
     The first failure terminates the other ranks. Stop rules use the metrics that ranks append to PS_RUN_LOG.
     """
-    log = Log(folder / "run.jsonl", cell.config.workers)
-    rules = rules_of(cell.stop_after, cell.stop_when, cell.patience)
-    failed: Exit | None = None
+    log = RankLogReader(folder / "run.jsonl", cell.config.workers)
+    rules = parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)
+    failed: ProcessExit | None = None
     stopped: str | None = None
     with Supervisor(lambda name, text: None, lambda text: print(text, file=sys.stderr), folder) as supervisor:
         for rank, (argv, env) in enumerate(_commands(cell, log.path, place)):
@@ -39,18 +39,18 @@ def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, An
                 if exit.code != 0 and stopped is None and failed is None:
                     failed = exit
                     supervisor.terminate()
-            if stopped is None and failed is None and (stopped := log.look(rules)) is not None:
+            if stopped is None and failed is None and (stopped := log.poll(rules)) is not None:
                 supervisor.terminate()
             if supervisor.signals:
                 supervisor.kill()
-        processes = used(supervisor.ended)
-    log.look([])
-    exit_reason = "all ranks are done" if failed is None else f"{failed.name}: {failed.words}"
+        processes = resource_usage(supervisor.exits)
+    log.poll([])
+    exit_reason = "all ranks are done" if failed is None else f"{failed.name}: {failed.description}"
     return {
         "exit_code": 0 if failed is None else failed.shell_code,
         "reason": stopped or exit_reason,
         "seconds": log.seconds,
-        "began": log.began,
+        "began": log.first_row_s,
         "clocks": [clock or max(log.clocks) for clock in log.clocks],  # assume that silent ranks kept pace
         "restarts": {},
         "checksum": None,
@@ -60,13 +60,13 @@ def run(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, An
 
 
 @dataclass
-class Log:
+class RankLogReader:
     """An incremental reader of the metrics log that the ranks append to."""
 
     path: Path
     size: int
     clocks: list[int] = field(init=False)  # latest clock logged by each rank
-    began: float | None = None  # `seconds` when the first row arrived; the ranks' timestamps use another origin
+    first_row_s: float | None = None  # `seconds` when the first row arrived; the ranks' timestamps use another origin
     started: float = field(default_factory=time.monotonic)
     _offset: int = 0  # in bytes
     _lines: int = 0
@@ -80,7 +80,7 @@ class Log:
         """The time in seconds since the run started."""
         return time.monotonic() - self.started
 
-    def look(self, rules: list[Rule]) -> str | None:
+    def poll(self, rules: list[StopRule]) -> str | None:
         """Read new rows and return the reason to stop if a rule fires. Raise ConfigError for an invalid row."""
         with self.path.open("rb") as file:
             file.seek(self._offset)
@@ -90,22 +90,24 @@ class Log:
         reports = []
         for line in complete_lines.splitlines():
             self._lines += 1
-            if (row := logged_row(line, self.path, self._lines)) is None:
+            if (row := parse_log_row(line, self.path, self._lines)) is None:
                 continue
-            if not RUN <= row["rank"] < self.size:
+            if not RUN_RANK <= row["rank"] < self.size:
                 raise ConfigError(f"{self.path}:{self._lines}: rank: expected 0 to {self.size - 1}, got {row['rank']}")
-            reports.append(Report(row["seconds"], row["rank"], row["clock"], row["name"], row["value"]))
+            reports.append(MetricReport(row["seconds"], row["rank"], row["clock"], row["name"], row["value"]))
         for report in reports:
-            if report.rank != RUN:
+            if report.rank != RUN_RANK:
                 self.clocks[report.rank] = max(self.clocks[report.rank], report.clock)
-        if reports and self.began is None:
-            self.began = self.seconds
+        if reports and self.first_row_s is None:
+            self.first_row_s = self.seconds
         clocks = [clock for clock in self.clocks if clock] or [0]  # ignore ranks that have logged nothing
-        progress = Progress(self.seconds, clocks, [])
+        progress = RunProgress(self.seconds, clocks, [])
         return next((reason for rule in rules if (reason := rule.reason(progress, reports)) is not None), None)
 
 
-def _commands(cell: Cell, log: Path, place: Callable[[str], Place]) -> list[tuple[list[str], dict[str, str]]]:
+def _commands(
+    cell: Cell, log: Path, place: Callable[[str], ProcessPlacement]
+) -> list[tuple[list[str], dict[str, str]]]:
     """Return the command line and environment for each rank."""
     size = cell.config.workers
     variables = {
@@ -115,7 +117,7 @@ def _commands(cell: Cell, log: Path, place: Callable[[str], Place]) -> list[tupl
         "PS_RUN_LOG": str(log),
         "PS_SEED": str(cell.seed),
         "PYTHONUNBUFFERED": "1",
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", threads_of(size)),
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", threads_per_worker(size)),
     }
     commands = []
     for rank in range(size):

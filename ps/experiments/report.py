@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ps.errors import ConfigError
-from ps.experiments.findings import Finding, caution, counted, findings
-from ps.experiments.packages import need
-from ps.experiments.plots import is_named, overviews, pictures
+from ps.experiments.findings import Comparison, compare_arms, describe_method, pluralize
+from ps.experiments.packages import require_packages
+from ps.experiments.plots import is_plot_name, plot_group, plot_overviews
 from ps.experiments.results import Results
-from ps.experiments.style import Picture
-from ps.experiments.summary import AXIS_WORDS, Summary, by_axis, by_condition, summarize
+from ps.experiments.style import RenderedPlot
+from ps.experiments.summary import AXIS_DESCRIPTIONS, ArmSummary, group_by_axis, group_by_condition, summarize
 from ps.experiments.tables import (
     Table,
     condition_table,
@@ -30,14 +30,14 @@ from ps.experiments.tables import (
 
 
 @dataclass(frozen=True)
-class Group:
+class ReportSection:
     """A report section covering the arms that share a time axis and conditions."""
 
     title: str
     note: str
-    findings: list[Finding]
+    findings: list[Comparison]
     caution: str
-    pictures: list[Picture]
+    pictures: list[RenderedPlot]
 
 
 def write_report(results: Results, folder: Path) -> tuple[Path, list[str]]:
@@ -49,13 +49,13 @@ def write_report(results: Results, folder: Path) -> tuple[Path, list[str]]:
     Raises:
         ConfigError: A required package is missing or the folder is not writable.
     """
-    need("matplotlib", "jinja2")
+    require_packages("matplotlib", "jinja2")
     summaries = summarize(results)
     groups = _build_sections(summaries, results)
     try:
         (folder / "figures").mkdir(parents=True, exist_ok=True)
         for old in (folder / "figures").glob("*.pdf"):
-            if is_named(old.stem):  # remove an earlier report's plots, but keep the user's files
+            if is_plot_name(old.stem):  # remove an earlier report's plots, but keep the user's files
                 old.unlink()
         for group in groups:
             for plot in group.pictures:
@@ -70,29 +70,31 @@ def write_report(results: Results, folder: Path) -> tuple[Path, list[str]]:
     return folder / "report.html", [finding.sentence for group in groups for finding in group.findings]
 
 
-def _build_sections(summaries: Sequence[Summary], results: Results) -> list[Group]:
+def _build_sections(summaries: Sequence[ArmSummary], results: Results) -> list[ReportSection]:
     """Build one section per time axis and condition, plus an overview section for axes with overview plots."""
-    sections: list[Group] = []
-    for axis, axis_summaries in by_axis(summaries).items():
+    sections: list[ReportSection] = []
+    for axis, axis_summaries in group_by_axis(summaries).items():
         links = ", ".join(sorted({summary.links for summary in axis_summaries}))
-        note = f"Time axis: {AXIS_WORDS[axis]}. Links: {links}."
-        conditions = by_condition(axis_summaries, results.experiment)
+        note = f"Time axis: {AXIS_DESCRIPTIONS[axis]}. Links: {links}."
+        conditions = group_by_condition(axis_summaries, results.experiment)
         for number, (condition, group) in enumerate(conditions.items(), start=1):
             tag = axis if len(conditions) == 1 else f"{axis}-{number}"
             title = f"Results ({axis} time{f', {condition}' if condition else ''})"
-            comparisons = findings(group, results.experiment.report, condition)
-            sections.append(Group(title, note, comparisons, caution(comparisons), pictures(group, results, tag)))
-        if plots := overviews(axis_summaries, results):
-            sections.append(Group(f"Overview ({axis} time)", note, [], "", plots))
+            comparisons = compare_arms(group, results.experiment.report, condition)
+            sections.append(
+                ReportSection(title, note, comparisons, describe_method(comparisons), plot_group(group, results, tag))
+            )
+        if plots := plot_overviews(axis_summaries, results):
+            sections.append(ReportSection(f"Overview ({axis} time)", note, [], "", plots))
     return sections
 
 
-def _build_tables(summaries: Sequence[Summary], groups: Sequence[Group], results: Results) -> list[Table]:
+def _build_tables(summaries: Sequence[ArmSummary], groups: Sequence[ReportSection], results: Results) -> list[Table]:
     tables: list[Table | None] = [
-        condition_table(axis_summaries, results) for axis_summaries in by_axis(summaries).values()
+        condition_table(axis_summaries, results) for axis_summaries in group_by_axis(summaries).values()
     ]
     tables += [summary_table(summaries, results)] if summaries else []
-    tables += [finding_table(finding) for group in groups for finding in group.findings if len(finding.behind) > 1]
+    tables += [finding_table(finding) for group in groups for finding in group.findings if len(finding.gaps) > 1]
     tables += [tuning_table(results)]
     tables += [failure_table(results)] if results.failures or results.begun else []
     tables += [waiting_table(summaries), resource_table(summaries)]
@@ -100,29 +102,31 @@ def _build_tables(summaries: Sequence[Summary], groups: Sequence[Group], results
     return [table for table in tables if table is not None]
 
 
-def state(results: Results) -> str:
+def format_progress(results: Results) -> str:
     """Describe the sweep's progress in one sentence."""
     ended = len(results.runs)
     seeds = ", ".join(map(str, results.experiment.seeds))
     return f"{ended} of {ended + results.missing} cells finished; {len(results.arms)} arms, seeds {seeds}."
 
 
-def warnings(results: Results) -> list[str]:
+def collect_warnings(results: Results) -> list[str]:
     """Return the warnings shown at the top of the report about missing, failed or outdated runs."""
     messages = []
     if results.missing:
-        messages.append(f"Incomplete sweep: {counted(results.missing, 'cell')} missing. Rerun psctl sweep to resume.")
+        messages.append(f"Incomplete sweep: {pluralize(results.missing, 'cell')} missing. Rerun psctl sweep to resume.")
     if results.failures:
         messages.append(
-            f"{counted(len(results.failures), 'cell')} failed (listed below and excluded from the results)."
+            f"{pluralize(len(results.failures), 'cell')} failed (listed below and excluded from the results)."
         )
     if results.foreign:
-        messages.append(f"Ignored {counted(results.foreign, 'cell')} that the current experiment.toml does not define.")
+        messages.append(
+            f"Ignored {pluralize(results.foreign, 'cell')} that the current experiment.toml does not define."
+        )
     mixed = "The results mix different versions of {}. Rerun the sweep to completion."
     return messages + [mixed.format(script) for script in results.edited]
 
 
-def _render(name: str, results: Results, groups: Sequence[Group], tables: Sequence[Table]) -> str:
+def _render(name: str, results: Results, groups: Sequence[ReportSection], tables: Sequence[Table]) -> str:
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     loader = PackageLoader("ps.experiments")
@@ -136,8 +140,8 @@ def _render(name: str, results: Results, groups: Sequence[Group], tables: Sequen
     )
     return jinja.get_template(name).render(
         experiment=results.experiment,
-        state=state(results),
-        warnings=warnings(results),
+        state=format_progress(results),
+        warnings=collect_warnings(results),
         groups=groups,
         tables=tables,
         markdown=markdown,

@@ -14,31 +14,31 @@ from numpy.typing import NDArray
 from pydantic import BaseModel, ValidationError
 
 from ps.errors import ConfigError, FrameError
-from ps.experiments.cells import Cell, Settings, arms, count_cells, is_of, product
+from ps.experiments.cells import Cell, Settings, belongs_to, count_cells, expand_arms, expand_grid
 from ps.experiments.config_file import Experiment, Tune, read_experiment
-from ps.experiments.packages import need
-from ps.experiments.points import Axis, axis_of, wholly_read
+from ps.experiments.packages import require_packages
+from ps.experiments.points import Axis, time_axis, wrap_parquet_errors
 from ps.experiments.statistics import Floats
-from ps.experiments.sweep import CHOSEN, has_ended_well, read_object
+from ps.experiments.sweep import TUNED_SETTINGS_FILE, is_valid_result, read_json_object
 from ps.metrics import Snapshot
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 
-NUMBERS = ("seconds", "commits", "pushed_mb", "pulled_mb", "value")
-COUNTS = ("rank", "clock")
-TEXTS = ("axis", "metric")
+FLOAT_COLUMNS = ("seconds", "commits", "pushed_mb", "pulled_mb", "value")
+INT_COLUMNS = ("rank", "clock")
+STRING_COLUMNS = ("axis", "metric")
 AXES: tuple[str, ...] = get_args(Axis)
 
 T = TypeVar("T", bound=BaseModel)
 
 
-class Use(BaseModel):
+class ResourceUsage(BaseModel):
     """The CPU time and peak memory of one process."""
 
     cpu_s: float
     peak_mb: float  # 10^6 bytes
 
 
-class Outcome(BaseModel):
+class CellOutcome(BaseModel):
     """The contents of a cell's `outcome.json`, which records how the run ended. Unknown fields are ignored."""
 
     exit_code: int
@@ -48,7 +48,7 @@ class Outcome(BaseModel):
     restarts: dict[int, int] = {}  # by rank
     links: str
     peers: dict[str, dict[str, Any]] = {}  # `Snapshot.to_dict()` by peer id, such as "worker:0"
-    processes: dict[str, Use] = {}  # by process name, such as "worker 0"
+    processes: dict[str, ResourceUsage] = {}  # by process name, such as "worker 0"
 
 
 @dataclass(frozen=True)
@@ -68,29 +68,29 @@ class Points:
     def of(self, metric: str) -> Points:
         """Return the rows of one metric, including NaN values."""
         mask_N = self.metric == metric
-        columns = {name: getattr(self, name)[mask_N] for name in (*NUMBERS, *COUNTS, "metric")}
+        columns = {name: getattr(self, name)[mask_N] for name in (*FLOAT_COLUMNS, *INT_COLUMNS, "metric")}
         return Points(self.axis, **columns)
 
 
 @dataclass(frozen=True)
-class Run:
+class CellRun:
     """A finished cell with its outcome and logged metrics. `points` is None if it logged nothing."""
 
     cell: Cell
-    outcome: Outcome
+    outcome: CellOutcome
     points: Points | None
 
     @property
     def problem(self) -> str | None:
         """The reason to exclude this run from the report (it failed or logged nothing), or None."""
-        if not has_ended_well(self.cell, vars(self.outcome)):
+        if not is_valid_result(self.cell, vars(self.outcome)):
             return f"exit code {self.outcome.exit_code}: {self.outcome.reason or 'no reason was given'}"
         return "nothing was logged" if self.points is None and not self.nonfinite else None
 
     @property
     def axis(self) -> str:
         """The kind of time this run measured: "virtual", "emulated" or "wall"."""
-        return axis_of(self.cell, self.outcome.links) if self.points is None else self.points.axis
+        return time_axis(self.cell, self.outcome.links) if self.points is None else self.points.axis
 
     @cached_property
     def nonfinite(self) -> set[str]:
@@ -114,7 +114,7 @@ class Results:
 
     experiment: Experiment
     environment: Mapping[str, Any]
-    runs: tuple[Run, ...]  # finished runs, including tuning, ordered by arm and then seed
+    runs: tuple[CellRun, ...]  # finished runs, including tuning, ordered by arm and then seed
     begun: tuple[tuple[Cell, str], ...]  # started but unfinished cells, each with its last output line
     missing: int  # number of cells without an outcome, whether started or not
     foreign: int  # number of cells from an earlier version of the experiment file
@@ -123,16 +123,16 @@ class Results:
     @property
     def arms(self) -> list[str]:
         """The arm names, in the order of the experiment file."""
-        return list(arms(self.experiment))
+        return list(expand_arms(self.experiment))
 
-    def final(self, arm: str) -> list[Run]:
+    def final(self, arm: str) -> list[CellRun]:
         """Return an arm's non-tuning runs, including failed ones."""
         return [run for run in self.runs if run.cell.arm == arm and run.cell.phase == "final"]
 
     @property
     def edited(self) -> list[str]:
         """The scripts whose contents changed between runs."""
-        all_arms = arms(self.experiment)
+        all_arms = expand_arms(self.experiment)
         versions: dict[str, set[str]] = {}
         for run in self.runs:
             script = all_arms[run.cell.arm][0].script or self.experiment.script
@@ -140,7 +140,7 @@ class Results:
         return [script for script, digests in versions.items() if len(digests) > 1]
 
     @property
-    def failures(self) -> list[Run]:
+    def failures(self) -> list[CellRun]:
         """The tuning and final runs that failed or logged nothing."""
         return [run for run in self.runs if run.problem is not None]
 
@@ -151,25 +151,27 @@ def read_results(folder: Path) -> Results:
     Raises:
         ConfigError: The folder does not hold a sweep, or a file is corrupt. The message names the path.
     """
-    need("pyarrow")
+    require_packages("pyarrow")
     if not (folder / "experiment.toml").is_file():
         raise ConfigError(f"{str(folder)!r} is not a sweep folder: it has no experiment.toml.")
     experiment = read_experiment(folder / "experiment.toml")
-    environment = read_object(folder / "environment.json") if (folder / "environment.json").is_file() else {}
+    environment = read_json_object(folder / "environment.json") if (folder / "environment.json").is_file() else {}
     stored = [read_cell(path.parent) for path in sorted((folder / "cells").glob("*/cell.json"))]
-    cells = _newest([cell for cell in stored if is_of(cell, experiment)], folder)
-    order = {name: index for index, name in enumerate(arms(experiment))}
+    cells = _newest([cell for cell in stored if belongs_to(cell, experiment)], folder)
+    order = {name: index for index, name in enumerate(expand_arms(experiment))}
     cells.sort(key=lambda cell: (order[cell.arm], cell.phase, cell.seed))
     runs, unfinished = [], []
     for cell in cells:
         cell_dir = folder / "cells" / cell.id
         if (cell_dir / "outcome.json").is_file():
             runs.append(
-                Run(cell, _read_model(Outcome, cell_dir / "outcome.json"), _read_points(cell_dir / "points.parquet"))
+                CellRun(
+                    cell, _read_model(CellOutcome, cell_dir / "outcome.json"), _read_points(cell_dir / "points.parquet")
+                )
             )
         else:
             unfinished.append((cell, _last_line(cell_dir / "output.log")))
-    chosen = _read_tuned_settings(folder / CHOSEN, experiment.tune)
+    chosen = _read_tuned_settings(folder / TUNED_SETTINGS_FILE, experiment.tune)
     runs, dropped = _drop_outdated_runs(runs, experiment, chosen)
     missing = max(0, count_cells(experiment) - len(runs))
     return Results(
@@ -189,13 +191,13 @@ def _read_tuned_settings(path: Path, tune: Tune | None) -> dict[str, Settings]:
     """Read the tuned settings by arm, dropping any that are no longer in the grid and so need retuning."""
     if tune is None or not path.is_file():
         return {}
-    candidates = list(product(tune.grid))
-    return {arm: settings for arm, settings in read_object(path).items() if settings in candidates}
+    candidates = list(expand_grid(tune.grid))
+    return {arm: settings for arm, settings in read_json_object(path).items() if settings in candidates}
 
 
 def _drop_outdated_runs(
-    runs: list[Run], experiment: Experiment, chosen: Mapping[str, Settings]
-) -> tuple[list[Run], int]:
+    runs: list[CellRun], experiment: Experiment, chosen: Mapping[str, Settings]
+) -> tuple[list[CellRun], int]:
     """Drop final runs that used outdated tuned settings. Return the remaining runs and the number dropped."""
     if experiment.tune is None:
         return runs, 0
@@ -222,9 +224,9 @@ def _last_line(path: Path) -> str:
 
 def _read_model(model: type[T], path: Path) -> T:
     try:
-        return model.model_validate(read_object(path))
+        return model.model_validate(read_json_object(path))
     except ValidationError as error:
-        raise ConfigError(f"{path}: {describe(error)}") from None
+        raise ConfigError(f"{path}: {format_validation_error(error)}") from None
 
 
 def _read_points(path: Path) -> Points | None:
@@ -232,13 +234,13 @@ def _read_points(path: Path) -> Points | None:
 
     if not path.is_file():
         return None
-    with wholly_read(path):
+    with wrap_parquet_errors(path):
         table = parquet.read_table(path)
-        absent = [name for name in (*NUMBERS, *COUNTS, *TEXTS) if name not in table.column_names]
+        absent = [name for name in (*FLOAT_COLUMNS, *INT_COLUMNS, *STRING_COLUMNS) if name not in table.column_names]
         if absent:
             raise ConfigError(f"{path}: expected a column {absent[0]!r}, got {', '.join(table.column_names)}")
-        columns: dict[str, Any] = {name: table[name].to_numpy().astype(np.float64) for name in NUMBERS}
-        columns |= {name: table[name].to_numpy().astype(np.int64) for name in COUNTS}
+        columns: dict[str, Any] = {name: table[name].to_numpy().astype(np.float64) for name in FLOAT_COLUMNS}
+        columns |= {name: table[name].to_numpy().astype(np.int64) for name in INT_COLUMNS}
         columns["metric"] = table["metric"].to_numpy().astype(np.str_)
         axes = sorted(set(table["axis"].unique().to_pylist()))
     if not axes:

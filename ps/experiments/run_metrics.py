@@ -9,16 +9,16 @@ from dataclasses import dataclass
 import numpy as np
 
 from ps.experiments.config_file import Best, Report
-from ps.experiments.results import Points, Run
+from ps.experiments.results import CellRun, Points
 from ps.experiments.statistics import Curve, Floats
 from ps.launch.job.system_metrics import MB
-from ps.launch.stop_rules import EPOCH
+from ps.launch.stop_rules import EPOCH_METRIC
 from ps.metrics import Histogram, Snapshot, merge, moved_bytes, series
 
 COSTS = ("seconds", "mb", "commits")
 
 
-def averaged(points: Points) -> Floats:
+def average_over_ranks(points: Points) -> Floats:
     """Average one metric across ranks: at each row, take the mean of every rank's latest value.
 
     Only ranks that log the metric count. The result is NaN until each of them has logged a value.
@@ -39,7 +39,7 @@ def cost(points: Points, name: str) -> Floats:
 
 def curve(points: Points, over: str) -> Curve:
     """Return the metric as a function of the cost `over`, keeping only finite values and the last one for each x."""
-    value_N, x_N = averaged(points), cost(points, over)
+    value_N, x_N = average_over_ranks(points), cost(points, over)
     keep_N = np.isfinite(value_N) & np.isfinite(x_N)
     value_N, x_N = value_N[keep_N], np.maximum.accumulate(x_N[keep_N])
     last_N = np.append(x_N[1:] > x_N[:-1], True) if len(x_N) else np.zeros(0, np.bool_)
@@ -47,7 +47,7 @@ def curve(points: Points, over: str) -> Curve:
 
 
 @dataclass(frozen=True)
-class Measured:
+class RunMetrics:
     """Summary metrics of one run. None means unavailable or not reached; a NaN `final` means divergence."""
 
     final: float | None  # the last value of the curve
@@ -60,16 +60,16 @@ class Measured:
     epoch_s: float | None  # the mean over workers
 
 
-def measure(run: Run, report: Report) -> Measured:
+def measure(run: CellRun, report: Report) -> RunMetrics:
     """Compute a run's summary metrics for the metric and target in `report`."""
     points = None if run.points is None else run.points.of(report.metric)
     speed = steps_per_s(run)
-    value_N = np.zeros(0) if points is None else averaged(points)
+    value_N = np.zeros(0) if points is None else average_over_ranks(points)
     finite_N = value_N[np.isfinite(value_N)]
     best = np.max if report.best == "max" else np.min
     final = float(value_N[-1]) if len(value_N) else None
     step_s, moved_gb = len(run.outcome.clocks) / speed, _moved_gb(run)
-    return Measured(
+    return RunMetrics(
         final=np.nan if report.metric in run.nonfinite else final,
         best=float(best(finite_N)) if len(finite_N) else None,
         reached=None
@@ -79,11 +79,11 @@ def measure(run: Run, report: Report) -> Measured:
         step_s=step_s,
         steps_per_s=speed,
         moved_gb=moved_gb,
-        epoch_s=None if run.points is None else _epoch_s(run.points.of(EPOCH)),
+        epoch_s=None if run.points is None else _epoch_s(run.points.of(EPOCH_METRIC)),
     )
 
 
-def _moved_gb(run: Run) -> float:
+def _moved_gb(run: CellRun) -> float:
     """Return the total traffic in GB, as the larger of the workers' final counters and the last logged total.
 
     Both can undercount: the counters reset when a worker restarts, and the log omits traffic after its last row.
@@ -95,7 +95,7 @@ def _moved_gb(run: Run) -> float:
     return max(estimates, default=np.nan)
 
 
-def steps_per_s(run: Run) -> float:
+def steps_per_s(run: CellRun) -> float:
     """Return the total steps per second of all workers, or NaN if unknown.
 
     Steps are timed from tick to tick, which excludes startup and shutdown. For torch.distributed baselines, the rate
@@ -104,7 +104,7 @@ def steps_per_s(run: Run) -> float:
     snapshots = [
         run.peers[f"worker:{rank}"] for rank in range(len(run.outcome.clocks)) if f"worker:{rank}" in run.peers
     ]
-    pairs = [(steps(snapshot), total_s(snapshot, "loop")) for snapshot in snapshots]
+    pairs = [(count_steps(snapshot), total_s(snapshot, "loop")) for snapshot in snapshots]
     if run.points is not None and not any(seconds for _, seconds in pairs):
         masks_RN = [run.points.rank == rank for rank in np.unique(run.points.rank) if rank >= 0]
         pairs = [
@@ -123,7 +123,7 @@ def _costs_to_target(points: Points, best: Best, target: float) -> dict[str, flo
     return {name: float(cost(points, name)[first]) for name in COSTS}
 
 
-def _step_costs(run: Run, step_s: float, moved_gb: float) -> dict[str, float]:
+def _step_costs(run: CellRun, step_s: float, moved_gb: float) -> dict[str, float]:
     """Return the seconds and MB per step. Use the total run time if no step was timed, as in a one-clock run."""
     clocks = run.outcome.clocks
     seconds = run.outcome.seconds / max([*clocks, 1]) if np.isnan(step_s) else step_s
@@ -142,7 +142,7 @@ def _epoch_s(points: Points) -> float | None:
 
 
 @dataclass(frozen=True)
-class Spent:
+class StepBreakdown:
     """A worker's mean step time in seconds, split into components.
 
     Attributes:
@@ -156,29 +156,29 @@ class Spent:
     rest_s: float
 
 
-def spent(run: Run) -> dict[int, Spent]:
+def step_breakdown(run: CellRun) -> dict[int, StepBreakdown]:
     """Return the step time breakdown by rank, for workers that timed at least one step.
 
     Waits on different servers overlap, so the longest one is used, capped at the worker's own measured wait.
     """
-    breakdowns: dict[int, Spent] = {}
+    breakdowns: dict[int, StepBreakdown] = {}
     gates = [_gate_s(snapshot) for peer, snapshot in run.peers.items() if peer.startswith("server:")]
     for rank in range(len(run.outcome.clocks)):
         snapshot = run.peers.get(f"worker:{rank}")
-        if snapshot is None or not steps(snapshot):
+        if snapshot is None or not count_steps(snapshot):
             continue
-        step_s = total_s(snapshot, "loop") / steps(snapshot)  # a snapshot covers only the last incarnation
-        clocks = steps(snapshot) + 1  # the first clock has no preceding tick and is not timed
+        step_s = total_s(snapshot, "loop") / count_steps(snapshot)  # a snapshot covers only the last incarnation
+        clocks = count_steps(snapshot) + 1  # the first clock has no preceding tick and is not timed
         compute_s = total_s(snapshot, "compute") / clocks
         gate_s = max(
             (sum(s for other, s in gate.get(rank, {}).items() if other != rank) for gate in gates), default=0.0
         )
         gate_s = min(gate_s, total_s(snapshot, "wait")) / clocks
-        breakdowns[rank] = Spent(compute_s, gate_s, max(0.0, step_s - compute_s - gate_s))
+        breakdowns[rank] = StepBreakdown(compute_s, gate_s, max(0.0, step_s - compute_s - gate_s))
     return breakdowns
 
 
-def waited_for(run: Run) -> dict[int, dict[int, float]]:
+def pull_wait_times(run: CellRun) -> dict[int, dict[int, float]]:
     """Return pull wait times as {blocked rank: {blocking rank: seconds}}, averaged over servers, whose waits overlap.
 
     A worker blocks on itself while its own push is being applied. Rank -1 stands for any cause other than a worker.
@@ -202,7 +202,7 @@ def _gate_s(server: Snapshot) -> dict[int, dict[int, float]]:
     return waits
 
 
-def steps(worker: Snapshot) -> int:
+def count_steps(worker: Snapshot) -> int:
     """Return the number of tick-to-tick steps that a worker has timed."""
     return sum(histogram.n for (name, _), histogram in worker.histograms.items() if name == "loop")
 
@@ -212,7 +212,7 @@ def total_s(snapshot: Snapshot, name: str) -> float:
     return sum(histogram.sum for (other, _), histogram in snapshot.histograms.items() if other == name)
 
 
-def staleness(runs: Iterable[Run]) -> Histogram | None:
+def staleness(runs: Iterable[CellRun]) -> Histogram | None:
     """Return the staleness histogram merged over all servers and runs, or None if there is none."""
     servers = merge(snapshot for run in runs for snapshot in run.peers.values())
     return servers.histograms.get(series("staleness"))

@@ -16,12 +16,12 @@ from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, Error
 from ps.experiments import netlab, ranks, token_bucket
-from ps.experiments.cells import Cell, digest_of
+from ps.experiments.cells import Cell, file_sha256
 from ps.experiments.config_file import Fault, Links
-from ps.experiments.points import FIGURES_S, axis_of, points, read_log, write_points
-from ps.experiments.sweep import read_object, write_whole
+from ps.experiments.points import SYSTEM_METRICS_INTERVAL_S, build_points, read_log, time_axis, write_points
+from ps.experiments.sweep import read_json_object, write_whole
 from ps.experiments.virtual import run_virtual
-from ps.launch.options import Deed, Place, RunOptions
+from ps.launch.options import ProcessPlacement, RunOptions, ScheduledFault
 from ps.launch.process.supervisor import Supervisor
 from ps.launch.run import run_cluster
 from ps.strict_json import json_text
@@ -37,15 +37,15 @@ def main() -> int:
     folder: Path = args.folder
     try:
         cell = Cell.model_validate_json((folder / "cell.json").read_text())
-        if digest_of(Path(cell.script)) != cell.script_sha256:
+        if file_sha256(Path(cell.script)) != cell.script_sha256:
             raise ConfigError("script: The file changed after the sweep started. Restart the sweep.")
         if cell.world == "netlab" and not args.inside:
-            network = netlab.name_of(folder.parent.parent, args.slot)
+            network = netlab.network_name(folder.parent.parent, args.slot)
             command = [sys.executable, "-m", "ps.experiments.runner", "--inside", str(folder)]
-            return netlab.inside(cell, network, command)
-        environment = read_object(folder.parent.parent / "environment.json")
-        outcome = _run(cell.with_own_checkpoints(), folder)
-        finish(cell, folder, outcome, environment)
+            return netlab.run_in_network(cell, network, command)
+        environment = read_json_object(folder.parent.parent / "environment.json")
+        outcome = _run(cell.with_isolated_checkpoints(), folder)
+        write_results(cell, folder, outcome, environment)
     except (Error, OSError) as error:
         print(f"{folder}: {error}", file=sys.stderr)
         return 2
@@ -53,29 +53,31 @@ def main() -> int:
     return code
 
 
-def finish(cell: Cell, folder: Path, outcome: dict[str, Any], environment: dict[str, Any]) -> None:
+def write_results(cell: Cell, folder: Path, outcome: dict[str, Any], environment: dict[str, Any]) -> None:
     """Write points.parquet and then outcome.json, which marks the cell as finished. Both writes are atomic."""
     rows = read_log(folder / "run.jsonl")
     start_s = outcome["began"] or 0.0
     if cell.launch == "ranks":  # their timestamps use a different origin
         start_s = min((row["seconds"] for row in rows), default=0.0)
-    write_points(points(cell, rows, axis_of(cell, outcome["links"]), start_s), environment, folder / "points.parquet")
+    write_points(
+        build_points(cell, rows, time_axis(cell, outcome["links"]), start_s), environment, folder / "points.parquet"
+    )
     write_whole(folder / "outcome.json", json_text(outcome))
 
 
 def _run(cell: Cell, folder: Path) -> dict[str, Any]:
     if cell.world == "virtual":
         outcome = run_virtual(cell, folder)
-        end_of(folder / "run.jsonl")
+        read_end_event(folder / "run.jsonl")
         return {**outcome, "links": "virtual"}
     if cell.world == "netlab":
-        return {**_run_processes(cell, folder, netlab.place_of(cell)), "links": "netlab"}
+        return {**_run_processes(cell, folder, netlab.make_placement(cell)), "links": "netlab"}
     if cell.links == Links():
-        return {**_run_processes(cell, folder, lambda name: Place()), "links": "none"}
-    return {**_run_processes(cell, folder, token_bucket.place_of(cell, folder)), "links": "token bucket"}
+        return {**_run_processes(cell, folder, lambda name: ProcessPlacement()), "links": "none"}
+    return {**_run_processes(cell, folder, token_bucket.make_placement(cell, folder)), "links": "token bucket"}
 
 
-def end_of(path: Path) -> dict[str, Any]:
+def read_end_event(path: Path) -> dict[str, Any]:
     """Return the final "end" event of a run.jsonl. Raise ConfigError if the log is truncated."""
     *_, last = path.read_bytes().splitlines() or [b""]
     try:
@@ -87,7 +89,7 @@ def end_of(path: Path) -> dict[str, Any]:
     return row
 
 
-def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> dict[str, Any]:
+def _run_processes(cell: Cell, folder: Path, place: Callable[[str], ProcessPlacement]) -> dict[str, Any]:
     if cell.launch == "ranks":
         return ranks.run(cell, folder, place)
     controllers: list[ControlServer] = []
@@ -106,8 +108,10 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> d
         max_restarts=cell.max_restarts,
         log_dir=str(folder / "logs"),
         quiet=True,
-        figures_s=FIGURES_S,
-        faults=tuple(Deed(fault.clock, fault.words, partial(_inject_fault, cell, fault)) for fault in cell.faults),
+        metrics_interval_s=SYSTEM_METRICS_INTERVAL_S,
+        faults=tuple(
+            ScheduledFault(fault.clock, fault.words, partial(_inject_fault, cell, fault)) for fault in cell.faults
+        ),
         place=place,
     )
     code = run_cluster(options, make_control=control)
@@ -116,7 +120,7 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], Place]) -> d
     shutil.rmtree(folder / "logs", ignore_errors=True)
     if code and not (folder / "run.jsonl").exists():
         sys.exit(code)  # startup failed, and the error has already been printed
-    end_event = end_of(folder / "run.jsonl")
+    end_event = read_end_event(folder / "run.jsonl")
     fields = {name: end_event[name] for name in ("reason", "seconds", "began", "clocks", "restarts", "processes")}
     return {"exit_code": code, **fields, "checksum": None, "peers": controllers[0].status()["metrics"]}
 
@@ -125,7 +129,7 @@ def _inject_fault(cell: Cell, fault: Fault, supervisor: Supervisor) -> None:
     if fault.cut is None:
         supervisor.signal(fault.killed, signal.SIGKILL)
     else:
-        netlab.cut(cell.hosts[fault.cut], fault.seconds or 0.0)
+        netlab.partition_host(cell.hosts[fault.cut], fault.seconds or 0.0)
 
 
 if __name__ == "__main__":

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 Floats = NDArray[np.float64]
 Curve = tuple[Floats, Floats]  # non-decreasing x, and y; both have shape (points,)
 
-BOOTSTRAP_LEAST = 10  # with fewer pairs, there are too few distinct resamples and intervals are too narrow
-SIGNS_LEAST = 6  # with fewer pairs, no distribution-free test can reach the 5% level
+BOOTSTRAP_MIN_PAIRS = 10  # with fewer pairs, there are too few distinct resamples and intervals are too narrow
+SIGN_TEST_MIN_PAIRS = 6  # with fewer pairs, no distribution-free test can reach the 5% level
 RESAMPLES = 10_000
-FLAT = 0.1  # a resample is degenerate if its standard error is below this fraction of the sample's
-FLAT_MOST = 0.001  # with a larger fraction of degenerate resamples, the bootstrap loses a tail
+DEGENERATE_ERROR_RATIO = 0.1  # a resample is degenerate if its standard error is below this fraction of the sample's
+MAX_DEGENERATE_FRACTION = 0.001  # with a larger fraction of degenerate resamples, the bootstrap loses a tail
 BAND_POINTS = 300
 _T_975 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306)  # Student's t, 1 to 8 degrees of freedom
 
@@ -30,13 +30,13 @@ class Interval:
     high: float
     n: int
 
-    def mapped(self, scale: float) -> Interval:
+    def scaled(self, scale: float) -> Interval:
         """Return the interval for `scale` times the difference."""
         low, high = sorted((scale * self.low, scale * self.high))
         return Interval(scale * self.mean, low, high, self.n)
 
 
-def paired(left: Mapping[int, float], right: Mapping[int, float]) -> Interval | None:
+def paired_interval(left: Mapping[int, float], right: Mapping[int, float]) -> Interval | None:
     """Return the mean of left - right over common seeds with its confidence interval, or None without common seeds.
 
     Up to 9 pairs use Student's t, which assumes normally distributed differences. From 10 pairs on, the
@@ -54,9 +54,9 @@ def paired(left: Mapping[int, float], right: Mapping[int, float]) -> Interval | 
     n, mean = len(diff_N), float(diff_N.mean())
     error = 0.0 if n == 1 else float(diff_N.std(ddof=1)) / math.sqrt(n)
     if error <= 1e-12 * abs(mean):  # all differences are equal up to rounding
-        bound = mean if n >= SIGNS_LEAST else math.nan
+        bound = mean if n >= SIGN_TEST_MIN_PAIRS else math.nan
         return Interval(mean, bound, bound, n)
-    quantiles = _bootstrap_t(diff_N, error) if n >= BOOTSTRAP_LEAST else None
+    quantiles = _bootstrap_t(diff_N, error) if n >= BOOTSTRAP_MIN_PAIRS else None
     low, high = (-_t_975(n - 1), _t_975(n - 1)) if quantiles is None else quantiles
     return Interval(mean, mean - high * error, mean - low * error, n)
 
@@ -69,8 +69,8 @@ def _bootstrap_t(diff_N: Floats, error: float) -> tuple[float, float] | None:
     n = len(diff_N)
     resamples_RN = diff_N[np.random.default_rng(0).integers(n, size=(RESAMPLES, n))]
     error_R = resamples_RN.std(axis=1, ddof=1) / math.sqrt(n)
-    usable_R = error_R >= FLAT * error
-    if usable_R.mean() < 1 - FLAT_MOST:
+    usable_R = error_R >= DEGENERATE_ERROR_RATIO * error
+    if usable_R.mean() < 1 - MAX_DEGENERATE_FRACTION:
         return None
     t_R = (resamples_RN.mean(axis=1) - diff_N.mean())[usable_R] / error_R[usable_R]
     low, high = np.quantile(t_R, (0.025, 0.975))
@@ -90,7 +90,7 @@ def _t_975(df: int) -> float:
 
 
 @dataclass(frozen=True)
-class Verdict:
+class Ranking:
     """The arm with the best mean and its lead over every other arm. A positive lead favors the leader."""
 
     leader: str
@@ -111,7 +111,7 @@ class Verdict:
         return bool(self.leads) and len(self.beaten) == len(self.leads)
 
 
-def judge(values: Mapping[str, Mapping[int, float]], best: str) -> Verdict | None:
+def rank_arms(values: Mapping[str, Mapping[int, float]], best: str) -> Ranking | None:
     """Find the best arm and compare it with the others. Return None if no arm has a value.
 
     Arms with values for more seeds rank first, so an arm cannot win by often missing the target.
@@ -127,10 +127,10 @@ def judge(values: Mapping[str, Mapping[int, float]], best: str) -> Verdict | Non
     if not means:
         return None
     leader = max(means, key=lambda arm: means[arm])
-    leads = {arm: paired(values[leader], values[arm]) for arm in values if arm != leader}
-    signed = {arm: None if lead is None else lead.mapped(sign) for arm, lead in leads.items()}
+    leads = {arm: paired_interval(values[leader], values[arm]) for arm in values if arm != leader}
+    signed = {arm: None if lead is None else lead.scaled(sign) for arm, lead in leads.items()}
     order = sorted(signed, key=lambda arm: math.inf if (lead := signed[arm]) is None else lead.mean)
-    return Verdict(leader, {arm: signed[arm] for arm in order})
+    return Ranking(leader, {arm: signed[arm] for arm in order})
 
 
 def band(curves: Sequence[Curve]) -> tuple[Floats, Floats, Floats, Floats]:

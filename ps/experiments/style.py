@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 # Okabe and Ito, Color Universal Design, 2008. Yellow is omitted because it is hard to see on white.
-COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+COLORS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
 DASHES: tuple[Any, ...] = ("-", (0, (5, 1.5)), (0, (5, 1.5, 1, 1.5)), (0, (1.5, 1.2)), (0, (8, 2)))
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "<", "*")
 WIDTH_IN = 7.2  # two columns of a paper
@@ -37,7 +37,7 @@ _RC: dict[str, Any] = {
 
 
 @dataclass(frozen=True)
-class Picture:
+class RenderedPlot:
     """A figure rendered as SVG and PDF, with its title and caption."""
 
     name: str  # file stem
@@ -52,7 +52,7 @@ class Picture:
 
 
 @contextmanager
-def styled(name: str) -> Iterator[None]:
+def plot_style(name: str) -> Iterator[None]:
     """Apply the report's matplotlib style and make SVG output deterministic within this context."""
     import matplotlib.style
 
@@ -64,16 +64,16 @@ def styled(name: str) -> Iterator[None]:
 def line_style(index: int) -> dict[str, Any]:
     """Return the line style of the arm at `index`. Color, dashes and marker each distinguish it from its neighbors."""
     dashes = DASHES[index % len(DASHES)]
-    return {"color": COLOURS[index % len(COLOURS)], "linestyle": dashes, "marker": MARKERS[index % len(MARKERS)]}
+    return {"color": COLORS[index % len(COLORS)], "linestyle": dashes, "marker": MARKERS[index % len(MARKERS)]}
 
 
-def picture(figure: Any, name: str, title: str, caption: str) -> Picture:
+def render_plot(figure: Any, name: str, title: str, caption: str) -> RenderedPlot:
     """Render a matplotlib figure as SVG and PDF. Call this inside `plot_style`."""
     svg, pdf = io.StringIO(), io.BytesIO()
     figure.savefig(svg, format="svg", bbox_inches="tight", metadata={"Date": None})
     figure.set_layout_engine("none")  # reuse the layout computed for the SVG
     figure.savefig(pdf, format="pdf", bbox_inches="tight", metadata={"CreationDate": None})
-    return Picture(name, title, caption, _inline(svg.getvalue(), name, title), pdf.getvalue())
+    return RenderedPlot(name, title, caption, _inline(svg.getvalue(), name, title), pdf.getvalue())
 
 
 def _inline(svg: str, name: str, title: str) -> str:

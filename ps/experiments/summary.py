@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ps.experiments.cells import Settings, arms, spelled
+from ps.experiments.cells import Settings, expand_arms, format_setting
 from ps.experiments.config_file import Experiment
-from ps.experiments.results import AXES, Results, Run
-from ps.experiments.run_metrics import Measured, measure
+from ps.experiments.results import AXES, CellRun, Results
+from ps.experiments.run_metrics import RunMetrics, measure
 
-AXIS_WORDS = {
+AXIS_DESCRIPTIONS = {
     "virtual": "virtual (simulated and deterministic)",
     "emulated": "emulated (measured with artificially slowed compute or links)",
     "wall": "wall clock (measured)",
@@ -31,7 +31,7 @@ class Spread:
     n: int
 
     @classmethod
-    def of(cls, values: Iterable[float | None]) -> Spread:
+    def from_values(cls, values: Iterable[float | None]) -> Spread:
         """Summarize the values, ignoring None, NaN and infinities."""
         finite = [value for value in values if value is not None and math.isfinite(value)]
         if not finite:
@@ -40,26 +40,26 @@ class Spread:
 
 
 @dataclass(frozen=True)
-class Summary:
+class ArmSummary:
     """The successful runs of one arm on one time axis, with their metrics."""
 
     arm: str
     axis: str
     links: str  # network emulation method, from the runs' outcomes
-    runs: tuple[Run, ...]  # successful final runs
-    measured: tuple[Measured, ...]  # one entry per run
+    runs: tuple[CellRun, ...]  # successful final runs
+    run_metrics: tuple[RunMetrics, ...]  # one entry per run
     failed: int  # number of failed final runs
     tuned: Settings  # settings selected by tuning
 
     @property
     def reached(self) -> int:
         """The number of runs that reached the target."""
-        return sum(metrics.reached is not None for metrics in self.measured)
+        return sum(metrics.reached is not None for metrics in self.run_metrics)
 
     @property
     def diverged(self) -> int:
         """The number of runs whose final metric is NaN or infinite."""
-        return sum(metrics.final is not None and not math.isfinite(metrics.final) for metrics in self.measured)
+        return sum(metrics.final is not None and not math.isfinite(metrics.final) for metrics in self.run_metrics)
 
     @property
     def restarts(self) -> int:
@@ -68,17 +68,17 @@ class Summary:
 
     def spread(self, name: str) -> Spread:
         """Return the median and range over seeds of the named per-run metric."""
-        return Spread.of(getattr(metrics, name) for metrics in self.measured)
+        return Spread.from_values(getattr(metrics, name) for metrics in self.run_metrics)
 
     def to_target(self, cost: str) -> Spread:
         """Return the median and range of a cost to reach the target, over the runs that reached it."""
-        return Spread.of(metrics.reached[cost] for metrics in self.measured if metrics.reached is not None)
+        return Spread.from_values(metrics.reached[cost] for metrics in self.run_metrics if metrics.reached is not None)
 
-    def finals(self) -> dict[int, float]:
+    def final_values(self) -> dict[int, float]:
         """Return the final metric value by seed, omitting non-finite values."""
-        return self._by_seed([metrics.final for metrics in self.measured])
+        return self._by_seed([metrics.final for metrics in self.run_metrics])
 
-    def costs(self, cost: str) -> dict[int, float]:
+    def log_costs(self, cost: str) -> dict[int, float]:
         """Return the log of the cost to reach the target by seed, so that differences correspond to ratios.
 
         Runs that missed the target are omitted. The cost is at least that of one step, because a run that reaches the
@@ -86,7 +86,7 @@ class Summary:
         """
         costs = [
             0.0 if metrics.reached is None else max(metrics.reached[cost], metrics.least[cost])
-            for metrics in self.measured
+            for metrics in self.run_metrics
         ]
         return self._by_seed([math.log(value) if value > 0 else None for value in costs])
 
@@ -95,9 +95,9 @@ class Summary:
         return {run.cell.seed: value for run, value in pairs if value is not None and math.isfinite(value)}
 
 
-def summarize(results: Results) -> list[Summary]:
+def summarize(results: Results) -> list[ArmSummary]:
     """Return one summary per time axis and arm, in the order of AXES. Arms without a successful run are omitted."""
-    summaries: list[Summary] = []
+    summaries: list[ArmSummary] = []
     report = results.experiment.report
     for axis in AXES:
         for arm in results.arms:
@@ -107,43 +107,45 @@ def summarize(results: Results) -> list[Summary]:
                 links = ", ".join(sorted({run.outcome.links for run in runs}))
                 measured = tuple(measure(run, report) for run in runs)
                 failed = sum(run.problem is not None for run in results.final(arm))
-                summaries.append(Summary(arm, axis, links, runs, measured, failed, runs[0].cell.tuned))
+                summaries.append(ArmSummary(arm, axis, links, runs, measured, failed, runs[0].cell.tuned))
     return summaries
 
 
-def by_axis(summaries: Sequence[Summary]) -> dict[str, list[Summary]]:
+def group_by_axis(summaries: Sequence[ArmSummary]) -> dict[str, list[ArmSummary]]:
     """Group summaries by time axis. Arms on different axes are never compared."""
-    groups: dict[str, list[Summary]] = {}
+    groups: dict[str, list[ArmSummary]] = {}
     for summary in summaries:
         groups.setdefault(summary.axis, []).append(summary)
     return groups
 
 
-def by_condition(summaries: Sequence[Summary], experiment: Experiment) -> dict[str, list[Summary]]:
+def group_by_condition(summaries: Sequence[ArmSummary], experiment: Experiment) -> dict[str, list[ArmSummary]]:
     """Group the arms of one time axis by conditions (cluster size, compute time, stragglers and network).
 
     Users cannot choose these conditions, so arms are only compared within a group. Each key lists the conditions that
     vary between groups, and is "" if none does.
     """
-    settings = {name: values for name, (_, values) in arms(experiment).items()}
-    groups: dict[str, list[Summary]] = {}
+    settings = {name: values for name, (_, values) in expand_arms(experiment).items()}
+    groups: dict[str, list[ArmSummary]] = {}
     for summary in summaries:
         values = {n: v for n, v in settings[summary.arm].items() if n in CONDITIONS}
         varying = {n: v for n, v in values.items() if any(other.get(n) != v for other in settings.values())}
-        groups.setdefault(settings_text(varying), []).append(summary)
+        groups.setdefault(format_settings(varying), []).append(summary)
     return groups
 
 
-def choices(experiment: Experiment) -> dict[str, str]:
+def names_without_conditions(experiment: Experiment) -> dict[str, str]:
     """Map each arm to its name without conditions, so that arms differing only in conditions share a name."""
     varied = {name for name, values in experiment.grid.items() if len(values) > 1} - set(CONDITIONS)
     return {
-        name: ", ".join(filter(None, [arm.name, *(spelled(n, settings[n]) for n in experiment.grid if n in varied)]))
+        name: ", ".join(
+            filter(None, [arm.name, *(format_setting(n, settings[n]) for n in experiment.grid if n in varied)])
+        )
         or experiment.name
-        for name, (arm, settings) in arms(experiment).items()
+        for name, (arm, settings) in expand_arms(experiment).items()
     }
 
 
-def settings_text(settings: Settings) -> str:
+def format_settings(settings: Settings) -> str:
     """Format settings as comma-separated `name=value` pairs for a table cell."""
-    return ", ".join(value if "=" in (value := spelled(n, v)) else f"{n}={value}" for n, v in settings.items())
+    return ", ".join(value if "=" in (value := format_setting(n, v)) else f"{n}={value}" for n, v in settings.items())

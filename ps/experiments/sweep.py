@@ -24,41 +24,41 @@ from ps.experiments.cells import (
     Settings,
     check_cells,
     count_cells,
+    execution_modes,
     final_cells,
-    matching,
-    tuned_by,
+    match_arms,
     tuning_cells,
-    worlds,
+    tuning_sources,
 )
 from ps.experiments.config_file import Best, Experiment, Tune, in_virtual_time, parse_experiment, read_experiment
-from ps.experiments.environment import environment
-from ps.experiments.points import wholly_read
+from ps.experiments.environment import describe_environment
+from ps.experiments.points import wrap_parquet_errors
 from ps.launch.config_file import read_text
-from ps.launch.process.supervisor import Exit, Supervisor
+from ps.launch.process.supervisor import ProcessExit, Supervisor
 from ps.strict_json import json_text
 
 FOLDER = "ps-sweeps"
-CHOSEN = "chosen.json"  # tuning results: arm -> settings
+TUNED_SETTINGS_FILE = "chosen.json"  # tuning results: arm -> settings
 TICK_S = 0.2  # interval between timeout checks
 GRACE_S = 10.0  # from SIGTERM to SIGKILL of a cell, excluding the time to remove its netlab hosts
 
 
-class View(Protocol):
+class SweepView(Protocol):
     """The interface through which a sweep reports progress."""
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
+    def on_cell_finished(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None: ...
-    def say(self, text: str) -> None: ...
+    def show_message(self, text: str) -> None: ...
 
 
 @dataclass
-class Running:
+class RunningCell:
     """A cell whose subprocess is running."""
 
     cell: Cell
     slot: int  # in range(jobs)
-    began: float
-    is_late: bool = False
+    started_at: float
+    timed_out: bool = False
 
 
 @dataclass
@@ -68,13 +68,13 @@ class Sweep:
     path: Path  # the experiment file
     folder: Path
     jobs: int
-    view: View
+    view: SweepView
     virtual: bool = False  # use the simulator regardless of the file's `world`
     only: str = "*"  # glob pattern that selects arms by name
     experiment: Experiment = field(init=False)
     failed: dict[str, str] = field(default_factory=dict)  # cell id -> failure reason
     stopped: bool = False  # ended early
-    broken: bool = False  # ended by an I/O error that the user must fix
+    io_failed: bool = False  # ended by an I/O error that the user must fix
     _lock: int | None = None  # file descriptor that holds the folder lock
     total: int = 0  # number of cells
     _durations_s: list[float] = field(default_factory=list)
@@ -88,9 +88,9 @@ class Sweep:
             self._source = in_virtual_time(self.path, self._source)
         self.experiment = parse_experiment(self.path, self._source)
         check_cells(self.experiment, self.path.parent)
-        self._arms = matching(self.experiment, self.only)
+        self._arms = match_arms(self.experiment, self.only)
         self.total = count_cells(self.experiment, self._arms)
-        if "netlab" in worlds(self.experiment) and (reason := netlab.missing()) is not None:
+        if "netlab" in execution_modes(self.experiment) and (reason := netlab.unavailable_reason()) is not None:
             key = "world" if self.experiment.world == "netlab" else "tune.world"
             raise ConfigError(f"{self.path}: {key}: {reason}. To simulate instead, set {key} = 'virtual'.")
 
@@ -115,7 +115,7 @@ class Sweep:
                 )
             write_whole(copy, self._source)  # cell ids are content hashes, so unchanged cells stay valid
             if not environment_path.exists():
-                write_whole(environment_path, json_text(environment(self.path.parent), indent=1))
+                write_whole(environment_path, json_text(describe_environment(self.path.parent), indent=1))
         except BlockingIOError:
             raise ConfigError(f"{self.folder}: Another sweep is using this folder. Wait, or use --out.") from None
         except OSError as error:
@@ -130,8 +130,10 @@ class Sweep:
         try:
             return self._run_all()
         except OSError as error:
-            self.stopped = self.broken = True
-            self.view.say(f"Sweep stopped: {error}. Finished cells are kept. Fix the error and rerun to resume.")
+            self.stopped = self.io_failed = True
+            self.view.show_message(
+                f"Sweep stopped: {error}. Finished cells are kept. Fix the error and rerun to resume."
+            )
             return False
 
     def _run_all(self) -> bool:
@@ -147,15 +149,17 @@ class Sweep:
 
     def _select_tuned_settings(self, tune: Tune, cells: Sequence[Cell]) -> dict[str, Settings]:
         """Select each arm's tuned settings and save them, keeping the saved settings of arms that were not retuned."""
-        best, sources = choose(tune, self.folder, cells), tuned_by(self.experiment)
+        best, sources = select_best_settings(tune, self.folder, cells), tuning_sources(self.experiment)
         tuned = dict.fromkeys(sources[name] for name in self._arms)
         for name in tuned:
             if name in best:
-                self.view.say(f"{name}: tuned to {', '.join(f'{key}={value}' for key, value in best[name].items())}")
+                self.view.show_message(
+                    f"{name}: tuned to {', '.join(f'{key}={value}' for key, value in best[name].items())}"
+                )
             else:
-                self.view.say(f"{name}: Skipping this arm because no tuning candidate produced {tune.metric}.")
-        path = self.folder / CHOSEN
-        saved = read_object(path) if path.is_file() else {}
+                self.view.show_message(f"{name}: Skipping this arm because no tuning candidate produced {tune.metric}.")
+        path = self.folder / TUNED_SETTINGS_FILE
+        saved = read_json_object(path) if path.is_file() else {}
         others = {name: settings for name, settings in saved.items() if name in sources and sources[name] not in tuned}
         chosen = {name: best[source] for name, source in sources.items() if source in best}
         write_whole(path, json_text(others | chosen))
@@ -171,36 +175,36 @@ class Sweep:
         waiting: deque[Cell] = deque()
         for cell in cells:
             if self.is_done(cell):
-                (self.folder_of(cell) / "cell.json").touch()  # reports use the most recently touched script version
+                (self.cell_folder(cell) / "cell.json").touch()  # reports use the most recently touched script version
             else:
                 waiting.append(cell)
         self._done += len(cells) - len(waiting)
-        running: dict[str, Running] = {}
-        grace_s = GRACE_S + (netlab.COMMAND_S if any(cell.world == "netlab" for cell in cells) else 0.0)
+        running: dict[str, RunningCell] = {}
+        grace_s = GRACE_S + (netlab.COMMAND_TIMEOUT_S if any(cell.world == "netlab" for cell in cells) else 0.0)
         if any(cell.world == "netlab" for cell in waiting):
             netlab.remove_idle(self.folder, self.jobs)
-        with Supervisor(lambda name, line: None, self.view.say, self.folder / "cells", grace_s) as supervisor:
+        with Supervisor(lambda name, line: None, self.view.show_message, self.folder / "cells", grace_s) as supervisor:
             while running or (waiting and not self.stopped):
                 while waiting and len(running) < self.jobs and not self.stopped:
                     cell = waiting.popleft()
                     slot = min({*range(self.jobs)} - {item.slot for item in running.values()})
-                    running[self.start(cell, slot, supervisor)] = Running(cell, slot, time.monotonic())
+                    running[self.start(cell, slot, supervisor)] = RunningCell(cell, slot, time.monotonic())
                 for exit in supervisor.wait(TICK_S):
-                    self.take(running.pop(exit.name), exit)
-                self.look_at_time(running, supervisor)
-                self.view.progress(self._done, self.total, len(running), self.left_s(running))
+                    self.record_exit(running.pop(exit.name), exit)
+                self.enforce_timeouts(running, supervisor)
+                self.view.progress(self._done, self.total, len(running), self.estimate_remaining_s(running))
 
     def is_done(self, cell: Cell) -> bool:
         """Return whether the cell already has a valid result."""
-        return has_ended_well(cell, read_outcome(self.folder_of(cell)))
+        return is_valid_result(cell, read_outcome(self.cell_folder(cell)))
 
-    def folder_of(self, cell: Cell) -> Path:
+    def cell_folder(self, cell: Cell) -> Path:
         """Return the folder that holds the cell's results."""
         return self.folder / "cells" / cell.id
 
     def start(self, cell: Cell, slot: int, supervisor: Supervisor) -> str:
         """Delete any earlier attempt, start the cell's subprocess, and return the process name."""
-        folder = self.folder_of(cell)
+        folder = self.cell_folder(cell)
         if folder.exists():
             shutil.rmtree(folder)
         folder.mkdir(parents=True)
@@ -212,51 +216,51 @@ class Sweep:
         supervisor.start(name, argv, {**os.environ, **threads, "PYTHONUNBUFFERED": "1"})
         return name
 
-    def take(self, item: Running, exit: Exit) -> None:
+    def record_exit(self, item: RunningCell, exit: ProcessExit) -> None:
         """Record and display the result of a cell whose subprocess has exited."""
-        outcome, reason = read_outcome(self.folder_of(item.cell)), ""
+        outcome, reason = read_outcome(self.cell_folder(item.cell)), ""
         if self.stopped:
             return
         self._done += 1
-        self._durations_s.append(time.monotonic() - item.began)
-        if item.is_late:
+        self._durations_s.append(time.monotonic() - item.started_at)
+        if item.timed_out:
             reason = f"timed out after {item.cell.timeout_s:g} s (timeout_s)"
-        elif not has_ended_well(item.cell, outcome):
-            reason = next((line for line in reversed(exit.tail) if line.strip()), exit.words)
+        elif not is_valid_result(item.cell, outcome):
+            reason = next((line for line in reversed(exit.tail) if line.strip()), exit.description)
         if reason:
             self.failed[item.cell.id] = reason
-        self.view.ended(item.cell, outcome, reason)
+        self.view.on_cell_finished(item.cell, outcome, reason)
 
-    def look_at_time(self, running: Mapping[str, Running], supervisor: Supervisor) -> None:
+    def enforce_timeouts(self, running: Mapping[str, RunningCell], supervisor: Supervisor) -> None:
         """Terminate cells that have timed out, or all cells if the sweep was interrupted."""
         if supervisor.signals and not self.stopped:
             self.stopped = True
-            self.view.say("Interrupted. Finished cells are kept; rerun the same command to resume.")
+            self.view.show_message("Interrupted. Finished cells are kept; rerun the same command to resume.")
         if len(supervisor.signals) > 1:
             supervisor.kill()
         for name, item in running.items():
-            item.is_late |= time.monotonic() > item.began + item.cell.timeout_s
-            if self.stopped or item.is_late:
+            item.timed_out |= time.monotonic() > item.started_at + item.cell.timeout_s
+            if self.stopped or item.timed_out:
                 supervisor.terminate([name])
 
-    def left_s(self, running: Mapping[str, Running]) -> float | None:
+    def estimate_remaining_s(self, running: Mapping[str, RunningCell]) -> float | None:
         """Estimate the remaining seconds from the mean cell duration. Return None until a cell has finished."""
         if not self._durations_s:
             return None
         mean_s, now = statistics.mean(self._durations_s), time.monotonic()
-        running_s = sum(max(mean_s - (now - item.began), 0.0) for item in running.values())
+        running_s = sum(max(mean_s - (now - item.started_at), 0.0) for item in running.values())
         queued = self.total - self._done - len(running)
         return (queued * mean_s + running_s) / self.jobs
 
 
-def choose(tune: Tune, folder: Path, cells: Sequence[Cell]) -> dict[str, Settings]:
+def select_best_settings(tune: Tune, folder: Path, cells: Sequence[Cell]) -> dict[str, Settings]:
     """Return each arm's best tuning candidate, scored by a run's best validation value averaged over seeds.
 
     A run that failed or did not log the metric scores -inf. Arms whose candidates all score -inf are omitted.
     """
     scores_by_arm: dict[str, dict[str, list[float]]] = {}
     for cell in cells:
-        values = metric_of(cell, folder / "cells" / cell.id, tune.metric)
+        values = read_metric(cell, folder / "cells" / cell.id, tune.metric)
         key = json.dumps(cell.tuned)
         scores_by_arm.setdefault(cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
     chosen: dict[str, Settings] = {}
@@ -273,18 +277,18 @@ def score(values: Iterable[float], best: Best) -> float:
     return max((sign * value for value in values if math.isfinite(value)), default=float("-inf"))
 
 
-def metric_of(cell: Cell, folder: Path, name: str) -> list[float]:
+def read_metric(cell: Cell, folder: Path, name: str) -> list[float]:
     """Return the values that a cell logged for a metric, in time order. Empty if the cell failed.
 
     Raises:
         ConfigError: The cell's Parquet file is corrupt.
     """
-    if not has_ended_well(cell, read_outcome(folder)):
+    if not is_valid_result(cell, read_outcome(folder)):
         return []
     import pyarrow.parquet as pq
 
     path = folder / "points.parquet"
-    with wholly_read(path):
+    with wrap_parquet_errors(path):
         table = pq.read_table(path, columns=["metric", "value"], filters=[("metric", "==", name)])
         values: list[float] = table["value"].to_pylist()
     return values
@@ -293,12 +297,12 @@ def metric_of(cell: Cell, folder: Path, name: str) -> list[float]:
 def read_outcome(folder: Path) -> dict[str, Any] | None:
     """Read a cell's outcome.json, or return None if it is missing or truncated."""
     try:
-        return read_object(folder / "outcome.json")
+        return read_json_object(folder / "outcome.json")
     except ConfigError:
         return None
 
 
-def read_object(path: Path) -> dict[str, Any]:
+def read_json_object(path: Path) -> dict[str, Any]:
     """Read a JSON object from a file. Raise ConfigError, naming the file, on failure."""
     try:
         data = json.loads(path.read_text())
@@ -309,7 +313,7 @@ def read_object(path: Path) -> dict[str, Any]:
     return data
 
 
-def has_ended_well(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
+def is_valid_result(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
     """Return whether a run is a valid result: it succeeded, or it failed because of an injected kill."""
     if outcome is None or outcome.get("exit_code") is None:
         return False
@@ -331,11 +335,11 @@ def part_of(path: Path) -> Path:
     return path.with_name(path.name + ".part")
 
 
-def jobs_for(experiment: Experiment, requested: int | None) -> int:
+def resolve_jobs(experiment: Experiment, requested: int | None) -> int:
     """Return how many cells to run in parallel.
 
     The default is one per core in the simulator, and otherwise one, because real runs distort each other's timings.
     """
     if requested is not None:
         return requested
-    return len(os.sched_getaffinity(0)) if worlds(experiment) == {"virtual"} else 1
+    return len(os.sched_getaffinity(0)) if execution_modes(experiment) == {"virtual"} else 1

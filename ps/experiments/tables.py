@@ -11,16 +11,16 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ps.experiments.cells import Settings, product
+from ps.experiments.cells import Settings, expand_grid
 from ps.experiments.config_file import Tune
-from ps.experiments.findings import Finding, target_words
+from ps.experiments.findings import Comparison, format_target
 from ps.experiments.results import Results
-from ps.experiments.run_metrics import COSTS, network_mb, waited_for
-from ps.experiments.summary import Spread, Summary, by_condition, choices, settings_text
+from ps.experiments.run_metrics import COSTS, network_mb, pull_wait_times
+from ps.experiments.summary import ArmSummary, Spread, format_settings, group_by_condition, names_without_conditions
 from ps.experiments.sweep import score
 
 Row = tuple[str, ...]
-COST_HEADS = {"seconds": "s to target", "mb": "MB to target", "commits": "updates to target"}
+COST_HEADERS = {"seconds": "s to target", "mb": "MB to target", "commits": "updates to target"}
 SPREADS = ("final", "best", "step_s", "steps_per_s", "moved_gb", "epoch_s")
 
 
@@ -37,7 +37,7 @@ class Table:
         assert all(len(row) == len(self.head) for row in self.rows)
 
 
-def shown(spread: Spread) -> str:
+def format_spread(spread: Spread) -> str:
     """Format a spread as "median [min, max]", omitting the range if all values are equal."""
     if spread.n == 0:
         return "–"
@@ -46,11 +46,11 @@ def shown(spread: Spread) -> str:
     return f"{spread.median:.4g} [{spread.low:.4g}, {spread.high:.4g}]"
 
 
-def summary_table(summaries: Sequence[Summary], results: Results) -> Table:
+def summary_table(summaries: Sequence[ArmSummary], results: Results) -> Table:
     """Build the main results table: one row per arm, with its metric values and costs."""
     report, seeds = results.experiment.report, len(results.experiment.seeds)
     head = ["arm", "time", "runs", f"final {report.metric}", f"best {report.metric}"]
-    head += [] if report.target is None else ["reached", *COST_HEADS.values()]
+    head += [] if report.target is None else ["reached", *COST_HEADERS.values()]
     epochs = any(summary.spread("epoch_s").n for summary in summaries)
     head += ["s per step", *(["s per epoch"] if epochs else []), "GB transferred", "restarts"]
     head += ["tuned"] if results.experiment.tune is not None else []
@@ -58,48 +58,57 @@ def summary_table(summaries: Sequence[Summary], results: Results) -> Table:
     for summary in summaries:
         failed = f", {summary.failed} failed" if summary.failed else ""
         runs = f"{len(summary.runs)} of {seeds}{failed}{f', {summary.diverged} diverged' if summary.diverged else ''}"
-        row = [summary.arm, summary.axis, runs, shown(summary.spread("final")), shown(summary.spread("best"))]
+        row = [
+            summary.arm,
+            summary.axis,
+            runs,
+            format_spread(summary.spread("final")),
+            format_spread(summary.spread("best")),
+        ]
         if report.target is not None:
-            costs = [shown(summary.to_target(cost)) if summary.reached else "not reached" for cost in COSTS]
+            costs = [format_spread(summary.to_target(cost)) if summary.reached else "not reached" for cost in COSTS]
             row += [f"{summary.reached} of {len(summary.runs)}", *costs]
-        row += [shown(summary.spread("step_s")), *([shown(summary.spread("epoch_s"))] if epochs else [])]
-        row += [shown(summary.spread("moved_gb")), str(summary.restarts)]
-        row += [settings_text(summary.tuned)] if results.experiment.tune is not None else []
+        row += [
+            format_spread(summary.spread("step_s")),
+            *([format_spread(summary.spread("epoch_s"))] if epochs else []),
+        ]
+        row += [format_spread(summary.spread("moved_gb")), str(summary.restarts)]
+        row += [format_settings(summary.tuned)] if results.experiment.tune is not None else []
         rows.append(tuple(row))
     note = "Median over seeds [min, max]."
     note += (
-        f" Target: {target_words(report)}; costs include only the runs that reached it."
+        f" Target: {format_target(report)}; costs include only the runs that reached it."
         if report.target is not None
         else ""
     )
     if (tune := results.experiment.tune) is not None:
-        candidates = len(list(product(tune.grid)))
+        candidates = len(list(expand_grid(tune.grid)))
         note += f" Tuned: the best of {candidates} candidates by {tune.metric} ({tune.best}), on separate seeds."
     return Table("Summary", tuple(head), tuple(rows), note)
 
 
-def condition_table(summaries: Sequence[Summary], results: Results) -> Table | None:
+def condition_table(summaries: Sequence[ArmSummary], results: Results) -> Table | None:
     """Build a table of arms (rows) by conditions (columns). Return None if no arm ran under several conditions."""
-    report, names = results.experiment.report, choices(results.experiment)
-    conditions = by_condition(summaries, results.experiment)
+    report, names = results.experiment.report, names_without_conditions(results.experiment)
+    conditions = group_by_condition(summaries, results.experiment)
     rows: dict[str, dict[str, str]] = {}
     for condition, group in conditions.items():
         for summary in group:
             reached = f" ({summary.reached} of {len(summary.runs)})" if 0 < summary.reached < len(summary.runs) else ""
-            time_text = shown(summary.to_target("seconds")) + reached if summary.reached else "not reached"
+            time_text = format_spread(summary.to_target("seconds")) + reached if summary.reached else "not reached"
             rows.setdefault(names[summary.arm], {})[condition] = (
-                shown(summary.spread("final")) if report.target is None else time_text
+                format_spread(summary.spread("final")) if report.target is None else time_text
             )
     if len(conditions) < 2 or all(len(row) < 2 for row in rows.values()):
         return None
     cells = tuple((name, *(row.get(condition, "–") for condition in conditions)) for name, row in rows.items())
-    quantity = f"Final {report.metric}" if report.target is None else f"Seconds to {target_words(report)}"
+    quantity = f"Final {report.metric}" if report.target is None else f"Seconds to {format_target(report)}"
     title = f"{quantity}, by condition ({summaries[0].axis} time)"
     head = (condition or "default" for condition in conditions)
     return Table(title, ("arm", *head), cells, "Median over seeds [min, max].")
 
 
-def summary_csv(summaries: Sequence[Summary]) -> str:
+def summary_csv(summaries: Sequence[ArmSummary]) -> str:
     """Return the per-arm summary as CSV with full-precision numbers. Missing values are empty."""
     names = [*SPREADS, *(f"{cost}_to_target" for cost in COSTS)]
     head = ["arm", "axis", "links", "runs", "failed", "diverged", "reached", "restarts", "tuned"]
@@ -126,15 +135,15 @@ def tuning_table(results: Results) -> Table | None:
     for run in results.runs:
         if run.cell.phase == "tune":
             values = [] if run.points is None or run.problem else run.points.of(tune.metric).value.tolist()
-            key = settings_text(run.cell.tuned)
+            key = format_settings(run.cell.tuned)
             scores_by_arm.setdefault(run.cell.arm, {}).setdefault(key, []).append(score(values, tune.best))
     if not scores_by_arm:
         return None
-    columns = [settings_text(settings) for settings in product(tune.grid)]
+    columns = [format_settings(settings) for settings in expand_grid(tune.grid)]
     rows, sign = [], 1 if tune.best == "max" else -1
     for arm, candidates in scores_by_arm.items():
         means = {name: float(np.mean(scores)) for name, scores in candidates.items() if len(scores) == len(tune.seeds)}
-        choice = settings_text(results.chosen[arm]) if arm in results.chosen else None
+        choice = format_settings(results.chosen[arm]) if arm in results.chosen else None
         labels = {name: f"{sign * mean:.4g}" for name, mean in means.items() if math.isfinite(mean)}
         rows.append((arm, *(labels.get(name, "–") + " *" * (name == choice) for name in columns)))
     note = f"Best {tune.metric} of a run, mean over tuning seeds; * marks the selected candidate."
@@ -152,9 +161,9 @@ def _is_on_grid_edge(settings: Settings, tune: Tune) -> bool:
     return False
 
 
-def finding_table(finding: Finding) -> Table:
+def finding_table(finding: Comparison) -> Table:
     """Build a table of each arm's gap to the best arm."""
-    rows = tuple((arm, gap, str(pairs)) for arm, gap, pairs in finding.behind)
+    rows = tuple((arm, gap, str(pairs)) for arm, gap, pairs in finding.gaps)
     return Table(f"{finding.measure}: gap to {finding.leader}", ("arm", "compared with the leader", "pairs"), rows)
 
 
@@ -167,9 +176,9 @@ def failure_table(results: Results) -> Table:
     return Table("Failed and unfinished cells", head, rows, "These cells are excluded from the results.")
 
 
-def waiting_table(summaries: Sequence[Summary]) -> Table | None:
+def waiting_table(summaries: Sequence[ArmSummary]) -> Table | None:
     """Build a table of the mean time each worker waited for each other worker. Return None if none waited."""
-    waits = {summary.arm: [waited_for(run) for run in summary.runs] for summary in summaries}
+    waits = {summary.arm: [pull_wait_times(run) for run in summary.runs] for summary in summaries}
     others = sorted({rank for runs in waits.values() for run in runs for by_other in run.values() for rank in by_other})
     rows = []
     for arm, runs in waits.items():
@@ -181,7 +190,7 @@ def waiting_table(summaries: Sequence[Summary]) -> Table | None:
     return Table("Pull wait time in seconds, by blocking worker", head, tuple(rows), note) if rows else None
 
 
-def resource_table(summaries: Sequence[Summary]) -> Table | None:
+def resource_table(summaries: Sequence[ArmSummary]) -> Table | None:
     """Build a table of each process's median CPU, memory and network use. Return None without measurements."""
     rows = []
     for summary in summaries:

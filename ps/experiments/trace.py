@@ -12,13 +12,13 @@ import numpy as np
 
 from ps.errors import ConfigError, FrameError
 from ps.experiments.tables import Table
-from ps.launch.run import PEERS
+from ps.launch.run import PEERS_FILE
 from ps.metrics import Snapshot, Span
 
-FILES = ("outcome.json", PEERS)  # written by a sweep cell and by `psctl run`, respectively
-LOOP = ("step", "blocked", "push", "encode")  # always sequential or nested, so they share one track
-SIZES = ((4 << 10, "under 4 KiB"), (64 << 10, "under 64 KiB"), (1 << 20, "under 1 MiB"), (None, "1 MiB or more"))
-LATENCIES = (1e-4, 1e-3, 1e-2, 1e-1)  # histogram bucket boundaries in seconds
+FILES = ("outcome.json", PEERS_FILE)  # written by a sweep cell and by `psctl run`, respectively
+LOOP_SPANS = ("step", "blocked", "push", "encode")  # always sequential or nested, so they share one track
+SIZE_BUCKETS = ((4 << 10, "under 4 KiB"), (64 << 10, "under 64 KiB"), (1 << 20, "under 1 MiB"), (None, "1 MiB or more"))
+LATENCY_BUCKETS_S = (1e-4, 1e-3, 1e-2, 1e-1)  # histogram bucket boundaries in seconds
 
 
 def read_peers(folder: Path) -> dict[str, Snapshot]:
@@ -60,7 +60,7 @@ def _assign_tracks(spans: Iterable[Span]) -> dict[str, list[Span]]:
     """Assign spans to tracks so that spans on the same track overlap only if they are nested."""
     tracks: dict[str, list[Span]] = defaultdict(list)
     for span in sorted(spans, key=lambda span: (span.start, -span.end)):
-        name, number = ("loop" if span.name in LOOP else span.name), 1
+        name, number = ("loop" if span.name in LOOP_SPANS else span.name), 1
         while name != "loop" and (track := tracks[_track_name(name, number)]) and track[-1].end > span.start:
             number += 1
         tracks[_track_name(name, number)].append(span)
@@ -77,13 +77,15 @@ def latency_table(peers: Mapping[str, Snapshot]) -> Table:
     for snapshot in peers.values():
         for span in snapshot.spans:
             if (nbytes := dict(span.labels).get("bytes")) is not None:
-                size = next(n for n, (end, _) in enumerate(SIZES) if end is None or int(nbytes) < end)
+                size = next(n for n, (end, _) in enumerate(SIZE_BUCKETS) if end is None or int(nbytes) < end)
                 latencies[span.name, size].append(span.end - span.start)
     rows = []
     for (name, size), values in sorted(latencies.items()):
         value_N = np.array(values)
-        counts = np.bincount(np.searchsorted(LATENCIES, value_N, side="right"), minlength=len(LATENCIES) + 1)
+        counts = np.bincount(
+            np.searchsorted(LATENCY_BUCKETS_S, value_N, side="right"), minlength=len(LATENCY_BUCKETS_S) + 1
+        )
         percentiles = (f"{1e3 * seconds:.3g}" for seconds in (*np.percentile(value_N, (50, 95)), value_N.max()))
-        rows.append((name, SIZES[size][1], str(len(values)), *percentiles, *map(str, counts)))
-    buckets = [f"< {1e3 * end:g} ms" for end in LATENCIES] + ["more"]
+        rows.append((name, SIZE_BUCKETS[size][1], str(len(values)), *percentiles, *map(str, counts)))
+    buckets = [f"< {1e3 * end:g} ms" for end in LATENCY_BUCKETS_S] + ["more"]
     return Table("Latencies", ("operation", "size", "n", "median ms", "p95 ms", "max ms", *buckets), tuple(rows))

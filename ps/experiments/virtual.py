@@ -16,21 +16,21 @@ from pathlib import Path
 from typing import Any
 
 from ps.client.client import Client
-from ps.cluster.local import HERE
-from ps.controller.rpc.metric_queue import Logged, Logs
+from ps.cluster.local import CURRENT_CLIENT
+from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
 from ps.controller.status import status
 from ps.experiments.cells import Cell
 from ps.experiments.config_file import Fault, Links
-from ps.experiments.points import FIGURES_S
-from ps.launch.job.exit_status import missed
-from ps.launch.job.monitor import TICK_S, Watch
-from ps.launch.job.sink_fanout import Journal
-from ps.launch.job.system_metrics import Figures
-from ps.launch.job.terminal import Plain
-from ps.launch.options import rules_of
-from ps.launch.sinks import Started, sinks_of
-from ps.launch.stop_rules import Rule, progress
-from ps.messages import Log
+from ps.experiments.points import SYSTEM_METRICS_INTERVAL_S
+from ps.launch.job.exit_status import describe_missed_faults
+from ps.launch.job.monitor import POLL_S, JobMonitor
+from ps.launch.job.sink_fanout import SinkFanout
+from ps.launch.job.system_metrics import SystemMetrics
+from ps.launch.job.terminal import PlainView
+from ps.launch.options import parse_stop_rules
+from ps.launch.sinks import Started, create_sinks
+from ps.launch.stop_rules import StopRule, progress_from_status
+from ps.messages import LogMetrics
 from ps.server.storage.values import checksum
 from ps.sim.loop import Simulator
 from ps.sim.network import Host, Network
@@ -43,10 +43,10 @@ def run_virtual(cell: Cell, folder: Path) -> dict[str, Any]:
     """Simulate the cell, write `run.jsonl` to `folder`, and return the contents for `outcome.json`."""
     sys.argv = [cell.script, *cell.args]
     sys.path.insert(0, str(Path(cell.script).parent))
-    journal = Journal(sinks_of("jsonl"), lambda text: print(text, file=sys.stderr))
+    journal = SinkFanout(create_sinks("jsonl"), lambda text: print(text, file=sys.stderr))
     config = cell.config.model_dump(mode="json")
     journal.start(Started(cell.id, folder, cell.script, tuple(cell.args), config, time.time()))
-    return VirtualRun(cell, journal, rules_of(cell.stop_after, cell.stop_when, cell.patience)).execute()
+    return VirtualRun(cell, journal, parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)).execute()
 
 
 @dataclass
@@ -54,31 +54,33 @@ class VirtualRun:
     """One simulated run. It also stands in for the controller that the job monitor polls."""
 
     cell: Cell
-    journal: Journal
-    rules: list[Rule]
+    journal: SinkFanout
+    rules: list[StopRule]
     clients: dict[int, Client] = field(default_factory=dict)  # latest incarnation by rank
     restarts: dict[int, int] = field(default_factory=dict)
-    coming_back: set[int] = field(default_factory=set)
+    restarting: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.simulator = Simulator(self.cell.config, seed=self.cell.seed, network=network_of(self.cell))
+        self.simulator = Simulator(self.cell.config, seed=self.cell.seed, network=build_network(self.cell))
         self.simulator.controller.on_log = self._on_log
-        self.logs = Logs()
+        self.logs = MetricQueue()
         self.faults = list(self.cell.faults)
-        figures = Figures(FIGURES_S)
-        self.watch = Watch(self, self.rules, Plain(True), self.journal, figures, now=lambda: self.simulator.now)
+        figures = SystemMetrics(SYSTEM_METRICS_INTERVAL_S)
+        self.watch = JobMonitor(
+            self, self.rules, PlainView(True), self.journal, figures, now=lambda: self.simulator.now
+        )
 
     def execute(self) -> dict[str, Any]:
         """Run the simulation to completion and return the outcome."""
         for rank in range(self.cell.config.workers):
             self.start(rank)
-        self.simulator.at(TICK_S, self.look)
-        self.simulator.run(lambda: self.simulator.is_quiet and not self.coming_back)
-        outcome = self.watch.look()
+        self.simulator.at(POLL_S, self.poll)
+        self.simulator.run(lambda: self.simulator.is_finished and not self.restarting)
+        outcome = self.watch.poll()
         reason, failed = outcome if outcome is not None else ("all workers exited", False)
         if self.faults:
             pending = [fault.words for fault in self.faults]
-            reason, failed = missed(len(self.cell.faults), pending, self.watch.clocks, reason), True
+            reason, failed = describe_missed_faults(len(self.cell.faults), pending, self.watch.clocks, reason), True
         self.watch.end(reason=reason, exit_code=int(failed), restarts=self.restarts, processes={})
         if failed:
             print(reason, file=sys.stderr)
@@ -87,30 +89,30 @@ class VirtualRun:
             "exit_code": int(failed),
             "reason": reason,
             "seconds": self.simulator.now,
-            "began": self.simulator.controller.core.began_at,
+            "began": self.simulator.controller.core.first_clock_at,
             "clocks": self.watch.clocks,
             "restarts": self.restarts,
             "checksum": f"{checksum(self.simulator.contents()):08x}",
-            "peers": {name: self.measured(name) for name in names},
+            "peers": {name: self.peer_metrics(name) for name in names},
             "processes": {},
         }
 
     def start(self, rank: int) -> None:
         """Start or restart a worker at the current virtual time."""
-        self.coming_back.discard(rank)
+        self.restarting.discard(rank)
         self.simulator.run_worker(rank, self.train)
 
     def train(self, client: Client) -> None:
         """Run the training script as the worker that owns `client`."""
         self.clients[client.rank] = client
-        token = HERE.set(client)
+        token = CURRENT_CLIENT.set(client)
         try:
             runpy.run_path(self.cell.script, run_name="__main__")
         except SystemExit as exit:
             if exit.code not in (None, 0):
                 raise
         finally:
-            HERE.reset(token)
+            CURRENT_CLIENT.reset(token)
 
     # ---- Controller interface for the job monitor ----
 
@@ -121,43 +123,43 @@ class VirtualRun:
         return {
             **status(core, self.simulator.servers),
             "failed": failed,
-            "began_at": core.began_at,
-            "minimises": core.minimiser.is_at_work,
-            "metrics": Measured(self.measured),
+            "began_at": core.first_clock_at,
+            "minimises": core.lbfgs.is_running,
+            "metrics": LazyPeerMetrics(self.peer_metrics),
         }
 
-    def take_logs(self) -> list[Logged]:
+    def take_logs(self) -> list[LoggedMetrics]:
         """Return the metrics logged since the previous call."""
-        return self.logs.take()
+        return self.logs.drain()
 
     def stop(self, reason: str, failed: bool = False) -> None:
         """Stop the job."""
         self.simulator.stop(reason, failed)
 
-    def measured(self, peer: str) -> dict[str, Any]:
+    def peer_metrics(self, peer: str) -> dict[str, Any]:
         """Return a worker's or server's metrics snapshot. Raise KeyError if the peer does not exist."""
         kind, number = _split_peer_id(peer)
         if kind == "server":
             return self.simulator.servers[number].snapshot_metrics().to_dict()
         return self.clients[number].metrics.snapshot().to_dict()
 
-    def _on_log(self, log: Log, now: float) -> None:
+    def _on_log(self, log: LogMetrics, now: float) -> None:
         self.logs.put(
-            Logged(now - log.ago, int(log.worker), int(log.clock), dict(zip(log.names, log.values, strict=True)))
+            LoggedMetrics(now - log.ago, int(log.worker), int(log.clock), dict(zip(log.names, log.values, strict=True)))
         )
 
     # ---- Timers ----
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Collect logs, evaluate stop rules, inject due faults, and schedule the next poll."""
-        outcome = self.watch.look()
-        clocks = progress(self.watch.status, 0.0).clocks
+        outcome = self.watch.poll()
+        clocks = progress_from_status(self.watch.status, 0.0).clocks
         for fault in [fault for fault in self.faults if outcome is None and clocks and min(clocks) >= fault.clock]:
             self.faults.remove(fault)
-            self.do(fault)
-        self.simulator.at(self.simulator.now + TICK_S, self.look)
+            self.inject_fault(fault)
+        self.simulator.at(self.simulator.now + POLL_S, self.poll)
 
-    def do(self, fault: Fault) -> None:
+    def inject_fault(self, fault: Fault) -> None:
         """Inject a fault: partition or kill a peer. A killed worker restarts if `max_restarts` allows."""
         simulator, kind, number = self.simulator, *_split_peer_id(fault.kill or fault.cut or "")
         if fault.cut is not None:
@@ -170,11 +172,11 @@ class VirtualRun:
             simulator.kill_worker(number)
             if self.restarts.get(number, 0) < self.cell.max_restarts:
                 self.restarts[number] = self.restarts.get(number, 0) + 1
-                self.coming_back.add(number)
+                self.restarting.add(number)
                 simulator.at(simulator.now + RESTART_S, lambda: self.start(number))
 
 
-def network_of(cell: Cell) -> Network | None:
+def build_network(cell: Cell) -> Network | None:
     """Return the cell's simulated network, or None for the default in which each message takes 1 to 2 ms."""
     if cell.links == Links():
         return None
@@ -186,15 +188,15 @@ def network_of(cell: Cell) -> Network | None:
 
 
 @dataclass(frozen=True)
-class Measured:
+class LazyPeerMetrics:
     """A lookup of metrics snapshots by peer id that builds each snapshot on demand."""
 
-    of: Callable[[str], dict[str, Any]]
+    lookup: Callable[[str], dict[str, Any]]
 
     def get(self, peer: str, default: Any = None) -> Any:
         """Return the peer's snapshot, or `default` if the peer does not exist."""
         try:
-            return self.of(peer)
+            return self.lookup(peer)
         except KeyError:
             return default
 

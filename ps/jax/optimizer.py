@@ -11,7 +11,7 @@ import numpy as np
 
 from ps.client.client import Client
 from ps.errors import ConfigError
-from ps.jax.trees import Tree, arrays, named, trainable
+from ps.jax.trees import TreeLayout, named_leaves, to_numpy, trainable_leaves
 from ps.tables.rows import Rows
 from ps.types import Array
 from ps.worker.ops.pull import PullFuture
@@ -48,22 +48,21 @@ class DistributedOptimizer:
 
     def __init__(self, optimizer: str | optax.GradientTransformation | None, params: Any, client: Client) -> None:
         cadence = client.config.model().cadence
-        initial: dict[str, Any] = trainable(params)
-        self.client, self._tree = client, Tree(initial, jax.tree_util.tree_structure(params))
+        initial: dict[str, Any] = trainable_leaves(params)
+        self.client, self._tree = client, TreeLayout(initial, jax.tree_util.tree_structure(params))
         self._steps_locally = cadence.carries == "delta" and not (optimizer is None and cadence.local_lr)
         inner = _local_transformation(optimizer) if self._steps_locally else None
         spec = "" if self._steps_locally else _server_spec(optimizer, client)
-        self._params = self._tree.of(client.register(initial, optimizer=spec))
-        self._trainable = {
-            name for bundle in client.bundles for name in bundle
-        }  # excludes parameters frozen by the run
+        self._params = self._tree.unflatten(client.register(initial, optimizer=spec))
+        # excludes parameters frozen by the run
+        self._trainable = {name for bundle in client.bundles for name in bundle}
         self._pending: PullFuture | None = None
         self._params_were_read, self._has_warned = True, False  # for the warning about a loop that never reads `params`
         self.state: Any = None  # the optax state under `local`
         if inner is not None:
             self.state = inner.init(self._params)
             self._update = _compile_update(inner)
-            client.register_state("ps.jax", lambda: arrays(named("state", self.state)), self._load_state)
+            client.register_state("ps.jax", lambda: to_numpy(named_leaves("state", self.state)), self._load_state)
         if self._tree.shapes:  # a model with only tables has no local copy to refresh
             client.idle_clock = self._idle_clock
 
@@ -93,12 +92,12 @@ class DistributedOptimizer:
             DeadlineError: The pull timed out.
             StoppedError: The job was stopped.
         """
-        table_rows = self.client.pull([], rows=self._tree.ids("params_with", rows))
-        return self._tree.of(named("params", self.params) | table_rows)
+        table_rows = self.client.pull([], rows=self._tree.check_ids("params_with", rows))
+        return self._tree.unflatten(named_leaves("params", self.params) | table_rows)
 
     def _await_params(self) -> Any:
         if self._pending is not None:
-            self._params = self._tree.of(self._pending.result())
+            self._params = self._tree.unflatten(self._pending.result())
             self._pending = None
         return self._params
 
@@ -118,8 +117,8 @@ class DistributedOptimizer:
             DeadlineError: A server did not respond in time.
             StoppedError: The job was stopped.
         """
-        ids = self._tree.ids("step", {} if rows is None else rows)
-        named_grads = self._tree.gradients(grads, ids)
+        ids = self._tree.check_ids("step", {} if rows is None else rows)
+        named_grads = self._tree.flatten_gradients(grads, ids)
         if not (self._params_were_read or self._has_warned):
             self._has_warned = True
             log.warning(
@@ -136,15 +135,15 @@ class DistributedOptimizer:
             self._pending = self.client.push_pull_later(trainable_grads, weight)
             return
         before = self._await_params()
-        params, state = self._update(self._tree.of(named_grads), self.state, before)
-        stepped = {name: leaf for name, leaf in named("params", params).items() if name in self._trainable}
-        self.client.step_to(arrays(stepped), weight)
-        self._params, self.state = self._tree.of(named("params", before) | stepped), state
+        params, state = self._update(self._tree.unflatten(named_grads), self.state, before)
+        stepped = {name: leaf for name, leaf in named_leaves("params", params).items() if name in self._trainable}
+        self.client.step_to(to_numpy(stepped), weight)
+        self._params, self.state = self._tree.unflatten(named_leaves("params", before) | stepped), state
         self._tick()
 
     def pull(self) -> Any:
         """Fetch and return the latest parameters. After a barrier, they include every worker's updates."""
-        self._params, self._pending, self._params_were_read = self._tree.of(self.client.pull()), None, True
+        self._params, self._pending, self._params_were_read = self._tree.unflatten(self.client.pull()), None, True
         return self._params
 
     def _tick(self) -> None:
@@ -158,10 +157,10 @@ class DistributedOptimizer:
         self._tick()
 
     def _load_state(self, state: Mapping[str, Any]) -> None:
-        current = arrays(named("state", self.state))
+        current = to_numpy(named_leaves("state", self.state))
         if sorted(current) != sorted(state):
             raise ConfigError(f"expected {', '.join(current)}, got {', '.join(state)}")
-        saved = arrays({name: state[name] for name in current})
+        saved = to_numpy({name: state[name] for name in current})
         for name, leaf in current.items():
             if (saved[name].shape, saved[name].dtype) != (leaf.shape, leaf.dtype):
                 raise ConfigError(f"{name}: expected {_describe_array(leaf)}, got {_describe_array(saved[name])}")
@@ -187,9 +186,9 @@ def _compile_update(inner: optax.GradientTransformation) -> Any:
 def _local_transformation(optimizer: Any) -> optax.GradientTransformation:
     """Return the optax transformation that this worker runs for local steps."""
     if isinstance(optimizer, str):
-        from ps.jax.optimizer_map import optax_of
+        from ps.jax.optimizer_map import to_optax
 
-        return optax_of(optimizer)
+        return to_optax(optimizer)
     if not _is_transformation(optimizer):
         raise ConfigError(
             f"optimizer: expected a spec string such as 'adamw:lr=3e-4' or an optax transformation under "

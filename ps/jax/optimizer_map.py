@@ -17,7 +17,7 @@ from ps.optim.nesterov import Nesterov
 from ps.optim.rmsprop import Rmsprop
 from ps.optim.sgd import Sgd
 
-TWINS: dict[type[Optimizer], Callable[[Any], optax.GradientTransformation]] = {
+OPTAX_EQUIVALENTS: dict[type[Optimizer], Callable[[Any], optax.GradientTransformation]] = {
     Sgd: lambda rule: optax.sgd(rule.lr),
     Momentum: lambda rule: optax.sgd(rule.lr, rule.decay),
     Nesterov: lambda rule: optax.sgd(rule.lr, rule.decay, nesterov=True),
@@ -27,12 +27,12 @@ TWINS: dict[type[Optimizer], Callable[[Any], optax.GradientTransformation]] = {
 }
 
 
-def optax_of(spec: str) -> optax.GradientTransformation:
+def to_optax(spec: str) -> optax.GradientTransformation:
     """Build the optax equivalent of an `--optimizer` spec string. Raise ConfigError if there is none."""
     rule = optimizer(spec)
-    make = TWINS.get(type(rule))
+    make = OPTAX_EQUIVALENTS.get(type(rule))
     if make is None:
-        names = ", ".join(kind.__name__.lower() for kind in TWINS)
+        names = ", ".join(kind.__name__.lower() for kind in OPTAX_EQUIVALENTS)
         raise ConfigError(
             f"optimizer: expected one of {names} under --consistency local, got {spec!r}. "
             "To use another optimizer, pass an optax transformation."

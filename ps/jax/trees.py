@@ -9,7 +9,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ps.client.id_parsing import one_shape
+from ps.client.id_parsing import as_rectangular_array
 from ps.client.validation import checked_mapping
 from ps.errors import ConfigError
 from ps.tables.rows import Table
@@ -18,7 +18,7 @@ from ps.types import Array
 DTYPES = ("float16", "bfloat16", "float32", "float64")  # trainable dtypes
 
 
-def named(label: str, tree: Any) -> dict[str, Any]:
+def named_leaves(label: str, tree: Any) -> dict[str, Any]:
     """Flatten a pytree into a dict keyed by leaf path, such as `dense/w`, in tree order. None is not a leaf.
 
     Raises:
@@ -33,15 +33,15 @@ def named(label: str, tree: Any) -> dict[str, Any]:
     return leaves
 
 
-def trainable(params: Any) -> dict[str, jax.Array | Table]:
+def trainable_leaves(params: Any) -> dict[str, jax.Array | Table]:
     """Flatten parameters into a dict keyed by path. Raise ConfigError if a leaf is not trainable."""
-    leaves = {name: _check_leaf(name, leaf) for name, leaf in named("params", params).items()}
+    leaves = {name: _check_leaf(name, leaf) for name, leaf in named_leaves("params", params).items()}
     if not leaves:
         raise ConfigError("params: expected a pytree with arrays as leaves, got one without leaves")
     return leaves
 
 
-class Tree:
+class TreeLayout:
     """The fixed layout of a parameter pytree: its structure and the names, shapes and shardings of its leaves."""
 
     def __init__(self, leaves: Mapping[str, jax.Array | Table], structure: Any) -> None:
@@ -51,7 +51,7 @@ class Tree:
         self._names, self._structure = list(leaves), structure
         self._shardings = {name: leaf.sharding for name, leaf in dense.items() if leaf.committed}
 
-    def of(self, values: Mapping[str, Any]) -> Any:
+    def unflatten(self, values: Mapping[str, Any]) -> Any:
         """Build a pytree from named leaves on their original devices. Tables absent from `values` become None.
 
         On the CPU, JAX may alias the NumPy arrays, so the caller must not modify them afterward.
@@ -61,17 +61,17 @@ class Tree:
         placed |= jax.device_put({name: values[name] for name in self._shardings}, self._shardings)
         return jax.tree_util.tree_unflatten(self._structure, [placed[name] for name in self._names])
 
-    def ids(self, call: str, rows: Mapping[str, Any]) -> dict[str, Array]:
+    def check_ids(self, call: str, rows: Mapping[str, Any]) -> dict[str, Array]:
         """Convert each table's ids to an array. Raise ConfigError for a name that is not a table."""
         for name in checked_mapping(f"{call}: rows", rows):
             if name not in self.tables:
                 tables = ", ".join(self.tables) or "none in these params"
                 raise ConfigError(f"{call}: rows: expected names of tables ({tables}), got {name!r}")
-        return {name: one_shape(f"{call}: rows[{name!r}]", ids) for name, ids in rows.items()}
+        return {name: as_rectangular_array(f"{call}: rows[{name!r}]", ids) for name, ids in rows.items()}
 
-    def gradients(self, grads: Any, ids: Mapping[str, Array]) -> dict[str, Any]:
+    def flatten_gradients(self, grads: Any, ids: Mapping[str, Array]) -> dict[str, Any]:
         """Flatten gradients by path. Raise ConfigError unless they match the dense parameters and the table `ids`."""
-        leaves = named("gradients", grads)
+        leaves = named_leaves("gradients", grads)
         shapes = self.shapes | {name: (*table_ids.shape, self.tables[name]) for name, table_ids in ids.items()}
         if absent := [name for name in shapes if name not in leaves]:
             source = "params_with(rows)" if absent[0] in ids else "params"
@@ -87,7 +87,7 @@ class Tree:
         return leaves
 
 
-def arrays(leaves: Mapping[str, Any]) -> dict[str, Array]:
+def to_numpy(leaves: Mapping[str, Any]) -> dict[str, Array]:
     """Wait for JAX leaves and convert them to NumPy. CPU arrays share memory; arrays on other devices are copied."""
     return {name: np.asarray(leaf) for name, leaf in leaves.items()}
 

@@ -14,12 +14,12 @@ from __future__ import annotations
 from ps.kernels import basic, compensation, factors, floats, lowrank, onebit, quantize, rows, sparse, threshold, updates
 from ps.kernels.basic import dots, power, sum_of_squares
 from ps.kernels.blockwise import blocks
-from ps.kernels.dispatch import IN_USE, available, kernel
+from ps.kernels.dispatch import ACTIVE_BACKEND, available, kernel
 from ps.kernels.floats import HALF_BITS_MAX, HALF_BLOCK, SCALE_BITS_MAX, SCALE_BITS_MIN, split_halves
 from ps.kernels.groups import FLOAT32_MAX
 from ps.kernels.lowrank import factor, product_add, product_bound
 from ps.kernels.onebit import words
-from ps.kernels.quantize import INT8_LEVELS, bits_of_levels, random_key, unit_max
+from ps.kernels.quantize import INT8_LEVELS, bits_per_code, random_key, unit_max
 
 all_finite = kernel(basic.all_finite)
 weighted_sum = kernel(basic.weighted_sum)
@@ -84,7 +84,7 @@ uniform_rows = kernel(rows.uniform_rows)
 normal_rows = kernel(rows.normal_rows)
 
 __all__ = [
-    "IN_USE",
+    "ACTIVE_BACKEND",
     "available",
     "adagrad",
     "adam",
@@ -151,7 +151,7 @@ __all__ = [
     "varint_fault",
     "scaled_add",
     "words",
-    "bits_of_levels",
+    "bits_per_code",
     "random_key",
     "unit_max",
     "split_halves",

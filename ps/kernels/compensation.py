@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from ps.kernels.blockwise import blocks, cast
-from ps.kernels.updates import blend_square
+from ps.kernels.updates import update_mean_square
 from ps.types import Float
 
 
@@ -31,7 +31,7 @@ def compensate_adaptive(
     """Update m = decay * m + (1 - decay) * (g * g), then apply `compensate` with strength lam / sqrt(m + eps)."""
     lam_, old_weight, new_weight, epsilon, one = cast(w, lam, decay, 1.0 - decay, eps, 1.0)
     for w_B, g_B, base_B, m_B, out_B, t_B in blocks(w, grad, base, mean_square, out, scratch=1):
-        blend_square(m_B, g_B, old_weight, new_weight, t_B)
+        update_mean_square(m_B, g_B, old_weight, new_weight, t_B)
         np.add(m_B, epsilon, out=t_B)
         np.sqrt(t_B, out=t_B)
         np.subtract(w_B, base_B, out=out_B)

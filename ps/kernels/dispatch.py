@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ps.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
-TWIN = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored sweep and benchmark results
+NUMPY_BACKEND = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored sweep and benchmark results
 
 
 def _native_module() -> Any:
@@ -29,26 +29,26 @@ _native = _native_module()
 
 def available() -> tuple[str, ...]:
     """Return the kernel backends that this machine supports, fastest first."""
-    return (*(_native.available() if _native is not None else ()), TWIN)
+    return (*(_native.available() if _native is not None else ()), NUMPY_BACKEND)
 
 
 def _choose() -> str:
     name = os.environ.get("PS_KERNELS") or available()[0]
-    if name in ("numpy", TWIN):
-        return TWIN
+    if name in ("numpy", NUMPY_BACKEND):
+        return NUMPY_BACKEND
     if name not in available():
-        choices = ", ".join("numpy" if backend == TWIN else backend for backend in available())
+        choices = ", ".join("numpy" if backend == NUMPY_BACKEND else backend for backend in available())
         raise ConfigError(f"PS_KERNELS: expected one of {choices} on this machine, got {name!r}")
     _native.use(name)
     return name
 
 
-IN_USE = _choose()
+ACTIVE_BACKEND = _choose()
 
 
 def kernel(reference: F) -> F:
     """Return the selected implementation of a kernel: the native one with the same name, or `reference` itself."""
-    if IN_USE == TWIN:
+    if ACTIVE_BACKEND == NUMPY_BACKEND:
         return reference
     try:
         native: F = getattr(_native, reference.__name__)

@@ -6,7 +6,7 @@ import numpy as np
 
 from ps.types import Float32
 
-PIECE = 32 * 1024  # elements per block; affects speed only
+TILE_ELEMENTS = 32 * 1024  # elements per block; affects speed only
 
 
 @np.errstate(all="ignore")
@@ -20,8 +20,8 @@ def factors_add(u_KM: Float32, v_KN: Float32, out_N: Float32, weight: float) -> 
     if not (depth and rows and columns):
         return
     out_MN, scale = out_N.reshape(rows, columns), np.float32(weight)
-    width = min(columns, PIECE)
-    height = min(rows, PIECE // width)
+    width = min(columns, TILE_ELEMENTS)
+    height = min(rows, TILE_ELEMENTS // width)
     scratch = np.empty((2, height * width), np.float32)
     for top in range(0, rows, height):
         u_KB = u_KM[:, top : top + height, None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from ps.kernels.groups import PIECE, UInt32, bits_of, corrected, largest_magnitude, part, pieces
+from ps.kernels.groups import TILE_ELEMENTS, UInt32, add_residual, float_bits, largest_magnitude, residual_range, tiles
 from ps.types import Array, Float32, UInt8
 
 HALF_BLOCK = 2048  # elements per scale
@@ -23,9 +23,9 @@ def half_encode(grad_N: Float32, residual_N: Float32 | None, block: int, body: U
     Shapes: grad, residual (n,); body (4 * ceil(n / block) + 2 * n,), holding float32 scales and then float16 h.
     """
     scale_C, half_N = split_halves(body, grad_N.size, block)
-    for span, blocks in pieces(grad_N.size, block):
-        c_CR = corrected(grad_N[span], part(residual_N, span)).reshape(blocks.stop - blocks.start, -1)
-        scale = (bits_of(largest_magnitude(c_CR)) & np.int32(0x7F800000)).view(np.float32) * np.float32(2**-14)
+    for span, blocks in tiles(grad_N.size, block):
+        c_CR = add_residual(grad_N[span], residual_range(residual_N, span)).reshape(blocks.stop - blocks.start, -1)
+        scale = (float_bits(largest_magnitude(c_CR)) & np.int32(0x7F800000)).view(np.float32) * np.float32(2**-14)
         scale = np.maximum(scale, np.float32(2**-126))
         value_CR = c_CR * (np.float32(1) / scale)[:, None]
         np.minimum(value_CR, HALF_MAX, out=value_CR)
@@ -41,7 +41,7 @@ def half_encode(grad_N: Float32, residual_N: Float32 | None, block: int, body: U
 def half_decode_add(body: UInt8, block: int, out_N: Float32, weight: float) -> None:
     """Decode the output of `half_encode` and accumulate it: out += float32(weight) * (h * scale)."""
     scale_C, half_N = split_halves(body, out_N.size, block)
-    for span, blocks in pieces(out_N.size, block):
+    for span, blocks in tiles(out_N.size, block):
         value_CR = half_N[span].astype(np.float32).reshape(blocks.stop - blocks.start, -1)
         value_CR *= scale_C[blocks][:, None]
         value_CR *= np.float32(weight)
@@ -62,9 +62,9 @@ def bfloat_encode(grad_N: Float32, residual_N: Float32 | None, body: UInt8) -> N
     * n,).
     """
     half_N = body.view(np.uint16)
-    for start in range(0, grad_N.size, PIECE):
-        span = slice(start, start + PIECE)
-        c_B = corrected(grad_N[span], part(residual_N, span))
+    for start in range(0, grad_N.size, TILE_ELEMENTS):
+        span = slice(start, start + TILE_ELEMENTS)
+        c_B = add_residual(grad_N[span], residual_range(residual_N, span))
         bits: UInt32 = c_B.view(np.uint32)
         high = (bits + np.uint32(0x7FFF) + (bits >> np.uint32(16) & np.uint32(1))) >> np.uint32(16)
         high -= (high & np.uint32(0x7FFF)) == np.uint32(0x7F80)
@@ -77,12 +77,15 @@ def bfloat_encode(grad_N: Float32, residual_N: Float32 | None, body: UInt8) -> N
 def bfloat_decode_add(body: UInt8, out_N: Float32, weight: float) -> None:
     """Decode n bfloat16 values h from `body` and accumulate them: out += float32(weight) * h."""
     half_N = body.view(np.uint16)
-    for start in range(0, out_N.size, PIECE):
-        span = slice(start, start + PIECE)
+    for start in range(0, out_N.size, TILE_ELEMENTS):
+        span = slice(start, start + TILE_ELEMENTS)
         out_N[span] += np.float32(weight) * (half_N[span].astype(np.uint32) << np.uint32(16)).view(np.float32)
 
 
 def bits_max(half_N: Array) -> int:
     """Return the largest 16-bit pattern, ignoring the sign bit, or 0 for an empty array. Used to validate frames."""
     half = half_N.view(np.uint16)
-    return max((int((half[i : i + PIECE] & np.uint16(0x7FFF)).max()) for i in range(0, half.size, PIECE)), default=0)
+    return max(
+        (int((half[i : i + TILE_ELEMENTS] & np.uint16(0x7FFF)).max()) for i in range(0, half.size, TILE_ELEMENTS)),
+        default=0,
+    )

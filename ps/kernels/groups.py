@@ -20,18 +20,18 @@ Float64 = NDArray[np.float64]
 Int32 = NDArray[np.int32]
 UInt32 = NDArray[np.uint32]
 
-PIECE = 32 * 1024  # elements per tile; affects speed only, because tiles never split a group
+TILE_ELEMENTS = 32 * 1024  # elements per tile; affects speed only, because tiles never split a group
 LANES = 16
 FLOAT32_MAX = np.finfo(np.float32).max
 
 
-def pieces(n: int, group: int) -> Iterator[tuple[slice, slice]]:
+def tiles(n: int, group: int) -> Iterator[tuple[slice, slice]]:
     """Split n elements into cache-sized tiles of whole groups, and yield each tile's (element range, group range).
 
     A short last group gets its own tile. Temporaries are tile-sized, so a very large group needs temporaries of its own
     length.
     """
-    whole, step = n // group, max(1, PIECE // max(group, LANES))
+    whole, step = n // group, max(1, TILE_ELEMENTS // max(group, LANES))
     for first in range(0, whole, step):
         last = min(first + step, whole)
         yield slice(first * group, last * group), slice(first, last)
@@ -64,12 +64,12 @@ def largest_magnitude(x_CR: Float32) -> Float32:
     return largest
 
 
-def corrected(grad_B: Float32, residual_B: Float32 | None) -> Float32:
+def add_residual(grad_B: Float32, residual_B: Float32 | None) -> Float32:
     """Add the gradient to the residual in place and return the sum. Without a residual, return the gradient."""
     return grad_B if residual_B is None else np.add(grad_B, residual_B, out=residual_B)
 
 
-def part(residual_N: Float32 | None, span: slice) -> Float32 | None:
+def residual_range(residual_N: Float32 | None, span: slice) -> Float32 | None:
     """Return a range of the residual, or None if error feedback is off."""
     return None if residual_N is None else residual_N[span]
 
@@ -79,18 +79,18 @@ def select(bit_CR: Bool | UInt8, low_C: Float32, high_C: Float32) -> Float32:
 
     XOR on the bit patterns is exact, including for -0, and several times faster than `np.where`.
     """
-    low, high = bits_of(low_C)[:, None], bits_of(high_C)[:, None]
+    low, high = float_bits(low_C)[:, None], float_bits(high_C)[:, None]
     chosen: Int32 = np.multiply(bit_CR.view(np.uint8), low ^ high)
     chosen ^= low
     return chosen.view(np.float32)
 
 
-def bits_of(x: Float32) -> Int32:
+def float_bits(x: Float32) -> Int32:
     """Reinterpret float32 values as int32 bit patterns."""
     return np.ascontiguousarray(x).view(np.int32)
 
 
-def float32_of(x: Array) -> Float32:
+def round_to_float32(x: Array) -> Float32:
     """Round to float32 and replace -0 with +0, so that a zero mean has a unique encoding."""
     rounded: Float32 = x.astype(np.float32)
     rounded += np.float32(0)

@@ -10,10 +10,11 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import FLOAT32_MAX, PIECE, Float64
+from ps.kernels.groups import FLOAT32_MAX, TILE_ELEMENTS, Float64
 from ps.types import Float32
 
-DROP = 1e-8  # a column is linearly dependent if orthogonalization leaves at most this fraction of its norm
+# a column is linearly dependent if orthogonalization leaves at most this fraction of its norm
+DEPENDENCE_TOLERANCE = 1e-8
 
 
 @np.errstate(all="ignore")
@@ -27,7 +28,7 @@ def factor(c_MN: Float32, start_NR: Float32, p_MR: Float32, q_NR: Float32) -> No
     p64_MR = np.empty(p_MR.shape, np.float64)
     for rows in _row_tiles(*c_MN.shape):
         np.matmul(c_MN[rows].astype(np.float64), start64_NR, out=p64_MR[rows])
-    orthonormalise(p64_MR)
+    orthonormalize(p64_MR)
     p_MR[:] = p64_MR
     q64_NR = np.zeros(q_NR.shape, np.float64)
     for rows in _row_tiles(*c_MN.shape):
@@ -36,7 +37,7 @@ def factor(c_MN: Float32, start_NR: Float32, p_MR: Float32, q_NR: Float32) -> No
     q_NR[:] = np.clip(q64_NR, -limit, limit)
 
 
-def orthonormalise(p_MR: Float64) -> None:
+def orthonormalize(p_MR: Float64) -> None:
     """Orthonormalize the columns in place, zeroing linearly dependent ones.
 
     Modified Gram-Schmidt runs twice per column, because a single pass loses precision.
@@ -47,7 +48,7 @@ def orthonormalise(p_MR: Float64) -> None:
         for i in [*range(j), *range(j)]:
             column -= (p_MR[:, i] @ column) * p_MR[:, i]
         norm = float(np.linalg.norm(column))
-        column[:] = column / norm if norm > DROP * before else 0.0
+        column[:] = column / norm if norm > DEPENDENCE_TOLERANCE * before else 0.0
 
 
 @np.errstate(all="ignore")
@@ -64,8 +65,8 @@ def product_add(p_MR: Float32, q_NR: Float32, out_MN: Float32, weight: float) ->
 @np.errstate(all="ignore")
 def scaled_add(x_N: Float32, out_N: Float32, weight: float) -> None:
     """Compute out += float32(weight) * x on flat arrays."""
-    for start in range(0, x_N.size, PIECE):
-        span = slice(start, start + PIECE)
+    for start in range(0, x_N.size, TILE_ELEMENTS):
+        span = slice(start, start + TILE_ELEMENTS)
         out_N[span] += np.float32(weight) * x_N[span]
 
 
@@ -78,6 +79,6 @@ def product_bound(p_MR: Float32, q_NR: Float32) -> float:
 
 
 def _row_tiles(rows: int, columns: int) -> Iterator[slice]:
-    step = max(1, PIECE // max(columns, 1))
+    step = max(1, TILE_ELEMENTS // max(columns, 1))
     for start in range(0, rows, step):
         yield slice(start, min(start + step, rows))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ps.kernels.groups import corrected, float32_of, lane_sums, part, pieces, select
+from ps.kernels.groups import add_residual, lane_sums, residual_range, round_to_float32, select, tiles
 from ps.types import Array, Bool, Float32, UInt8
 
 
@@ -27,9 +27,9 @@ def onebit_encode(
     Shapes: grad, residual (n,); records (ceil(n / group) * (8 + 4 * words(group)),), each f32 v0, f32 v1, bits.
     """
     record_C = records.reshape(-1, 8 + 4 * words(group))
-    for span, groups in pieces(grad_N.size, group):
+    for span, groups in tiles(grad_N.size, group):
         record = record_C[groups]
-        c_CR = corrected(grad_N[span], part(residual_N, span)).reshape(len(record), -1)
+        c_CR = add_residual(grad_N[span], residual_range(residual_N, span)).reshape(len(record), -1)
         bit_CR = c_CR >= (_mean(c_CR)[:, None] if mean_threshold else np.float32(0))
         ones_C = np.add.reduce(bit_CR.view(np.uint8), axis=1, dtype=np.uint32)
         high_C = _mean(c_CR * bit_CR, ones_C)
@@ -45,7 +45,7 @@ def onebit_encode(
 def onebit_decode_add(records: UInt8, group: int, out_N: Float32, weight: float) -> None:
     """Decode the output of `onebit_encode` and accumulate it: out += float32(weight) * v_b."""
     record_C = records.reshape(-1, 8 + 4 * words(group))
-    for span, groups in pieces(out_N.size, group):
+    for span, groups in tiles(out_N.size, group):
         record = record_C[groups]
         level_C2 = np.float32(weight) * _float_field(record, 0, 2)
         bit_CR = _unpack_bits(record[:, 8:], (span.stop - span.start) // len(record))
@@ -75,7 +75,7 @@ def onebit_move(w_N: Float32, view_N: Float32, group: int, mean_threshold: bool,
         False if w - view contains NaN or Inf. The view and `records` are then partially written and invalid.
     """
     record_C = records.reshape(-1, 8 + 4 * words(group))
-    for span, groups in pieces(w_N.size, group):
+    for span, groups in tiles(w_N.size, group):
         delta_B, tile_records = w_N[span] - view_N[span], record_C[groups].reshape(-1)
         onebit_encode(delta_B, None, group, mean_threshold, tile_records)
         if not onebit_finite(tile_records, group):  # a level is finite if and only if all its elements are
@@ -98,9 +98,9 @@ def sign_encode(grad_N: Float32, residual_N: Float32 | None, group: int, records
     Shapes: grad, residual (n,); records (ceil(n / group) * (4 + 4 * words(group)),), each f32 scale, bits.
     """
     record_C = records.reshape(-1, 4 + 4 * words(group))
-    for span, groups in pieces(grad_N.size, group):
+    for span, groups in tiles(grad_N.size, group):
         record = record_C[groups]
-        c_CR = corrected(grad_N[span], part(residual_N, span)).reshape(len(record), -1)
+        c_CR = add_residual(grad_N[span], residual_range(residual_N, span)).reshape(len(record), -1)
         bit_CR = c_CR >= np.float32(0)
         scale_C = _mean(np.abs(c_CR))
         _float_field(record, 0)[:] = scale_C[:, None]
@@ -113,7 +113,7 @@ def sign_encode(grad_N: Float32, residual_N: Float32 | None, group: int, records
 def sign_decode_add(records: UInt8, group: int, out_N: Float32, weight: float) -> None:
     """Decode the output of `sign_encode` and accumulate it: out += float32(weight) * (scale if b else -scale)."""
     record_C = records.reshape(-1, 4 + 4 * words(group))
-    for span, groups in pieces(out_N.size, group):
+    for span, groups in tiles(out_N.size, group):
         record = record_C[groups]
         scale_C = np.float32(weight) * _float_field(record, 0)[:, 0]
         bit_CR = _unpack_bits(record[:, 4:], (span.stop - span.start) // len(record))
@@ -122,7 +122,7 @@ def sign_decode_add(records: UInt8, group: int, out_N: Float32, weight: float) -
 
 def _mean(x_CR: Float32, count_C: Array | None = None) -> Float32:
     count = x_CR.shape[1] if count_C is None else np.maximum(count_C, 1)
-    return float32_of(lane_sums(x_CR) / count)
+    return round_to_float32(lane_sums(x_CR) / count)
 
 
 def _float_field(record: UInt8, offset: int, count: int = 1) -> Float32:

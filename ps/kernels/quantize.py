@@ -10,7 +10,16 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import FLOAT32_MAX, PIECE, UInt32, corrected, lane_sums, largest_magnitude, part, pieces
+from ps.kernels.groups import (
+    FLOAT32_MAX,
+    TILE_ELEMENTS,
+    UInt32,
+    add_residual,
+    lane_sums,
+    largest_magnitude,
+    residual_range,
+    tiles,
+)
 from ps.types import Float32, UInt8
 
 INT8_LEVELS = 127
@@ -33,8 +42,8 @@ def int8_encode(grad_N: Float32, residual_N: Float32 | None, block: int, body: U
     Shapes: grad, residual (n,); body (4 * ceil(n / block) + n,), holding float32 units and then int8 q.
     """
     unit_C, code_N = _split(body, grad_N.size, block)
-    for span, blocks in pieces(grad_N.size, block):
-        c_CR = corrected(grad_N[span], part(residual_N, span)).reshape(blocks.stop - blocks.start, -1)
+    for span, blocks in tiles(grad_N.size, block):
+        c_CR = add_residual(grad_N[span], residual_range(residual_N, span)).reshape(blocks.stop - blocks.start, -1)
         unit = np.minimum(largest_magnitude(c_CR) / np.float32(INT8_LEVELS), unit_max(INT8_LEVELS))
         q_CR = np.divide(c_CR, np.where(unit > 0, unit, np.float32(1))[:, None])
         np.rint(q_CR, out=q_CR)
@@ -51,7 +60,7 @@ def int8_encode(grad_N: Float32, residual_N: Float32 | None, block: int, body: U
 def int8_decode_add(body: UInt8, block: int, out_N: Float32, weight: float) -> None:
     """Decode the output of `int8_encode` and accumulate it: out += float32(weight) * (q * unit)."""
     unit_C, code_N = _split(body, out_N.size, block)
-    for span, blocks in pieces(out_N.size, block):
+    for span, blocks in tiles(out_N.size, block):
         code_CR = code_N[span].view(np.int8).reshape(blocks.stop - blocks.start, -1)
         value_CR = np.multiply(code_CR, unit_C[blocks][:, None])
         value_CR *= np.float32(weight)
@@ -76,9 +85,9 @@ def qsgd_encode(
     codes levels + q as one little-endian bit string.
     """
     unit_C, packed = _split(body, grad_N.size, bucket)
-    bits = bits_of_levels(levels)
-    for span, buckets in pieces(grad_N.size, bucket):
-        c_CR = corrected(grad_N[span], part(residual_N, span)).reshape(buckets.stop - buckets.start, -1)
+    bits = bits_per_code(levels)
+    for span, buckets in tiles(grad_N.size, bucket):
+        c_CR = add_residual(grad_N[span], residual_range(residual_N, span)).reshape(buckets.stop - buckets.start, -1)
         unit = np.minimum(_norm(c_CR, l2) / np.float32(levels), unit_max(levels))
         a_CR = np.abs(c_CR)
         a_CR /= np.where(unit > 0, unit, np.float32(1))[:, None]
@@ -97,8 +106,8 @@ def qsgd_encode(
 def qsgd_decode_add(body: UInt8, bucket: int, levels: int, out_N: Float32, weight: float) -> None:
     """Decode the output of `qsgd_encode` and accumulate it: out += float32(weight) * ((code - levels) * unit)."""
     unit_C, packed = _split(body, out_N.size, bucket)
-    bits = bits_of_levels(levels)
-    for span, buckets in pieces(out_N.size, bucket):
+    bits = bits_per_code(levels)
+    for span, buckets in tiles(out_N.size, bucket):
         code_N = unpack(packed[span.start * bits // 8 : -(-span.stop * bits // 8)], bits, span.stop - span.start)
         code_CR = code_N.reshape(buckets.stop - buckets.start, -1)
         value_CR = np.multiply(np.subtract(code_CR, levels, dtype=np.int16), unit_C[buckets][:, None])
@@ -108,12 +117,12 @@ def qsgd_decode_add(body: UInt8, bucket: int, levels: int, out_N: Float32, weigh
 
 def qsgd_code_max(body: UInt8, n: int, bucket: int, levels: int) -> int:
     """Return the largest of the n codes in a QSGD frame body, or 0 if n is 0. Used to validate frames."""
-    bits = bits_of_levels(levels)
+    bits = bits_per_code(levels)
     packed = _split(body, n, bucket)[1]
     return max((int(code_B.max()) for code_B in _unpack_tiles(packed, bits, n)), default=0)
 
 
-def bits_of_levels(levels: int) -> int:
+def bits_per_code(levels: int) -> int:
     """Return the number of bits per QSGD code: 1 + ceil(log2(levels + 1))."""
     return 1 + levels.bit_length()
 
@@ -171,8 +180,8 @@ def unpack(packed: UInt8, bits: int, count: int) -> UInt8:
 
 
 def _unpack_tiles(packed: UInt8, bits: int, n: int) -> Iterator[UInt8]:
-    for start in range(0, n, PIECE):
-        stop = min(start + PIECE, n)
+    for start in range(0, n, TILE_ELEMENTS):
+        stop = min(start + TILE_ELEMENTS, n)
         yield unpack(packed[start * bits // 8 : -(-stop * bits // 8)], bits, stop - start)
 
 

@@ -21,7 +21,7 @@ UInt32: TypeAlias = NDArray[np.uint32]
 
 NONE = 0xFFFFFFFF  # row number of an absent key
 WAITING = 0x80000000  # a key that awaits admission stores WAITING + its occurrence count instead of a row number
-STEP = np.uint64(0x9E3779B97F4A7C15)
+SPLITMIX_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 
 
 def mix(x: UInt64) -> UInt64:
@@ -249,5 +249,5 @@ def normal_rows(key_U: UInt64, salt: int, scale: float, out: Float32) -> None:
 def _random_words(key_U: UInt64, salt: int, out: Float32) -> UInt64:
     """Return one pseudorandom 64-bit integer per element of `out`."""
     columns = out.size // len(key_U) if len(key_U) else 0
-    step_D = np.arange(1, columns + 1, dtype=np.uint64) * STEP
+    step_D = np.arange(1, columns + 1, dtype=np.uint64) * SPLITMIX_INCREMENT
     return mix(mix(key_U ^ np.uint64(salt))[:, None] + step_D)

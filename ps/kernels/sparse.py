@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import PIECE, UInt32
+from ps.kernels.groups import TILE_ELEMENTS, UInt32
 from ps.types import Array, Float32, UInt8
 
 VARINT_BYTES_MAX = 5  # enough for any gap below 2^32
@@ -29,8 +29,8 @@ def accumulate(grad_N: Float32, residual_N: Float32) -> None:
 def momentum_accumulate(grad_N: Float32, velocity_N: Float32, residual_N: Float32, momentum: float) -> None:
     """Compute velocity = momentum * velocity + grad, then residual += velocity, in place."""
     factor = np.float32(momentum)
-    for start in range(0, grad_N.size, PIECE):
-        span = slice(start, start + PIECE)
+    for start in range(0, grad_N.size, TILE_ELEMENTS):
+        span = slice(start, start + TILE_ELEMENTS)
         velocity_N[span] *= factor
         velocity_N[span] += grad_N[span]
         residual_N[span] += velocity_N[span]
@@ -76,7 +76,7 @@ def bitmap_encode(index_K: UInt32, n: int, out: UInt8) -> None:
 
 def bitmap_decode(bitmap: UInt8, index_K: UInt32) -> None:
     """Write the positions of the set bits to `index_K`, which must have one element per set bit."""
-    done, step = 0, PIECE // 8
+    done, step = 0, TILE_ELEMENTS // 8
     for start in range(0, bitmap.size, step):
         positions = np.flatnonzero(np.unpackbits(bitmap[start : start + step], bitorder="little"))
         index_K[done : done + positions.size] = positions + start * 8
@@ -85,7 +85,7 @@ def bitmap_decode(bitmap: UInt8, index_K: UInt32) -> None:
 
 def bitmap_count(bitmap: UInt8) -> int:
     """Return the number of set bits in a bitmap."""
-    step = PIECE
+    step = TILE_ELEMENTS
     return sum(int(_POPCOUNT[bitmap[i : i + step]].sum(dtype=np.int64)) for i in range(0, bitmap.size, step))
 
 
@@ -150,7 +150,7 @@ def _lengths(gap_K: UInt32) -> UInt8:
 
 def _index_tiles(index_K: UInt32, n: int) -> Iterator[tuple[int, int, slice]]:
     """Yield (start, stop, the range of `index_K` within those bounds) for each tile of n elements."""
-    edges = np.arange(0, n, PIECE, dtype=np.uint64).astype(np.uint32)
+    edges = np.arange(0, n, TILE_ELEMENTS, dtype=np.uint64).astype(np.uint32)
     first = np.searchsorted(index_K, edges).tolist()
     for i, (low, high) in enumerate(itertools.pairwise([*first, index_K.size])):
-        yield i * PIECE, min((i + 1) * PIECE, n), slice(low, high)
+        yield i * TILE_ELEMENTS, min((i + 1) * TILE_ELEMENTS, n), slice(low, high)

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import PIECE, corrected, lane_sums
+from ps.kernels.groups import TILE_ELEMENTS, add_residual, lane_sums
 from ps.types import Float32, UInt8
 
-CLIP_PIECE = 32 * 1024  # elements per partial sum in `threshold_clip`; changing it changes the rounding
+CLIP_TILE_ELEMENTS = 32 * 1024  # elements per partial sum in `threshold_clip`; changing it changes the rounding
 
 
 @np.errstate(all="ignore")
@@ -17,7 +17,7 @@ def threshold_count(grad_N: Float32, residual_N: Float32, t: float) -> int:
     """Add the gradient to the residual and return the number of elements with |residual| >= float32(t)."""
     limit = np.float32(t)
     return sum(
-        int(np.count_nonzero(np.abs(corrected(grad_N[span], residual_N[span])) >= limit))
+        int(np.count_nonzero(np.abs(add_residual(grad_N[span], residual_N[span])) >= limit))
         for span in _tile_spans(grad_N.size)
     )
 
@@ -61,8 +61,8 @@ def threshold_sparse_add(body: UInt8, t: float, out_N: Float32, weight: float) -
     """Decode the output of `threshold_sparse`: add float32(weight) * +-float32(t) at each of its unique indices."""
     signed_K = body.view(np.int32)
     step = np.float32(weight) * np.float32(t)
-    for start in range(0, signed_K.size, PIECE):
-        signed = signed_K[start : start + PIECE]
+    for start in range(0, signed_K.size, TILE_ELEMENTS):
+        signed = signed_K[start : start + TILE_ELEMENTS]
         out_N[np.abs(signed) - 1] += np.where(signed > 0, step, -step)
 
 
@@ -90,7 +90,7 @@ def threshold_clip(residual_N: Float32, limit: float) -> float:
     The total is accumulated with one `lane_sums` call per `CLIP_TILE_ELEMENTS` elements.
     """
     bound, mass = np.float32(limit), 0.0
-    for span in _tile_spans(residual_N.size, CLIP_PIECE):
+    for span in _tile_spans(residual_N.size, CLIP_TILE_ELEMENTS):
         excess = np.abs(residual_N[span])
         excess -= bound
         np.maximum(excess, np.float32(0), out=excess)
@@ -105,6 +105,6 @@ def _signs(bit_B2: UInt8) -> Float32:
 
 
 def _tile_spans(n: int, step: int | None = None) -> Iterator[slice]:
-    step = step or PIECE
+    step = step or TILE_ELEMENTS
     for start in range(0, n, step):
         yield slice(start, min(start + step, n))

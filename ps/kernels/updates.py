@@ -77,7 +77,7 @@ def rmsprop(
     rate, wd, old_weight, new_weight, epsilon = cast(w, lr, weight_decay, decay, 1.0 - decay, eps)
     for w_B, grad_B, mean_B, out_B, g2_B, t_B in blocks(w, grad, mean_square, out, scratch=2):
         g_B = _add_weight_decay(w_B, grad_B, wd, g2_B)
-        blend_square(mean_B, g_B, old_weight, new_weight, t_B)
+        update_mean_square(mean_B, g_B, old_weight, new_weight, t_B)
         np.multiply(g_B, rate, out=g2_B)
         _apply_normalized_step(w_B, g2_B, mean_B, epsilon, t_B, out_B)
 
@@ -108,7 +108,7 @@ def adam(
         np.multiply(g_B, new_weight1, out=t_B)
         np.multiply(m_B, old_weight1, out=m_B)
         np.add(m_B, t_B, out=m_B)
-        blend_square(v_B, g_B, old_weight2, new_weight2, t_B)
+        update_mean_square(v_B, g_B, old_weight2, new_weight2, t_B)
         np.sqrt(v_B, out=t_B)
         np.divide(t_B, root, out=t_B)
         np.add(t_B, epsilon, out=t_B)
@@ -173,7 +173,9 @@ def _add_weight_decay(w_B: Float, grad_B: Float, wd: np.floating, scratch_B: Flo
     return scratch_B
 
 
-def blend_square(mean_B: Float, g_B: Float, old_weight: np.floating, new_weight: np.floating, scratch_B: Float) -> None:
+def update_mean_square(
+    mean_B: Float, g_B: Float, old_weight: np.floating, new_weight: np.floating, scratch_B: Float
+) -> None:
     """Update the moving average of squared gradients: mean = old_weight * mean + new_weight * (g * g)."""
     np.multiply(g_B, g_B, out=scratch_B)
     np.multiply(scratch_B, new_weight, out=scratch_B)

@@ -13,14 +13,14 @@ from ps.cluster.processes import JOIN_S, job_id
 from ps.control import control_pb2 as pb
 from ps.control.agents import AgentLink
 from ps.errors import ConfigError
-from ps.launch.job.monitor import TICK_S
+from ps.launch.job.monitor import POLL_S
 from ps.launch.job.sink_fanout import make_log_dir
-from ps.launch.job.terminal import Plain
+from ps.launch.job.terminal import PlainView
 from ps.launch.options import check_script, cluster_environment, worker_environment
-from ps.launch.process.supervisor import Exit, Supervisor
+from ps.launch.process.supervisor import ProcessExit, Supervisor
 from ps.transport.key import Key
 
-IDLE_S = 1.0  # interval at which an idle agent checks its controller connection
+IDLE_POLL_S = 1.0  # interval at which an idle agent checks its controller connection
 
 
 def run_agent(controller: str, directory: str, log_dir: str, key: Key | None) -> int:
@@ -32,25 +32,25 @@ def run_agent(controller: str, directory: str, log_dir: str, key: Key | None) ->
     Raises:
         ConfigError, DeadlineError, StoppedError: The agent could not register with the controller.
     """
-    home, logs, view = checked_directory(directory), os.path.abspath(log_dir), Plain()
+    home, logs, view = resolve_directory(directory), os.path.abspath(log_dir), PlainView()
     os.chdir(home)  # scripts resolve relative paths against the agent's directory
     link = AgentLink(controller, job_id(), str(home), JOIN_S, key)
     try:
         view.note(f"Agent on {socket.gethostname()} is waiting for a job from {controller} (scripts in {home}).")
-        while not link.gone:
-            frame = link.take(IDLE_S)
+        while not link.close_reason:
+            frame = link.receive(IDLE_POLL_S)
             if frame is not None and frame.HasField("start"):
                 return _AgentWorker(link, view, home, logs, frame.start, key).run()
             if frame is not None and frame.HasField("goodbye"):
                 view.note(f"Job ended: {frame.goodbye.reason.partition(chr(10))[0]}")
                 return 0
-        view.note(link.gone)
+        view.note(link.close_reason)
         return 1
     finally:
         link.close()
 
 
-def checked_directory(path: str) -> Path:
+def resolve_directory(path: str) -> Path:
     """Return the script directory with symlinks resolved. Raise ConfigError if it is missing or unreadable."""
     if not os.path.isdir(path):
         raise ConfigError(f"--directory: {path!r} is not a directory.")
@@ -59,7 +59,7 @@ def checked_directory(path: str) -> Path:
     return Path(path).resolve()
 
 
-def script_in(home: Path, script: str) -> Path:
+def resolve_script(home: Path, script: str) -> Path:
     """Resolve a submitted script's path. Raise ConfigError unless it is a file inside the agent's directory."""
     prefix = f"the agent on {socket.gethostname()}: SCRIPT"
     expected = f"expected a Python file in its directory {home}"
@@ -86,7 +86,7 @@ class _AgentWorker:
     """The worker process that an agent runs and supervises."""
 
     link: AgentLink
-    view: Plain
+    view: PlainView
     home: Path
     logs: str
     job: pb.Start
@@ -96,10 +96,10 @@ class _AgentWorker:
         """Run the worker and return the agent's exit code."""
         rank, job = self.job.rank, self.link.job.hex()
         try:
-            script = script_in(self.home, self.job.script)
+            script = resolve_script(self.home, self.job.script)
         except ConfigError as error:
             self.view.note(str(error))
-            self.link.exited(pb.Exited(code=2, refused=str(error)))
+            self.link.report_exit(pb.Exited(code=2, refused=str(error)))
             return self.wait_for_goodbye()
         log_dir = make_log_dir(self.logs, f"{job[:6]}-worker-{rank}", self.view.note)
         logs = "" if log_dir is None else f"; logs in {log_dir}"
@@ -114,33 +114,33 @@ class _AgentWorker:
     def supervise(self, supervisor: Supervisor) -> int:
         """Supervise the worker until it has exited and the controller has ended the job or been lost."""
         job_ended = warned = False
-        while supervisor.running or not (job_ended or self.link.gone):
-            for exit in supervisor.wait(TICK_S):
+        while supervisor.running or not (job_ended or self.link.close_reason):
+            for exit in supervisor.wait(POLL_S):
                 self.report_exit(exit)
             if supervisor.signals:
                 return self.handle_signal(supervisor)
-            frame = self.link.take(0)
+            frame = self.link.receive(0)
             if frame is not None and frame.HasField("goodbye"):
                 job_ended = True
                 supervisor.terminate()
                 self.view.note(f"Job ended: {frame.goodbye.reason.partition(chr(10))[0]}")
-            if self.link.gone and not job_ended and not warned:
+            if self.link.close_reason and not job_ended and not warned:
                 warned = True
-                self.view.note(f"{self.link.gone}; the worker continues without it")
+                self.view.note(f"{self.link.close_reason}; the worker continues without it")
         return 0 if job_ended else 1
 
-    def report_exit(self, exit: Exit) -> None:
+    def report_exit(self, exit: ProcessExit) -> None:
         """Report the worker's exit code and output tail to the controller."""
-        self.view.note(f"{exit.name}: {exit.words}")
-        self.link.exited(pb.Exited(code=exit.code, tail=exit.tail, asked=exit.asked, cpu_s=exit.cpu_s))
+        self.view.note(f"{exit.name}: {exit.description}")
+        self.link.report_exit(pb.Exited(code=exit.code, tail=exit.tail, asked=exit.requested, cpu_s=exit.cpu_s))
 
     def handle_signal(self, supervisor: Supervisor) -> int:
         """Terminate the worker after the agent received a signal, report its exit and return 128 + signal."""
         supervisor.terminate()
         while supervisor.running:
-            for exit in supervisor.wait(TICK_S):
+            for exit in supervisor.wait(POLL_S):
                 # The job did not request this exit, so the controller must treat it as a lost worker.
-                self.link.exited(pb.Exited(code=exit.code, tail=exit.tail, cpu_s=exit.cpu_s))
+                self.link.report_exit(pb.Exited(code=exit.code, tail=exit.tail, cpu_s=exit.cpu_s))
             if len(supervisor.signals) > 1:
                 supervisor.kill()
         number = supervisor.signals[0]
@@ -148,8 +148,8 @@ class _AgentWorker:
         return 128 + number
 
     def wait_for_goodbye(self) -> int:
-        while not self.link.gone:
-            frame = self.link.take(IDLE_S)
+        while not self.link.close_reason:
+            frame = self.link.receive(IDLE_POLL_S)
             if frame is not None and frame.HasField("goodbye"):
                 return 0
         return 1

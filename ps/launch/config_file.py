@@ -14,7 +14,7 @@ from ps import files
 from ps.cluster.colocated import COLOCATED
 from ps.config import ParameterRule, RunConfig
 from ps.errors import ConfigError
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 
 # Stored option name -> its primary spelling in flags and config files. Both spellings are accepted.
 PRIMARY_NAMES = {"page": "dashboard", "parts": "pipeline_stages"}
@@ -78,7 +78,7 @@ class WorkerFile(BaseModel, frozen=True, extra="forbid"):
     http: str | None = None
 
 
-def read_file(path: str, schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
+def read_config_file(path: str, schema: type[BaseModel]) -> tuple[dict[str, Any], dict[str, str]]:
     """Read a config file and validate its keys, types and ranges.
 
     Plug-ins and paths named in the file are not checked here.
@@ -93,12 +93,12 @@ def read_file(path: str, schema: type[BaseModel]) -> tuple[dict[str, Any], dict[
     try:
         document = tomllib.loads(source)
     except tomllib.TOMLDecodeError as error:
-        raise ConfigError(no_toml(path, source, str(error))) from None
+        raise ConfigError(format_toml_error(path, source, str(error))) from None
     lines = key_lines(source)
     options, locations = dict[str, Any](), dict[str, str]()
     for key, value in document.items():
         name, location = STORED_NAMES.get(key, key), f"{path}:{lines[key]}"
-        if (problem := mistake(key, value, schema)) is not None:
+        if (problem := validate_entry(key, value, schema)) is not None:
             raise ConfigError(f"{location}: {problem}")
         if name in options:
             raise ConfigError(
@@ -108,12 +108,12 @@ def read_file(path: str, schema: type[BaseModel]) -> tuple[dict[str, Any], dict[
     return options, locations
 
 
-def mistake(name: str, value: Any, schema: type[BaseModel]) -> str | None:
+def validate_entry(name: str, value: Any, schema: type[BaseModel]) -> str | None:
     """Validate one config entry in isolation and return an error message, or None if it is valid."""
     field = STORED_NAMES.get(name, name)
     keys = [*schema.model_fields, *(key for key, stored in STORED_NAMES.items() if stored in schema.model_fields)]
     if name not in keys:
-        return unknown_key((name,), keys, (), "table" if _has_table(value) else "key")
+        return format_unknown_key((name,), keys, (), "table" if _has_table(value) else "key")
     if name == "parameters" and isinstance(value, list):
         value = tuple(value)
     elif _has_table(value):
@@ -125,8 +125,8 @@ def mistake(name: str, value: Any, schema: type[BaseModel]) -> str | None:
     except ValidationError as error:
         extra = [item["loc"] for item in error.errors() if item["type"] == "extra_forbidden"]
         if extra:
-            return unknown_key(extra[0], ParameterRule.model_fields, keys)
-        return describe(error).replace(field, name, 1)
+            return format_unknown_key(extra[0], ParameterRule.model_fields, keys)
+        return format_validation_error(error).replace(field, name, 1)
     return None
 
 
@@ -157,7 +157,7 @@ def read_text(path: str) -> str:
     return files.read_text(path, "TOML")
 
 
-def unknown_key(
+def format_unknown_key(
     key_path: Sequence[int | str], known: Iterable[str], top_level_keys: Iterable[str], entry_type: str = "key"
 ) -> str:
     """Return the error message for an unknown key, with a suggestion if a known key is similar.
@@ -173,15 +173,14 @@ def unknown_key(
     return f"{field}: expected {choice} of {', '.join(names)}, got an unknown {entry_type}"
 
 
-def no_toml(path: str, source: str, message: str) -> str:
+def format_toml_error(path: str, source: str, message: str) -> str:
     """Convert a TOML parser message into an error message that starts with FILE:LINE:COLUMN."""
     match = re.fullmatch(r"(.*) \(at line (\d+), column (\d+)\)", message, re.DOTALL)
     rows = source.split("\n")
     if match is not None:
         char = rows[int(match[2]) - 1][int(match[3]) - 1 :][:1]
-        char_hint = (
-            f" at {char!r}, U+{ord(char):04X}" if char and not char.isascii() else ""
-        )  # such as a no-break space
+        # such as a no-break space
+        char_hint = f" at {char!r}, U+{ord(char):04X}" if char and not char.isascii() else ""
         return f"{path}:{match[2]}:{match[3]}: Invalid TOML: {match[1]}{char_hint}"
     message = message.removesuffix(" (at end of document)")
     return f"{path}:{len(rows)}:{len(rows[-1]) + 1}: Invalid TOML: {message}"

@@ -12,18 +12,18 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ps.cluster.colocated import counted, is_colocated
-from ps.config import ALIASES, SPELLED, RunConfig
+from ps.cluster.colocated import is_colocated, resolve_counts
+from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
-from ps.launch.job.system_metrics import FIGURES_S
-from ps.launch.process.preflight import check_room
+from ps.launch.job.system_metrics import METRICS_INTERVAL_S
+from ps.launch.process.preflight import check_capacity
 from ps.launch.process.supervisor import GRACE_S, Supervisor
-from ps.launch.save import check_target
-from ps.launch.sinks import LOG_TO, Sink, sinks_of
-from ps.launch.stop_rules import Rule, patience, stop_after, stop_when
-from ps.server.replay_log.format import new_folder
-from ps.transport.key import VARIABLE, Key, key_in
+from ps.launch.save import check_output_path
+from ps.launch.sinks import DEFAULT_SINKS, Sink, create_sinks
+from ps.launch.stop_rules import StopRule, parse_patience, parse_stop_after, parse_stop_when
+from ps.server.replay_log.format import create_recording_dir
+from ps.transport.key import KEY_ENV, Key, key_in
 
 LOG_DIR = "ps-logs"
 # PS_* variables that the launcher controls. Inherited values are dropped.
@@ -34,7 +34,7 @@ _MANAGED_VARIABLES = (
 
 
 @dataclass(frozen=True)
-class Place:
+class ProcessPlacement:
     """Placement of one process on a host.
 
     Attributes:
@@ -48,12 +48,12 @@ class Place:
     env: Mapping[str, str] = field(default_factory=dict)
 
 
-class Deed(NamedTuple):
+class ScheduledFault(NamedTuple):
     """A fault to inject once every worker has completed `clock` clocks."""
 
     clock: int
-    words: str
-    do: Callable[[Supervisor], None]
+    description: str
+    inject: Callable[[Supervisor], None]
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class RunOptions:
     evaluator: str | None = None
     max_restarts: int = 0  # per worker
     log_dir: str = LOG_DIR
-    log_to: str = LOG_TO
+    log_to: str = DEFAULT_SINKS
     quiet: bool = False
     key: str | None = None
     http: str | None = None  # HOST:PORT of the dashboard and metrics
@@ -81,11 +81,11 @@ class RunOptions:
     engine_args: str | None = None
     engine: Callable[[Any], Any] | None = None  # custom factory for the `on` backend, such as Spark with a DataFrame
     grace_s: float = GRACE_S  # delay between SIGTERM and SIGKILL
-    figures_s: float = FIGURES_S  # interval between system metric reports
-    faults: tuple[Deed, ...] = ()  # for experiments
+    metrics_interval_s: float = METRICS_INTERVAL_S  # interval between system metric reports
+    faults: tuple[ScheduledFault, ...] = ()  # for experiments
     # maps a process name, or "controller" for this process, to its placement
-    place: Callable[[str], Place] = lambda name: Place()
-    places: Mapping[str, str] = field(default_factory=dict)  # "FILE:LINE" of options set in a config file
+    place: Callable[[str], ProcessPlacement] = lambda name: ProcessPlacement()
+    locations: Mapping[str, str] = field(default_factory=dict)  # "FILE:LINE" of options set in a config file
     module: bool = False  # run `script` as a module, like `python -m`
 
     @property
@@ -99,7 +99,7 @@ class RunOptions:
         return [sys.executable, *(["-m"] if self.module else []), self.script, *self.args]
 
     @property
-    def as_module(self) -> str:
+    def module_name(self) -> str:
         """The script's dotted module name relative to the working directory, for suggesting `-m`."""
         path = Path(os.path.relpath(self.script)).with_suffix("")
         return "PACKAGE.MODULE" if ".." in path.parts else ".".join(path.parts)
@@ -109,28 +109,28 @@ class RunOptions:
         """The directory from which the script imports its own modules."""
         return Path.cwd() if self.module else Path(self.script).resolve().parent
 
-    def check(self) -> tuple[RunConfig, list[Rule]]:
+    def check(self) -> tuple[RunConfig, list[StopRule]]:
         """Validate the options and return the run config and stop rules. Raise ConfigError for an invalid option."""
-        with naming_lines(self.places):
+        with locate_errors(self.locations):
             return self._validate()
 
     def read_key(self) -> Key | None:
         """Load the cluster key, if one is configured. Raise ConfigError if the key file is invalid."""
-        with naming_lines(self.places):
+        with locate_errors(self.locations):
             return key_in(self.key)
 
-    def make_record(self) -> None:
+    def make_record_dir(self) -> None:
         """Create the `--record` directory, if requested. Raise ConfigError if it exists or cannot be created."""
         if self.record is not None:
-            with naming_lines(self.places):
-                new_folder("--record", Path(self.record))
+            with locate_errors(self.locations):
+                create_recording_dir("--record", Path(self.record))
 
     def make_sinks(self) -> dict[str, Sink]:
         """Create the metric sinks named by `--log-to`. Raise ConfigError if one is unknown or not installed."""
-        with naming_lines(self.places):
-            return sinks_of(self.log_to)
+        with locate_errors(self.locations):
+            return create_sinks(self.log_to)
 
-    def _validate(self) -> tuple[RunConfig, list[Rule]]:
+    def _validate(self) -> tuple[RunConfig, list[StopRule]]:
         check_not_nested(os.environ)
         (check_module if self.module else check_script)("SCRIPT", self.script)
         if self.evaluator is not None:
@@ -138,14 +138,14 @@ class RunOptions:
         if self.max_restarts < 0:
             raise ConfigError(f"--max-restarts: expected a number >= 0, got {self.max_restarts}")
         if self.save is not None:
-            check_target(self.save)
+            check_output_path(self.save)
         config = dict(self.config)
         if self.max_restarts and "on_worker_loss" not in config:
             config["on_worker_loss"] = "wait"  # the other workers must wait for the restarted one
-        rules = rules_of(self.stop_after, self.stop_when, self.patience)
+        rules = parse_stop_rules(self.stop_after, self.stop_when, self.patience)
         if not self.module:  # the working directory is always searched
-            look_beside(self.script)
-        checked = checked_config(config)
+            add_script_dir_to_path(self.script)
+        checked = validate_config(config)
         if checked.parts > 1 and self.max_restarts and checked.on_worker_loss == "drop":
             raise ConfigError(
                 "--on-worker-loss: drop cannot be combined with both --pipeline-stages and --max-restarts. Use wait."
@@ -153,18 +153,18 @@ class RunOptions:
         if self.record is not None and checked.replicas > 1:
             raise ConfigError("--record: Recording cannot be combined with --replicas 2. Remove one of them.")
         if self.on is None:
-            check_room(checked)
+            check_capacity(checked)
         return checked, rules
 
 
-def rules_of(after: str | None, when: str | None, patience_spec: str | None) -> list[Rule]:
+def parse_stop_rules(after: str | None, when: str | None, patience_spec: str | None) -> list[StopRule]:
     """Parse `--stop-after`, `--stop-when` and `--patience` into stop rules. Raise ConfigError if one is invalid."""
-    specs = ((after, stop_after), (when, stop_when), (patience_spec, patience))
+    specs = ((after, parse_stop_after), (when, parse_stop_when), (patience_spec, parse_patience))
     return [parse(text) for text, parse in specs if text is not None]
 
 
 @contextmanager
-def naming_lines(locations: Mapping[str, str]) -> Iterator[None]:
+def locate_errors(locations: Mapping[str, str]) -> Iterator[None]:
     """Rewrite a ConfigError's leading `--flag:` to `FILE:LINE: key:` if the option came from a config file."""
     try:
         yield
@@ -176,23 +176,27 @@ def naming_lines(locations: Mapping[str, str]) -> Iterator[None]:
         raise
 
 
-PLACE = {"checkpoint_dir": "."}
-BESIDE: dict[str, dict[str, Any]] = {"stragglers": {"compute_s": 0.0}, "checkpoint_every": PLACE, "resume": PLACE}
+ANY_CHECKPOINT_DIR = {"checkpoint_dir": "."}
+PREREQUISITES: dict[str, dict[str, Any]] = {
+    "stragglers": {"compute_s": 0.0},
+    "checkpoint_every": ANY_CHECKPOINT_DIR,
+    "resume": ANY_CHECKPOINT_DIR,
+}
 
 
-def checked_config(options: dict[str, Any], ranges: bool = False) -> RunConfig:
+def validate_config(options: dict[str, Any], ranges: bool = False) -> RunConfig:
     """Validate options into a `RunConfig`, naming the offending flag in any ConfigError.
 
     If `ranges` is true, elastic counts such as `2:4` are accepted.
     """
     try:
-        return RunConfig.check(counted(options, ranges))
+        return RunConfig.check(resolve_counts(options, ranges))
     except ConfigError:
         for name, value in options.items():  # find the invalid option by validating each with only its prerequisites
             prerequisites = (
                 {"workers": value}
                 if name == "parts" and str(value).isdecimal() and int(value)
-                else BESIDE.get(name, {})
+                else PREREQUISITES.get(name, {})
             )
             _check_single_option(name, value, prerequisites, ranges)
         raise
@@ -200,7 +204,7 @@ def checked_config(options: dict[str, Any], ranges: bool = False) -> RunConfig:
 
 def _check_single_option(name: str, value: Any, prerequisites: dict[str, Any], ranges: bool) -> None:
     try:
-        RunConfig.check(counted({**prerequisites, name: value}, ranges))
+        RunConfig.check(resolve_counts({**prerequisites, name: value}, ranges))
     except ConfigError as error:
         message = str(error).removeprefix(f"{name}: ")
         raise ConfigError(f"{flag_names(name)[0]}: {message}") from None
@@ -244,7 +248,7 @@ def check_not_nested(environ: Mapping[str, str]) -> None:
         )
 
 
-def look_beside(script: str) -> None:
+def add_script_dir_to_path(script: str) -> None:
     """Add the script's directory to `sys.path`, so that custom plug-ins (`package.module:Class`) there are found."""
     folder = str(Path(script).resolve().parent)
     if folder not in sys.path:
@@ -253,10 +257,10 @@ def look_beside(script: str) -> None:
 
 def ignored_variables(environ: Mapping[str, str]) -> list[str]:
     """Return the PS_* run options set in `environ`. They are ignored, because the controller supplies the config."""
-    return sorted(name for name in (f"PS_{field.upper()}" for field in (*SPELLED, *ALIASES)) if name in environ)
+    return sorted(name for name in (f"PS_{field.upper()}" for field in (*FLAG_OPTIONS, *ALIASES)) if name in environ)
 
 
-def threads_of(workers: int) -> str:
+def threads_per_worker(workers: int) -> str:
     """Return the default OMP_NUM_THREADS, which divides this machine's cores among its workers."""
     return str(max(1, len(os.sched_getaffinity(0)) // workers))
 
@@ -267,8 +271,8 @@ def cluster_environment(
     """Return the environment shared by all processes of a run. The key is passed by path, not by content."""
     unwanted = {f"PS_{name}" for name in _MANAGED_VARIABLES} | set(ignored_variables(environ))
     env = {name: value for name, value in environ.items() if name not in unwanted}
-    env.setdefault("OMP_NUM_THREADS", threads_of(workers))
-    key_env = {} if key is None else {VARIABLE: key.path}
+    env.setdefault("OMP_NUM_THREADS", threads_per_worker(workers))
+    key_env = {} if key is None else {KEY_ENV: key.path}
     return {**env, **key_env, "PYTHONUNBUFFERED": "1", "PS_CONTROLLER": controller, "PS_JOB": job.hex()}
 
 

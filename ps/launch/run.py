@@ -15,47 +15,53 @@ from typing import Protocol
 
 from ps.cluster.colocated import endpoint
 from ps.config import RunConfig
-from ps.controller.checkpoint_io import goes_on
-from ps.controller.core.checkpoint import LAST_S
+from ps.controller.checkpoint_io import resolve_resume
+from ps.controller.core.checkpoint import FINAL_CHECKPOINT_TIMEOUT_S
 from ps.errors import ConfigError, Error
-from ps.launch.dashboard.routes import Page, on_show
-from ps.launch.dashboard.state import Shown
-from ps.launch.job.exit_status import Failure, ended, failed, missed
-from ps.launch.job.monitor import TICK_S, Last, Watch, Watched
-from ps.launch.job.sink_fanout import Journal, make_log_dir, run_name
-from ps.launch.job.system_metrics import Figures
-from ps.launch.job.terminal import View, open_view, write
-from ps.launch.job.workers import SETTLE_S, Workers
+from ps.launch.dashboard.routes import Dashboard, serve_dashboard
+from ps.launch.dashboard.state import DashboardView
+from ps.launch.job.exit_status import Failure, describe_missed_faults, evaluator_failed, exited_cleanly
+from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor, MonitoredController
+from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
+from ps.launch.job.system_metrics import SystemMetrics
+from ps.launch.job.terminal import RunView, open_view, write_line
+from ps.launch.job.workers import SETTLE_S, WorkerTracker
 from ps.launch.options import (
-    Deed,
     RunOptions,
+    ScheduledFault,
     cluster_environment,
     ignored_variables,
     server_environment,
     worker_environment,
 )
-from ps.launch.process.supervisor import Exit, Supervisor
-from ps.launch.save import FINISH_S, partial_file, save_command, without_values
+from ps.launch.process.supervisor import ProcessExit, Supervisor
+from ps.launch.save import FINISH_CLOCK_S, describe_missing_peers, partial_file, save_command
 from ps.launch.sinks import Sink, Started
-from ps.launch.stop_rules import Rule, progress
+from ps.launch.stop_rules import StopRule, progress_from_status
 from ps.strict_json import json_text
 from ps.transport.key import Key
 from ps.types import server_peer
 
-RELATIVE = "attempted relative import with no known parent package"  # text of Python's ImportError
-PEERS = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
-NAMED = ("compression", "push_compression", "pull_compression", "stragglers")  # shown in the startup line if set
-SERVER = (sys.executable, "-P", "-m", "ps.launch.server")  # -P: user files cannot shadow modules
+RELATIVE_IMPORT_ERROR = "attempted relative import with no known parent package"  # text of Python's ImportError
+PEERS_FILE = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
+# shown in the startup line if set
+BANNER_OPTIONS = (
+    "compression",
+    "push_compression",
+    "pull_compression",
+    "stragglers",
+)
+SERVER_COMMAND = (sys.executable, "-P", "-m", "ps.launch.server")  # -P: user files cannot shadow modules
 
 
-class Control(Watched, Protocol):
+class LauncherController(MonitoredController, Protocol):
     """The subset of `ControlServer` that the launcher uses."""
 
     @property
     def job(self) -> bytes: ...
     def start(self) -> str: ...
     def interrupt(self, reason: str) -> None: ...
-    def hurry(self) -> None: ...
+    def request_checkpoint(self) -> None: ...
     def release(self) -> None: ...
     def worker_lost(self, rank: int, reason: str, /) -> None: ...
     def server_lost(self, shard: int, reason: str, /) -> None: ...
@@ -63,31 +69,38 @@ class Control(Watched, Protocol):
 
 
 @dataclass
-class Run:
+class RunAttempt:
     """One attempt at a run, from starting its processes to reporting the outcome. Not thread-safe."""
 
     options: RunOptions
     config: RunConfig
-    control: Control
-    view: View
+    control: LauncherController
+    view: RunView
     supervisor: Supervisor
-    watch: Watch
+    monitor: JobMonitor
     server: Sequence[str]
     key: Key | None
-    page: Page | None = None
+    dashboard: Dashboard | None = None
     env: dict[str, str] = field(default_factory=dict)
     restarts: dict[int, int] = field(default_factory=dict)
-    others: dict[str, Exit] = field(default_factory=dict)  # exits of servers, evaluator and save process, by name
-    overdue_at: float = float("inf")  # deadline for workers to exit after the job stops
-    told_late: bool = False
-    given_up: int = 0  # number of unresponsive servers killed so far
+    # exits of servers, evaluator and save process, by name
+    other_exits: dict[str, ProcessExit] = field(default_factory=dict)
+    exit_deadline: float = float("inf")  # deadline for workers to exit after the job stops
+    terminated_overdue: bool = False
+    hung_servers_killed: int = 0  # number of unresponsive servers killed so far
     server_lost: bool = False  # True if a server failure ended the run
-    faults: list[Deed] = field(init=False)  # not yet injected
+    faults: list[ScheduledFault] = field(init=False)  # not yet injected
 
     def __post_init__(self) -> None:
         self.faults = list(self.options.faults)
-        self.workers = Workers(
-            self.config, self.control, self.watch, self.view, self.runs, self.restart, self.options.grace_s
+        self.workers = WorkerTracker(
+            self.config,
+            self.control,
+            self.monitor,
+            self.view,
+            self.is_worker_running,
+            self.restart,
+            self.options.grace_s,
         )
 
     @property
@@ -100,38 +113,39 @@ class Run:
         self.workers.failure = failure
 
     @property
-    def workers_left(self) -> bool:
-        return bool(self.workers.unclear) or any(name.startswith("worker") for name in self.supervisor.running)
+    def has_pending_workers(self) -> bool:
+        return bool(self.workers.pending_exits) or any(name.startswith("worker") for name in self.supervisor.running)
 
-    def runs(self, rank: int) -> bool:
+    def is_worker_running(self, rank: int) -> bool:
         return f"worker {rank}" in self.supervisor.running
 
     def execute(self) -> int:
         """Start all processes, supervise them until the last one exits, and return the exit code."""
         try:
             self.start()
-            settle_s = SETTLE_S + (0 if self.config.checkpoint_dir is None else LAST_S)  # for the last checkpoint
-            if self.pump(lambda: not self.workers_left) and self.pump(self.is_settled, settle_s):
-                self.end_well()
+            # for the last checkpoint
+            settle_s = SETTLE_S + (0 if self.config.checkpoint_dir is None else FINAL_CHECKPOINT_TIMEOUT_S)
+            if self.run_until(lambda: not self.has_pending_workers) and self.run_until(self.has_outcome, settle_s):
+                self.finish_normally()
             elif self.failure is None and self.supervisor.signals:
-                if self.config.checkpoint_dir is not None and self.watch.has_progress:
-                    self.make_last_checkpoint()
+                if self.config.checkpoint_dir is not None and self.monitor.has_progress:
+                    self.write_final_checkpoint()
                 if self.options.save is not None:
-                    self.end_interrupted()
+                    self.save_after_signal()
         except OSError as error:
             self.failure = self.failure or Failure(f"{type(error).__name__}: {error}")
-        self.end_all()
+        self.terminate_all()
         return self.report()
 
     def start(self) -> None:
         """Start the controller, servers, workers and evaluator, in that order."""
         address = self.control.start()
         # a key generated for --on does not protect the dashboard
-        if self.page is not None and self.page.key is not None:
-            again = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.page.key.path])
-            self.view.news(f"To get a new dashboard link, run: {again}")
+        if self.dashboard is not None and self.dashboard.key is not None:
+            again = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.dashboard.key.path])
+            self.view.info(f"To get a new dashboard link, run: {again}")
         self.env = cluster_environment(os.environ, address, self.control.job, self.config.workers, self.key)
-        self.env["PS_FIGURES_S"] = str(self.options.figures_s)
+        self.env["PS_FIGURES_S"] = str(self.options.metrics_interval_s)
         for number in range(self.config.servers * self.config.replicas):
             self.start_server(number)
         for rank in range(self.config.workers):
@@ -169,20 +183,20 @@ class Run:
         self.start_worker(rank)
         return True
 
-    def pump(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
+    def run_until(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
         """Process events until `done()` is true. Return False on failure, signal or timeout."""
         deadline = time.monotonic() + seconds
-        self.look()
+        self.poll()
         while not done():
             remaining_s = deadline - time.monotonic()
             if self.failure is not None or self.supervisor.signals or remaining_s <= 0:
                 return False
-            for exit in self.supervisor.wait(min(TICK_S, remaining_s)):
-                self.take(exit)
-            self.look()
+            for exit in self.supervisor.wait(min(POLL_S, remaining_s)):
+                self.on_exit(exit)
+            self.poll()
         return self.failure is None and not self.supervisor.signals
 
-    def outlast(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
+    def wait_after_signal(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
         """Wait for `done()` during an interrupted run, ignoring failures.
 
         Return False on timeout or a second signal.
@@ -192,82 +206,82 @@ class Run:
             remaining_s = deadline - time.monotonic()
             if len(self.supervisor.signals) > 1 or remaining_s <= 0:
                 return False
-            for exit in self.supervisor.wait(min(TICK_S, remaining_s)):
-                self.keep(exit)
-            self.watch.look()
+            for exit in self.supervisor.wait(min(POLL_S, remaining_s)):
+                self.record_exit(exit)
+            self.monitor.poll()
         return True
 
-    def is_settled(self) -> bool:
+    def has_outcome(self) -> bool:
         """Return whether the controller has recorded the end of the job."""
-        return self.watch.outcome is not None
+        return self.monitor.outcome is not None
 
-    def is_saved(self) -> bool:
+    def is_save_finished(self) -> bool:
         """Return whether the save process has exited, successfully or not."""
-        return "save" in self.others
+        return "save" in self.other_exits
 
     # ---- events ----------------------------------------------------------------------------------------------------
 
-    def take(self, exit: Exit) -> None:
+    def on_exit(self, exit: ProcessExit) -> None:
         """Handle the exit of a child process."""
         kind, _, number = exit.name.partition(" ")
         if kind == "worker":
-            self.workers.take(int(number), exit)
+            self.workers.on_exit(int(number), exit)
             return
-        if kind == "server" and self.config.replicas > 1 and not exit.asked:
-            outcome = self.watch.look()
+        if kind == "server" and self.config.replicas > 1 and not exit.requested:
+            outcome = self.monitor.poll()
             if outcome is None:
-                self.view.note(f"Server process {number} was lost ({exit.words}). Starting a replacement.")
+                self.view.note(f"Server process {number} was lost ({exit.description}). Starting a replacement.")
                 self.start_server(int(number))
             if outcome is None or (exit.code and not outcome[1]):
                 return
-        self.keep(exit)
-        if kind == "server" and not exit.asked and self.failure is None:
-            outcome = self.watch.look()
+        self.record_exit(exit)
+        if kind == "server" and not exit.requested and self.failure is None:
+            outcome = self.monitor.poll()
             if exit.code != 0 or outcome is None:  # otherwise it shut down at the controller's request
-                self.control.server_lost(int(number), exit.words)
-                outcome = self.watch.look()
+                self.control.server_lost(int(number), exit.description)
+                outcome = self.monitor.poll()
                 reason = outcome[0] if outcome is not None and outcome[1] else ""  # lists the lost slices
-                self.failure = Failure(reason or f"server {number} was lost ({exit.words})", exit)
+                self.failure = Failure(reason or f"server {number} was lost ({exit.description})", exit)
                 self.server_lost = True
-        elif kind == "evaluator" and failed(exit):
-            self.view.note(f"The evaluator failed ({exit.words}). The run continues without it.")
+        elif kind == "evaluator" and evaluator_failed(exit):
+            self.view.note(f"The evaluator failed ({exit.description}). The run continues without it.")
 
-    def keep(self, exit: Exit) -> None:
+    def record_exit(self, exit: ProcessExit) -> None:
         """Store the exit of a non-worker process for the final report."""
         if not exit.name.startswith("worker"):
-            self.others[exit.name] = exit
+            self.other_exits[exit.name] = exit
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll the controller, classify worker exits, kill unresponsive servers and inject due faults."""
-        outcome, now = self.watch.look(), time.monotonic()
-        self.workers.look(now)
-        hanging = self.watch.status["given_up_names"][self.given_up :]
-        self.given_up += len(hanging)
+        outcome, now = self.monitor.poll(), time.monotonic()
+        self.workers.poll(now)
+        hanging = self.monitor.status["given_up_names"][self.hung_servers_killed :]
+        self.hung_servers_killed += len(hanging)
         for name in hanging:  # already replaced by failover
             if name in self.supervisor.running:
                 self.supervisor.signal(name, signal.SIGKILL)
         if outcome is not None and not outcome[1]:
             self.on_stopped(now)
-        clock = min(progress(self.watch.status, 0.0).clocks, default=0)
+        clock = min(progress_from_status(self.monitor.status, 0.0).clocks, default=0)
         for due in [due for due in self.faults if outcome is None and due.clock <= clock]:
             self.faults.remove(due)
-            due.do(self.supervisor)
+            due.inject(self.supervisor)
 
     def on_stopped(self, now: float) -> None:
         """After the job stops, kill lost workers and terminate those still training after `timeout_s`.
 
         Workers that have left the cluster normally may keep running as long as they need.
         """
-        if self.overdue_at == float("inf"):
-            self.overdue_at = now + self.config.timeout_s
-        states = {f"worker {worker['rank']}": worker["state"] for worker in self.watch.workers}
+        if self.exit_deadline == float("inf"):
+            self.exit_deadline = now + self.config.timeout_s
+        states = {f"worker {worker['rank']}": worker["state"] for worker in self.monitor.workers}
         running = {name for name in self.supervisor.running if states.get(name, "done") != "done"}
         lost = {name for name in running if states[name] == "lost"}  # hung or unreachable
         for name in lost:
-            self.workers.note_loss(int(name.partition(" ")[2]))
+            self.workers.report_loss(int(name.partition(" ")[2]))
         self.supervisor.kill(lost)
-        if running and now >= self.overdue_at and not self.told_late:
-            self.told_late = True
+        if running and now >= self.exit_deadline and not self.terminated_overdue:
+            self.terminated_overdue = True
             self.supervisor.terminate(running)
             self.view.note(
                 f"{', '.join(sorted(running))}: Still running {self.config.timeout_s:g} s after the job ended; "
@@ -276,61 +290,68 @@ class Run:
 
     # ---- shutdown ---------------------------------------------------------------------------------------------------
 
-    def end_well(self) -> None:
+    def finish_normally(self) -> None:
         """Finish a successful run: save the parameters, wait for the evaluator, then release the servers."""
         if self.options.save is not None:
             with self.saving(self.options.save):
-                if not self.pump(self.is_saved) and self.failure is None:
+                if not self.run_until(self.is_save_finished) and self.failure is None:
                     self.view.note("Still saving the parameters. Press Ctrl-C to exit without saving.")
-                    self.outlast(self.is_saved)
+                    self.wait_after_signal(self.is_save_finished)
             if self.failure is not None or self.supervisor.signals:
                 return
-            if self.others["save"].code:
-                self.failure = Failure("Could not save the parameters", self.others["save"])
-        if not self.pump(lambda: "evaluator" not in self.supervisor.running, self.config.timeout_s):
+            if self.other_exits["save"].code:
+                self.failure = Failure("Could not save the parameters", self.other_exits["save"])
+        if not self.run_until(lambda: "evaluator" not in self.supervisor.running, self.config.timeout_s):
             if self.failure is not None or self.supervisor.signals:
                 return
             self.view.note(
                 f"The evaluator is still running {self.config.timeout_s:g} s after the job ended; terminating."
             )
             self.supervisor.terminate(["evaluator"])
-            if not self.pump(lambda: "evaluator" not in self.supervisor.running):
+            if not self.run_until(lambda: "evaluator" not in self.supervisor.running):
                 return
         self.control.release()
         # The controller now asks the servers to exit; any that remain get SIGTERM later. Recording servers need extra
         # time to flush.
         timeout_s = self.options.grace_s if self.options.record is None else self.config.timeout_s
-        self.pump(lambda: not self.supervisor.running, timeout_s)
+        self.run_until(lambda: not self.supervisor.running, timeout_s)
 
-    def make_last_checkpoint(self) -> None:
+    def write_final_checkpoint(self) -> None:
         """Request a checkpoint at the earliest possible clock and wait for it, before any process is stopped."""
-        checkpoint, self.watch.kept = Last(self.watch), True  # suppress the first-checkpoint notice
+        # suppress the first-checkpoint notice
+        checkpoint, self.monitor.has_checkpoint = (
+            FinalCheckpoint(self.monitor),
+            True,
+        )
         self.view.note(f"{self.signal_name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
-        self.control.hurry()
-        self.outlast(checkpoint.is_over)
-        self.view.note(checkpoint.words())
+        self.control.request_checkpoint()
+        self.wait_after_signal(checkpoint.is_finished)
+        self.view.note(checkpoint.describe())
 
     @property
     def signal_name(self) -> str:
         """The name of the first signal received."""
         return signal.Signals(self.supervisor.signals[0]).name
 
-    def end_interrupted(self) -> None:
+    def save_after_signal(self) -> None:
         """Stop the job after a signal and save the parameters.
 
         Workers get only a short time to finish their clock, because a scheduler may send SIGKILL within seconds.
         """
         assert self.options.save is not None
         name, path = self.signal_name, self.options.save
-        if without_values(self.watch.status):
+        if describe_missing_peers(self.monitor.status):
             return
         self.view.note(f"{name}: Saving parameters to {path}. Press Ctrl-C to exit without saving.")
         self.control.interrupt(f"interrupted by {name}")
-        self.outlast(lambda: not any(name.startswith("worker") for name in self.supervisor.running), FINISH_S)
+        self.wait_after_signal(
+            lambda: not any(name.startswith("worker") for name in self.supervisor.running), FINISH_CLOCK_S
+        )
         with self.saving(path):
-            self.outlast(self.is_saved)
+            self.wait_after_signal(self.is_save_finished)
         self.control.release()
-        self.outlast(lambda: not self.supervisor.running, self.options.grace_s)  # let servers flush recordings
+        # let servers flush recordings
+        self.wait_after_signal(lambda: not self.supervisor.running, self.options.grace_s)
 
     @contextmanager
     def saving(self, path: str) -> Iterator[None]:
@@ -341,16 +362,16 @@ class Run:
         finally:
             self.supervisor.kill(["save"])
             while "save" in self.supervisor.running:
-                for exit in self.supervisor.wait(TICK_S):
-                    self.keep(exit)
+                for exit in self.supervisor.wait(POLL_S):
+                    self.record_exit(exit)
             partial_file(Path(path), pid).unlink(missing_ok=True)
 
-    def end_all(self) -> None:
+    def terminate_all(self) -> None:
         """Send SIGTERM to all children, then SIGKILL after the grace period or a second Ctrl-C."""
         signals = len(self.supervisor.signals)
         if signals or self.failure is not None:  # stopping an already stopped job has no effect
-            self.control.stop(self.failure.why if self.failure else "interrupted", failed=True)
-        if signals and self.supervisor.running and not self.is_saved():
+            self.control.stop(self.failure.reason if self.failure else "interrupted", failed=True)
+        if signals and self.supervisor.running and not self.is_save_finished():
             self.view.note("Interrupted. Stopping all processes; press Ctrl-C to kill them.")
         self.control.release()
         self.supervisor.terminate()
@@ -358,70 +379,77 @@ class Run:
             self.supervisor.kill()
         while self.supervisor.running:
             for exit in self.supervisor.wait(self.options.grace_s):
-                self.keep(exit)
+                self.record_exit(exit)
             if len(self.supervisor.signals) > signals:
                 self.supervisor.kill()
 
     def report(self) -> int:
         """Print the run's outcome, followed by any traceback, and return the exit code."""
-        failure = self.workers.verdict()
-        evaluator = self.others.get("evaluator")
-        if failure is None and evaluator is not None and failed(evaluator):
+        failure = self.workers.final_failure()
+        evaluator = self.other_exits.get("evaluator")
+        if failure is None and evaluator is not None and evaluator_failed(evaluator):
             failure = Failure("the evaluator failed", evaluator)
         failed_server = next(
-            (exit for name, exit in self.others.items() if name.startswith("server") and not ended(exit)), None
+            (exit for name, exit in self.other_exits.items() if name.startswith("server") and not exited_cleanly(exit)),
+            None,
         )
         if failure is None and failed_server is not None:
             failure = Failure(f"{failed_server.name} did not shut down cleanly", failed_server)
         elif failure is not None and failure.exit is None:  # the controller may notice a lost server first
-            exits = {server_peer(shard): self.others.get(f"server {shard}") for shard in range(self.config.servers)}
+            exits = {
+                server_peer(shard): self.other_exits.get(f"server {shard}") for shard in range(self.config.servers)
+            }
             lost = next((exit for peer, exit in exits.items() if peer == failure.culprit), None)
-            failure = failure if lost is None or ended(lost) else Failure(failure.why, lost)
-        self.watch.interrupted = bool(self.supervisor.signals)
-        outcome = self.watch.look()
+            failure = failure if lost is None or exited_cleanly(lost) else Failure(failure.reason, lost)
+        self.monitor.interrupted = bool(self.supervisor.signals)
+        outcome = self.monitor.poll()
         reason = outcome[0] if outcome is not None else "all workers exited"
         if self.faults:
-            pending, message = [fault.words for fault in self.faults], reason if failure is None else failure.why
-            message = missed(len(self.options.faults), pending, self.watch.clocks, message)
+            pending, message = (
+                [fault.description for fault in self.faults],
+                reason if failure is None else failure.reason,
+            )
+            message = describe_missed_faults(len(self.options.faults), pending, self.monitor.clocks, message)
             failure = Failure(message, None if failure is None else failure.exit)
         code = 0 if failure is None else failure.code
-        if self.watch.interrupted:
-            failure, code, reason = None, 128 + self.supervisor.signals[0], f"interrupted{self.what_is_saved()}"
-        seconds = self.watch.seconds
+        if self.monitor.interrupted:
+            failure, code, reason = None, 128 + self.supervisor.signals[0], f"interrupted{self.describe_save()}"
+        seconds = self.monitor.seconds
         restarts = {str(rank): count for rank, count in self.restarts.items()}
-        processes = used(self.supervisor.ended) if self.options.on is None else {}  # unknown for remote processes
-        unsaved = "" if self.is_saved() else self.what_is_saved()
-        message = reason if failure is None else failure.why
-        self.watch.end(reason=message, exit_code=code, restarts=restarts, processes=processes)
+        # unknown for remote processes
+        processes = resource_usage(self.supervisor.exits) if self.options.on is None else {}
+        unsaved = "" if self.is_save_finished() else self.describe_save()
+        message = reason if failure is None else failure.reason
+        self.monitor.end(reason=message, exit_code=code, restarts=restarts, processes=processes)
         self.view.close()
         if evaluator is not None and not self.options.quiet:
             self.view.note(f"The evaluator used {evaluator.cpu_s:.1f} s of CPU time during the {seconds:.1f} s run.")
         if failure is None and not (self.options.quiet and code == 0):
             self.view.note(f"ended after {seconds:.1f} s: {reason.partition(chr(10))[0]}")
         elif failure is not None:
-            self.view.note(f"failed after {seconds:.1f} s: {failure.why.partition(chr(10))[0]}{unsaved}")
-            output_tail = failure.last_words()
-            if any(RELATIVE in line for line in output_tail):
+            self.view.note(f"failed after {seconds:.1f} s: {failure.reason.partition(chr(10))[0]}{unsaved}")
+            output_tail = failure.format_output()
+            if any(RELATIVE_IMPORT_ERROR in line for line in output_tail):
                 self.view.note(
-                    f"The script uses relative imports. Run it as a module: psctl run ... -m {self.options.as_module}"
+                    f"The script uses relative imports. Run it as a module: psctl run ... -m {self.options.module_name}"
                 )
-            write(sys.stderr, "\n".join(output_tail))
+            write_line(sys.stderr, "\n".join(output_tail))
         return code
 
-    def what_is_saved(self) -> str:
+    def describe_save(self) -> str:
         """Return a message suffix that states whether `--save` succeeded, or "" if it was not requested."""
         if self.options.save is None:
             return ""
-        exit = self.others.get("save")
+        exit = self.other_exits.get("save")
         if exit is not None and exit.code == 0:
             return f"; parameters saved to {self.options.save}"
         detail = f": {exit.tail[-1]}" if exit is not None and exit.tail else ""
-        if exit is None and (missing := without_values(self.watch.status)):
+        if exit is None and (missing := describe_missing_peers(self.monitor.status)):
             detail = f": the run ended before {missing} joined"
         return f"; nothing was saved to {self.options.save}{detail}"
 
 
-def used(exits: Iterable[Exit]) -> dict[str, dict[str, float]]:
+def resource_usage(exits: Iterable[ProcessExit]) -> dict[str, dict[str, float]]:
     """Return total CPU seconds and peak memory per process name, across restarts."""
     usage: dict[str, dict[str, float]] = {}
     for exit in exits:
@@ -434,8 +462,8 @@ def used(exits: Iterable[Exit]) -> dict[str, dict[str, float]]:
 def run_cluster(
     options: RunOptions,
     *,
-    make_control: Callable[[RunConfig], Control] | None = None,
-    server: Sequence[str] = SERVER,
+    make_control: Callable[[RunConfig], LauncherController] | None = None,
+    server: Sequence[str] = SERVER_COMMAND,
 ) -> int:
     """Run a complete cluster on this machine, or on the hosts of a launcher backend.
 
@@ -454,11 +482,11 @@ def run_cluster(
         with ExitStack() as stack:
             dashboard = None
             if options.http is not None or options.page:
-                dashboard = stack.enter_context(on_show(options.http or "127.0.0.1:0", options.read_key()))
+                dashboard = stack.enter_context(serve_dashboard(options.http or "127.0.0.1:0", options.read_key()))
             if options.on is not None:
-                from ps.launch.engines.placement import placed  # imported lazily: local runs do not need it
+                from ps.launch.engines.placement import place_on_hosts  # imported lazily: local runs do not need it
 
-                options = stack.enter_context(placed(options))
+                options = stack.enter_context(place_on_hosts(options))
             return _run_with_restarts(options, make_control, server, dashboard)
     except ConfigError as error:
         print(f"psctl run: {error}", file=sys.stderr)
@@ -467,9 +495,9 @@ def run_cluster(
 
 def _run_with_restarts(
     options: RunOptions,
-    make_control: Callable[[RunConfig], Control] | None,
+    make_control: Callable[[RunConfig], LauncherController] | None,
     server: Sequence[str],
-    dashboard: Page | None,
+    dashboard: Dashboard | None,
 ) -> int:
     """Run the job, restarting it from a checkpoint after server failures, and return the last exit code."""
     code, resume = _run_once(options, make_control, server, dashboard)
@@ -477,9 +505,9 @@ def _run_with_restarts(
         if not resume:
             break
         message = f"Restarting all processes from the last checkpoint (restart {restart} of {options.max_restarts})."
-        write(sys.stderr, f"ps: {message}")
+        write_line(sys.stderr, f"ps: {message}")
         if dashboard is not None:
-            dashboard.board.event(message)
+            dashboard.state.add_event(message)
         resume_options = replace(options, config={**options.config, "resume": resume}, page=False)
         code, resume = _run_once(resume_options, make_control, server, dashboard)
     return code
@@ -487,30 +515,30 @@ def _run_with_restarts(
 
 def _run_once(
     options: RunOptions,
-    make_control: Callable[[RunConfig], Control] | None,
+    make_control: Callable[[RunConfig], LauncherController] | None,
     server: Sequence[str],
-    dashboard: Page | None,
+    dashboard: Dashboard | None,
 ) -> tuple[int, str]:
     """Run one attempt and return its exit code and the `resume` value for a restart ("" if none is possible)."""
     try:
         key = options.read_key()
         config, rules = options.check()
-        config, notices = goes_on(config, records=options.record is not None)
+        config, notices = resolve_resume(config, records=options.record is not None)
         sinks = options.make_sinks()
-        options.make_record()
+        options.make_record_dir()
     except (ConfigError, OSError) as error:
         print(f"psctl run: {error}".replace("\n", " "), file=sys.stderr)
         return 2, ""
     view = open_view(options.quiet)
     if dashboard is not None:
-        for line in dashboard.words():
+        for line in dashboard.banner_lines():
             view.note(line)
         if options.page:
             dashboard.open()
-        view, sinks = Shown(view, dashboard.board), {**sinks, "dashboard": dashboard.board}
+        view, sinks = DashboardView(view, dashboard.state), {**sinks, "dashboard": dashboard.state}
     for line in notices:
         view.note(line)
-    control: Control | None = None
+    control: LauncherController | None = None
     try:
         address = options.place("controller").address
         http = "" if dashboard is None else dashboard.address
@@ -526,7 +554,7 @@ def _run_once(
             control.close()
 
 
-def _make_control_server(config: RunConfig, key: Key | None, address: str, http: str) -> Control:
+def _make_control_server(config: RunConfig, key: Key | None, address: str, http: str) -> LauncherController:
     from ps.controller.rpc.service import ControlServer  # imported lazily: loads gRPC
 
     return ControlServer(config, host=address, hold=True, key=key, http=http)
@@ -535,13 +563,13 @@ def _make_control_server(config: RunConfig, key: Key | None, address: str, http:
 def _run(
     options: RunOptions,
     config: RunConfig,
-    rules: list[Rule],
+    rules: list[StopRule],
     sinks: Mapping[str, Sink],
-    control: Control,
-    view: View,
+    control: LauncherController,
+    view: RunView,
     server: Sequence[str],
     key: Key | None,
-    dashboard: Page | None,
+    dashboard: Dashboard | None,
 ) -> tuple[int, str]:
     name = run_name(control.job)
     log_dir = make_log_dir(options.log_dir, name, view.note)
@@ -552,18 +580,18 @@ def _run(
         logs = "" if log_dir is None else f"; logs in {log_dir}"
         logs += "" if options.record is None else f"; recording in {options.record}"
         workers += f", {config.parts} pipeline stages" if config.parts > 1 else ""
-        settings = [f"{name} {value}" for name in NAMED if (value := getattr(config, name)) is not None]
+        settings = [f"{name} {value}" for name in BANNER_OPTIONS if (value := getattr(config, name)) is not None]
         summary = ", ".join((servers, workers, config.consistency, config.optimizer_in_words, *settings))
         view.note(f"{summary}{logs}")
     for name in ignored_variables(os.environ):
         view.note(f"{name} is ignored. Pass --{name[3:].lower().replace('_', '-')} to psctl run instead.")
-    fanout = Journal(sinks, view.note)
+    fanout = SinkFanout(sinks, view.note)
     fanout.start(Started(name, log_dir, options.script, options.args, config.model_dump(mode="json"), time.time()))
     with Supervisor(view.line, view.note, log_dir, options.grace_s) as supervisor:
-        monitor = Watch(control, rules, view, fanout, Figures(options.figures_s))
-        run = Run(options, config, control, view, supervisor, monitor, server, key, dashboard)
+        monitor = JobMonitor(control, rules, view, fanout, SystemMetrics(options.metrics_interval_s))
+        run = RunAttempt(options, config, control, view, supervisor, monitor, server, key, dashboard)
         code = run.execute()
-        resume = "auto" if monitor.kept else config.resume if config.resume.isdecimal() else ""
+        resume = "auto" if monitor.has_checkpoint else config.resume if config.resume.isdecimal() else ""
     if config.trace and log_dir is not None:
-        (log_dir / PEERS).write_text(json_text({"peers": control.status()["metrics"]}))
+        (log_dir / PEERS_FILE).write_text(json_text({"peers": control.status()["metrics"]}))
     return code, resume if run.server_lost and not supervisor.signals else ""

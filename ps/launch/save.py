@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from ps.types import Array
 
 
-FINISH_S = 2.0  # time that workers of an interrupted job get to finish their clock before saving starts
+FINISH_CLOCK_S = 2.0  # time that workers of an interrupted job get to finish their clock before saving starts
 
 
-def check_target(path: str, flag: str = "--save") -> None:
+def check_output_path(path: str, flag: str = "--save") -> None:
     """Raise ConfigError if `path` cannot be written, so that a bad path fails before training instead of after."""
     target = Path(path)
     if target.is_dir():
@@ -38,7 +38,7 @@ def save_command(path: str) -> list[str]:
     return [sys.executable, "-P", "-m", "ps.launch.save", path]
 
 
-def without_values(status: Mapping[str, Any]) -> str:
+def describe_missing_peers(status: Mapping[str, Any]) -> str:
     """Name the processes that must still join before any parameters can exist, or return "" if there are none."""
     absent = [f"server {server['shard']}" for server in status["servers"] if server["state"] == "expected"]
     no_workers = all(worker["state"] == "expected" for worker in status["workers"])
@@ -50,19 +50,19 @@ def partial_file(path: Path, pid: int) -> Path:
     return path.with_name(f".{path.name}.{pid}.part")
 
 
-def save_values(path: Path) -> None:
+def save_parameters(path: Path) -> None:
     """Pull all parameters and tables from the cluster named by the environment and write them to `path`.
 
     Raises:
         Error: Connecting or pulling failed.
         OSError: The file could not be written.
     """
-    from ps.tables.keys import names_in_files  # imported lazily: loads NumPy
+    from ps.tables.keys import export_names  # imported lazily: loads NumPy
 
     with ps.connect(role="reader") as reader:
         values = reader.pull()
         for name in reader.tables:
-            values |= zip(names_in_files(name), reader.table(name), strict=True)
+            values |= zip(export_names(name), reader.table(name), strict=True)
         write_safetensors(values, path)
 
 
@@ -70,12 +70,12 @@ def write_safetensors(values: Mapping[str, Array], path: Path) -> None:
     """Write arrays to a safetensors file atomically, so that a crash leaves either the old file or the new one."""
     import numpy as np  # imported lazily: the launcher also imports this module
 
-    from ps.checkpoint.tensors import contents_of, packed
+    from ps.checkpoint.safetensors_format import encode_safetensors, lazy_tensors
 
-    contents = contents_of({name: np.asarray(value) for name, value in values.items()})
+    contents = lazy_tensors({name: np.asarray(value) for name, value in values.items()})
     try:
         with atomic_write(path, partial_file(path, os.getpid())) as file:
-            file.writelines(packed(contents, {"format": "pt", "writer": f"ps {ps.__version__}"}))
+            file.writelines(encode_safetensors(contents, {"format": "pt", "writer": f"ps {ps.__version__}"}))
     except OSError as error:  # a full disk, among others
         raise OSError(f"{path}: {error.strerror or error}") from None
 
@@ -84,6 +84,6 @@ if __name__ == "__main__":
     for number in SIGNALS:  # the launcher handles these signals and cancels saving with SIGKILL
         signal.signal(number, signal.SIG_IGN)
     try:
-        save_values(Path(sys.argv[1]))
+        save_parameters(Path(sys.argv[1]))
     except (Error, OSError) as error:
         sys.exit(f"save: {error}")

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ps.errors import Error
-from ps.launch.process.signals import Asked
-from ps.launch.startup import for_good
+from ps.launch.gc_freeze import freeze_allocations
+from ps.launch.process.signals import SignalWatcher
 
 if TYPE_CHECKING:
     from ps.control.handshake import LinkEnd
@@ -26,17 +26,19 @@ def main() -> int:
     parser.add_argument("--record", type=Path, help="directory in which to record applied updates")
     args = parser.parse_args()
     try:
-        with Asked(obeys=os.getppid()) as signals:
+        with SignalWatcher(launcher_pid=os.getppid()) as signals:
             serve(args.listen, args.advertise, signals, args.record)
     except Error as error:
         print(f"ps server: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
-    return 128 + signals.number if signals.by else 0
+    return 128 + signals.number if signals.received else 0
 
 
-def serve(listen: str, advertise: str = "", signals: Asked | None = None, record: Path | None = None) -> LinkEnd | None:
+def serve(
+    listen: str, advertise: str = "", signals: SignalWatcher | None = None, record: Path | None = None
+) -> LinkEnd | None:
     """Join the cluster as a server, for shard PS_SHARD if set, and serve until the controller ends the job.
 
     If the controller is lost, keep serving until all workers have left or been unreachable for `timeout_s`.
@@ -54,7 +56,7 @@ def serve(listen: str, advertise: str = "", signals: Asked | None = None, record
         ConfigError: The address is in use, PS_KEY is invalid, or the controller rejected this server.
         DeadlineError: The controller is unreachable.
     """
-    with for_good():  # these imports start threads, so they must come after signals are blocked
+    with freeze_allocations():  # these imports start threads, so they must come after signals are blocked
         from ps.launch.serve.primary import serve_shard
 
     return serve_shard(listen, advertise, signals, record)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from ps.controller.rpc.metric_queue import Logged
+from ps.controller.rpc.metric_queue import LoggedMetrics
 from ps.errors import ConfigError
 
 _COMPARE: dict[str, Callable[[float, float], bool]] = {
@@ -18,11 +18,11 @@ _COMPARE: dict[str, Callable[[float, float], bool]] = {
     "<": operator.lt,
 }
 _LOWER_IS_BETTER = ("loss", "err")  # substrings of a metric name
-RUN = -1  # pseudo-rank of run-level metrics
-EPOCH = "epoch"  # the metric that --stop-after 10epochs counts
+RUN_RANK = -1  # pseudo-rank of run-level metrics
+EPOCH_METRIC = "epoch"  # the metric that --stop-after 10epochs counts
 
 
-class Report(NamedTuple):
+class MetricReport(NamedTuple):
     """One logged value of one metric."""
 
     seconds: float  # since the start of the run
@@ -32,7 +32,7 @@ class Report(NamedTuple):
     value: float
 
 
-class Progress(NamedTuple):
+class RunProgress(NamedTuple):
     """The progress of a run, as input to the stop rules."""
 
     seconds: float  # since the start of the run
@@ -40,10 +40,10 @@ class Progress(NamedTuple):
     epochs: list[float]  # last `epoch` logged by the same workers, or 0
 
 
-class Rule(Protocol):
+class StopRule(Protocol):
     """A stop rule, which returns the reason to stop the run, or None to continue."""
 
-    def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None: ...
+    def reason(self, progress: RunProgress, reports: Iterable[MetricReport]) -> str | None: ...
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class StopAfter:
     amount: float
     unit: str
 
-    def share(self, progress: Progress) -> float:
+    def fraction_done(self, progress: RunProgress) -> float:
         """Return the fraction of the limit reached so far, from 0 to 1."""
         done = {
             "s": progress.seconds,
@@ -66,8 +66,8 @@ class StopAfter:
         }[self.unit]
         return min(1.0, done / self.amount)
 
-    def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None:
-        return f"--stop-after {self.amount:g}{self.unit} is reached" if self.share(progress) >= 1 else None
+    def reason(self, progress: RunProgress, reports: Iterable[MetricReport]) -> str | None:
+        return f"--stop-after {self.amount:g}{self.unit} is reached" if self.fraction_done(progress) >= 1 else None
 
 
 @dataclass(frozen=True)
@@ -78,14 +78,14 @@ class StopWhen:
     sign: str
     bound: float
 
-    def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None:
+    def reason(self, progress: RunProgress, reports: Iterable[MetricReport]) -> str | None:
         for report in reports:
             if report.name == self.name and _COMPARE[self.sign](report.value, self.bound):
                 return f"--stop-when {self.name}{self.sign}{self.bound:g}: worker {report.rank} logged {report.value:g}"
         return None
 
 
-class Patience:
+class EarlyStopping:
     """An early-stopping rule that fires after N consecutive values of a metric, from any worker, fail to improve.
 
     Lower is better if the metric's name contains "loss" or "err"; otherwise higher is better.
@@ -95,20 +95,25 @@ class Patience:
         self.name, self.reports = name, reports
         self.sign = -1.0 if any(part in name.lower() for part in _LOWER_IS_BETTER) else 1.0
         self.best = float("-inf")
-        self.since = 0  # reports since the last improvement
+        self.reports_since_best = 0  # reports since the last improvement
 
-    def reason(self, progress: Progress, reports: Iterable[Report]) -> str | None:
+    def reason(self, progress: RunProgress, reports: Iterable[MetricReport]) -> str | None:
         for report in reports:
             if report.name == self.name:
                 better = self.sign * report.value > self.best
-                self.best, self.since = (self.sign * report.value, 0) if better else (self.best, self.since + 1)
-                if self.since >= self.reports:
+                self.best, self.reports_since_best = (
+                    (self.sign * report.value, 0) if better else (self.best, self.reports_since_best + 1)
+                )
+                if self.reports_since_best >= self.reports:
                     best = self.sign * self.best
-                    return f"--patience {self.name}:{self.reports}: no improvement on {best:g} in {self.since} reports"
+                    return (
+                        f"--patience {self.name}:{self.reports}: "
+                        f"no improvement on {best:g} in {self.reports_since_best} reports"
+                    )
         return None
 
 
-def stop_after(text: str) -> StopAfter:
+def parse_stop_after(text: str) -> StopAfter:
     """Parse a `--stop-after` value such as `5000clocks`. Raise ConfigError if it is malformed."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)(epochs?|clocks?|s)", text.replace(" ", ""))
     unit = {"epoch": "epochs", "clock": "clocks"}.get(match[2], match[2]) if match else ""
@@ -117,7 +122,7 @@ def stop_after(text: str) -> StopAfter:
     return StopAfter(float(match[1]), unit)
 
 
-def stop_when(text: str) -> StopWhen:
+def parse_stop_when(text: str) -> StopWhen:
     """Parse a `--stop-when` value such as `val_acc>=0.97`. Raise ConfigError if it is malformed."""
     match = re.fullmatch(r"([^<>=\s]+)\s*(>=|<=|>|<)\s*(\S+)", text.strip())
     try:
@@ -128,26 +133,26 @@ def stop_when(text: str) -> StopWhen:
     raise ConfigError(f"--stop-when: expected NAME>=NUMBER with >=, <=, > or <, such as 'val_acc>=0.97', got {text!r}")
 
 
-def patience(text: str) -> Patience:
+def parse_patience(text: str) -> EarlyStopping:
     """Parse a `--patience` value such as `val_loss:5`. Raise ConfigError if it is malformed."""
     name, _, reports = text.rpartition(":")
     if not name or not reports.isdecimal() or int(reports) < 1:
         raise ConfigError(f"--patience: expected NAME:REPORTS, such as val_loss:5, got {text!r}")
-    return Patience(name, int(reports))
+    return EarlyStopping(name, int(reports))
 
 
-def progress(status: Mapping[str, Any], seconds: float) -> Progress:
+def progress_from_status(status: Mapping[str, Any], seconds: float) -> RunProgress:
     """Extract the run's progress from the result of `ControlServer.status`."""
     surviving = [worker for worker in status["workers"] if worker["state"] != "lost"]
     live = [worker for worker in surviving if worker["state"] != "done"] or surviving
-    epochs = [float(worker["logged"].get(EPOCH, 0.0)) for worker in live]
-    return Progress(seconds, [int(worker["clock"]) for worker in live], epochs)
+    epochs = [float(worker["logged"].get(EPOCH_METRIC, 0.0)) for worker in live]
+    return RunProgress(seconds, [int(worker["clock"]) for worker in live], epochs)
 
 
-def reports(logs: Iterable[Logged], began: float) -> list[Report]:
+def flatten_logs(logs: Iterable[LoggedMetrics], started_at: float) -> list[MetricReport]:
     """Flatten `client.log` calls into one report per value, timed relative to the run's monotonic start time."""
     return [
-        Report(logged.at - began, logged.rank, logged.clock, name, value)
+        MetricReport(logged.at - started_at, logged.rank, logged.clock, name, value)
         for logged in logs
         for name, value in logged.values.items()
     ]

@@ -6,22 +6,23 @@ further id can be reserved. Recordings store these numbers.
 
 RAW = 0  # the uncompressed slice
 FACTORS = 11  # in a push, a factored gradient; in a pull reply, a step descriptor
-WRITTEN = 252  # values that the training script wrote to its parameters
-RULE = 253  # per-parameter optimizer settings
-SOME = 254  # gradients for only some of the parameters that share a slice
-SAME = 255  # in a pull reply: the receiver's copy is up to date
+WRITTEN_VALUES = 252  # values that the training script wrote to its parameters
+OPTIMIZER_OVERRIDE = 253  # per-parameter optimizer settings
+PARTIAL_BUNDLE = 254  # gradients for only some of the parameters that share a slice
+UNCHANGED = 255  # in a pull reply: the receiver's copy is up to date
 
 # Embedding table rows. The id has this meaning only for table slices; on dense slices a custom codec may use it.
-ROWS = 251
+TABLE_ROWS = 251
 
-NOTES = frozenset({RULE, WRITTEN})  # frames that carry parameter overrides instead of gradients
+# frames that carry parameter overrides instead of gradients
+OVERRIDE_IDS = frozenset({OPTIMIZER_OVERRIDE, WRITTEN_VALUES})
 
 # Ids that no codec may use, with descriptions for error messages.
-TAKEN = {
+RESERVED_IDS = {
     RAW: "the raw slice",
     FACTORS: "factored gradients",
-    WRITTEN: "written values",
-    RULE: "optimizer overrides",
-    SOME: "partial bundles",
-    SAME: "unchanged values",
+    WRITTEN_VALUES: "written values",
+    OPTIMIZER_OVERRIDE: "optimizer overrides",
+    PARTIAL_BUNDLE: "partial bundles",
+    UNCHANGED: "unchanged values",
 }

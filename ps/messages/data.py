@@ -6,15 +6,15 @@ from dataclasses import field
 from typing import Annotated
 
 from ps.messages.fields import (
-    AtClock,
+    ClockField,
     Codecs,
     Counts,
     Flag,
     Ids,
     Number,
+    RankField,
     Real,
     Text,
-    Worker,
 )
 from ps.types import frozen
 from ps.wire import message
@@ -28,7 +28,7 @@ from ps.wire_fields import CODES_E, INT64, RANK
 class Join:
     """A request to add a worker, or its new incarnation, to a shard. The reply is `JoinReply`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
 
 
@@ -37,7 +37,7 @@ class Join:
 class Init:
     """Initial values for new slices, one buffer each. The first values received win. The reply is `InitDone`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     slice_E: Ids
 
@@ -56,9 +56,9 @@ class Push:
             per-slice buffers.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     weight: Real
     slice_E: Ids
     seq_E: Counts
@@ -79,9 +79,9 @@ class Tick:
         base_E: Slice versions that the worker computed on.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     slice_E: Ids
     seq_E: Counts
     base_E: Counts
@@ -100,11 +100,11 @@ class Pull:
         mark_K: Version of the worker's view of each slice, or 0 if it has none. See `PullReply`.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     id: Number
     oldest: Number
-    clock: AtClock
+    clock: ClockField
     late: Flag
     slice_E: Ids
     seq_E: Counts
@@ -117,7 +117,7 @@ class Read:
     """A reader's request for the current values, which bypasses the consistency model. The reply is `PullReply`.
 
     Attributes:
-        mark_K: The slice version that the reader holds plus 1, or 0 for none. Unchanged slices are answered with SAME.
+        mark_K: The slice version that the reader holds plus 1, or 0 for none. A match is answered with UNCHANGED.
     """
 
     id: Number
@@ -130,16 +130,16 @@ class Read:
 class Leave:
     """A notification that a worker has finished, so the shard stops waiting for its clock. The reply is `LeaveDone`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
 
 
 @message(8)
 @frozen
-class Ask:
+class PushStatusRequest:
     """A request for the final results of pushes that the server has already received. The reply is `PushResults`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     slice_E: Ids
     seq_E: Counts
@@ -150,7 +150,7 @@ class Ask:
 
 @message(20)
 @frozen
-class Welcome:
+class JoinReply:
     """A shard's reply to `Join`, with the position from which the worker resumes.
 
     Attributes:
@@ -163,7 +163,7 @@ class Welcome:
 
     incarnation: Number
     joined: Flag
-    clock: AtClock  # shard-wide clock, needed when the shard holds no slices
+    clock: ClockField  # shard-wide clock, needed when the shard holds no slices
     slice_E: Ids
     seq_E: Counts
     clock_E: Counts
@@ -181,7 +181,7 @@ class InitDone:
 
 @message(22)
 @frozen
-class Verdicts:
+class PushResults:
     """The status of a worker's pushes, per slice.
 
     Attributes:
@@ -207,27 +207,27 @@ class Gap:
 
 @message(24)
 @frozen
-class Ticked:
+class TickAck:
     """An acknowledgment of `Tick`. `late` is set if a slice had already committed the round without this worker."""
 
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     late: Flag
 
 
 @message(25)
 @frozen
-class Values:
+class PullReply:
     """Parameter values in reply to `Pull` or `Read`: one buffer per slice, each from exactly one version.
 
     With pull compression or factor broadcast, `codec_K` gives the content of each buffer:
 
     - RAW: the full view. With factor broadcast, the optimizer state follows it.
-    - SAME: nothing, because the view is unchanged.
+    - UNCHANGED: nothing, because the view is unchanged.
     - FACTORS: a step descriptor, which lists the factors to apply and how.
     - Any other codec: a delta that advances the view from version `mark_K - 1` to `mark_K`.
 
-    Readers receive only RAW or SAME, and their `version_E` is the last commit that may have changed a value.
+    Readers receive only RAW or UNCHANGED, and their `version_E` is the last commit that may have changed a value.
 
     Attributes:
         lr: Current learning rate, which error feedback uses to rescale residuals.
@@ -258,7 +258,7 @@ class Waiting:
 
     id: Number
     slice: Annotated[int, RANK]
-    worker: Worker  # -1: the initial values are missing
+    worker: RankField  # -1: the initial values are missing
     clock: Annotated[int, INT64]
     silent_s: Real
 

@@ -20,7 +20,7 @@ from ps.wire_fields import (
     IDS_E,
     RANK,
     REAL,
-    listing,
+    list_of,
     optional,
     table,
     text,
@@ -28,9 +28,9 @@ from ps.wire_fields import (
 )
 
 TEXT_MAX = 16 << 10
-Worker: TypeAlias = Annotated[WorkerId, RANK]
+RankField: TypeAlias = Annotated[WorkerId, RANK]
 Number: TypeAlias = Annotated[int, COUNT]
-AtClock: TypeAlias = Annotated[Clock, COUNT]
+ClockField: TypeAlias = Annotated[Clock, COUNT]
 Ids: TypeAlias = Annotated[list[int], IDS_E]
 Counts: TypeAlias = Annotated[list[int], COUNTS_E]
 Array64: TypeAlias = Annotated[Int64, ARRAY]  # like Counts, but a NumPy array, for long lists
@@ -40,10 +40,10 @@ Real: TypeAlias = Annotated[float, REAL]
 Codecs: TypeAlias = Annotated[list[int], CODECS_K]
 
 RATE_MAX = 1e15  # upper bound on a reported throughput, in examples per second
-IN_ORDER: Int64 = np.empty(0, np.int64)
+IDENTITY_ORDER: Int64 = np.empty(0, np.int64)
 
 
-class Code(IntEnum):
+class PushStatus(IntEnum):
     """The status of a push to one slice."""
 
     GATHERED = 1  # received but not committed; the worker keeps the frame in case the server crashes
@@ -69,11 +69,11 @@ class RecordedSpec:
     slice_elements: Number
 
     @classmethod
-    def of(cls, parameter: Parameter) -> Self:
+    def from_parameter(cls, parameter: Parameter) -> Self:
         """Build the spec for a parameter, including the embedding-table fields if this class has them."""
         options = parameter.options
         table_fields: dict[str, Any] = (
-            {} if cls is RecordedSpec else {name: getattr(parameter, name) for name in OF_TABLES}
+            {} if cls is RecordedSpec else {name: getattr(parameter, name) for name in TABLE_FIELDS}
         )
         codecs = options.push_compression, options.pull_compression
         return cls(
@@ -88,7 +88,7 @@ class RecordedSpec:
             **table_fields,
         )
 
-    def parameter(self) -> Parameter:
+    def to_parameter(self) -> Parameter:
         """Convert the spec to a `Parameter`. Raise ConfigError if it describes an invalid one."""
         codecs = self.push_compression, self.pull_compression
         options = _options(self.lr_scale, self.weight_decay, *codecs, self.frozen, self.slice_elements)
@@ -109,13 +109,13 @@ class Spec(RecordedSpec):
     rows_max: Number = 0
     rowwise: Flag = False
 
-    def parameter(self) -> Parameter:
+    def to_parameter(self) -> Parameter:
         """Convert the spec to a `Parameter` with its table options. Raise ConfigError if it is invalid."""
-        plain = RecordedSpec.parameter(self)
-        return replace(plain, **{name: getattr(self, name) for name in OF_TABLES}) if self.buckets else plain
+        plain = RecordedSpec.to_parameter(self)
+        return replace(plain, **{name: getattr(self, name) for name in TABLE_FIELDS}) if self.buckets else plain
 
 
-OF_TABLES = tuple(field.name for field in fields(Spec)[len(fields(RecordedSpec)) :])
-BATCH_MAX = 1 << 20  # maximum number of parameters in one registration
-Specs: TypeAlias = Annotated[tuple[Spec, ...], table(Spec, BATCH_MAX)]
-RecordedSpecs: TypeAlias = Annotated[tuple[RecordedSpec, ...], listing(RecordedSpec, BATCH_MAX)]
+TABLE_FIELDS = tuple(field.name for field in fields(Spec)[len(fields(RecordedSpec)) :])
+REGISTRATION_PARAMETERS_MAX = 1 << 20  # maximum number of parameters in one registration
+Specs: TypeAlias = Annotated[tuple[Spec, ...], table(Spec, REGISTRATION_PARAMETERS_MAX)]
+RecordedSpecs: TypeAlias = Annotated[tuple[RecordedSpec, ...], list_of(RecordedSpec, REGISTRATION_PARAMETERS_MAX)]

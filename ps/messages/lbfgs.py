@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from ps.messages.fields import AtClock, Counts, Flag, Number, Real, Text, Worker
+from ps.messages.fields import ClockField, Counts, Flag, Number, RankField, Real, Text
 from ps.types import frozen
 from ps.wire import message
-from ps.wire_fields import REAL, listing, optional, tuple_of
+from ps.wire_fields import REAL, list_of, optional, tuple_of
 
 MEMORY_MAX = 100  # maximum L-BFGS history size, in curvature pairs
 VALUES, POINT, SUM = 0, 1, 2  # ids of a shard's built-in vectors: parameters, current point, gradient sum there
@@ -18,7 +18,7 @@ VALUES, POINT, SUM = 0, 1, 2  # ids of a shard's built-in vectors: parameters, c
 
 @message(100)
 @frozen
-class Seek:
+class WorkRequest:
     """Worker -> controller: a request for the next L-BFGS work item.
 
     The reply is `WorkItem` or `MinimizeResult`, or `Waiting` if the request is repeated. All workers must agree on the
@@ -30,22 +30,22 @@ class Seek:
         fingerprint: A value computed from the first row. It is nearly equal on workers that have the same data.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     examples: Number
     rows: Number
     steps: Number
     memory: Number
     tolerance: Real
-    shown: Real
+    fingerprint: Real
     number: Number  # increasing request id
     waits: Flag  # the worker is idle
 
 
 @message(101)
 @frozen
-class Portion:
+class WorkItem:
     """Controller -> worker: an assignment to compute the loss and gradients of rows [start, stop) at a point.
 
     `steps` and `loss` report the solver's progress. `loss` is None until the first pass over the data is complete.
@@ -53,7 +53,7 @@ class Portion:
 
     number: Number  # request id
     point: Number
-    portion: Number
+    item: Number
     start: Number
     stop: Number
     steps: Number
@@ -62,22 +62,22 @@ class Portion:
 
 @message(102)
 @frozen
-class Summed:
+class WorkResult:
     """Worker -> controller: a work item is complete, and every shard has its gradients.
 
     If the loss or a gradient is not finite, `loss` is None and no gradients were sent.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     point: Number
-    portion: Number
+    item: Number
     loss: Annotated[float | None, optional(REAL)]
 
 
 @message(103)
 @frozen
-class Found:
+class MinimizeResult:
     """Controller -> worker: minimization has ended, and `point` is the best point found."""
 
     number: Number  # request id
@@ -85,7 +85,7 @@ class Found:
     steps: Number
     loss: Annotated[float | None, optional(REAL)]  # None if stopped before the first loss was computed
     passes: Number
-    why: Text
+    reason: Text
 
 
 @frozen
@@ -94,12 +94,12 @@ class Term:
 
     into: Number
     factor: Real
-    of: Number
+    source: Number
 
 
 @message(104)
 @frozen
-class Combine:
+class CombineVectors:
     """Controller -> shard: compute linear combinations of vectors in order, then reply with `DotProducts`.
 
     Attributes:
@@ -111,8 +111,8 @@ class Combine:
 
     number: Number
     point: Number
-    portions: Number
-    terms: Annotated[tuple[Term, ...], listing(Term, 8 * MEMORY_MAX)]
+    item_count: Number
+    terms: Annotated[tuple[Term, ...], list_of(Term, 8 * MEMORY_MAX)]
     left_P: Counts
     right_P: Counts
     ends: Flag = False
@@ -120,7 +120,7 @@ class Combine:
 
 @message(105)
 @frozen
-class Combined:
+class DotProducts:
     """Shard -> controller: this shard's contribution to the requested dot products."""
 
     shard: Number
@@ -130,7 +130,7 @@ class Combined:
 
 @message(106)
 @frozen
-class WantPoint:
+class PointRequest:
     """Worker -> shard: a request for the parameter values at an L-BFGS point. The reply is `PointReply`."""
 
     point: Number
@@ -138,7 +138,7 @@ class WantPoint:
 
 @message(107)
 @frozen
-class Point:
+class PointReply:
     """Shard -> worker: the shard's values at a point, as float32 or float64. An obsolete point has no buffer."""
 
     point: Number
@@ -146,20 +146,20 @@ class Point:
 
 @message(108)
 @frozen
-class Gradients:
+class WorkGradients:
     """Worker -> shard: the summed gradients of one work item, in the point's dtype. The reply is `GradientsAck`."""
 
     point: Number
-    portion: Number
+    item: Number
 
 
 @message(109)
 @frozen
-class Counted:
+class GradientsAck:
     """An acknowledgment that a work item's gradients have arrived from some worker.
 
     A shard sends it for itself; the controller sends it once all shards have the gradients.
     """
 
     point: Number
-    portion: Number
+    item: Number

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from ps.keyspace import NAME_BYTES_MAX
-from ps.messages.fields import AtClock, Counts, Flag, Ids, Number, Text, Worker
+from ps.messages.fields import ClockField, Counts, Flag, Ids, Number, RankField, Text
 from ps.types import frozen
 from ps.wire import message
 from ps.wire_fields import COUNT, text, tuple_of
@@ -13,24 +13,24 @@ from ps.wire_fields import COUNT, text, tuple_of
 
 @message(82)
 @frozen
-class Mail:
+class P2PMessage:
     """An array sent to a named mailbox of another pipeline stage. The reply is `P2PAck`.
 
     `index` is the array's position among those that the sender has put in this mailbox during this clock.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     box: Annotated[str, text(NAME_BYTES_MAX)]
-    clock: AtClock
-    place: Number
+    clock: ClockField
+    index: Number
     dtype: Annotated[str, text(16)]
     shape: Annotated[tuple[int, ...], tuple_of(COUNT, 64)]
 
 
 @message(83)
 @frozen
-class MailHad:
+class P2PAck:
     """An acknowledgment that a p2p message has arrived.
 
     Attributes:
@@ -38,28 +38,28 @@ class MailHad:
         closed_clock: The receiver will never need messages from before this clock again, even after a restart.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     box: Annotated[str, text(NAME_BYTES_MAX)]
-    clock: AtClock
-    place: Number
+    clock: ClockField
+    index: Number
     taken: Flag
-    over: AtClock
+    closed_clock: ClockField
 
 
 @message(84)
 @frozen
-class Partner:
+class PeerStarted:
     """Controller -> worker: a peer worker has started. In a multi-process run, it listens at `address`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    place: Text
+    address: Text
 
 
 @message(85)
 @frozen
-class PartnerOver:
+class PeerEnded:
     """Controller -> worker: a peer worker will send no more messages.
 
     Attributes:
@@ -67,23 +67,23 @@ class PartnerOver:
         lost: The peer was a stage of the receiver's pipeline and has failed, so the receiver must leave too.
     """
 
-    worker: Worker
-    clock: AtClock
-    why: Text
+    worker: RankField
+    clock: ClockField
+    reason: Text
     lost: Flag
 
 
 @message(86)
 @frozen
-class Missed:
+class PeerStatusRequest:
     """Worker -> controller: a request for the status of the pipeline stage that the worker is waiting for.
 
     `blocked_on` is that stage's rank, or -1 for the stage with the lowest clock. The reply is `Waiting`.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    by: Worker
+    blocked_on: RankField
 
 
 @message(87)
@@ -94,24 +94,24 @@ class BlockedOnReceive:
     It is a separate type because controller state files store `Blocked`, whose layout therefore cannot change.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    by: Worker
-    why: Text
+    blocked_on: RankField
+    reason: Text
 
 
 @message(110)
 @frozen
-class Factored:
+class PeerFactors:
     """Worker -> worker: a copy of the factored gradients that the sender pushed to the servers.
 
     There is no acknowledgment: a worker that misses the factors pulls the full values instead. `seq_E` and `shared_K`
     are as in `Push`.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     slice_E: Ids
     seq_E: Counts
     shared_K: Counts

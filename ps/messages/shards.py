@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ps.messages.fields import Array64, AtClock, Flag, Number, Real, Specs, Text, Worker
+from ps.messages.fields import Array64, ClockField, Flag, Number, RankField, Real, Specs, Text
 from ps.types import frozen
 from ps.wire import message
 
 
 @message(44)
 @frozen
-class Place:
+class PlaceSlices:
     """Controller -> shard: newly registered parameters and the shard of each slice. The reply is `SlicesPlaced`."""
 
     batch: Number
@@ -21,7 +21,7 @@ class Place:
 
 @message(45)
 @frozen
-class Placed:
+class SlicesPlaced:
     """Shard -> controller: an acknowledgment of `PlaceSlices`."""
 
     shard: Number
@@ -47,40 +47,40 @@ class CommittedByAll:
 
 @message(52)
 @frozen
-class Lost:
+class WorkerLost:
     """Controller -> shard: a worker has failed. If `wait` is set, its rank is reserved for a restart."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     wait: Flag
 
 
 @message(61)
 @frozen
-class Rate:
+class LrChange:
     """Controller -> shard: use this learning rate from `at_clock` onward. The reply is `CommandAck`."""
 
     order: Number
     lr: Real
-    at_clock: AtClock
+    at_clock: ClockField
 
 
 @message(62)
 @frozen
-class Rest:
+class WorkerIdle:
     """Controller -> shard: a worker has paused pushing to wait for others, or has resumed.
 
     The reply is `CommandAck`.
     """
 
     order: Number
-    worker: Worker
-    resting: Flag
+    worker: RankField
+    is_idle: Flag
 
 
 @message(63)
 @frozen
-class Confirmed:
+class CommandAck:
     """Shard -> controller: the command numbered `order` has been executed."""
 
     shard: Number
@@ -89,17 +89,17 @@ class Confirmed:
 
 @message(75)
 @frozen
-class Led:
+class PrimaryChanged:
     """Controller -> workers and readers: a shard has a new primary server."""
 
     shard: Number
-    seat: Number  # see `ps.controller.core.replica_roles`
-    place: Text = ""  # the new primary's address in a multi-process run
+    replica_id: Number  # see `ps.controller.core.replica_roles`
+    address: Text = ""  # the new primary's address in a multi-process run
 
 
 @message(76)
 @frozen
-class Lead:
+class Promote:
     """Controller -> follower: become the shard's primary. Later messages in the same header go to the new primary."""
 
     shard: Number
@@ -107,29 +107,29 @@ class Lead:
 
 @message(77)
 @frozen
-class Copied:
+class FollowerStatus:
     """Primary -> controller: whether the follower with this `replica_id` is eligible for failover.
 
     `in_sync` is false if the follower has missed data or has been unresponsive for too long.
     """
 
     shard: Number
-    seat: Number
-    whole: Flag
+    replica_id: Number
+    in_sync: Flag
 
 
 @message(78)
 @frozen
-class Followed:
+class AssignFollower:
     """Controller -> primary: accept only the follower with this `replica_id`, or none if it is 0."""
 
     shard: Number
-    seat: Number
+    replica_id: Number
 
 
 @message(79)
 @frozen
-class Follow:
+class SyncRequest:
     """Follower -> primary: a request for the shard's full state, sent as `ReplicationEntry` messages from position 1.
 
     Attributes:
@@ -137,13 +137,13 @@ class Follow:
     """
 
     shard: Number
-    seat: Number
+    replica_id: Number
     stream: Number
 
 
 @message(80)
 @frozen
-class Fed:
+class ReplicationEntry:
     """Primary -> follower: the next entry of the replication stream.
 
     The buffers hold its content; see `ps.server.replication.stream`. `stream` numbers the streams that this primary has
@@ -156,7 +156,7 @@ class Fed:
 
 @message(81)
 @frozen
-class Had:
+class ReplicationAck:
     """Follower -> primary: all replication entries up to `position` have arrived."""
 
     stream: Number
@@ -165,7 +165,7 @@ class Had:
 
 @message(73)
 @frozen
-class Cut:
+class CheckpointCut:
     """Controller -> shard: checkpoint each slice once every worker has reached its clock in `clock_W` on that slice.
 
     The reply is `CheckpointFileWritten` or `CutMissed`.
@@ -178,7 +178,7 @@ class Cut:
 
 @message(74)
 @frozen
-class Passed:
+class CutMissed:
     """Shard -> controller: a checkpoint cut arrived too late, because a slice had already advanced past it."""
 
     shard: Number

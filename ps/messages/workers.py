@@ -6,7 +6,7 @@ from dataclasses import field
 from typing import Annotated
 
 from ps.keyspace import NAME_BYTES_MAX
-from ps.messages.fields import IN_ORDER, Array64, AtClock, Flag, Number, Real, Specs, Text, Worker
+from ps.messages.fields import IDENTITY_ORDER, Array64, ClockField, Flag, Number, RankField, Real, Specs, Text
 from ps.types import frozen
 from ps.wire import message
 from ps.wire_fields import INT64, REAL, text, tuple_of
@@ -25,15 +25,15 @@ class Enroll:
         address: Where other workers connect to this one in a multi-process run.
     """
 
-    rank: Worker
+    rank: RankField
     reader: Flag
     nonce: Number
-    place: Text = ""
+    address: Text = ""
 
 
 @message(41)
 @frozen
-class Enrolled:
+class EnrollReply:
     """Controller -> worker or reader: the assigned rank and incarnation, and the state of the run.
 
     Attributes:
@@ -43,7 +43,7 @@ class Enrolled:
         passed: Number of barriers that an earlier incarnation passed before its first clock. This one skips them.
     """
 
-    rank: Worker
+    rank: RankField
     incarnation: Number
     nonce: Number  # copied from the `Enroll` request
     size: Number
@@ -66,7 +66,7 @@ class Register:
             reply.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     batch: Number
     specs: Specs
@@ -76,7 +76,7 @@ class Register:
 
 @message(43)
 @frozen
-class Registered:
+class RegisterReply:
     """Controller -> worker: the shard assigned to each slice of a registration.
 
     If `initialize` is set, this worker must send the initial values to the servers and report `RegistrationReady`. It
@@ -84,43 +84,43 @@ class Registered:
     """
 
     batch: Number
-    initialise: Flag
+    initialize: Flag
     epoch: Number
     shard_E: Array64
     compression: Text = ""  # the codec that `auto` selected for this registration
-    why: Text = ""
+    compression_reason: Text = ""
     # Permutation from this worker's parameter order to the cluster's order; empty if they are the same.
-    order_P: Array64 = field(default_factory=lambda: IN_ORDER)
+    order_P: Array64 = field(default_factory=lambda: IDENTITY_ORDER)
 
 
 @message(59)
 @frozen
-class BatchReady:
+class RegistrationReady:
     """Worker -> controller: the servers have the initial values for this registration."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     batch: Number
 
 
 @message(68)
 @frozen
-class BatchAsked:
+class RegistrationPoll:
     """Worker -> controller: a status request for a pending registration. The `Waiting` reply names the blocker."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     batch: Number
 
 
 @message(46)
 @frozen
-class Progress:
+class ProgressReport:
     """Worker -> controller: a heartbeat with the worker's current clock."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
 
 
 @message(49)
@@ -131,10 +131,10 @@ class Barrier:
     `has_ticked` is set if this incarnation has finished a clock.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     number: Number
-    begun: Flag
+    has_ticked: Flag
 
 
 @message(50)
@@ -150,7 +150,7 @@ class BarrierOpen:
 class EpochDone:
     """Worker -> controller: the worker has finished its data shard for this epoch."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     epoch: Number
 
@@ -165,10 +165,10 @@ class EpochEnd:
 
 @message(56)
 @frozen
-class Skipped:
+class ExamplesSkipped:
     """Worker -> controller: the number of examples that the worker skipped because `EpochEnd` ended the epoch early."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     epoch: Number
     examples: Number
@@ -184,15 +184,15 @@ class Blocked:
         reason: Human-readable description of the wait.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    by: Worker
-    why: Text
+    blocked_on: RankField
+    reason: Text
 
 
 @message(65)
 @frozen
-class Lease:
+class LeaseRequest:
     """Worker -> controller: a request for the next examples of a dataset, with a report of completed ones.
 
     The reply is `LeaseGranted` once examples are available. Until then, each request gets `LeaseDeferred`. Positions
@@ -207,7 +207,7 @@ class Lease:
         start_P: With `stop_P`, the ranges of positions that the worker has completed.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     data: Annotated[str, text(NAME_BYTES_MAX)]
     examples: Number
@@ -223,7 +223,7 @@ class Lease:
 
 @message(66)
 @frozen
-class Leased:
+class LeaseGranted:
     """Controller -> worker: a lease on positions [start, stop) of one epoch. An empty range means the data is
     exhausted.
 
@@ -246,7 +246,7 @@ class Leased:
 
 @message(67)
 @frozen
-class Withheld:
+class LeaseDeferred:
     """Controller -> worker: no examples are available, because other workers hold the remaining leases.
 
     Attributes:
@@ -258,8 +258,8 @@ class Withheld:
 
     data: Annotated[str, text(NAME_BYTES_MAX)]
     id: Number
-    asked: Number
-    worker: Worker
+    request_clock: Number
+    worker: RankField
     clock: Annotated[int, INT64]
     silent_s: Real
 
@@ -269,11 +269,11 @@ class Withheld:
 class SetLr:
     """Worker -> controller: set the learning rate to `lr` from `at_clock` onward. The reply is `LrSet`."""
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     id: Number
     lr: Real
-    at_clock: AtClock
+    at_clock: ClockField
 
 
 @message(60)
@@ -286,14 +286,14 @@ class LrSet:
 
 @message(58)
 @frozen
-class Log:
+class LogMetrics:
     """Worker -> controller: metrics that the script logged `ago` seconds earlier, for display, stop rules and
     sweeps.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
-    clock: AtClock
+    clock: ClockField
     ago: Annotated[float, REAL]
     names: Annotated[tuple[str, ...], tuple_of(text(NAME_BYTES_MAX), LOG_VALUES_MAX)]
     values: Annotated[tuple[float, ...], tuple_of(REAL, LOG_VALUES_MAX)]
@@ -307,7 +307,7 @@ class Done:
     `leaves` is set if the worker was asked to leave while the job continues.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     error: Text
     leaves: Flag = False
@@ -315,7 +315,7 @@ class Done:
 
 @message(70)
 @frozen
-class KeepState:
+class CaptureState:
     """Controller -> worker: capture the worker's state for checkpoint `number`. The reply is `StateCaptured`.
 
     Attributes:
@@ -325,33 +325,33 @@ class KeepState:
 
     cut: Number
     number: Number
-    clock: AtClock
+    clock: ClockField
 
 
 @message(71)
 @frozen
-class StateKept:
+class StateCaptured:
     """Worker -> controller: the clock at which the worker captured its checkpoint state.
 
     A clock later than the requested one means that the request arrived too late.
     """
 
-    worker: Worker
+    worker: RankField
     incarnation: Number
     cut: Number
-    clock: AtClock
+    clock: ClockField
 
 
 @message(72)
 @frozen
-class Written:
+class CheckpointFileWritten:
     """Worker or shard -> controller: the result of writing a checkpoint file. `error` is empty on success."""
 
     cut: Number
     name: Annotated[str, text(NAME_BYTES_MAX)]
     nbytes: Number
     crc32: Number
-    why: Text = ""
+    error: Text = ""
 
 
 @message(51)

@@ -25,8 +25,8 @@ from ps.optim.rmsprop import Rmsprop
 from ps.optim.schedules import Constant, Cosine, InverseSqrt, Schedule, StepDecay
 from ps.optim.sgd import Sgd
 from ps.optim.staleness import Staleness
-from ps.optim.wrapper import Wrapper, refuse_sum
-from ps.plugins import build, own_class, parse_spec, split_chain
+from ps.optim.wrapper import Wrapper, check_wrappable
+from ps.plugins import build, import_class, parse_spec, split_chain
 
 __all__ = ["OPTIMIZERS", "SCHEDULES", "WRAPPERS", "Optimizer", "Schedule", "Step", "Wrapper", "optimizer", "schedule"]
 
@@ -67,7 +67,7 @@ def optimizer(spec: str) -> Optimizer:
     _check_last(last, spec)
     chain = build("optimizer", OPTIMIZERS, last)
     for component in reversed(wrappers):
-        refuse_sum(parse_spec(component)[0], chain)
+        check_wrappable(parse_spec(component)[0], chain)
         chain = build("optimizer", WRAPPERS, component, {"inner": chain})
     return chain
 
@@ -82,13 +82,13 @@ def schedule(spec: str) -> Schedule:
         ConfigError: The name or an option is unknown, or a value is out of range.
     """
     name, _ = parse_spec(spec)
-    _check_subclass("schedule", name, SCHEDULES.get(name) or own_class(name), Schedule)
+    _check_subclass("schedule", name, SCHEDULES.get(name) or import_class(name), Schedule)
     return build("schedule", SCHEDULES, spec)
 
 
 def _check_wrapper(component: str, spec: str) -> None:
     name, options = parse_spec(component)
-    plugin_class = WRAPPERS.get(name) or OPTIMIZERS.get(name) or own_class(name)
+    plugin_class = WRAPPERS.get(name) or OPTIMIZERS.get(name) or import_class(name)
     if plugin_class is not None and issubclass(plugin_class, Optimizer) and not issubclass(plugin_class, Wrapper):
         raise ConfigError(
             f"optimizer: In {spec!r}, only wrappers ({', '.join(WRAPPERS)}) may precede a '+', but {name!r} is an "
@@ -101,7 +101,7 @@ def _check_wrapper(component: str, spec: str) -> None:
 
 def _check_last(component: str, spec: str) -> None:
     name, _ = parse_spec(component)
-    plugin_class = OPTIMIZERS.get(name) or WRAPPERS.get(name) or own_class(name)
+    plugin_class = OPTIMIZERS.get(name) or WRAPPERS.get(name) or import_class(name)
     if plugin_class is not None and issubclass(plugin_class, Wrapper):
         raise ConfigError(
             f"optimizer: {spec!r} ends with the wrapper {name!r}. Append an optimizer, as in {spec}+sgd:lr=0.1"

@@ -25,7 +25,7 @@ class Wrapper(Optimizer):
     weight_decay: float = field(init=False)
 
     def __post_init__(self) -> None:
-        refuse_sum(type(self).__name__, self.inner)
+        check_wrappable(type(self).__name__, self.inner)
         object.__setattr__(self, "lr", self.inner.lr)
         object.__setattr__(self, "weight_decay", self.inner.weight_decay)
 
@@ -47,7 +47,7 @@ class Wrapper(Optimizer):
         self.inner.update(w_N, grad_N, state[len(self.STATE) :], out_N, step)
 
 
-def refuse_sum(name: str, inner: Optimizer) -> None:
+def check_wrappable(name: str, inner: Optimizer) -> None:
     """Raise ConfigError if `inner` sums pushes directly, which leaves a wrapper no gradient or rate to adjust."""
     if inner.TAKES == "sum":
         raise ConfigError(

@@ -22,24 +22,24 @@ from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter
-from ps.launch.options import RunOptions, check_script, look_beside
+from ps.launch.options import RunOptions, add_script_dir_to_path, check_script
 from ps.launch.run import run_cluster
 from ps.metrics import Snapshot, Span, series
-from ps.predict.profile import Check, Codec, Cost, Costs, Measured, Tensor
+from ps.predict.profile import CompressionOptions, Cost, Costs, Measured, ProfiledParameter, ValidationRun
 from ps.sim.network import Network
 from ps.sim.scale import Profile, simulate
 
 RUN_S = 4.0  # run length after the first clock; extended up to MAX_RUN_S if too few steps have finished
-LONGEST_S = 20.0
-BEGIN_S = 30.0  # from process start to the end of the first clock
+MAX_RUN_S = 20.0
+STARTUP_TIMEOUT_S = 30.0  # from process start to the end of the first clock
 WARM_UP = 3  # initial steps to discard
 STEPS_MIN = 5  # steps required after the warm-up
 CLOCKS = 5  # simulated
-HALVINGS = 30  # shrinks the search interval to 1e-9 of its size
-BARE = str(Path(__file__).with_name("empty_workload.py"))
+BISECTION_STEPS = 30  # shrinks the search interval to 1e-9 of its size
+EMPTY_WORKLOAD = str(Path(__file__).with_name("empty_workload.py"))
 
 
-class Watching(ControlServer):
+class ProfilingController(ControlServer):
     """A controller that records the peers' metrics history and stops the run once there is enough data."""
 
     def __init__(self, config: RunConfig) -> None:
@@ -62,12 +62,16 @@ class Watching(ControlServer):
         """Return the reason to stop the profiling run, or None to continue."""
         now, started_at = time.monotonic(), status["began_at"]
         if started_at is None:
-            return f"no step finished within {BEGIN_S:g} s" if now > self._created_at + BEGIN_S else None
+            return (
+                f"no step finished within {STARTUP_TIMEOUT_S:g} s"
+                if now > self._created_at + STARTUP_TIMEOUT_S
+                else None
+            )
         enough = min(worker["clock"] for worker in status["workers"]) > WARM_UP + STEPS_MIN
-        return "profiling finished" if now > started_at + (RUN_S if enough else LONGEST_S) else None
+        return "profiling finished" if now > started_at + (RUN_S if enough else MAX_RUN_S) else None
 
 
-class Step(NamedTuple):
+class MeasuredStep(NamedTuple):
     """One worker step: its total, compute and encoding time in seconds, and the bytes pushed and pulled."""
 
     seconds: float
@@ -96,7 +100,7 @@ class Sample:
     """
 
     parameters: list[Parameter]
-    steps: Sequence[Step]
+    steps: Sequence[MeasuredStep]
     server_s: Sequence[float]
     push_share: float = 1.0
     pull_share: float = 1.0
@@ -146,20 +150,23 @@ def measure(
         ConfigError: An argument is invalid, or a run failed or ended too early.
     """
     check_script("SCRIPT", script)
-    look_beside(script)
+    add_script_dir_to_path(script)
     config = RunConfig.check({**options, "consistency": "bsp"})
     single = observe(script, args, options, 1)
-    bare = observe_bare() if bare is None else bare
-    costs = fitted(bare, single)
+    bare = observe_empty_workload() if bare is None else bare
+    costs = fit_costs(bare, single)
     check = None
     if with_check:
         pair = observe(script, args, options, 2)
         predicted_s = single.predicted_s(costs.on(Network()), median(step.compute_s for step in pair.steps), workers=2)
-        check = Check(measured_s=median(step.seconds for step in pair.steps), predicted_s=predicted_s)
+        check = ValidationRun(measured_s=median(step.seconds for step in pair.steps), predicted_s=predicted_s)
     return Measured(
         script=" ".join([script, *args]),
-        codec=Codec.of(config),
-        parameters=[Tensor(name=param.name, shape=list(param.shape), dtype=param.dtype) for param in single.parameters],
+        codec=CompressionOptions.of(config),
+        parameters=[
+            ProfiledParameter(name=param.name, shape=list(param.shape), dtype=param.dtype)
+            for param in single.parameters
+        ],
         compute_s=sorted(step.compute_s for step in single.steps),
         optimizer=single.optimizer,
         steps_itself=bool(single.optimizer),  # ps.torch and ps.jax register one; other scripts only push gradients
@@ -170,7 +177,7 @@ def measure(
     )
 
 
-def fitted(bare: Sample, one: Sample) -> Costs:
+def fit_costs(bare: Sample, one: Sample) -> Costs:
     """Fit the costs with which the simulator reproduces the measured step times.
 
     Per-message costs come from the empty workload: the server's is its CPU time, capped at half the communication time,
@@ -202,7 +209,7 @@ def _solve_cost(sample: Sample, known: Costs, name: str) -> Cost:
 
     def solve(rest_s: float) -> float:
         low, high = 0.0, rest_s + encode_s
-        for _ in range(HALVINGS):
+        for _ in range(BISECTION_STEPS):
             middle = (low + high) / 2
             candidate: dict[str, Any] = {name: middle}
             step_s = sample.predicted_s(replace(network, **candidate))
@@ -213,9 +220,9 @@ def _solve_cost(sample: Sample, known: Costs, name: str) -> Cost:
     return Cost(low=solve(low), median=solve(mid), high=solve(high))
 
 
-def observe_bare() -> Sample:
+def observe_empty_workload() -> Sample:
     """Measure the empty workload. The result can be reused for any script."""
-    return observe(BARE, (), {}, 1)
+    return observe(EMPTY_WORKLOAD, (), {}, 1)
 
 
 # ---- Single runs ----
@@ -223,10 +230,10 @@ def observe_bare() -> Sample:
 
 def observe(script: str, args: Sequence[str], options: Mapping[str, Any], workers: int) -> Sample:
     """Run the script for a few seconds with one server. Raise ConfigError if it fails or ends too early."""
-    controllers: list[Watching] = []
+    controllers: list[ProfilingController] = []
 
-    def control(config: RunConfig) -> Watching:
-        controllers.append(Watching(config))
+    def control(config: RunConfig) -> ProfilingController:
+        controllers.append(ProfilingController(config))
         return controllers[-1]
 
     config = {**options, "consistency": "bsp", "servers": 1, "workers": workers, "trace": True}
@@ -242,7 +249,7 @@ def observe(script: str, args: Sequence[str], options: Mapping[str, Any], worker
     spans = [
         Snapshot.from_dict(snapshots[-1]).spans for peer, snapshots in history.items() if peer.startswith("worker:")
     ]
-    steps = [step for worker_spans in spans for step in list(steps_of(worker_spans))[WARM_UP:]]
+    steps = [step for worker_spans in spans for step in list(steps_from_spans(worker_spans))[WARM_UP:]]
     if len(steps) < STEPS_MIN:
         raise ConfigError(f"{script}: Too few steps to profile. Run at least {WARM_UP + STEPS_MIN} steps.")
     parameters = controllers[0].parameters()
@@ -250,11 +257,11 @@ def observe(script: str, args: Sequence[str], options: Mapping[str, Any], worker
     if not server_s:
         raise ConfigError(f"{script}: The run was too short to profile. Make it train for at least {RUN_S:g} s.")
     sample = Sample(parameters, steps, server_s)
-    shares = shares_of(script, steps, sample.nbytes)
+    shares = traffic_fractions(script, steps, sample.nbytes)
     return replace(sample, push_share=shares[0], pull_share=shares[1], optimizer=controllers[0].script_optimizer())
 
 
-def shares_of(script: str, steps: Sequence[Step], nbytes: int) -> tuple[float, float]:
+def traffic_fractions(script: str, steps: Sequence[MeasuredStep], nbytes: int) -> tuple[float, float]:
     """Return the mean bytes pushed and pulled per step as fractions of `nbytes`. Raise ConfigError if either is 0."""
     pushed, pulled = sum(step.pushed for step in steps), sum(step.pulled for step in steps)
     for direction, total in (("push", pushed), ("pull", pulled)):
@@ -263,7 +270,7 @@ def shares_of(script: str, steps: Sequence[Step], nbytes: int) -> tuple[float, f
     return pushed / nbytes / len(steps), pulled / nbytes / len(steps)
 
 
-def steps_of(spans: Sequence[Span]) -> Iterator[Step]:
+def steps_from_spans(spans: Sequence[Span]) -> Iterator[MeasuredStep]:
     """Yield one worker's steps from its spans. A span belongs to the step in which it starts."""
     operations = [span for span in spans if span.name in ("blocked", "push", "encode", "pull")]
     for step in (span for span in spans if span.name == "step"):
@@ -272,7 +279,7 @@ def steps_of(spans: Sequence[Span]) -> Iterator[Step]:
             waits = [(span.start, span.end) for span in in_step if span.name in ("blocked", "push")]
             encode_s = sum(span.end - span.start for span in in_step if span.name == "encode")
             seconds, nbytes = step.end - step.start, (_total_bytes(in_step, "encode"), _total_bytes(in_step, "pull"))
-            yield Step(seconds, seconds - _union_length(waits), encode_s, *nbytes)
+            yield MeasuredStep(seconds, seconds - _union_length(waits), encode_s, *nbytes)
 
 
 def _total_bytes(spans: Sequence[Span], name: str) -> int:

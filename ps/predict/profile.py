@@ -16,7 +16,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter
-from ps.plugins import describe
+from ps.plugins import format_validation_error
 from ps.sim.network import Network
 from ps.sim.scale import Profile
 from ps.stragglers import slowdowns
@@ -26,13 +26,13 @@ NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Share = Annotated[float, Field(gt=0, allow_inf_nan=False)]
 
 
-class Part(BaseModel):
+class ProfileSection(BaseModel):
     """Base class for the objects in a profile file. Unknown keys are rejected."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
 
 
-class Tensor(Part):
+class ProfiledParameter(ProfileSection):
     """The name, shape and dtype of a parameter."""
 
     name: str
@@ -40,7 +40,7 @@ class Tensor(Part):
     dtype: str = "float32"
 
 
-class Cost(Part):
+class Cost(ProfileSection):
     """A cost in seconds or seconds per byte: its median, 5th percentile (`low`) and 95th percentile (`high`)."""
 
     median: NonNegative
@@ -54,17 +54,17 @@ class Cost(Part):
         return cls(median=median, low=low, high=high)
 
 
-FREE = Cost(median=0.0, low=0.0, high=0.0)
+ZERO_COST = Cost(median=0.0, low=0.0, high=0.0)
 
 
-class Costs(Part):
+class Costs(ProfileSection):
     """Per-byte and per-message processing costs. `ps.sim.network.Network` documents each field."""
 
-    encode_s_per_byte: Cost = FREE
-    decode_s_per_byte: Cost = FREE
-    apply_s_per_byte: Cost = FREE
-    worker_message_s: Cost = FREE
-    server_message_s: Cost = FREE
+    encode_s_per_byte: Cost = ZERO_COST
+    decode_s_per_byte: Cost = ZERO_COST
+    apply_s_per_byte: Cost = ZERO_COST
+    worker_message_s: Cost = ZERO_COST
+    server_message_s: Cost = ZERO_COST
 
     def on(self, network: Network) -> Network:
         """Return a copy of `network` that uses the median of each cost."""
@@ -78,7 +78,7 @@ class Costs(Part):
         )
 
 
-class Check(Part):
+class ValidationRun(ProfileSection):
     """The measured and predicted step time of a two-worker validation run that was not used to fit the costs."""
 
     measured_s: NonNegative
@@ -90,7 +90,7 @@ class Check(Part):
         return abs(self.predicted_s / self.measured_s - 1) if self.measured_s else 0.0
 
 
-class Codec(Part):
+class CompressionOptions(ProfileSection):
     """The compression options under which a profile was measured."""
 
     compression: str = "none"
@@ -98,7 +98,7 @@ class Codec(Part):
     pull_compression: str | None = None
 
     @classmethod
-    def of(cls, config: RunConfig) -> Codec:
+    def of(cls, config: RunConfig) -> CompressionOptions:
         """Extract the compression options from a run configuration."""
         compression = config.compression or config.codecs().push
         return cls(
@@ -112,7 +112,7 @@ class Codec(Part):
         )
 
 
-class Measured(Part):
+class Measured(ProfileSection):
     """The performance profile of a training script, as written by `psctl profile`.
 
     Attributes:
@@ -127,15 +127,15 @@ class Measured(Part):
 
     version: Literal[3] = 3
     script: str
-    codec: Codec
-    parameters: Annotated[list[Tensor], Field(min_length=1)]
+    codec: CompressionOptions
+    parameters: Annotated[list[ProfiledParameter], Field(min_length=1)]
     compute_s: Annotated[list[NonNegative], Field(min_length=1)]
     push_share: Share
     pull_share: Share
     optimizer: str = ""
     steps_itself: bool = True
     costs: Costs
-    check: Check | None = None
+    check: ValidationRun | None = None
 
     @property
     def mean_compute_s(self) -> float:
@@ -208,7 +208,7 @@ def read_profile(path: Path) -> Measured:
             )
         profile = Measured.model_validate(data)
     except ValidationError as error:
-        raise ConfigError(f"{path}: {describe(error)}") from None
+        raise ConfigError(f"{path}: {format_validation_error(error)}") from None
     except OSError as error:
         raise ConfigError(f"{path}: Cannot read the profile: {error.strerror or error}") from None
     except (json.JSONDecodeError, UnicodeDecodeError) as error:

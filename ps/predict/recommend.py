@@ -14,33 +14,33 @@ from typing import Any
 from ps.cluster.colocated import COLOCATED
 from ps.config import RunConfig
 from ps.consistency import Consistency
-from ps.controller.memory_estimate import bill_of
+from ps.controller.memory_estimate import estimate_memory
 from ps.errors import ConfigError
 from ps.experiments.config_file import Link
-from ps.keyspace import empty_map, place
+from ps.keyspace import empty_map, place_slices
 from ps.optim import optimizer as make_optimizer
 from ps.optim.sgd import Sgd
 from ps.predict.profile import Measured
-from ps.predict.simulate import Predicted, predict
+from ps.predict.simulate import Prediction, predict
 from ps.sim.network import Host, Network
 
 MODELS = ("bsp", "ssp:staleness=3", "async", "local:every=20")
 COMPRESSIONS = ("none", "onebit", "int8")
 CLOCKS = 40  # two rounds of local:every=20
 ERROR_MIN = 0.15  # relative prediction error measured on rate-limited hosts by experiments/predicted.py
-BEST = 3
+NUM_RECOMMENDATIONS = 3
 PROBE_BYTES = 64 << 20
 PROBE_S = 10.0
 WARNING = "This predicts step time, not convergence: compression, staleness and local steps may require more steps."
-LOCAL = (
+LOCAL_STEPS_NOTE = (
     "local: workers run their own optimizer and synchronize every 20 clocks. The server optimizer treats their "
     "parameter change as a pseudo-gradient; sgd:lr=1 gives plain averaging."
 )
-AVERAGE = "sgd:lr=1"
+AVERAGING_OPTIMIZER = "sgd:lr=1"
 
 
 @dataclass(frozen=True)
-class Setting:
+class Candidate:
     """A candidate run configuration.
 
     Attributes:
@@ -67,7 +67,7 @@ class Setting:
         model = f"{self.consistency},local_lr={self.local_lr:g}" if self.local_lr else self.consistency
         options = {"servers": servers, "workers": hosts, "consistency": model, "compression": self.compression}
         if self.is_local and (optimizer is None or self.local_lr):
-            optimizer = AVERAGE
+            optimizer = AVERAGING_OPTIMIZER
         return options if optimizer is None else {**options, "optimizer": optimizer}
 
 
@@ -75,8 +75,8 @@ class Setting:
 class Rated:
     """A candidate configuration with its predicted performance and the memory of its largest server in bytes."""
 
-    setting: Setting
-    predicted: Predicted
+    setting: Candidate
+    predicted: Prediction
     server_bytes: int
 
 
@@ -94,15 +94,15 @@ class Advice:
         return self.ddp_s < self.rated[0].predicted.clock_s * (1 - self.error)
 
 
-def settings(servers: Sequence[str], local_lr: float | None = 0.0) -> list[Setting]:
+def list_candidates(servers: Sequence[str], local_lr: float | None = 0.0) -> list[Candidate]:
     """List the candidate configurations. Those with local steps use `local_lr`, or are omitted if it is None."""
-    candidates = [Setting(model, codec, count) for model in MODELS for codec in COMPRESSIONS for count in servers]
+    candidates = [Candidate(model, codec, count) for model in MODELS for codec in COMPRESSIONS for count in servers]
     if not local_lr:
         return [candidate for candidate in candidates if local_lr is not None or not candidate.is_local]
     return [replace(candidate, local_lr=local_lr) if candidate.is_local else candidate for candidate in candidates]
 
 
-def local_rate(profile: Measured, optimizer: str | None) -> float | None:
+def equivalent_local_lr(profile: Measured, optimizer: str | None) -> float | None:
     """Return the local learning rate that is equivalent to the server optimizer.
 
     Return 0 if the script runs its own optimizer, and None if there is no equivalent (anything but plain SGD).
@@ -137,14 +137,14 @@ def advise(
         ConfigError: No candidate supports the optimizer.
     """
     uncompressed, rated = profiles["none"], []
-    for candidate in settings(servers, local_rate(uncompressed, optimizer)):
+    for candidate in list_candidates(servers, equivalent_local_lr(uncompressed, optimizer)):
         if candidate.compression in profiles:
             profile = profiles[candidate.compression].model_copy(update={"compute_s": uncompressed.compute_s})
             try:
                 config = profile.completed(RunConfig.check(candidate.options(hosts, optimizer)))
             except ConfigError:
                 continue  # incompatible with the optimizer
-            predicted = predict(str(candidate), config, profile, network(config, link), CLOCKS)
+            predicted = predict(str(candidate), config, profile, build_network(config, link), CLOCKS)
             rated.append(Rated(candidate, predicted, server_bytes(config, profile)))
     if not rated:
         raise ConfigError(f"--optimizer: None of the candidate configurations supports {optimizer!r}.")
@@ -153,7 +153,7 @@ def advise(
     return Advice(rated, ddp_s(uncompressed, hosts, link), error)
 
 
-def network(config: RunConfig, link: Link) -> Network:
+def build_network(config: RunConfig, link: Link) -> Network:
     """Build a simulated network with one host per worker, where server i shares the host of worker i."""
     hosts = {f"h{rank + 1}": Host(link.bytes_per_s, link.delay_s) for rank in range(config.workers)}
     placement = {f"worker:{rank}": f"h{rank + 1}" for rank in range(config.workers)}
@@ -163,7 +163,7 @@ def network(config: RunConfig, link: Link) -> Network:
 def server_bytes(config: RunConfig, profile: Measured) -> int:
     """Return the estimated memory of the largest server, in bytes."""
     slices = profile.keyspace.slices
-    estimate = bill_of(config, slices, place(slices, empty_map(config.servers)).shard_S.tolist())
+    estimate = estimate_memory(config, slices, place_slices(slices, empty_map(config.servers)).shard_S.tolist())
     return max(stored + replies for stored, replies in zip(estimate.servers, estimate.replies, strict=True))
 
 
@@ -214,23 +214,23 @@ def _send(address: tuple[str, int]) -> None:
 # ---- Output ----
 
 
-def in_lines(advice: Advice, hosts: int, script: Sequence[str], optimizer: str | None) -> list[str]:
+def format_advice(advice: Advice, hosts: int, script: Sequence[str], optimizer: str | None) -> list[str]:
     """Format the recommendation as lines of text, with commands in which ADDRESS and HOST are placeholders."""
     best, margin = advice.rated[0].predicted.clock_s, f"{100 * advice.error:.0f} %"
     ddp = f"DDP's ring all-reduce, without overlap: {1e3 * advice.ddp_s:.4g} ms per step"
     lines = [WARNING]
     if advice.use_ddp:
         lines.append(f"use DDP: {ddp}; the best setting here takes {1e3 * best:.4g} ms, more than {margin} longer")
-    for position, item in enumerate(advice.rated[:BEST], 1):
+    for position, item in enumerate(advice.rated[:NUM_RECOMMENDATIONS], 1):
         prediction = item.predicted
         resources = (
             f"{prediction.step_bytes:,.0f} bytes per worker and step, {item.server_bytes / 1e6:,.1f} MB per server"
         )
         lines.append(f"{position}. {item.setting}: {1e3 * prediction.clock_s:.4g} ms per step, {resources}")
-        run_flags = flags({**item.setting.options(hosts, optimizer), "servers": item.setting.servers})
+        run_flags = format_flags({**item.setting.options(hosts, optimizer), "servers": item.setting.servers})
         lines += [f"   psctl run {run_flags} {shlex.join(script)}", f"   psctl controller --host ADDRESS {run_flags}"]
-    if any(item.setting.is_local for item in advice.rated[:BEST]):
-        lines.append(LOCAL)
+    if any(item.setting.is_local for item in advice.rated[:NUM_RECOMMENDATIONS]):
+        lines.append(LOCAL_STEPS_NOTE)
     if not advice.use_ddp:
         lines.append(f"{ddp}: no advantage beyond the prediction error of {margin}")
     return [
@@ -242,6 +242,6 @@ def in_lines(advice: Advice, hosts: int, script: Sequence[str], optimizer: str |
     ]
 
 
-def flags(options: Mapping[str, Any]) -> str:
+def format_flags(options: Mapping[str, Any]) -> str:
     """Format options as shell-quoted command-line flags."""
     return shlex.join([part for name, value in options.items() for part in (f"--{name}", str(value))])

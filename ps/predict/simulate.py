@@ -15,8 +15,8 @@ from ps.errors import ConfigError
 from ps.experiments.cells import Cell, untuned_cells
 from ps.experiments.config_file import Experiment
 from ps.experiments.tables import Table
-from ps.experiments.virtual import network_of
-from ps.predict.profile import Codec, Measured
+from ps.experiments.virtual import build_network
+from ps.predict.profile import CompressionOptions, Measured
 from ps.sim.network import Network
 from ps.sim.scale import Outcome, keyspace_of, simulate
 
@@ -25,7 +25,7 @@ CLOCKS = 100
 
 
 @dataclass(frozen=True)
-class Predicted:
+class Prediction:
     """The predicted performance of one arm.
 
     Attributes:
@@ -45,14 +45,14 @@ class Predicted:
     waited_for: int | None
 
 
-def predict(arm: str, config: RunConfig, profile: Measured, network: Network, clocks: int) -> Predicted:
+def predict(arm: str, config: RunConfig, profile: Measured, network: Network, clocks: int) -> Prediction:
     """Simulate `clocks` clocks per worker, with links from `network` and processing costs from `profile`."""
     steps = profile.steps(config)
     outcome = simulate(config, steps, profile.costs.on(network), clocks, config.seed or 0)
     clock_CW = np.diff(outcome.end_CW, axis=0)
     commits, stale = sum(outcome.staleness.values()), outcome.staleness
     seconds = float(outcome.end_CW.max() - outcome.end_CW[0].max())
-    return Predicted(
+    return Prediction(
         arm=arm,
         clock_s=float(clock_CW.mean()),
         clock_p95_s=float(np.percentile(clock_CW, 95)),
@@ -74,7 +74,7 @@ def _main_straggler(outcome: Outcome) -> int | None:
 
 def predict_experiment(
     experiment: Experiment, folder: Path, profiles: Iterable[Measured], clocks: int
-) -> list[Predicted]:
+) -> list[Prediction]:
     """Predict each arm of an experiment, using its first seed and first tuning candidate.
 
     Raises:
@@ -84,7 +84,7 @@ def predict_experiment(
     cells = [cell for cell in untuned_cells(experiment, folder) if cell.seed == experiment.seeds[0]]
     cell_profiles = [_profile_for(cell, by_codec) for cell in cells]
     return [
-        predict(cell.arm, _config_for(cell, profile), profile, network_of(cell) or Network(), clocks)
+        predict(cell.arm, _config_for(cell, profile), profile, build_network(cell) or Network(), clocks)
         for cell, profile in zip(cells, cell_profiles, strict=True)
     ]
 
@@ -99,7 +99,7 @@ def _config_for(cell: Cell, profile: Measured) -> RunConfig:
 def _profile_for(cell: Cell, by_codec: Mapping[str, Measured]) -> Measured:
     if cell.launch == "ranks":
         raise ConfigError(f"{cell.arm}: launch: Only ps clusters can be predicted, not launch = 'ranks'.")
-    codec = str(Codec.of(cell.config))
+    codec = str(CompressionOptions.of(cell.config))
     if codec not in by_codec:
         raise ConfigError(
             f"{cell.arm}: No profile matches compression {codec} (profiled codecs: {'; '.join(by_codec)}). Create one "
@@ -118,7 +118,7 @@ def check_workers(experiment: Experiment, folder: Path) -> None:
             )
 
 
-def table(found: Sequence[Predicted]) -> Table:
+def prediction_table(found: Sequence[Prediction]) -> Table:
     """Format predictions as a table with one row per arm."""
     head = ("arm", "s per clock", "p95", "commits/s", "bytes per step", "staleness", "max staleness", "waited for")
     rows = [
@@ -135,9 +135,9 @@ def table(found: Sequence[Predicted]) -> Table:
     return Table("Predicted", head, tuple(rows))
 
 
-def write_csv(found: Sequence[Predicted], path: Path) -> None:
+def write_csv(found: Sequence[Prediction], path: Path) -> None:
     """Write predictions as CSV with full precision. Raise ConfigError if the file cannot be written."""
-    names = [field.name for field in fields(Predicted)]
+    names = [field.name for field in fields(Prediction)]
     try:
         with path.open("w", newline="") as file:
             rows = csv.writer(file)

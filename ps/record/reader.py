@@ -10,7 +10,16 @@ import numpy as np
 
 from ps.compression.codecs import Frame
 from ps.errors import ConfigError, FrameError
-from ps.server.replay_log.format import CRC, HEADER_LINE_MAX, PREFIX, PREFIX_BYTES, Entry, Header, file_of, unpacked
+from ps.server.replay_log.format import (
+    CRC,
+    HEADER_LINE_MAX,
+    PREFIX,
+    PREFIX_BYTES,
+    Entry,
+    RecordingHeader,
+    decode_entry,
+    recording_path,
+)
 
 
 class Recording:
@@ -25,7 +34,7 @@ class Recording:
                 line = file.readline(HEADER_LINE_MAX)
         except OSError as error:
             raise ConfigError(f"{path}: Cannot read the recording: {error.strerror}") from None
-        self.header, self._entries_offset = Header.read(path, line), len(line)
+        self.header, self._entries_offset = RecordingHeader.read(path, line), len(line)
 
     def entries(self, progress: Callable[[int], object]) -> Iterator[tuple[Entry, float, list[Frame]]]:
         """Yield (entry, seconds, frames) until the file ends. A truncated last entry is ignored.
@@ -52,7 +61,7 @@ class Recording:
                 if zlib.crc32(body.data, zlib.crc32(header)) != crc:
                     raise self._corruption_error(number, offset, "checksum mismatch in its contents.")
                 try:
-                    entry = unpacked(header, body)
+                    entry = decode_entry(header, body)
                 except FrameError as error:
                     raise self._corruption_error(number, offset, str(error)) from None
                 progress(offset)
@@ -62,14 +71,14 @@ class Recording:
         return FrameError(f"{self.path}: Entry {number}, before byte {offset}, is corrupt: {reason}")
 
 
-def recordings(folder: Path) -> list[Recording]:
+def open_recordings(folder: Path) -> list[Recording]:
     """Open a run's recordings in shard order. Raises ConfigError if a file is missing or from another run or shard."""
     if folder.is_file():
         raise ConfigError(f"{folder}: This is a file. Pass the recording directory instead: {folder.parent}")
     if not folder.is_dir():
         raise ConfigError(f"{folder}: No such recording directory. Create one with `psctl run --record`.")
-    first = Recording(file_of(folder, 0))
-    opened = [first, *(Recording(file_of(folder, shard)) for shard in range(1, first.header.config.servers))]
+    first = Recording(recording_path(folder, 0))
+    opened = [first, *(Recording(recording_path(folder, shard)) for shard in range(1, first.header.config.servers))]
     for shard, recording in enumerate(opened):
         if (recording.header.shard, recording.header.job) != (shard, first.header.job):
             raise ConfigError(f"{recording.path}: This file was not recorded by server {shard} of this run.")

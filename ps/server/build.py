@@ -6,22 +6,22 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ps.buffers import Empty, own_memory
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
-from ps.checkpoint.writer import Writer
+from ps.buffers import Allocator, allocate_private
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.writer import CheckpointWriter
 from ps.config import RunConfig
 from ps.consistency import Gather
 from ps.metrics import Metrics
-from ps.server.checkpoint.restore import Source
+from ps.server.checkpoint.restore import CheckpointReader
 from ps.server.core.ledger import Ledger
 from ps.server.core.log_records import Commit, Record
 from ps.server.core.shard import Shard
-from ps.server.replay_log.format import Header
+from ps.server.replay_log.format import RecordingHeader
 from ps.server.replay_log.writer import Recorder
 from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
-from ps.server.storage.values import Values
+from ps.server.storage.values import ParameterStore
 from ps.transport.base import Message
 from ps.types import PeerId
 
@@ -43,9 +43,9 @@ def build_server(
     watch: Callable[[Record], None] | None = None,
     clock: Callable[[], float] = time.monotonic,
     record: Path | None = None,
-    files_at_once: bool = False,
-    led: Follower | None = None,
-    empty: Empty = own_memory,
+    blocking_writes: bool = False,
+    promoted: Follower | None = None,
+    empty: Allocator = allocate_private,
 ) -> Server:
     """Build the server for one shard.
 
@@ -67,15 +67,15 @@ def build_server(
     Raises:
         ConfigError: The recording cannot be created, or the checkpoint to resume from cannot be read.
     """
-    writer = None if config.checkpoint_dir is None else Writer(config.checkpoint_dir, files_at_once)
+    writer = None if config.checkpoint_dir is None else CheckpointWriter(config.checkpoint_dir, blocking_writes)
     source = None
     if config.checkpoint_dir is not None and config.resume.isdecimal():
-        store = Store(config.checkpoint_dir)
-        source = Source(store, Series(store).open(int(config.resume)), config.workers)
+        store = CheckpointStore(config.checkpoint_dir)
+        source = CheckpointReader(store, CheckpointSeries(store).open(int(config.resume)), config.workers)
     metrics = Metrics()
     metrics.traces = config.trace
     return Server(
-        build_shard(config, shard, None if led is None else led.ledger),
+        build_shard(config, shard, None if promoted is None else promoted.ledger),
         job,
         send,
         metrics,
@@ -85,21 +85,21 @@ def build_server(
         clip_value=config.clip_value,
         codecs=config.codecs(),
         clock=clock,
-        recorder=None if record is None else Recorder(record, Header(shard, job.hex(), config)),
+        recorder=None if record is None else Recorder(record, RecordingHeader(shard, job.hex(), config)),
         writer=writer,
         source=source,
-        led=led,
+        promoted=promoted,
         empty=empty,
         seed=config.seed or 0,
     )
 
 
-def build_follower(config: RunConfig, empty: Empty = own_memory) -> Follower:
+def build_follower(config: RunConfig, empty: Allocator = allocate_private) -> Follower:
     """Build an empty follower for any shard of the run."""
     decision = config.model().commit(config.workers)
     synchronous = isinstance(decision, Gather)
     keep_versions = config.keep_versions and isinstance(decision, Gather) and decision.by == "clock"
-    values = Values(
+    values = ParameterStore(
         config.rule(), synchronous, keep_versions, config.clip_value, config.codecs(), empty, config.seed or 0
     )
     return Follower(config.workers, values)

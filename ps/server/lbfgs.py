@@ -15,45 +15,56 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ps import kernels
-from ps.buffers import UnderWay
+from ps.buffers import InFlightCounter
 from ps.errors import PeerError
-from ps.messages import POINT, SUM, VALUES, Combine, Combined, Counted, Gradients, Point, Term, WantPoint
+from ps.messages import (
+    POINT,
+    SUM,
+    VALUES,
+    CombineVectors,
+    DotProducts,
+    GradientsAck,
+    PointReply,
+    PointRequest,
+    Term,
+    WorkGradients,
+)
 from ps.server.core.ledger import Ledger
-from ps.server.storage.values import Values
+from ps.server.storage.values import ParameterStore
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId
 
 Vector: TypeAlias = NDArray[np.float64]
-FOR_VECTORS = frozenset({Combine, WantPoint, Gradients})
+LBFGS_MESSAGES = frozenset({CombineVectors, PointRequest, WorkGradients})
 
 
-class Vectors:
+class LbfgsVectors:
     """One shard's part of the numbered vectors of an L-BFGS run, with slices concatenated in id order."""
 
-    def __init__(self, shard: int, ledger: Ledger, values: Values, outbox: Outbox) -> None:
+    def __init__(self, shard: int, ledger: Ledger, values: ParameterStore, outbox: Outbox) -> None:
         self._shard, self._ledger, self._values, self._outbox = shard, ledger, values, outbox
         self._vectors: dict[int, Vector] = {}
         self._point, self._point_values = 0, np.empty(0)  # id of the evaluation point, and its values in the wire dtype
         self._sum = PairwiseSum(0)
-        self._in_flight = UnderWay()
+        self._in_flight = InFlightCounter()
 
-    def hear(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
+    def handle(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
         """Process one L-BFGS message. Raises PeerError if it is invalid."""
         match body:
-            case Combine():
+            case CombineVectors():
                 self._combine(body)
-            case WantPoint(point) if point <= self._point and (sender, point) not in self._in_flight:
+            case PointRequest(point) if point <= self._point and (sender, point) not in self._in_flight:
                 self._send(sender, point)
-            case Gradients(point, work_item) if point <= self._point:
+            case WorkGradients(point, work_item) if point <= self._point:
                 if point == self._point:
                     self._sum.add(work_item, self._decode_gradient(buffers))
-                self._outbox.post(sender, Counted(point, work_item))
+                self._outbox.post(sender, GradientsAck(point, work_item))
 
-    def _combine(self, command: Combine) -> None:
+    def _combine(self, command: CombineVectors) -> None:
         for into, terms in groupby(command.terms, key=lambda term: term.into):
             self._vectors[into] = self._weighted_sum(list(terms))
         if command.point:
-            self._point, self._sum = command.point, PairwiseSum(command.portions)
+            self._point, self._sum = command.point, PairwiseSum(command.item_count)
             needs_float64 = "float64" in [self._values.slices[index].dtype for index in self._trainable()]
             self._point_values = self._vector(POINT).astype(np.float64 if needs_float64 else np.float32)
             self._vectors[POINT] = self._point_values.astype(np.float64)
@@ -61,10 +72,10 @@ class Vectors:
         dots = np.nan_to_num(kernels.dots(left, right) if left else [])
         if command.ends:
             self._vectors.clear()
-        self._outbox.post(CONTROLLER, Combined(self._shard, command.number, tuple(dots.tolist())))
+        self._outbox.post(CONTROLLER, DotProducts(self._shard, command.number, tuple(dots.tolist())))
 
     def _weighted_sum(self, terms: list[Term]) -> Vector:
-        vectors = [self._vector(term.of) for term in terms]
+        vectors = [self._vector(term.source) for term in terms]
         total = np.empty(vectors[0].size)
         kernels.weighted_sum(vectors, [term.factor for term in terms], 1.0, total)
         return total
@@ -85,7 +96,7 @@ class Vectors:
     def _send(self, to: PeerId, point: int) -> None:
         key, buffers = (to, point), [self._point_values] if point == self._point else []
         self._in_flight.begin(key)
-        self._outbox.send(to, Point(point), buffers, lambda: None, partial(self._in_flight.end, key))
+        self._outbox.send(to, PointReply(point), buffers, lambda: None, partial(self._in_flight.end, key))
 
     def _decode_gradient(self, buffers: Sequence[Array]) -> Vector:
         expected, got = self._point_values.nbytes, [buffer.nbytes for buffer in buffers]
@@ -105,9 +116,8 @@ class PairwiseSum:
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self._partial_sums: dict[
-            tuple[int, int], Vector
-        ] = {}  # (level, position) -> partial sum waiting for its sibling
+        # (level, position) -> partial sum waiting for its sibling
+        self._partial_sums: dict[tuple[int, int], Vector] = {}
         self._received: set[int] = set()
 
     def add(self, number: int, vector: Vector) -> None:

@@ -4,54 +4,54 @@ from __future__ import annotations
 
 from functools import partial
 
-from ps.buffers import Buffer, UnderWay
+from ps.buffers import Buffer, InFlightCounter
 from ps.compression.codecs import RAW
 from ps.kernels.rows import UInt64
-from ps.messages import Values as ValuesMessage
+from ps.messages import PullReply as ValuesMessage
 from ps.metrics import Metrics
-from ps.server.core.actions import Answer
+from ps.server.core.actions import AnswerPull
 from ps.server.core.ledger import Ledger
-from ps.server.storage.pull_deltas import OwnViews, Reply
-from ps.server.storage.values import Values
+from ps.server.storage.pull_deltas import SliceReply, WorkerViews
+from ps.server.storage.values import ParameterStore
 from ps.tables.frame import NO_KEYS
 from ps.transport.outbox import Outbox
-from ps.transport.priorities import priority_of
+from ps.transport.priorities import send_priority
 from ps.types import Float32, PeerId
-from ps.wire import LEAST_BYTES, PART_BYTES
+from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
 
 
-class Room:
+class RowBuffer:
     """A single buffer for all table rows of one reply. `keys` maps each slice id to the requested row keys."""
 
     def __init__(self, buffer: Buffer, keys: dict[int, UInt64]) -> None:
         self.buffer, self.keys, self._used = buffer, keys, 0
 
-    def take(self, size: int) -> Float32:
+    def reserve(self, size: int) -> Float32:
         """Reserve and return the next `size` elements of the buffer."""
         self._used += size
         return self.buffer.array[self._used - size : self._used]
 
 
-class Answers:
+class PullReplySender:
     """The sender of one shard's pull replies. A reply's buffers stay unchanged until the transport releases them.
 
     `worker_views` is set only for asynchronous consistency models.
     """
 
     def __init__(
-        self, ledger: Ledger, values: Values, worker_views: OwnViews | None, outbox: Outbox, metrics: Metrics
+        self, ledger: Ledger, values: ParameterStore, worker_views: WorkerViews | None, outbox: Outbox, metrics: Metrics
     ) -> None:
         self._ledger, self._values, self._worker_views, self._outbox = ledger, values, worker_views, outbox
-        self._in_flight = UnderWay()  # (to, id)
+        self._in_flight = InFlightCounter()  # (to, id)
         self._keys: dict[PeerId, dict[int, dict[int, UInt64]]] = {}  # peer -> pull id -> slice id -> requested row keys
         self._messages = metrics.counter("pull_messages", direction="sent")
         self._bytes = metrics.counter("pull_bytes", direction="sent")
 
-    def is_under_way(self, to: PeerId, id: int) -> bool:
+    def is_in_flight(self, to: PeerId, id: int) -> bool:
         """Return whether a reply is still being sent. On a slow link, the peer may repeat its request meanwhile."""
         return (to, id) in self._in_flight
 
-    def asked(self, peer: PeerId, id: int, oldest: int, keys: dict[int, UInt64]) -> None:
+    def remember_keys(self, peer: PeerId, id: int, oldest: int, keys: dict[int, UInt64]) -> None:
         """Remember the table rows that a pull requests, and forget the peer's requests with ids below `oldest`."""
         requests = {
             pull_id: wanted for pull_id, wanted in self._keys.pop(peer, {}).items() if pull_id >= oldest and wanted
@@ -61,49 +61,53 @@ class Answers:
         if requests:
             self._keys[peer] = requests
 
-    def send(self, action: Answer) -> None:
+    def send(self, action: AnswerPull) -> None:
         tables = self._values.tables
-        current, is_raw_S, factor_steps = self._values.current, self._values.is_raw_S, self._values.telling.made
+        current, is_raw_S, factor_steps = (
+            self._values.current,
+            self._values.is_raw_S,
+            self._values.step_descriptors.last_commits,
+        )
         version_S = self._ledger.version_S
         first = nbytes = 0
-        replies: list[Reply] = []
+        replies: list[SliceReply] = []
         row_buffer = self._allocate_rows(action) if tables else None
-        rows = zip(action.slices, action.version_E, action.mark_E, action.min_clock_E, strict=True)
+        rows = zip(action.slices, action.version_E, action.view_version_E, action.min_clock_E, strict=True)
         for position, (index, version, view_version, min_clock) in enumerate(rows, 1):
             if row_buffer is not None and index in tables:
-                reply: Reply = self._table_reply(action, row_buffer, index, version, view_version, min_clock)
+                reply: SliceReply = self._table_reply(action, row_buffer, index, version, view_version, min_clock)
             elif is_raw_S[index] and version == version_S[index] and not (view_version or index in factor_steps):
                 buffer = current[index]
                 reply = (RAW, buffer.array, buffer, 0, version, min_clock)
             else:
                 reply = self._reply(action, index, version, view_version, min_clock)
             replies.append(reply)
-            nbytes += max(reply[1].nbytes, LEAST_BYTES)
-            if nbytes >= PART_BYTES or position == len(action.slices):
+            nbytes += max(reply[1].nbytes, SLICE_BYTES_MIN)
+            if nbytes >= CHUNK_BYTES or position == len(action.slices):
                 self._send(action, action.slices[first:position], replies)
                 first, nbytes, replies = position, 0, []
         if row_buffer is not None:
             row_buffer.buffer.release()
 
-    def _allocate_rows(self, action: Answer) -> Room:
+    def _allocate_rows(self, action: AnswerPull) -> RowBuffer:
         slices, ids_S, keys = self._values.slices, self._ledger.ids_S, self._keys.get(action.to, {}).get(action.id, {})
         sizes = [len(keys.get(ids_S[index], NO_KEYS)) * slices[index].columns for index in action.slices]
-        return Room(self._values.pool.take_least("float32", sum(sizes)), keys)
+        return RowBuffer(self._values.pool.take_at_least("float32", sum(sizes)), keys)
 
     def _table_reply(
-        self, action: Answer, row_buffer: Room, index: int, version: int, view_version: int, min_clock: int
-    ) -> Reply:
+        self, action: AnswerPull, row_buffer: RowBuffer, index: int, version: int, view_version: int, min_clock: int
+    ) -> SliceReply:
         """Build the reply for a table bucket: the requested rows, or one page of all rows if a reader gave no keys."""
         bucket = self._values.tables[index]
         key_U = row_buffer.keys.pop(self._ledger.ids_S[index], None)
         if key_U is None and action.clock < 0:
-            return RAW, bucket.page(view_version), None, 0, version, min_clock
+            return RAW, bucket.read_page(view_version), None, 0, version, min_clock
         key_U = NO_KEYS if key_U is None else key_U
-        rows = row_buffer.take(len(key_U) * self._values.slices[index].columns)
+        rows = row_buffer.reserve(len(key_U) * self._values.slices[index].columns)
         bucket.read_at(version, key_U, rows)
         return RAW, rows, row_buffer.buffer, 0, version, min_clock
 
-    def _reply(self, action: Answer, index: int, version: int, view_version: int, min_clock: int) -> Reply:
+    def _reply(self, action: AnswerPull, index: int, version: int, view_version: int, min_clock: int) -> SliceReply:
         """Build the reply for a slice that is compressed, needed at an older version, or possibly cached by the
         peer.
         """
@@ -116,11 +120,11 @@ class Answers:
             return self._worker_views.reply(*head, version, min_clock)
         return values.reply(index, version, self._ledger.version_S[index], view_version, min_clock)
 
-    def _send(self, action: Answer, index_E: list[int], replies: list[Reply]) -> None:
+    def _send(self, action: AnswerPull, index_E: list[int], replies: list[SliceReply]) -> None:
         ids_S = self._ledger.ids_S
         codec_K, buffers, backing, mark_K, version_E, min_clock_E = map(list, zip(*replies, strict=True))
         view_fields = (codec_K, mark_K) if any(mark_K) else ()
-        fields = (version_E, min_clock_E, action.lr, action.rate)
+        fields = (version_E, min_clock_E, action.lr, action.lr_multiplier)
         body = ValuesMessage(action.id, [ids_S[index] for index in index_E], *fields, *view_fields)
         self._messages.n += 1
         self._bytes.n += sum([buffer.nbytes for buffer in buffers])
@@ -132,4 +136,4 @@ class Answers:
         pool.hold(held)
         self._in_flight.begin(key)
         sent, release = partial(self._in_flight.end, key), partial(pool.release, held)  # may run on any thread
-        self._outbox.send(action.to, body, buffers, release, sent, priority_of(action.id, body.slice_E[0]))
+        self._outbox.send(action.to, body, buffers, release, sent, send_priority(action.id, body.slice_E[0]))

@@ -7,54 +7,76 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from ps import wire
-from ps.buffers import Empty, own_memory
-from ps.checkpoint.writer import Writer
+from ps.buffers import Allocator, allocate_private
+from ps.checkpoint.writer import CheckpointWriter
 from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.overrides import clash
+from ps.compression.overrides import find_write_conflict
 from ps.config.conflicts import check_conflicts
 from ps.config.features import RECORDING, TABLES
 from ps.errors import Error, FrameError, PeerError
-from ps.messages import Copied, Follow, Followed, Had, Init, Probe, Pull, Push, Read, RecordedSpec, Rejected
-from ps.messages.codec_ids import NOTES, WRITTEN
+from ps.messages import (
+    AssignFollower,
+    FollowerStatus,
+    Init,
+    Probe,
+    Pull,
+    Push,
+    Read,
+    RecordedSpec,
+    Rejected,
+    ReplicationAck,
+    SyncRequest,
+)
+from ps.messages.codec_ids import OVERRIDE_IDS, WRITTEN_VALUES
 from ps.metrics import Metrics, Snapshot
-from ps.server.checkpoint.restore import Source
-from ps.server.checkpoint.save import Parts
+from ps.server.checkpoint.restore import CheckpointReader
+from ps.server.checkpoint.save import CheckpointSaver
 from ps.server.core.actions import (
     Action,
-    Answer,
-    Apply,
-    Drop,
-    DropUnfinished,
-    Entrust,
-    Forget,
-    Keep,
-    Send,
-    Store,
-    Take,
-    Waited,
+    AnswerPull,
+    ApplyCommits,
+    CaptureSlices,
+    PruneVersions,
+    ReleaseFrames,
+    ReleaseUnfinished,
+    ReplicatePending,
+    ReportPullWait,
+    RetainFrames,
+    ShardSend,
+    StoreInitialValues,
 )
-from ps.server.core.log_records import NUMBERS_ONLY, Added, Adopted, Commit, Initialised, Left, Record, Resumed, Sent
+from ps.server.core.log_records import (
+    LEDGER_ONLY_RECORDS,
+    Commit,
+    OptimizerAdopted,
+    Record,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesRestored,
+    SlicesSent,
+    WorkerLeft,
+)
 from ps.server.core.shard import Shard
-from ps.server.core.sync_commit import Rounds
-from ps.server.lbfgs import FOR_VECTORS, Vectors
-from ps.server.pull_replies import Answers
-from ps.server.replay_log.format import Registered
+from ps.server.core.sync_commit import SyncCommitter
+from ps.server.lbfgs import LBFGS_MESSAGES, LbfgsVectors
+from ps.server.pull_replies import PullReplySender
+from ps.server.replay_log.format import ParametersRegistered
 from ps.server.replay_log.writer import Recorder
 from ps.server.replication.follower import Follower
-from ps.server.replication.stream import Stream
-from ps.server.storage.pull_deltas import OwnViews
-from ps.server.storage.slice_state import put
-from ps.server.storage.values import Values, checksum
-from ps.server.validation import Payloads
+from ps.server.replication.stream import ReplicationSender
+from ps.server.storage.pull_deltas import WorkerViews
+from ps.server.storage.slice_state import restore_slice
+from ps.server.storage.values import ParameterStore, checksum
+from ps.server.validation import PayloadValidator
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId, worker_peer
 
-ASIDE = frozenset({Probe, Followed, Follow, Had}) | FOR_VECTORS
-WITH_BUFFERS = frozenset({Push, Pull, Init, Read})  # the message or its reply carries a payload
+RUNTIME_MESSAGES = frozenset({Probe, AssignFollower, SyncRequest, ReplicationAck}) | LBFGS_MESSAGES
+PAYLOAD_MESSAGES = frozenset({Push, Pull, Init, Read})  # the message or its reply carries a payload
 
 
-class Counters:
+class ServerCounters:
     """The metrics updated for every message. Only the server's thread may update them."""
 
     def __init__(self, metrics: Metrics) -> None:
@@ -66,22 +88,22 @@ class Counters:
         self.staleness = metrics.observer("staleness")
 
 
-class Held:
+class RetainedMessage:
     """A received message with a reference count, released once all its frames have been released."""
 
-    __slots__ = ("frames", "left", "message")
+    __slots__ = ("frames", "message", "refcount")
 
     def __init__(self, message: Message) -> None:
-        self.message, self.left = message, 1  # each retained frame adds a reference
+        self.message, self.refcount = message, 1  # each retained frame adds a reference
         self.frames: list[Frame] = []  # a push's frames, in message order
 
     def release(self) -> None:
-        self.left -= 1
-        if self.left == 0:
+        self.refcount -= 1
+        if self.refcount == 0:
             self.message.release()
 
 
-NOBODYS = Held(Message(b""))  # placeholder without frames; releasing it has no effect
+NO_PAYLOAD = RetainedMessage(Message(b""))  # placeholder without frames; releasing it has no effect
 
 
 class Server:
@@ -103,77 +125,78 @@ class Server:
         codecs: Codecs = Codecs(),
         clock: Callable[[], float] = time.monotonic,
         recorder: Recorder | None = None,
-        writer: Writer | None = None,
-        source: Source | None = None,
-        led: Follower | None = None,
-        empty: Empty = own_memory,
+        writer: CheckpointWriter | None = None,
+        source: CheckpointReader | None = None,
+        promoted: Follower | None = None,
+        empty: Allocator = allocate_private,
         seed: int = 0,
     ) -> None:
         """Create a server. `seed` seeds table row initializers; see `build_server` for the other arguments."""
         self.shard, self.job, self.metrics, self.codecs = shard, job, metrics, codecs
-        synchronous = isinstance(shard.engine, Rounds)
+        synchronous = isinstance(shard.committer, SyncCommitter)
         keep_versions = shard.gate.keep_versions
         self.values = (
-            led.values if led else Values(shard.optimizer, synchronous, keep_versions, clip_value, codecs, empty, seed)
+            promoted.values
+            if promoted
+            else ParameterStore(shard.optimizer, synchronous, keep_versions, clip_value, codecs, empty, seed)
         )
-        self.own_views = None if synchronous else OwnViews(codecs, self.values.pool)
-        self.follower: Follower | Stream | None = follower
+        self.worker_views = None if synchronous else WorkerViews(codecs, self.values.pool)
+        self.follower: Follower | ReplicationSender | None = follower
         self.recorder = recorder
-        self.parts = None if writer is None else Parts(shard.shard, shard.ledger, self.values, writer)
-        self.source = source  # the checkpoint that the run resumes from
+        self.saver = None if writer is None else CheckpointSaver(shard.shard, shard.ledger, self.values, writer)
+        self.checkpoint_reader = source  # the checkpoint that the run resumes from
         if source is not None:
-            shard.resume(source.stand)
+            shard.resume(source.resume_state)
         self._outbox = Outbox(send, metrics, job)
         self._follower_id = self._streams = 0  # replica id of the authorized follower; number of streams started
         # for messages that must not wait for the follower's acknowledgment
         self._stream_outbox = Outbox(send, metrics, job)
         self._defer, self._watch, self._clock = defer, watch, clock
-        self._frames: dict[tuple[int, int, int], tuple[Frame, Held]] = {}  # by (worker, slice, sequence number)
-        self._replica_payloads: dict[
-            tuple[int, int], tuple[list[Array], list[Frame]]
-        ] = {}  # for followers, by (slice, version)
-        self._frames_to_record: dict[
-            tuple[int, int], list[tuple[Frame, Held]]
-        ] = {}  # (slice, version): for the recording
+        # by (worker, slice, sequence number)
+        self._frames: dict[tuple[int, int, int], tuple[Frame, RetainedMessage]] = {}
+        # for followers, by (slice, version)
+        self._replica_payloads: dict[tuple[int, int], tuple[list[Array], list[Frame]]] = {}
+        # (slice, version): for the recording
+        self._frames_to_record: dict[tuple[int, int], list[tuple[Frame, RetainedMessage]]] = {}
         self._registered = 0  # parameters already written to the recording
-        self._validator = Payloads(shard.keyspace, codecs, metrics)
-        self._replies = Answers(shard.ledger, self.values, self.own_views, self._outbox, metrics)
-        self._lbfgs = Vectors(shard.shard, shard.ledger, self.values, self._outbox)
+        self._validator = PayloadValidator(shard.keyspace, codecs, metrics)
+        self._replies = PullReplySender(shard.ledger, self.values, self.worker_views, self._outbox, metrics)
+        self._lbfgs = LbfgsVectors(shard.shard, shard.ledger, self.values, self._outbox)
         self._now = 0.0
-        self._counts = Counters(metrics)
-        if led is not None:
-            pending = led.open_stays()
+        self._counts = ServerCounters(metrics)
+        if promoted is not None:
+            pending = promoted.uncommitted_pushes()
             shard.take_over([pushes for pushes, _ in pending])
-            self._frames = {key: (frame, NOBODYS) for _, frames in pending for key, frame in frames.items()}
+            self._frames = {key: (frame, NO_PAYLOAD) for _, frames in pending for key, frame in frames.items()}
 
     def receive(self, sender: PeerId, message: Message, now: float) -> None:
         """Process a transport message from a peer. Malformed input is rejected and never crashes the server."""
         self._now = now
-        if self.follower is not None or self.parts is not None or self.has_unsent:
+        if self.follower is not None or self.saver is not None or self.has_unsent:
             self.retry_unsent()
         self._counts.header_bytes.n += len(message.header)
         try:
             bodies = wire.decode(message.header, self.job)
         except FrameError as error:
-            self._refuse(sender, error, wire.claimed_job(message.header))
+            self._refuse(sender, error, wire.peek_job_id(message.header))
             message.release()
             return
         more = len(bodies) > 1
         for body in bodies[:-1]:
-            self._handle(sender, body, NOBODYS, more)
-        self._handle(sender, bodies[-1], Held(message), more)
+            self._handle(sender, body, NO_PAYLOAD, more)
+        self._handle(sender, bodies[-1], RetainedMessage(message), more)
         if more:
-            self._perform(self.shard.go_on(now))
+            self._perform(self.shard.end_batch(now))
         self._outbox.flush()
 
-    def _handle(self, sender: PeerId, body: Any, held: Held, more: bool) -> None:
+    def _handle(self, sender: PeerId, body: Any, held: RetainedMessage, more: bool) -> None:
         """Process one decoded message, whose payload buffers are in `held`."""
         kind = type(body)
         try:
-            if kind in ASIDE:
+            if kind in RUNTIME_MESSAGES:
                 self._handle_in_runtime(sender, body, held)
                 return
-            if kind in WITH_BUFFERS:
+            if kind in PAYLOAD_MESSAGES:
                 actions = self._handle_with_payload(sender, body, held, more)
             else:
                 actions = self.shard.handle(body, self._now, more)
@@ -183,23 +206,23 @@ class Server:
             self._refuse(sender, error, self.job)
         held.release()
 
-    def _handle_in_runtime(self, sender: PeerId, body: Any, held: Held) -> None:
+    def _handle_in_runtime(self, sender: PeerId, body: Any, held: RetainedMessage) -> None:
         """Handle probe, replication and L-BFGS messages, which bypass the shard state machine."""
         match body:
             case Probe():
                 echo = Message(wire.encode(self.job, body), held.message.buffers, held.release)
-                self._outbox.hand_over(sender, echo, keep=False)
+                self._outbox.send_encoded(sender, echo, keep=False)
                 return
-            case Followed(_, replica_id):
+            case AssignFollower(_, replica_id):
                 self._follower_id = replica_id
                 self._drop_stream()
             # an unauthorized follower retries until the controller announces it
-            case Follow(_, replica_id, lost) if replica_id == self._follower_id:
+            case SyncRequest(_, replica_id, lost) if replica_id == self._follower_id:
                 self._begin_stream(sender, lost)
-            case Had(number, position):
+            case ReplicationAck(number, position):
                 self._on_follower_ack(number, position)
-            case _ if type(body) in FOR_VECTORS:
-                self._lbfgs.hear(sender, body, held.message.buffers)
+            case _ if type(body) in LBFGS_MESSAGES:
+                self._lbfgs.handle(sender, body, held.message.buffers)
         held.release()
 
     def finish(self, commits: list[Commit], now: float) -> None:
@@ -208,9 +231,9 @@ class Server:
         self._apply(commits)
         self._outbox.flush()
 
-    def in_turn(self, callback: Callable[[], None]) -> None:
+    def after_replication(self, callback: Callable[[], None]) -> None:
         """Run a callback in order with outgoing messages, once the follower has acknowledged the preceding records."""
-        self._outbox.in_turn(callback)
+        self._outbox.after_replication(callback)
 
     def close(self, killed: bool = False) -> None:
         """Close the checkpoint writer and the recording. If `killed`, the recording gets no final checksum."""
@@ -218,32 +241,35 @@ class Server:
             for key in list(self._frames):
                 self._release_frame(key)
             self._outbox.clear()
-        if self.parts is not None:
-            self.parts.close()
+        if self.saver is not None:
+            self.saver.close()
         if self.recorder is None:
             return
         if killed:
             self.recorder.close()
         else:
-            self.recorder.end(checksum(self.values.parts()), self._now)
+            self.recorder.end(checksum(self.values.iter_contents()), self._now)
 
     # ---- replication to a remote follower ----
 
     def _begin_stream(self, follower: PeerId, lost: int) -> None:
         """Start a full sync to a follower. `lost` is the number of the stream that the follower cannot continue."""
-        if isinstance(self.follower, Stream) and lost != self.follower.number:
+        if isinstance(self.follower, ReplicationSender) and lost != self.follower.number:
             return  # a duplicate request: the new stream is already running
-        if isinstance(self.follower, Stream) and self.follower.is_awaited:  # the controller may still promote it
+        # the controller may still promote it
+        if isinstance(self.follower, ReplicationSender) and self.follower.is_synchronous:
             self._report_failed_follower(self.follower)
             return
         self._streams += 1
-        self.follower = stream = Stream(self._stream_outbox, follower, self._follower_id, self._streams, self.values)
+        self.follower = stream = ReplicationSender(
+            self._stream_outbox, follower, self._follower_id, self._streams, self.values
+        )
         shard, all_pending = self.shard, []
         for worker in range(len(shard.members)):
-            pending = shard.membership.stays(worker)
+            pending = shard.membership.pending_pushes(worker)
             frames = [self._frames[worker, index, push.seq][0] for index, _, push in pending.pushes]
             all_pending.append((pending, frames))
-        stream.begin(shard.ledger, shard.slices.adopted, all_pending)
+        stream.begin(shard.ledger, shard.slices.optimizer_spec, all_pending)
 
     def _on_follower_ack(self, number: int, position: int) -> None:
         """Process a follower's acknowledgment.
@@ -252,24 +278,24 @@ class Server:
         can be promoted. No peer can therefore see state that a promoted follower lacks.
         """
         stream = self.follower
-        if not isinstance(stream, Stream) or stream.number != number:
+        if not isinstance(stream, ReplicationSender) or stream.number != number:
             return
-        was_synced = stream.is_whole
-        stream.confirmed(position)
-        stream.go_on()
-        if stream.is_whole and not was_synced:
+        was_synced = stream.is_synced
+        stream.on_ack(position)
+        stream.continue_sync()
+        if stream.is_synced and not was_synced:
             self._wait_for_follower(stream)
-            self._outbox.post(CONTROLLER, Copied(self.shard.shard, stream.seat, True))
+            self._outbox.post(CONTROLLER, FollowerStatus(self.shard.shard, stream.replica_id, True))
         self._outbox.retry()
 
-    def _wait_for_follower(self, stream: Stream) -> None:
-        stream.is_awaited = True
+    def _wait_for_follower(self, stream: ReplicationSender) -> None:
+        stream.is_synchronous = True
         self._outbox.wait_for(stream)
 
-    def _report_failed_follower(self, stream: Stream) -> None:
+    def _report_failed_follower(self, stream: ReplicationSender) -> None:
         """Ask the controller to drop the follower. Outgoing messages keep waiting for the follower until it does."""
-        stream.excuse()
-        self._stream_outbox.post(CONTROLLER, Copied(self.shard.shard, stream.seat, False))
+        stream.reset_timeout()
+        self._stream_outbox.post(CONTROLLER, FollowerStatus(self.shard.shard, stream.replica_id, False))
 
     def _drop_stream(self) -> None:
         """Stop replicating to a follower that the controller will no longer promote."""
@@ -277,31 +303,31 @@ class Server:
         self._outbox.wait_for(None)
 
     @property
-    def is_alone(self) -> bool:
+    def is_only_replica(self) -> bool:
         """Whether this server holds the only complete copy of its shard."""
-        return not (isinstance(self.follower, Stream) and self.follower.is_whole)
+        return not (isinstance(self.follower, ReplicationSender) and self.follower.is_synced)
 
     @property
     def has_unsent(self) -> bool:
         """Whether messages are queued or a checkpoint is in progress, so that `retry_unsent` should be called soon."""
-        return bool(self._outbox or self._stream_outbox or (self.parts is not None and self.parts.is_open))
+        return bool(self._outbox or self._stream_outbox or (self.saver is not None and self.saver.in_progress))
 
     def retry_unsent(self) -> None:
         """Do background work: retry queued messages, advance the checkpoint and check the follower's progress."""
-        if self.parts is not None:
-            self.parts.go_on()
+        if self.saver is not None:
+            self.saver.capture_next()
         self._report_written_files()
         self._outbox.retry()
         self._stream_outbox.retry()
-        if isinstance(self.follower, Stream):
-            if self.follower.is_silent:
+        if isinstance(self.follower, ReplicationSender):
+            if self.follower.is_unresponsive:
                 self._report_failed_follower(self.follower)
-            if self.follower.is_behind and not self.follower.is_awaited:
+            if self.follower.is_behind and not self.follower.is_synchronous:
                 self._wait_for_follower(self.follower)
         self._stream_outbox.flush()
 
     def _report_written_files(self) -> None:
-        done = [] if self.parts is None else self.parts.take_done()
+        done = [] if self.saver is None else self.saver.take_done()
         for written in done:
             self._outbox.post(CONTROLLER, written)
         if done:
@@ -309,27 +335,29 @@ class Server:
 
     # ---- event dispatch ----
 
-    def _handle_with_payload(self, sender: PeerId, body: Any, held: Held, more: bool) -> list[Action]:
+    def _handle_with_payload(self, sender: PeerId, body: Any, held: RetainedMessage, more: bool) -> list[Action]:
         buffers = held.message.buffers
         if isinstance(body, Push):
             try:
-                held.frames = self._validator.frames_of(body, buffers)
+                held.frames = self._validator.parse_frames(body, buffers)
             except FrameError as error:
                 self.metrics.count("rejected_messages")
                 return self.shard.on_bad_payload(body, str(error), self._now, more)
             self._counts.push_messages.n += 1
             self._counts.push_bytes.n += sum([buffer.nbytes for buffer in buffers])
         elif isinstance(body, Pull):
-            if not body.late and self._replies.is_under_way(worker_peer(body.worker), body.id):
+            if not body.late and self._replies.is_in_flight(worker_peer(body.worker), body.id):
                 return []  # a retry on a slow link; the reply is already being sent
             if self.values.tables:
-                keys = self._validator.keys_of(body, buffers)
-                self._replies.asked(worker_peer(body.worker), body.id, body.oldest, keys)
+                keys = self._validator.parse_keys(body, buffers)
+                self._replies.remember_keys(worker_peer(body.worker), body.id, body.oldest, keys)
         elif isinstance(body, Read):
-            if self._replies.is_under_way(sender, body.id):
+            if self._replies.is_in_flight(sender, body.id):
                 return []
             if self.values.tables:
-                self._replies.asked(sender, body.id, body.id, self._validator.keys_of(body, buffers) if buffers else {})
+                self._replies.remember_keys(
+                    sender, body.id, body.id, self._validator.parse_keys(body, buffers) if buffers else {}
+                )
             return self.shard.read(sender, body, self._now, more)
         elif isinstance(body, Init):
             self._validator.check_values(body.slice_E, buffers)
@@ -338,59 +366,59 @@ class Server:
 
     # ---- actions ----
 
-    def _perform(self, actions: list[Action], held: Held | None = None) -> None:
+    def _perform(self, actions: list[Action], held: RetainedMessage | None = None) -> None:
         has_listeners = self.follower is not None or self.recorder is not None or self._watch is not None
         for action in actions:
-            if type(action) in NUMBERS_ONLY:
+            if type(action) in LEDGER_ONLY_RECORDS:
                 if has_listeners:
                     self._replicate(cast(Record, action))
-            elif isinstance(action, Send):
+            elif isinstance(action, ShardSend):
                 self._outbox.post(action.to, action.body)
-            elif isinstance(action, Keep):
+            elif isinstance(action, RetainFrames):
                 assert held is not None
                 self._retain_frames(action, held)
-            elif isinstance(action, Apply):
+            elif isinstance(action, ApplyCommits):
                 if self._defer is None:
                     self._apply(action.commits)
                 else:
                     self._defer(action.commits)
-            elif isinstance(action, Answer):
+            elif isinstance(action, AnswerPull):
                 self._replies.send(action)
             else:
                 self._perform_rare(action, held)
 
-    def _perform_rare(self, action: Action, held: Held | None) -> None:
+    def _perform_rare(self, action: Action, held: RetainedMessage | None) -> None:
         match action:
-            case Added() | Adopted() | Left() | Resumed() | Sent():
+            case SlicesAdded() | OptimizerAdopted() | WorkerLeft() | SlicesRestored() | SlicesSent():
                 self._replicate(action)
-            case Store(positions, slices):
+            case StoreInitialValues(positions, slices):
                 assert held is not None
                 for position, index in zip(positions, slices, strict=True):
                     item = self.values.slices[index]
                     self.values.store(index, held.message.buffers[position].view(item.dtype))
-            case Drop(keys):
+            case ReleaseFrames(keys):
                 for key in keys:
                     self._release_frame(key)
-            case DropUnfinished(worker, kept_S):
+            case ReleaseUnfinished(worker, kept_S):
                 for key in [k for k in self._frames if k[0] == worker and k[2] > kept_S[k[1]]]:
                     self._release_frame(key)
-            case Entrust(pending) if self.follower is not None:
+            case ReplicatePending(pending) if self.follower is not None:
                 keys = [(pending.worker, index, push.seq) for index, _, push in pending.pushes]
-                self.follower.entrust(pending, [self._frames[key][0] for key in keys])
-            case Forget(version_S):
-                self.values.forget(version_S)
+                self.follower.store_pending(pending, [self._frames[key][0] for key in keys])
+            case PruneVersions(version_S):
+                self.values.prune_versions(version_S)
                 if self.follower is not None:
-                    self.follower.forget(version_S)
-            case Take():
-                assert self.parts is not None
-                self.parts.take(action)
+                    self.follower.prune_versions(version_S)
+            case CaptureSlices():
+                assert self.saver is not None
+                self.saver.add_slices(action)
                 self._report_written_files()
-            case Waited(worker, waited_for, seconds):
+            case ReportPullWait(worker, waited_for, seconds):
                 self.metrics.observe("gate_wait", seconds, worker=worker, waited_for=waited_for)
 
-    def _retain_frames(self, keep: Keep, held: Held) -> None:
-        held.left += len(keep.place_E)
-        for position, index, seq in zip(keep.place_E, keep.slice_E, keep.seq_E, strict=True):
+    def _retain_frames(self, keep: RetainFrames, held: RetainedMessage) -> None:
+        held.refcount += len(keep.position_E)
+        for position, index, seq in zip(keep.position_E, keep.slice_E, keep.seq_E, strict=True):
             self._frames[keep.worker, index, seq] = (held.frames[position], held)
 
     def _release_frame(self, key: tuple[int, int, int]) -> None:
@@ -405,8 +433,8 @@ class Server:
             frames = [frame for frame, _ in entries]
             if len(frames) > 1:
                 self._check_written(commit, frames)
-            if self.parts is not None:
-                self.parts.before(index)
+            if self.saver is not None:
+                self.saver.capture(index)
             start_time = self._clock() if traces else 0.0
             step_args = self.values.commit(commit, frames)
             if traces:
@@ -416,7 +444,7 @@ class Server:
             if self.recorder is not None:
                 self._frames_to_record[index, commit.version] = entries
                 for _, held in entries:
-                    held.left += 1
+                    held.refcount += 1
             if self.follower is not None:
                 self._replica_payloads[index, commit.version] = _copy_for_follower(frames, step_args)
             applied += bool(entries)
@@ -431,8 +459,8 @@ class Server:
         """Reject all of a commit's workers if two of them wrote different values to the same element."""
         item = self.values.slices[commit.slice]
         pairs = zip(commit.contributions, frames, strict=True)
-        conflict = clash(
-            [(push.worker, frame.data.view(item.dtype)) for push, frame in pairs if frame.codec == WRITTEN]
+        conflict = find_write_conflict(
+            [(push.worker, frame.data.view(item.dtype)) for push, frame in pairs if frame.codec == WRITTEN_VALUES]
         )
         if conflict is None:
             return
@@ -455,7 +483,7 @@ class Server:
     def _process_record(self, record: Record) -> None:
         if self.recorder is not None:
             self._record(self.recorder, record)
-        if isinstance(record, Added):
+        if isinstance(record, SlicesAdded):
             new = [self.shard.keyspace.slices[i] for i in record.ids]
             self.values.add(new)
             self.metrics.gauge("slices", sum(item.trainable for item in self.values.slices))
@@ -463,42 +491,44 @@ class Server:
                 self.follower.feed(record, (), new)
             return
         states: list[tuple[Mapping[str, Array], str]] = []
-        if isinstance(record, Resumed):
-            assert self.source is not None
-            states = [self.source.piece(self.shard.ledger.ids_S[index]) for index in record.slices]
+        if isinstance(record, SlicesRestored):
+            assert self.checkpoint_reader is not None
+            states = [self.checkpoint_reader.read_slice(self.shard.ledger.ids_S[index]) for index in record.slices]
             for index, state in zip(record.slices, states, strict=True):
-                put(self.values, index, *state)
-        if isinstance(record, Adopted):
+                restore_slice(self.values, index, *state)
+        if isinstance(record, OptimizerAdopted):
             self.values.optimizer = self.shard.optimizer
-        if isinstance(record, Sent):
+        if isinstance(record, SlicesSent):
             for index in record.slices:
-                self.values.remember(record.worker, index)
-        if isinstance(record, Left) and self.own_views is not None:
-            self.own_views.forget(worker_peer(record.worker))
+                self.values.retain_base(record.worker, index)
+        if isinstance(record, WorkerLeft) and self.worker_views is not None:
+            self.worker_views.remove_worker(worker_peer(record.worker))
         if self.follower is None:
             return
         payload: list[Array] = []
         frames: list[Frame] = []
         if isinstance(record, Commit):
             payload, frames = self._replica_payloads.pop((record.slice, record.version))
-        elif isinstance(record, Initialised):
+        elif isinstance(record, SlicesInitialized):
             payload = [self.values.initial(index) for index in record.slices]
-        self.follower.feed(record, payload, frames=frames, pieces=states)
+        self.follower.feed(record, payload, frames=frames, states=states)
 
     def _record(self, recorder: Recorder, record: Record) -> None:
         """Add a log record to the recording, with its inputs: push frames, initial values or parameter specs."""
         frames: list[Frame] = []
         releases: list[Callable[[], None]] = []
-        if isinstance(record, Added):
+        if isinstance(record, SlicesAdded):
             new = self.shard.keyspace.parameters[self._registered :]
             self._registered += len(new)
             if table := next((parameter.name for parameter in new if parameter.buckets), ""):
                 check_conflicts({RECORDING: True, TABLES: repr(table)})
-            recorder.add(Registered(tuple(RecordedSpec.of(parameter) for parameter in new)), self._now)
+            recorder.add(
+                ParametersRegistered(tuple(RecordedSpec.from_parameter(parameter) for parameter in new)), self._now
+            )
         elif isinstance(record, Commit):
             entries = self._frames_to_record.pop((record.slice, record.version))
             frames, releases = [frame for frame, _ in entries], [held.release for _, held in entries]
-        elif isinstance(record, Initialised):
+        elif isinstance(record, SlicesInitialized):
             buffers = [self.values.current[index].hold() for index in record.slices]
             frames, releases = [Frame(RAW, buffer.array) for buffer in buffers], [buffer.release for buffer in buffers]
         recorder.add(record, self._now, frames, releases)
@@ -520,14 +550,13 @@ class Server:
     def _refuse(self, sender: PeerId, error: Error, job: bytes) -> None:
         self.metrics.count("rejected_messages")
         body = Rejected(0, f"server:{self.shard.shard} refused: {error}", fenced=False)
-        self._outbox.hand_over(sender, Message(wire.encode(job, body)), keep=False)
+        self._outbox.send_encoded(sender, Message(wire.encode(job, body)), keep=False)
 
 
 def _copy_for_follower(frames: Sequence[Frame], step_args: Sequence[Array]) -> tuple[list[Array], list[Frame]]:
     """Copy the data a follower needs for a commit: the combined gradient, or the frames if smaller or required."""
-    needs_frames = not step_args or any(
-        frame.codec in NOTES for frame in frames
-    )  # table commits have no dense gradient
+    # table commits have no dense gradient
+    needs_frames = not step_args or any(frame.codec in OVERRIDE_IDS for frame in frames)
     if needs_frames or sum([frame.nbytes for frame in frames]) < sum([array.nbytes for array in step_args]):
-        return [], [frame.copied() for frame in frames]
+        return [], [frame.copy() for frame in frames]
     return [array.copy() for array in step_args], []

@@ -12,14 +12,14 @@ from ps.errors import FrameError, PeerError
 from ps.kernels.rows import UInt64
 from ps.keyspace import Keyspace, Slice
 from ps.messages import Pull, Push, Read
-from ps.messages.codec_ids import ROWS
+from ps.messages.codec_ids import TABLE_ROWS
 from ps.metrics import Metrics
 from ps.tables.frame import check as check_rows
-from ps.tables.frame import check_keys, unpacked_keys
+from ps.tables.frame import check_keys, unpack_keys
 from ps.types import Array
 
 
-class Payloads:
+class PayloadValidator:
     """A validator for push frames, initial values and requested table keys."""
 
     def __init__(self, keyspace: Keyspace, codecs: Codecs, metrics: Metrics) -> None:
@@ -45,7 +45,7 @@ class Payloads:
         except FrameError as error:
             raise PeerError(f"{self._keyspace.describe(slice_id)}: {error}") from None
 
-    def keys_of(self, pull: Pull | Read, buffers: Sequence[Array]) -> dict[int, UInt64]:
+    def parse_keys(self, pull: Pull | Read, buffers: Sequence[Array]) -> dict[int, UInt64]:
         """Return copies of the table row keys that a pull requests, by slice id.
 
         Raises PeerError if they are invalid.
@@ -56,14 +56,14 @@ class Payloads:
             raise PeerError(f"The pull includes {len(buffers)} key buffers but requests no table.")
         keys, slice_id = dict[int, UInt64](), 0
         try:
-            for slice_id, key_U in zip(ids, unpacked_keys(buffers, len(ids)) if ids else (), strict=True):
+            for slice_id, key_U in zip(ids, unpack_keys(buffers, len(ids)) if ids else (), strict=True):
                 check_keys(slices[slice_id], key_U)
                 keys[slice_id] = key_U
         except FrameError as error:
             raise PeerError(f"pull of {self._keyspace.describe(slice_id)}: {error}") from None
         return keys
 
-    def frames_of(self, push: Push, buffers: Sequence[Array]) -> list[Frame]:
+    def parse_frames(self, push: Push, buffers: Sequence[Array]) -> list[Frame]:
         """Validate a push and return its frames in message order, with raw frames viewed in their slice's dtype.
 
         Raises:
@@ -91,8 +91,8 @@ class Payloads:
         codec, data, shared = frame
         if not item.is_float:
             raise FrameError(f"Cannot push a gradient to a parameter of dtype {item.dtype}.")
-        if item.table is not None and codec != ROWS:
-            raise FrameError(f"codec: expected {ROWS}, got {codec}")
+        if item.table is not None and codec != TABLE_ROWS:
+            raise FrameError(f"codec: expected {TABLE_ROWS}, got {codec}")
         if codec != RAW:
             self._codecs.check_push(item, frame)
             return frame

@@ -19,15 +19,15 @@ from ps.errors import ConfigError, DeadlineError
 from ps.metrics import Snapshot
 from ps.sim.loop import JOB, Simulator
 from ps.sim.network import Network
-from ps.sim.script_threads import Killed, Script
+from ps.sim.script_threads import Script, ScriptKilled
 from ps.types import PeerId, server_peer, worker_peer
-from ps.worker.io.driver import Port
+from ps.worker.io.driver import Driver
 
 R = TypeVar("R")
 CLOSE_S = 5.0  # how long `close` waits for threads before abandoning them
 
 
-class Virtual:
+class VirtualBackend:
     """A cluster backend that runs the simulator on a background thread and serves requests between its events."""
 
     def __init__(
@@ -42,7 +42,7 @@ class Virtual:
             raise ConfigError(f"network: expected a ps.sim.network.Network or None, got {network!r}")
         self.config = config
         self.simulator = Simulator(
-            config, seed=config.seed, network=network, staleness=staleness, record=record, copies=config.replicas > 1
+            config, seed=config.seed, network=network, staleness=staleness, record=record, failover=config.replicas > 1
         )
         self.failures: list[BaseException] = []
         self._workers: dict[int, Script] = {}
@@ -142,7 +142,7 @@ class Virtual:
 
     def _run(self) -> None:
         try:
-            while not (self._closing or self.simulator.is_quiet):
+            while not (self._closing or self.simulator.is_finished):
                 self._serve_requests()
                 self.simulator.step()
             if self._closing:
@@ -171,7 +171,7 @@ class Virtual:
             self._threads.add(threading.get_ident())
             try:
                 return run_client(port, JOB, rank, track_and_train)
-            except Killed:
+            except ScriptKilled:
                 raise
             except BaseException as error:
                 self.failures.append(error)
@@ -182,7 +182,7 @@ class Virtual:
         return body
 
     def _read(self, task: Callable[[Reader], Any]) -> Any:
-        def body(port: Port) -> Any:
+        def body(port: Driver) -> Any:
             with Reader(port, JOB, self.config.timeout_s) as reader:
                 return task(reader)
 

@@ -20,9 +20,9 @@ from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
 from ps.sim.links import LinkFaults, Links
 from ps.sim.network import Network, Processor, Wires
-from ps.sim.replicas import DETECT_S, LATER_S, Copies
+from ps.sim.replicas import DETECT_S, KILL_RETRY_S, SimulatedReplication
 from ps.sim.script_threads import Script
-from ps.sim.staleness import Imposed
+from ps.sim.staleness import StalenessInjector
 from ps.sim.timeline import Timeline
 from ps.transport.base import Message
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
@@ -60,7 +60,7 @@ class Simulator(Timeline):
         staleness: str | None = None,
         apply_s: float = 0.0,
         followers: bool = False,
-        copies: bool = False,
+        failover: bool = False,
         watch: Callable[[int, Record], None] | None = None,
         record: Path | None = None,
     ) -> None:
@@ -71,38 +71,42 @@ class Simulator(Timeline):
             faults = LinkFaults() if network is None else LinkFaults(delay_s=0.0, jitter_s=0.0)
         self.links = Links(faults, self.random)
         self.wires = None if network is None else Wires(network, self)
-        self._staleness = None if staleness is None else Imposed(staleness, config, seed)
+        self._staleness = None if staleness is None else StalenessInjector(staleness, config, seed)
         self._watch = watch
-        self.under_way = 0  # undelivered messages and unfinished applies
+        self.in_flight = 0  # undelivered messages and unfinished applies
         self._controller_timer = float("inf")
         self.controller = ControllerRuntime(build_controller(config), JOB, self._sender(CONTROLLER))
         self.processors = [Processor(self) for _ in range(config.servers)]
         self.servers: dict[int, Server] = {}
-        self.copies = Copies(self, self.links, self.servers, JOB, partial(build_follower, config)) if copies else None
+        self.replication = (
+            SimulatedReplication(self, self.links, self.servers, JOB, partial(build_follower, config))
+            if failover
+            else None
+        )
         self._followers, self._record = followers, record
         self.scripts: dict[PeerId, Script] = {}
         for shard in range(config.servers):
             self.open_server(shard)
-            if self.copies is not None:
-                self._add_follower(self.copies, shard)
+            if self.replication is not None:
+                self._add_follower(self.replication, shard)
 
     # ---- building ---------------------------------------------------------------------------------------------------
 
-    def open_server(self, shard: int, led: Follower | None = None) -> Server:
+    def open_server(self, shard: int, promoted: Follower | None = None) -> Server:
         """Create the primary server of a shard, either empty or from a promoted follower."""
-        replica_id = self.controller.core.seats.leading.get(shard, 0)
+        replica_id = self.controller.core.replicas.primaries.get(shard, 0)
         server = self.servers[shard] = build_server(
             self.config,
             shard,
             JOB,
             lambda to, message: self.send(server_peer(shard), to, message, replica_id),
-            follower=self._followers and self.copies is None,
+            follower=self._followers and self.replication is None,
             defer=self._apply_scheduler(shard),
             watch=None if self._watch is None and self._staleness is None else partial(self._on_record, shard),
             clock=lambda: self.now,
             record=self._record,
-            files_at_once=True,
-            led=led,
+            blocking_writes=True,
+            promoted=promoted,
         )
         return server
 
@@ -113,7 +117,7 @@ class Simulator(Timeline):
     def spawn(self, address: PeerId, body: Callable[[Script], Any]) -> Script:
         """Start `body` as a simulated process with the given network address."""
         network = None if self.wires is None else self.wires.network
-        script = Script(self, address, body, self._sender(address), network, self.controller.core.seats.leading)
+        script = Script(self, address, body, self._sender(address), network, self.controller.core.replicas.primaries)
         self.scripts[address] = script
         self.at(self.now, script.start)
         return script
@@ -128,39 +132,39 @@ class Simulator(Timeline):
         self.at(self.now, lambda: None if script.is_over else script.resume())
         if notice:  # the notice arrives after the worker's earlier messages
             [arrival] = self.links.arrivals(script.address, CONTROLLER, self.now)
-            self.under_way += 1
+            self.in_flight += 1
             self.at(arrival, lambda: self._report_worker_lost(rank))
 
     def kill_server(self, shard: int) -> None:
         """Kill a server and discard its state. With failover enabled, first wait until its follower is synced."""
-        if self.copies is not None and shard in self.servers and shard not in self.controller.core.seats.whole:
-            self.at(self.now + LATER_S, lambda: self.kill_server(shard))
+        if self.replication is not None and shard in self.servers and shard not in self.controller.core.replicas.synced:
+            self.at(self.now + KILL_RETRY_S, lambda: self.kill_server(shard))
         elif (server := self.servers.pop(shard, None)) is not None:
             server.close(killed=True)
-            if self.copies is not None:
-                self.under_way += 1
-                self.at(self.now + DETECT_S, partial(self._fail_over, self.copies, shard))
+            if self.replication is not None:
+                self.in_flight += 1
+                self.at(self.now + DETECT_S, partial(self._fail_over, self.replication, shard))
                 return
             sends = self.controller.core.server_lost(shard, KILLED, self.now)
-            self.at(self.now, lambda: self.tell(sends))
+            self.at(self.now, lambda: self.perform_controller_actions(sends))
 
-    def _add_follower(self, replication: Copies, shard: int) -> None:
-        replica_id, sends = self.controller.core.follow(shard, self.now)
-        self.tell(sends)
-        replication.begin(shard, replica_id)
+    def _add_follower(self, replication: SimulatedReplication, shard: int) -> None:
+        replica_id, sends = self.controller.core.add_follower(shard, self.now)
+        self.perform_controller_actions(sends)
+        replication.add_follower(shard, replica_id)
 
-    def _fail_over(self, replication: Copies, shard: int) -> None:
+    def _fail_over(self, replication: SimulatedReplication, shard: int) -> None:
         """Promote the shard's follower to primary and start a new follower, unless the job has failed."""
-        self.under_way -= 1
+        self.in_flight -= 1
         controller = self.controller.core
         if controller.stopped is not None and controller.stopped.failed:
             return
         follower = replication.promote(shard)
-        setup_messages, sends = controller.lead(shard, self.now)
+        setup_messages, sends = controller.promote_follower(shard, self.now)
         server = self.open_server(shard, follower)
         for body in setup_messages:
             server.receive(CONTROLLER, Message(wire.encode(JOB, body)), self.now)
-        self.tell(sends)
+        self.perform_controller_actions(sends)
         self._add_follower(replication, shard)
 
     def stop(self, reason: str, failed: bool) -> None:
@@ -179,17 +183,17 @@ class Simulator(Timeline):
     # ---- running ----------------------------------------------------------------------------------------------------
 
     @property
-    def is_quiet(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the run is over: no events remain, or all scripts have ended and all messages are delivered."""
         if self.is_empty:
             return True
-        pending = self.under_way + (0 if self.copies is None else self.copies.pending_events)
+        pending = self.in_flight + (0 if self.replication is None else self.replication.pending_events)
         return pending == 0 and all(script.is_over for script in self.scripts.values())
 
     def run(self, until: Callable[[], bool] | None = None, events_max: int = 50_000_000) -> None:
         """Process events until `until()` is true or, by default, until the run is over."""
         for _ in range(events_max):
-            if self.is_quiet if until is None else self.is_empty or until():
+            if self.is_finished if until is None else self.is_empty or until():
                 return
             self.step()
         raise AssertionError(f"Seed {self.seed} did not finish within {events_max} events ({self.now:.3f} virtual s).")
@@ -198,35 +202,35 @@ class Simulator(Timeline):
 
     def send(self, sender: PeerId, to: PeerId, message: Message, replica_id: int = 0) -> None:
         """Send a message over the simulated network. `replica_id` identifies the server replica at either end."""
-        if self.copies is not None and to.startswith("follower:"):
-            self.copies.carry(int(to[9:]), message)
+        if self.replication is not None and to.startswith("follower:"):
+            self.replication.send_to_follower(int(to[9:]), message)
             return
         if sender in self.scripts and to.startswith("server:"):
-            replica_id = self.scripts[sender].seats.get(int(to[7:]), 0)
+            replica_id = self.scripts[sender].primaries.get(int(to[7:]), 0)
         if self._staleness is not None and sender.startswith("server:") and to.startswith("worker:"):
-            message = self._staleness.aged(JOB, message)
+            message = self._staleness.make_stale(JOB, message)
         if self.wires is None:
             self._link(sender, to, message, replica_id)
             return
-        self.under_way += 1
+        self.in_flight += 1
         self.wires.carry(
             sender, to, message.nbytes, lambda: self._link(sender, to, message, replica_id, 1), message.priority
         )
 
     def _link(self, sender: PeerId, to: PeerId, message: Message, replica_id: int, carried: int = 0) -> None:
-        self.under_way -= carried
+        self.in_flight -= carried
         message.sent()
         arrivals = self.links.arrivals(sender, to, self.now)
         if not arrivals:
             message.release()
         for copy, time in enumerate(arrivals):
             delivered = Message(message.header, [buffer.copy() for buffer in message.buffers]) if copy else message
-            self.under_way += 1
+            self.in_flight += 1
             self.at(time, lambda delivered=delivered: self._deliver(sender, to, delivered, replica_id))  # type: ignore[misc]
 
     def _deliver(self, sender: PeerId, to: PeerId, message: Message, replica_id: int) -> None:
-        self.under_way -= 1
-        if self.copies is not None and not self._is_current_connection(sender, to, replica_id):
+        self.in_flight -= 1
+        if self.replication is not None and not self._is_current_connection(sender, to, replica_id):
             message.release()
         elif to == CONTROLLER:
             self.controller.receive(sender, message, self.now)
@@ -239,22 +243,22 @@ class Simulator(Timeline):
     def _is_current_connection(self, sender: PeerId, to: PeerId, replica_id: int) -> bool:
         """Return whether a message's connection is to the current primary. Traffic with a replaced primary is lost."""
         if to.startswith("server:") and sender != CONTROLLER:
-            return replica_id == self.controller.core.seats.leading.get(int(to[7:]), 0)
+            return replica_id == self.controller.core.replicas.primaries.get(int(to[7:]), 0)
         if sender.startswith("server:") and to in self.scripts:
-            return replica_id == self.scripts[to].seats.get(int(sender[7:]), 0)
+            return replica_id == self.scripts[to].primaries.get(int(sender[7:]), 0)
         return True
 
     def _deliver_to_server(self, sender: PeerId, shard: int, message: Message) -> None:
         server = self.servers.get(shard)
 
         def receive() -> None:
-            self.under_way -= 1
+            self.in_flight -= 1
             if server is not None and self.servers.get(shard) is server:
                 server.receive(sender, message, self.now)
             else:
                 message.release()
 
-        self.under_way += 1
+        self.in_flight += 1
         self.processors[shard].do(0.0 if self.wires is None else self.wires.network.server_message_s, receive)
 
     def _deliver_to_script(self, sender: PeerId, script: Script | None, message: Message) -> None:
@@ -262,7 +266,7 @@ class Simulator(Timeline):
             message.release()
             return
         script.inbox.append((sender, message))
-        if script.waits_for_mail:
+        if script.waits_for_message:
             script.resume()
 
     def _sender(self, address: PeerId) -> Callable[[PeerId, Message], None]:
@@ -270,13 +274,13 @@ class Simulator(Timeline):
 
     def _on_record(self, shard: int, record: Record) -> None:
         if self._staleness is not None:
-            self._staleness.see(self.servers[shard], record)
+            self._staleness.on_record(self.servers[shard], record)
         if self._watch is not None:
             notify = partial(self._watch, shard, record)
-            if self.copies is None:
+            if self.replication is None:
                 notify()
             else:
-                self.copies.show(shard, notify)
+                self.replication.notify_when_durable(shard, notify)
 
     def _apply_scheduler(self, shard: int) -> Callable[[list[Commit]], None] | None:
         if self.apply_s:
@@ -286,12 +290,12 @@ class Simulator(Timeline):
         return None
 
     def _apply_after_random_delay(self, shard: int, commits: list[Commit]) -> None:
-        self.under_way += 1
+        self.in_flight += 1
         self.at(self.now + self.random.random() * self.apply_s, self._apply_callback(shard, commits))
 
     def _apply_on_processor(self, shard: int, commits: list[Commit]) -> None:
         assert self.wires is not None
-        self.under_way += 1
+        self.in_flight += 1
         seconds = self.wires.network.apply_s(self.servers[shard].shard, commits)
         self.processors[shard].do_first(seconds, self._apply_callback(shard, commits))
 
@@ -300,17 +304,17 @@ class Simulator(Timeline):
         server = self.servers[shard]
 
         def finish() -> None:
-            self.under_way -= 1
+            self.in_flight -= 1
             if self.servers.get(shard) is server:
                 server.finish(commits, self.now)
 
         return finish
 
     def _report_worker_lost(self, rank: int) -> None:
-        self.under_way -= 1
-        self.tell(self.controller.core.worker_lost(rank, KILLED, self.now))
+        self.in_flight -= 1
+        self.perform_controller_actions(self.controller.core.worker_lost(rank, KILLED, self.now))
 
-    def tell(self, sends: Any) -> None:
+    def perform_controller_actions(self, sends: Any) -> None:
         """Perform the controller's actions and reschedule its timer."""
         self.controller.perform(sends)
         self._set_controller_timer()

@@ -24,9 +24,9 @@ from ps.server.core.shard import Shard
 from ps.sim.timeline import Timeline
 from ps.types import CONTROLLER, PeerId
 
-Then = Callable[[], None]
-FREE = float("inf")  # infinite bandwidth
-EXACT = 1e-12  # rounding tolerance for finish times, relative to the current time
+Callback = Callable[[], None]
+UNLIMITED = float("inf")  # infinite bandwidth
+TIME_TOLERANCE = 1e-12  # rounding tolerance for finish times, relative to the current time
 
 
 def _check_cost(name: str, value: float) -> None:
@@ -38,9 +38,9 @@ def _check_cost(name: str, value: float) -> None:
 class Host:
     """A simulated machine with one full-duplex NIC."""
 
-    rate: float = FREE  # bytes per second, each way
+    rate: float = UNLIMITED  # bytes per second, each way
     delay_s: float = 0.0  # one-way latency to the network core; a path adds up the delays of both ends
-    loopback: float = FREE  # bytes per second between peers on this host, which have no latency
+    loopback: float = UNLIMITED  # bytes per second between peers on this host, which have no latency
 
     def __post_init__(self) -> None:
         for name in ("rate", "loopback"):
@@ -113,7 +113,7 @@ class Lane:
     def __init__(self) -> None:
         self.last = 0.0  # finish tag of the message being transmitted
         self.queued = 0  # messages including that one; an idle connection takes no bandwidth
-        self.waiting: list[tuple[int, int, float, Then]] = []  # heap of (priority, order, bytes, callback)
+        self.waiting: list[tuple[int, int, float, Callback]] = []  # heap of (priority, order, bytes, callback)
 
 
 class Card:
@@ -128,11 +128,11 @@ class Card:
         self.rate, self._timeline = rate, timeline
         self._served = self._since = 0.0  # bytes; seconds
         self._busy = 0  # connections
-        self._heap: list[tuple[float, int, Lane, Then]] = []
+        self._heap: list[tuple[float, int, Lane, Callback]] = []
         self._order = 0
-        self._due = FREE  # time of the next check, never later than the next finish
+        self._due = UNLIMITED  # time of the next check, never later than the next finish
 
-    def add(self, lane: Lane, nbytes: float, then: Then, priority: int = 0) -> None:
+    def add(self, lane: Lane, nbytes: float, then: Callback, priority: int = 0) -> None:
         """Queue a message on a connection and call `then` once it has been transmitted."""
         self._order = order = self._order + 1
         lane.queued += 1
@@ -164,11 +164,11 @@ class Card:
         if due != self._due:
             return  # superseded by a shorter message
         now = self._timeline.now
-        self._due = FREE
+        self._due = UNLIMITED
         self._advance(now)
         heap = self._heap
-        finished: list[Then] = []
-        while heap and (heap[0][0] - self._served) * self._busy / self.rate <= EXACT * now:
+        finished: list[Callback] = []
+        while heap and (heap[0][0] - self._served) * self._busy / self.rate <= TIME_TOLERANCE * now:
             _, _, lane, then = heap[0]
             finished.append(then)
             lane.queued -= 1
@@ -196,7 +196,7 @@ class Wires:
         self._paths: dict[tuple[PeerId, PeerId], tuple[list[tuple[Card, Lane]], float]] = {}
         self.bytes = 0.0  # carried so far
 
-    def carry(self, sender: PeerId, to: PeerId, nbytes: int, then: Then, priority: int = 0) -> None:
+    def carry(self, sender: PeerId, to: PeerId, nbytes: int, then: Callback, priority: int = 0) -> None:
         """Transmit `nbytes` from one peer to another and call `then`, in a later event, when they arrive.
 
         `priority` has the same meaning as in `Message`.
@@ -233,7 +233,9 @@ class Wires:
         else:
             hops = [(source[0], "out", source[1].rate), (target[0], "in", target[1].rate)]
             delay_s = source[1].delay_s + target[1].delay_s
-        return [(self._nic(host, direction, rate), Lane()) for host, direction, rate in hops if rate != FREE], delay_s
+        return [
+            (self._nic(host, direction, rate), Lane()) for host, direction, rate in hops if rate != UNLIMITED
+        ], delay_s
 
     def _nic(self, host: str, direction: str, rate: float) -> Card:
         return self._nics.setdefault((host, direction), Card(rate, self._timeline))
@@ -248,16 +250,16 @@ class Processor:
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline = timeline
-        self._continuations: deque[tuple[float, Then]] = deque()  # continuations of the current task
-        self._tasks: deque[tuple[float, Then]] = deque()
+        self._continuations: deque[tuple[float, Callback]] = deque()  # continuations of the current task
+        self._tasks: deque[tuple[float, Callback]] = deque()
         self._is_busy = False
 
-    def do(self, seconds: float, then: Then) -> None:
+    def do(self, seconds: float, then: Callback) -> None:
         """Queue a task that takes `seconds` and then calls `then`."""
         self._tasks.append((seconds, then))
         self._run_next()
 
-    def do_first(self, seconds: float, then: Then) -> None:
+    def do_first(self, seconds: float, then: Callback) -> None:
         """Queue a continuation of the current task, ahead of all tasks queued by `do`."""
         self._continuations.append((seconds, then))
         self._run_next()
@@ -272,7 +274,7 @@ class Processor:
             then()
             self._is_busy = False
 
-    def _done(self, then: Then) -> None:
+    def _done(self, then: Callback) -> None:
         then()  # tasks that the callback queues start after it returns
         self._is_busy = False
         self._run_next()

@@ -8,19 +8,19 @@ from functools import partial
 from random import Random
 from typing import Any, TypeAlias
 
-from ps.messages import Code, Join, Place, Spec, Values
+from ps.messages import Join, PlaceSlices, PullReply, PushStatus, Spec
 from ps.server.build import build_shard
-from ps.server.core.actions import Action, Answer, Apply, Waited
-from ps.server.core.actions import Send as ServerSend
+from ps.server.core.actions import Action, AnswerPull, ApplyCommits, ReportPullWait
+from ps.server.core.actions import ShardSend as ServerSend
 from ps.server.core.log_records import Commit, Record
 from ps.sim.network import Processor
 from ps.sim.scale_context import ScaleContext
-from ps.transport.priorities import priority_of
+from ps.transport.priorities import send_priority
 from ps.types import CONTROLLER, PeerId, WorkerId, server_peer, worker_peer
-from ps.wire import LEAST_BYTES, PART_BYTES
+from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
 from ps.worker.core.actions import Action as WorkerAction
-from ps.worker.core.actions import Send, Settled
-from ps.worker.core.retransmit import Key, Resends
+from ps.worker.core.actions import PushSettled, SendToShard
+from ps.worker.core.retransmit import Key, RetransmitTimers
 from ps.worker.core.session import Session
 
 Steps: TypeAlias = Generator[float | None, None, None]  # yields seconds to spend, or None to wait for a message
@@ -36,11 +36,11 @@ class ShardPeer:
         self.processor = Processor(context)
         self._posted: dict[PeerId, list[Any]] = {}
         context.server_receivers[self.peer] = self.arrive
-        specs = tuple(Spec.of(parameter) for parameter in context.keyspace.parameters)
-        self.perform(self.shard.handle(Place(0, specs, 1, context.placed.shard_S), 0.0))
-        self.perform(self.shard.on_init(0, context.placed.of_shard(number).tolist(), 0.0))
+        specs = tuple(Spec.from_parameter(parameter) for parameter in context.keyspace.parameters)
+        self.perform(self.shard.handle(PlaceSlices(0, specs, 1, context.placed.shard_S), 0.0))
+        self.perform(self.shard.on_init(0, context.placed.slices_on(number).tolist(), 0.0))
 
-    def welcome(self, rank: WorkerId) -> Any:
+    def join_worker(self, rank: WorkerId) -> Any:
         """Join a worker before the simulation starts and return the shard's reply."""
         self._posted.clear()
         self.perform(self.shard.handle(Join(rank, INCARNATION), 0.0))
@@ -56,7 +56,7 @@ class ShardPeer:
         for body in bodies:
             self.perform(self.shard.handle(body, now, more))
         if more:
-            self.perform(self.shard.go_on(now))
+            self.perform(self.shard.end_batch(now))
         self._flush()
 
     def perform(self, actions: list[Action]) -> None:
@@ -65,11 +65,11 @@ class ShardPeer:
             if isinstance(action, ServerSend):
                 if action.to != CONTROLLER:
                     self._posted.setdefault(action.to, []).append(action.body)
-            elif isinstance(action, Answer):
+            elif isinstance(action, AnswerPull):
                 self._answer(action)
-            elif isinstance(action, Apply):
+            elif isinstance(action, ApplyCommits):
                 self._apply(action.commits)
-            elif isinstance(action, Waited):
+            elif isinstance(action, ReportPullWait):
                 self.context.outcome.waited_s[action.worker, action.waited_for] += action.seconds
             elif self.context.watch is not None and isinstance(action, Record):
                 self.context.watch(self.number, action)
@@ -91,18 +91,18 @@ class ShardPeer:
                 outcome.staleness[commit.staleness] += 1
         self.perform(self.shard.on_applied(commits, self.context.now))
 
-    def _answer(self, answer: Answer) -> None:
+    def _answer(self, answer: AnswerPull) -> None:
         ids, bytes_S = [self.shard.ledger.ids_S[index] for index in answer.slices], self.context.pull_bytes
         first = nbytes = sent = 0
         for position, size in enumerate([bytes_S[slice_id] for slice_id in ids], 1):
-            nbytes += max(size, LEAST_BYTES)
+            nbytes += max(size, SLICE_BYTES_MIN)
             sent += size
-            if nbytes >= PART_BYTES or position == len(ids):
+            if nbytes >= CHUNK_BYTES or position == len(ids):
                 chunk = slice(first, position)
                 columns = (ids[chunk], answer.version_E[chunk], answer.min_clock_E[chunk])
-                values = Values(answer.id, *columns, answer.lr, answer.rate)
+                values = PullReply(answer.id, *columns, answer.lr, answer.lr_multiplier)
                 bodies = [*self._posted.pop(answer.to, ()), values]
-                self._transmit(answer.to, bodies, sent, priority_of(answer.id, values.slice_E[0]))
+                self._transmit(answer.to, bodies, sent, send_priority(answer.id, values.slice_E[0]))
                 first, nbytes, sent = position, 0, 0
 
     def _flush(self) -> None:
@@ -116,13 +116,13 @@ class ShardPeer:
         self.context.send(self.peer, to, bodies, nbytes, partial(receive, self.number, bodies, nbytes), priority)
 
 
-class _NoRetransmit(Resends):
+class _NoRetransmit(RetransmitTimers):
     """A retransmission schedule that never fires, since this simulation loses no messages."""
 
-    def sent(self, key: Key, now: float) -> None:
+    def record_send(self, key: Key, now: float) -> None:
         pass
 
-    def moves(self, key: Key, now: float) -> None:
+    def postpone(self, key: Key, now: float) -> None:
         pass
 
 
@@ -138,11 +138,11 @@ class WorkerPeer:
             rank, INCARNATION, model, config.servers, context.overlays, inflight_clocks=config.inflight_clocks
         )
         self.session.resends = _NoRetransmit(config.resend_s)
-        self.session.place(context.placed.shard_S.tolist(), context.nbytes_S)
+        self.session.add_slices(context.placed.shard_S.tolist(), context.nbytes_S)
         for shard, server in enumerate(servers):
-            self.session.handle(shard, server.welcome(self.session.rank), 0.0)
+            self.session.handle(shard, server.join_worker(self.session.rank), 0.0)
         self.all_S = list(range(len(context.nbytes_S)))
-        self.is_over = self._is_waiting = False
+        self.is_finished = self._is_waiting = False
         self._inbox: deque[tuple[int, list[Any], int]] = deque()
         self._posted: dict[PeerId, list[Any]] = {}
         self._steps = self._train()
@@ -152,18 +152,18 @@ class WorkerPeer:
         """Deliver a batch of messages with `nbytes` of payload, waking the training loop if it is waiting."""
         self._inbox.append((shard, bodies, nbytes))
         if self._is_waiting:
-            self.go_on()
+            self.resume()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Run the training loop until it waits for a message or spends virtual time."""
         self._is_waiting = False
         for seconds in self._steps:
             if seconds is None:
                 self._is_waiting = True
             else:
-                self.context.at(self.context.now + seconds, self.go_on)
+                self.context.at(self.context.now + seconds, self.resume)
             return
-        self.is_over = True
+        self.is_finished = True
 
     # ---- the training loop ------------------------------------------------------------------------------------------
 
@@ -186,15 +186,15 @@ class WorkerPeer:
         if cadence.accumulates or cadence.lazy:
             if not cadence.accumulates:
                 yield from self._push()
-            elif session.push_travels:
-                session.skip_to_travelling_clock()
+            elif session.is_push_due:
+                session.skip_to_exchange()
                 if cadence.elastic is not None:
                     yield from self._fetch(self.all_S)
                 yield from self._push()
             yield from self._poll()
             self._perform(session.tick(context.now))
             yield from self._flush()
-            yield from self._pull(session.travelling(self.all_S))
+            yield from self._pull(session.slices_to_fetch(self.all_S))
             return
         yield from self._wait_until(lambda: not session.must_wait(self.all_S))
         _, chunks = session.push(self.all_S, 1.0, context.now)
@@ -246,10 +246,10 @@ class WorkerPeer:
 
     def _perform(self, actions: list[WorkerAction]) -> None:
         for action in actions:
-            if isinstance(action, Send):
+            if isinstance(action, SendToShard):
                 self._posted.setdefault(action.to, []).append(action.body)
-            elif isinstance(action, Settled):
-                self.context.outcome.refused += sum([code is Code.LATE for code, _ in action.final.values()])
+            elif isinstance(action, PushSettled):
+                self.context.outcome.refused += sum([code is PushStatus.LATE for code, _ in action.final.values()])
 
     def _flush(self) -> Steps:
         if self._posted:
@@ -259,7 +259,7 @@ class WorkerPeer:
 
     def _send(self, chunks: list[WorkerAction]) -> Steps:
         for chunk in chunks:
-            assert isinstance(chunk, Send)
+            assert isinstance(chunk, SendToShard)
             nbytes = sum([self.context.push_bytes[slice_id] for slice_id in chunk.body.slice_E])
             bodies = [*self._posted.pop(chunk.to, ()), chunk.body]
             yield from self._transmit(chunk.to, bodies, nbytes, self.session.priority(chunk))

@@ -83,10 +83,10 @@ class Cluster(ScaleContext):
     def run(self) -> Outcome:
         """Run every worker to completion and return the measurements."""
         for worker in self.workers:
-            self.at(0.0, worker.go_on)
+            self.at(0.0, worker.resume)
         with _gc_disabled():
             self.run_out()
         for worker in self.workers:
-            assert worker.is_over, f"Worker {worker.session.rank} is blocked forever at {self.now} s"
+            assert worker.is_finished, f"Worker {worker.session.rank} is blocked forever at {self.now} s"
         self.outcome.bytes = self.wires.bytes
         return self.outcome

@@ -15,14 +15,14 @@ from numpy.typing import NDArray
 from ps import wire
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
-from ps.messages import Ask, Leave, LeaveDone, Pull, Push, Tick, Ticked, Values, Verdicts
+from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
+from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck
 from ps.server.core.log_records import Record
 from ps.sim.loop import JOB
 from ps.sim.network import Network, Wires
 from ps.sim.timeline import Timeline
 from ps.types import PeerId
-from ps.worker.core.progress import knows_updates
+from ps.worker.core.progress import can_reproduce_updates
 
 Watch = Callable[[int, Record], None]
 Shape: TypeAlias = tuple[Any, ...]
@@ -31,10 +31,10 @@ SHAPES: dict[type[Any], Callable[[Any], Shape]] = {  # the properties that deter
     Tick: lambda m: (Tick, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E)),
     Pull: lambda m: (Pull, m.worker.bit_length(), m.clock.bit_length(), len(m.slice_E), len(m.mark_K)),
     Leave: lambda m: (Leave, m.worker.bit_length()),
-    Ask: lambda m: (Ask, m.worker.bit_length(), len(m.slice_E)),
-    Verdicts: lambda m: (Verdicts, len(m.slice_E)),
-    Ticked: lambda m: (Ticked, m.clock.bit_length()),
-    Values: lambda m: (Values, len(m.slice_E)),
+    PushStatusRequest: lambda m: (PushStatusRequest, m.worker.bit_length(), len(m.slice_E)),
+    PushResults: lambda m: (PushResults, len(m.slice_E)),
+    TickAck: lambda m: (TickAck, m.clock.bit_length()),
+    PullReply: lambda m: (PullReply, len(m.slice_E)),
     LeaveDone: lambda m: (LeaveDone,),
 }
 
@@ -113,8 +113,8 @@ class ScaleContext(Timeline):
         self.wires = Wires(network, self)
         self.outcome = Outcome(np.zeros((clocks + 1, config.workers)))
         self.keyspace = keyspace_of(config, profile)
-        self.overlays = knows_updates(config, self.keyspace.parameters)
-        self.placed = place(self.keyspace.slices, empty_map(config.servers))
+        self.overlays = can_reproduce_updates(config, self.keyspace.parameters)
+        self.placed = place_slices(self.keyspace.slices, empty_map(config.servers))
         self.nbytes_S = [item.nbytes for item in self.keyspace.slices]
         self.push_bytes = [math.ceil(nbytes * profile.push_share) for nbytes in self.nbytes_S]
         self.pull_bytes = [math.ceil(nbytes * profile.pull_share) for nbytes in self.nbytes_S]

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ps.buffers import own_memory
+from ps.buffers import allocate_private
 from ps.metrics import Metrics
 from ps.sim.network import Network
 from ps.sim.timeline import Timeline
@@ -15,11 +15,11 @@ from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, PeerId
 
 
-class Killed(BaseException):
+class ScriptKilled(BaseException):
     """The exception that unwinds a script whose simulated process was killed. Its later messages are not sent."""
 
 
-def closed_lock() -> threading.Lock:
+def acquired_lock() -> threading.Lock:
     """Return an acquired lock for handing control between threads, which is three times as fast as a semaphore."""
     lock = threading.Lock()
     lock.acquire()
@@ -29,9 +29,9 @@ def closed_lock() -> threading.Lock:
 class Script:
     """A simulated process: a script's thread and its driver. `recv` and `spend` yield to the event loop."""
 
-    waits_for_files = True
-    place = ""
-    empty = staticmethod(own_memory)
+    synchronous_writes = True
+    listen_address = ""
+    empty = staticmethod(allocate_private)
 
     def __init__(
         self,
@@ -49,12 +49,12 @@ class Script:
         self.is_over = False
         self.is_killed = False
         self.is_closed = False
-        self.waits_for_mail = False
-        self.waking = 0  # timers set for earlier wake-ups are ignored
+        self.waits_for_message = False
+        self.wake_generation = 0  # timers set for earlier wake-ups are ignored
         self._costs = network if address.startswith("worker:") else None
-        self.seats = dict(primaries)  # shard -> replica id of the primary that this script knows
+        self.primaries = dict(primaries)  # shard -> replica id of the primary that this script knows
         self._body = body
-        self._resumed, self._yielded = closed_lock(), closed_lock()
+        self._resumed, self._yielded = acquired_lock(), acquired_lock()
         self._thread = threading.Thread(target=self._run, name=f"sim {address}", daemon=True)
 
     # ---- driver interface, called on the script's thread ----
@@ -73,7 +73,7 @@ class Script:
         if not self.inbox and until > self._timeline.now:
             self._yield_until(until, wake_on_message=True)
         if self.is_killed:
-            raise Killed
+            raise ScriptKilled
         if not self.inbox:
             return None
         sender, message = self.inbox.popleft()
@@ -81,25 +81,25 @@ class Script:
             self._busy(self._costs.decode_s(sum(buffer.nbytes for buffer in message.buffers)))
         return sender, message
 
-    def is_read_by(self, peer: PeerId) -> bool:
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
         return False
 
-    def is_known_as(self, address: PeerId) -> None:
+    def set_address(self, address: PeerId) -> None:
         """Do nothing: a simulated script has its address from the start."""
 
-    def is_led(self, shard: int, seat: int, place: str) -> None:
-        self.seats[shard] = seat
+    def set_primary(self, shard: int, replica_id: int, address: str) -> None:
+        self.primaries[shard] = replica_id
 
-    def is_reached(self, worker: int, place: str) -> None:
+    def set_worker_address(self, worker: int, address: str) -> None:
         """Do nothing: all simulated peers can already reach each other."""
 
-    def measured(self, metrics: Metrics) -> None:
+    def publish_metrics(self, metrics: Metrics) -> None:
         """Do nothing: in a simulation, metrics are read directly instead of being reported."""
 
     def spend(self, seconds: float) -> None:
         self._yield_until(self._timeline.now + seconds, wake_on_message=False)
         if self.is_killed:
-            raise Killed
+            raise ScriptKilled
 
     def _busy(self, seconds: float) -> None:
         if seconds:
@@ -117,7 +117,7 @@ class Script:
 
     def resume(self) -> None:
         """Run the script until it yields or ends."""
-        self.waking += 1
+        self.wake_generation += 1
         self._resumed.release()
         self._yielded.acquire()
 
@@ -142,22 +142,22 @@ class Script:
     # ---- internals ----
 
     def _yield_until(self, until: float, wake_on_message: bool) -> None:
-        self.waits_for_mail = wake_on_message
+        self.waits_for_message = wake_on_message
         if until != float("inf"):
-            generation = self.waking
+            generation = self.wake_generation
             self._timeline.at(until, lambda: self._wake(generation))
         self._yielded.release()
         self._resumed.acquire()
-        self.waits_for_mail = False
+        self.waits_for_message = False
 
     def _wake(self, generation: int) -> None:
-        if generation == self.waking and not self.is_over:
+        if generation == self.wake_generation and not self.is_over:
             self.resume()
 
     def _run(self) -> None:
         try:
             self.result = self._body(self)
-        except Killed:
+        except ScriptKilled:
             pass
         except BaseException as error:
             self.error = error

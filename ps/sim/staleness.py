@@ -20,8 +20,8 @@ from ps.config import RunConfig
 from ps.consistency import Cadence, Gather
 from ps.errors import ConfigError
 from ps.files import read_text
-from ps.messages import Values
-from ps.server.core.log_records import Commit, Initialised, Record
+from ps.messages import PullReply
+from ps.server.core.log_records import Commit, Record, SlicesInitialized
 from ps.server.runtime import Server
 from ps.transport.base import Message
 from ps.types import Array
@@ -37,7 +37,7 @@ class Delays:
     longest: int
 
 
-def delays(spec: str, random: Random) -> Delays:
+def parse_delays(spec: str, random: Random) -> Delays:
     """Parse a staleness spec string. Raises ConfigError if it is invalid."""
     name, _, rest = spec.partition(":")
     if name == "constant" and rest.isdecimal():
@@ -80,18 +80,18 @@ def _trace(file: str) -> Delays:
     return Delays(draw, max(ages))
 
 
-class Imposed:
+class StalenessInjector:
     """An interceptor that retains old parameter versions and substitutes them into the worker's pull replies."""
 
     def __init__(self, spec: str, config: RunConfig, seed: int) -> None:
         _check_config(config)
-        self._delays = delays(spec, Random(f"staleness {seed}"))
+        self._delays = parse_delays(spec, Random(f"staleness {seed}"))
         self._history: dict[int, dict[int, Array]] = {}  # slice id -> version -> values
         self._pull, self._age = -1, 0
 
-    def see(self, server: Server, record: Record) -> None:
+    def on_record(self, server: Server, record: Record) -> None:
         """Retain a copy of the slices that a just-applied log record changed."""
-        if isinstance(record, Initialised):
+        if isinstance(record, SlicesInitialized):
             changed = record.slices
         elif isinstance(record, Commit):
             changed = [record.slice]
@@ -103,10 +103,10 @@ class Imposed:
             versions[version] = server.values.current[index].array.copy()
             versions.pop(version - self._delays.longest - 1, None)
 
-    def aged(self, job: bytes, message: Message) -> Message:
+    def make_stale(self, job: bytes, message: Message) -> Message:
         """Replace the values in a pull reply with older versions. All replies to one pull share the same staleness."""
         *others, body = wire.decode(message.header, job)
-        if not isinstance(body, Values):
+        if not isinstance(body, PullReply):
             return message
         if body.id != self._pull:
             self._pull, self._age = body.id, self._delays.draw()

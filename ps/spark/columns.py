@@ -14,7 +14,7 @@ from ps.errors import ConfigError
 from ps.types import Array
 
 
-def arrays_of(table: pa.Table | pa.RecordBatch) -> dict[str, Array]:
+def columns_to_arrays(table: pa.Table | pa.RecordBatch) -> dict[str, Array]:
     """Convert each Arrow column to an array. A column of vectors becomes a matrix with one row per record.
 
     Raises:
@@ -39,7 +39,7 @@ def _column_to_array(name: str, column: Any) -> Array:
     return np.asarray(column.flatten().to_numpy(zero_copy_only=False)).reshape(len(column), -1)
 
 
-def function_of(argument: str, name: str) -> Callable[..., Any]:
+def import_function(argument: str, name: str) -> Callable[..., Any]:
     """Import the function named `package.module:function`, or raise a ConfigError that names `argument`."""
     module, _, attribute = name.partition(":")
     try:
@@ -52,7 +52,7 @@ def function_of(argument: str, name: str) -> Callable[..., Any]:
     return function
 
 
-def name_of(argument: str, function: str | Callable[..., Any]) -> str:
+def function_name(argument: str, function: str | Callable[..., Any]) -> str:
     """Return a function's `package.module:function` name. Raise ConfigError if executors could not import it."""
     if isinstance(function, str):
         return function
@@ -64,7 +64,7 @@ def name_of(argument: str, function: str | Callable[..., Any]) -> str:
     return f"{module}:{name}"
 
 
-def known(names: Sequence[str], columns: Sequence[str]) -> None:
+def check_columns(names: Sequence[str], columns: Sequence[str]) -> None:
     """Raise ConfigError if any of `columns` is not among the DataFrame's column `names`."""
     if missing := [name for name in columns if name not in names]:
         raise ConfigError(f"columns: expected some of {', '.join(names)}, got {missing[0]!r}")

@@ -34,23 +34,23 @@ from pyspark.sql.types import DoubleType, StructField
 from safetensors.numpy import load, save
 
 from ps.errors import PeerError
-from ps.launch.engines.base import Asked
+from ps.launch.engines.base import BackendRequest
 from ps.launch.engines.spark import Spark
 from ps.launch.options import RunOptions
 from ps.launch.run import run_cluster
-from ps.spark.columns import arrays_of, function_of, known, name_of
+from ps.spark.columns import check_columns, columns_to_arrays, function_name, import_function
 from ps.types import Array
 
-NO_NUMBERS = frozenset({"string", "date", "timestamp", "timestamp_ntz", "struct", "map", "binary"})
-TEXT, TEXTS = TypeConverters.toString, TypeConverters.toListString
+NON_NUMERIC_TYPES = frozenset({"string", "date", "timestamp", "timestamp_ntz", "struct", "map", "binary"})
+TO_STRING, TO_STRINGS = TypeConverters.toString, TypeConverters.toListString
 
 
 class _SharedParams(Params):
     """The Spark ML params shared by the estimator and the model."""
 
-    predict = Param(Params._dummy(), "predict", "package.module:function(values, data) -> predictions", TEXT)
-    columns = Param(Params._dummy(), "columns", "input columns passed to `predict`", TEXTS)
-    prediction = Param(Params._dummy(), "prediction", "name of the output column", TEXT)
+    predict = Param(Params._dummy(), "predict", "package.module:function(values, data) -> predictions", TO_STRING)
+    columns = Param(Params._dummy(), "columns", "input columns passed to `predict`", TO_STRINGS)
+    prediction = Param(Params._dummy(), "prediction", "name of the output column", TO_STRING)
 
 
 class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], DefaultParamsWritable):
@@ -73,9 +73,9 @@ class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], D
         PeerError: The run failed during `fit`. The details are on stderr.
     """
 
-    train = Param(Params._dummy(), "train", "package.module:function(client, data)", TEXT)
+    train = Param(Params._dummy(), "train", "package.module:function(client, data)", TO_STRING)
     workers = Param(Params._dummy(), "workers", "number of workers (barrier tasks)", TypeConverters.toInt)
-    options = Param(Params._dummy(), "options", "run options as JSON", TEXT)
+    options = Param(Params._dummy(), "options", "run options as JSON", TO_STRING)
 
     @keyword_only
     def __init__(
@@ -90,12 +90,12 @@ class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], D
     ) -> None:
         super().__init__()
         settings = {"columns": list(columns), "prediction": prediction, "workers": workers}
-        functions = {"train": name_of("train", train), "predict": name_of("predict", predict)}
+        functions = {"train": function_name("train", train), "predict": function_name("predict", predict)}
         self._set(**functions, **settings, options=json.dumps(dict(options or {})))
 
     def _fit(self, dataset: DataFrame) -> Model:
-        known(dataset.columns, columns := self.getOrDefault(self.columns))
-        fields = [field for field in dataset.schema.fields if field.dataType.typeName() not in NO_NUMBERS]
+        check_columns(dataset.columns, columns := self.getOrDefault(self.columns))
+        fields = [field for field in dataset.schema.fields if field.dataType.typeName() not in NON_NUMERIC_TYPES]
         numeric_frame = dataset.select(
             *(_unwrap_vector(field, dataset[field.name]).alias(field.name) for field in fields)
         )
@@ -121,7 +121,7 @@ class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], D
         return model
 
 
-def _make_engine(frame: DataFrame, request: Asked) -> Spark:
+def _make_engine(frame: DataFrame, request: BackendRequest) -> Spark:
     return Spark(request, frame)
 
 
@@ -141,15 +141,15 @@ class Model(_SharedParams, BaseModel, MLReadable[Any], MLWritable):
         self.values = dict(values or {})
 
     def _transform(self, dataset: DataFrame) -> DataFrame:
-        known(dataset.columns, columns := self.getOrDefault(self.columns))
+        check_columns(dataset.columns, columns := self.getOrDefault(self.columns))
         name, predict = self.getOrDefault(self.prediction), self.getOrDefault(self.predict)
         values = dataset.sparkSession.sparkContext.broadcast(save(self.values))
 
         def predict_batches(batches: Iterator[tuple[pd.Series, ...]]) -> Iterator[pd.Series]:
-            function, trained = function_of("predict", predict), load(values.value)
+            function, trained = import_function("predict", predict), load(values.value)
             for batch in batches:
                 series = (batch,) if isinstance(batch, pd.Series) else batch  # a single column is not in a tuple
-                data = arrays_of(pa.table(dict(zip(columns, map(pa.array, series), strict=True))))
+                data = columns_to_arrays(pa.table(dict(zip(columns, map(pa.array, series), strict=True))))
                 yield pd.Series(np.asarray(function(trained, data), np.float64))
 
         inputs = [_unwrap_vector(dataset.schema[column], dataset[column]) for column in columns]

@@ -8,14 +8,14 @@ import sys
 import pyarrow as pa
 
 import ps
-from ps.spark.columns import arrays_of, function_of
+from ps.spark.columns import columns_to_arrays, import_function
 
 
 def main() -> None:
     """Run the user's training function on this Spark task's partition."""
-    train = function_of("train", sys.argv[1])
+    train = import_function("train", sys.argv[1])
     with pa.memory_map(os.environ["PS_PARTITION"]) as file:
-        data = arrays_of(pa.ipc.open_file(file).read_all())
+        data = columns_to_arrays(pa.ipc.open_file(file).read_all())
         with ps.connect() as client:
             train(client, data)
 

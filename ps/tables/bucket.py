@@ -12,31 +12,31 @@ from ps import kernels
 from ps.kernels.rows import WAITING, UInt32, UInt64
 from ps.keyspace import Parameter, Slice
 from ps.optim.base import Optimizer, Step
-from ps.tables.eviction import Life, entries, most_rows
-from ps.tables.frame import KEY_BYTES, MARK_REST, MARK_SHIFT, decode, encode, page, page_rows
-from ps.tables.initializers import first
-from ps.tables.keys import salt_of
+from ps.tables.eviction import Evictor, entries, max_bucket_rows
+from ps.tables.frame import CURSOR_LOW_BITS, CURSOR_SHIFT, KEY_BYTES, decode, encode, encode_page, page_rows
+from ps.tables.initializers import build_initializer
+from ps.tables.keys import make_salt
 from ps.tables.placeholders import PLACEHOLDER, has_placeholders
-from ps.tables.rows import grouped
-from ps.tables.snapshot import Frozen, name_of
-from ps.tables.undo import Undo
+from ps.tables.rows import unique_keys
+from ps.tables.snapshot import BucketSnapshot, array_name
+from ps.tables.undo import UndoLog
 from ps.types import Array, Float32, UInt8
 
 INDEX_BYTES = 29  # upper bound on the hash index size per row
 
 
-def widths(table: Parameter, states: int) -> list[int]:
+def row_widths(table: Parameter, states: int) -> list[int]:
     """Return the row width of each stored array: the weights first, then the `states` optimizer state arrays."""
     return [table.shape[1], *[1 if table.rowwise else table.shape[1]] * states]
 
 
-def bytes_at_most(table: Parameter, states: int) -> int:
+def max_bucket_bytes(table: Parameter, states: int) -> int:
     """Return the memory that one bucket uses when the table reaches `rows_max`, or 0 if there is no limit."""
     waiting = INDEX_BYTES if table.admit > 1 else 0  # as many ids can await admission as there are rows
-    return most_rows(table) * (4 * sum(widths(table, states)) + INDEX_BYTES + waiting)
+    return max_bucket_rows(table) * (4 * sum(row_widths(table, states)) + INDEX_BYTES + waiting)
 
 
-class Bucket:
+class TableBucket:
     """One hash partition of an embedding table on a server.
 
     It behaves like a dense parameter, except that rows that were never pushed are computed on demand instead of stored.
@@ -47,15 +47,15 @@ class Bucket:
         table = item.table
         assert table is not None
         self.table, self._columns, self._admit = table.name, item.columns, table.admit
-        self._initializer, self.salt = first(table.first), salt_of(table.name, seed)
+        self._initializer, self.salt = build_initializer(table.first), make_salt(table.name, seed)
         self._has_placeholders = has_placeholders(table)
-        self._widths = widths(table, states)
+        self._widths = row_widths(table, states)
         self._rows = kernels.Rows(self._widths, table.buckets.bit_length() - 1)
         keys = 2**64 // table.buckets
         self._key_range = item.bucket * keys, (item.bucket + 1) * keys - 1  # inclusive range
-        self.undo, self._snapshots = Undo(), list[Frozen]()
+        self.undo, self._snapshots = UndoLog(), list[BucketSnapshot]()
         self._lock = RLock()  # serializes commits with the thread that copies a snapshot
-        self.life = Life(table, *self._key_range, self._rows, self._before_change)
+        self.evictor = Evictor(table, *self._key_range, self._rows, self._before_change)
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -68,7 +68,7 @@ class Bucket:
     def usage(self) -> tuple[int, int, int]:
         """Return the row count, memory in bytes and number of evicted rows. Safe to call from any thread."""
         with self._lock:  # the native index grows without holding the GIL
-            return len(self), self.nbytes, self.life.gone
+            return len(self), self.nbytes, self.evictor.evicted
 
     def read(self, key_U: UInt64, values: Float32) -> None:
         """Copy the rows for `key_U` into the flat array `values`.
@@ -88,25 +88,25 @@ class Bucket:
     def read_at(self, version: int, key_U: UInt64, values: Float32) -> None:
         """Read rows as they were at an earlier version of the bucket, using the undo log."""
         self.read(key_U, values)
-        self.undo.look_back(version, key_U, values.reshape(-1, self._columns))
+        self.undo.roll_back(version, key_U, values.reshape(-1, self._columns))
 
     def _before_change(self, key_U: UInt64) -> None:
         """Save rows that are about to change into open snapshots and the undo log."""
         if self._snapshots:
-            self._snapshots = [snapshot for snapshot in self._snapshots if not snapshot.is_over]
+            self._snapshots = [snapshot for snapshot in self._snapshots if not snapshot.is_finished]
             for snapshot in self._snapshots:
-                snapshot.changes(key_U)
-        if self.undo.open is not None:
+                snapshot.before_change(key_U)
+        if self.undo.current is not None:
             values = np.empty((len(key_U), self._columns), np.float32)
             self.read(key_U, values.reshape(-1))
-            self.undo.open.append((key_U.copy(), values))
+            self.undo.current.append((key_U.copy(), values))
 
     def _initial_rows(self, key_U: UInt64) -> Float32:
         values = np.empty(len(key_U) * self._columns, np.float32)
         self._initializer.fill(key_U, self.salt, values)
         return values.reshape(-1, self._columns)
 
-    def mean(self, frames: Sequence[UInt8], weights: Sequence[float], total: float) -> tuple[UInt64, Float32]:
+    def mean_gradient(self, frames: Sequence[UInt8], weights: Sequence[float], total: float) -> tuple[UInt64, Float32]:
         """Combine pushed row gradients into their weighted mean.
 
         Returns:
@@ -126,16 +126,16 @@ class Bucket:
         for (_, grad), weight in zip(pushes, weights, strict=True):
             kernels.scale_into(grad, weight, term_ND[offset : offset + len(grad)])
             offset += len(grad)
-        key_U, place_N = grouped(key_N)
+        key_U, place_N = unique_keys(key_N)
         mean = np.zeros(len(key_U) * self._columns, np.float32)
         kernels.sum_rows(place_N, term_ND, self._columns, mean)
         kernels.divide(mean, total, mean)
         return key_U, mean
 
-    def reach(self, clock: int) -> None:
+    def begin_commit(self, clock: int) -> None:
         """Start a commit at `clock`, evicting rows whose TTL has expired."""
         with self._lock:
-            self.life.reach(clock)
+            self.evictor.begin_commit(clock)
 
     def step(self, optimizer: Optimizer, key_U: UInt64, grad: Float32, step: Step) -> None:
         """Apply one optimizer step to the rows for `key_U`, creating and evicting rows as needed."""
@@ -145,30 +145,30 @@ class Bucket:
     def _step(self, optimizer: Optimizer, key_U: UInt64, grad: Float32, step: Step) -> None:
         self._before_change(key_U)
         number_U, created_U = np.empty(len(key_U), np.uint32), np.empty(len(key_U), np.uint32)
-        count = self._rows.open(key_U, self.life.now % 2**32, self._admit, number_U, created_U)
+        count = self._rows.open(key_U, self.evictor.commit_count % 2**32, self._admit, number_U, created_U)
         if count:
             created_U = created_U[:count]
             self._rows.scatter(0, number_U[created_U], self._initial_rows(key_U[created_U]).reshape(-1))
         optimizer.update_rows(self._rows, number_U, grad, step)
-        self.life.limit()
+        self.evictor.enforce_limit()
 
-    def page(self, mark: int) -> UInt8:
+    def read_page(self, mark: int) -> UInt8:
         """Return one page of a scan over all rows. `mark` is 0 at first, then the cursor from the previous page."""
-        first, last = max(self._key_range[0], mark << MARK_SHIFT), self._key_range[1]
+        first, last = max(self._key_range[0], mark << CURSOR_SHIFT), self._key_range[1]
         share = page_rows(self._columns) / max(len(self), 1)
         if share < 1:
-            last = min(last, (first + int((last - self._key_range[0]) * share)) | MARK_REST)
+            last = min(last, (first + int((last - self._key_range[0]) * share)) | CURSOR_LOW_BITS)
         selected = entries(self._rows, first, last)
-        selected = selected.where(selected.number_E < WAITING)
-        next_cursor = 0 if last == self._key_range[1] else last + 1 >> MARK_SHIFT
-        return page(selected.key_E, self._gather(0, selected.number_E), next_cursor)
+        selected = selected.select(selected.number_E < WAITING)
+        next_cursor = 0 if last == self._key_range[1] else last + 1 >> CURSOR_SHIFT
+        return encode_page(selected.key_E, self._gather(0, selected.number_E), next_cursor)
 
     def _gather(self, array: int, number_U: UInt32) -> Float32:
         rows = np.empty(len(number_U) * self._widths[array], np.float32)
         self._rows.gather(array, number_U, rows)
         return rows
 
-    def start(self, frame: UInt8) -> None:
+    def load_initial_rows(self, frame: UInt8) -> None:
         """Load user-supplied initial rows before the first commit."""
         key_U, rows = decode(frame, self._columns)
         number_U = np.zeros(len(key_U), np.uint32)
@@ -176,43 +176,43 @@ class Bucket:
             self._rows.restore(key_U, np.zeros(len(key_U), np.uint32), number_U)
         self._rows.scatter(0, number_U, rows)
 
-    def rows(self) -> UInt8:
+    def to_frame(self) -> UInt8:
         """Return all rows as one frame, in the format that `load_initial_rows` accepts."""
-        selected = entries(self._rows, *self._key_range, room=len(self._rows))
+        selected = entries(self._rows, *self._key_range, capacity=len(self._rows))
         frame = np.empty(len(selected.key_E) * (KEY_BYTES + 4 * self._columns), np.uint8)
         encode(selected.key_E, self._gather(0, selected.number_E), frame)
         return frame
 
-    def freeze(self) -> Frozen:
+    def snapshot(self) -> BucketSnapshot:
         """Start a copy-on-write snapshot of the bucket, which another thread can read while commits continue."""
-        self._snapshots.append(Frozen(self._rows, self._widths, self._key_range, self.life, self._lock))
+        self._snapshots.append(BucketSnapshot(self._rows, self._widths, self._key_range, self.evictor, self._lock))
         return self._snapshots[-1]
 
-    def taken(self) -> dict[str, Array]:
+    def to_arrays(self) -> dict[str, Array]:
         """Return a copy of all keys, rows and optimizer state as named arrays."""
-        return self.freeze().arrays()
+        return self.snapshot().arrays()
 
-    def told(self) -> dict[str, Any]:
+    def metadata(self) -> dict[str, Any]:
         """Return the JSON metadata needed to restore the bucket: the initializer's salt and the eviction state."""
-        return {"salt": self.salt, **self.life.told()}
+        return {"salt": self.salt, **self.evictor.metadata()}
 
-    def put(self, arrays: Mapping[str, Array], metadata: Mapping[str, Any]) -> None:
+    def restore(self, arrays: Mapping[str, Array], metadata: Mapping[str, Any]) -> None:
         """Restore an empty bucket from the results of `to_arrays` and `metadata`."""
         key_R = arrays["keys"]
         number_R, never_R = np.zeros((2, len(key_R)), np.uint32)  # older checkpoints have no stamps
         with self._lock:
             self._rows.restore(key_R, arrays.get("stamps", never_R), number_R)
         for array in range(len(self._widths)):
-            self._rows.scatter(array, number_R, arrays[name_of(array)].reshape(-1))
+            self._rows.scatter(array, number_R, arrays[array_name(array)].reshape(-1))
         if "waiting/keys" in arrays:
             with self._lock:
                 self._rows.restore(arrays["waiting/keys"], arrays["waiting/stamps"], arrays["waiting/counts"].copy())
         self.salt = metadata["salt"]
-        self.life.put(metadata)
+        self.evictor.restore(metadata)
 
-    def contents(self) -> bytes:
+    def canonical_bytes(self) -> bytes:
         """Serialize the bucket in key order, so that equal buckets give equal bytes regardless of insertion order."""
-        arrays = self.taken()
+        arrays = self.to_arrays()
         orders = {name: np.argsort(arrays[name]) for name in ("keys", "waiting/keys") if name in arrays}
         parts = [a[orders["waiting/keys" if name.startswith("waiting") else "keys"]] for name, a in arrays.items()]
-        return b"".join([part.tobytes() for part in parts]) + repr(self.told()).encode()
+        return b"".join([part.tobytes() for part in parts]) + repr(self.metadata()).encode()

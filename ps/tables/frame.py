@@ -17,8 +17,8 @@ KEY_BYTES = 8
 FRAME_BYTES_MAX = 60 << 20  # slightly below the transport's frame limit
 NO_KEYS = np.empty(0, np.uint64)
 PAGE_BYTES = 8 << 20  # target size of one page of a table scan
-MARK_SHIFT = 2  # a scan cursor has 62 bits: a key without its lowest two
-MARK_REST = (1 << MARK_SHIFT) - 1
+CURSOR_SHIFT = 2  # a scan cursor has 62 bits: a key without its lowest two
+CURSOR_LOW_BITS = (1 << CURSOR_SHIFT) - 1
 
 
 def page_rows(columns: int) -> int:
@@ -26,7 +26,7 @@ def page_rows(columns: int) -> int:
     return PAGE_BYTES // (KEY_BYTES + 4 * columns) + 1
 
 
-def page(key_U: UInt64, row_UD: Float32, cursor: int) -> UInt8:
+def encode_page(key_U: UInt64, row_UD: Float32, cursor: int) -> UInt8:
     """Encode one page of a table scan: an unsorted frame, then the cursor of the next page (0 after the last)."""
     body = np.empty(key_U.nbytes + row_UD.nbytes + KEY_BYTES, np.uint8)
     encode(key_U, row_UD, body[:-KEY_BYTES])
@@ -34,7 +34,7 @@ def page(key_U: UInt64, row_UD: Float32, cursor: int) -> UInt8:
     return body
 
 
-def read_page(body: UInt8, columns: int) -> tuple[UInt64, Float32, int]:
+def decode_page(body: UInt8, columns: int) -> tuple[UInt64, Float32, int]:
     """Decode a page of a table scan into keys, rows and the cursor of the next page."""
     return *decode(body[:-KEY_BYTES], columns), int(body[-KEY_BYTES:].view(np.uint64)[0])
 
@@ -51,14 +51,14 @@ def decode(frame: UInt8, columns: int) -> tuple[UInt64, Float32]:
     return frame[: KEY_BYTES * count].view(np.uint64), frame[KEY_BYTES * count :].view(np.float32)
 
 
-def packed_keys(key_SU: Sequence[UInt64]) -> list[UInt64]:
+def pack_keys(key_SU: Sequence[UInt64]) -> list[UInt64]:
     """Encode the keys that a pull requests: a count per bucket, then all keys, split into frame-sized buffers."""
     words = np.concatenate((np.array([len(key_U) for key_U in key_SU], np.uint64), *key_SU))
     max_words = FRAME_BYTES_MAX // KEY_BYTES
     return [words[begin : begin + max_words] for begin in range(0, len(words), max_words)]
 
 
-def unpacked_keys(buffers: Sequence[Array], buckets: int) -> list[UInt64]:
+def unpack_keys(buffers: Sequence[Array], buckets: int) -> list[UInt64]:
     """Decode a pull's requested keys into one new array per bucket, or raise FrameError."""
     raw = b"".join([buffer.tobytes() for buffer in buffers])
     words = np.frombuffer(raw[: len(raw) // KEY_BYTES * KEY_BYTES], np.uint64)

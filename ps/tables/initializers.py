@@ -17,10 +17,10 @@ from ps.kernels.rows import UInt64
 from ps.plugins import build
 from ps.types import Float32
 
-Width = Annotated[float, Field(gt=0, le=1e6, allow_inf_nan=False)]  # far below float32 overflow
+Scale = Annotated[float, Field(gt=0, le=1e6, allow_inf_nan=False)]  # far below float32 overflow
 
 
-class First(ABC):
+class Initializer(ABC):
     """Base class for embedding row initializers."""
 
     @abstractmethod
@@ -29,37 +29,37 @@ class First(ABC):
 
 
 @dataclass(frozen=True)
-class Normal(First):
+class Normal(Initializer):
     """An approximately normal initializer: the sum of four uniform variables, bounded by 3.46 std."""
 
-    std: Width = 0.01  # standard deviation
+    std: Scale = 0.01  # standard deviation
 
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
         kernels.normal_rows(key_U, salt, self.std / (4 * (2.0**32 - 1) / 12) ** 0.5, out)
 
 
 @dataclass(frozen=True)
-class Uniform(First):
+class Uniform(Initializer):
     """A uniform initializer between -bound and bound."""
 
-    bound: Width = 0.01  # largest absolute value
+    bound: Scale = 0.01  # largest absolute value
 
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
         kernels.uniform_rows(key_U, salt, self.bound / 2**23, out)
 
 
 @dataclass(frozen=True)
-class Zeros(First):
+class Zeros(Initializer):
     """An initializer that fills rows with zeros."""
 
     def fill(self, key_U: UInt64, salt: int, out: Float32) -> None:
         out.fill(0)
 
 
-FIRST: dict[str, type[First]] = {"normal": Normal, "uniform": Uniform, "zeros": Zeros}
+INITIALIZERS: dict[str, type[Initializer]] = {"normal": Normal, "uniform": Uniform, "zeros": Zeros}
 
 
 @cache
-def first(spec: str) -> First:
+def build_initializer(spec: str) -> Initializer:
     """Build an initializer from a spec string such as `normal:std=0.01`, or raise ConfigError."""
-    return build("init", FIRST, spec)
+    return build("init", INITIALIZERS, spec)

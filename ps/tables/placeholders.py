@@ -18,7 +18,7 @@ import numpy as np
 
 from ps.kernels.rows import UInt64
 from ps.keyspace import Parameter
-from ps.tables.initializers import Zeros, first
+from ps.tables.initializers import Zeros, build_initializer
 from ps.types import Float32
 
 PLACEHOLDER = np.float32(-0.0)  # replies that mark placeholders send every real zero as +0.0
@@ -28,7 +28,7 @@ _READ_OVERHEAD_BYTES = 256
 
 def has_placeholders(table: Parameter) -> bool:
     """Return whether an unadmitted id reads as something other than its initial value."""
-    return table.admit > 1 and not isinstance(first(table.first), Zeros)
+    return table.admit > 1 and not isinstance(build_initializer(table.first), Zeros)
 
 
 class _Read(NamedTuple):

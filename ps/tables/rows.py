@@ -12,8 +12,8 @@ from ps.errors import ConfigError, FrameError
 from ps.kernels.rows import UInt32, UInt64, mix
 from ps.keyspace import Options, Parameter
 from ps.tables.frame import FRAME_BYTES_MAX, KEY_BYTES, encode
-from ps.tables.initializers import first
-from ps.tables.keys import words_of
+from ps.tables.initializers import build_initializer
+from ps.tables.keys import ids_to_uint64
 from ps.tables.placeholders import PlaceholderTracker, has_placeholders
 from ps.types import Array, Float32, Int64, UInt8
 
@@ -47,7 +47,7 @@ class Table:
     rowwise: bool = False
     start: Any = field(default=None, repr=False, compare=False)
 
-    def started(self, parameter: Parameter) -> Merged | None:
+    def started(self, parameter: Parameter) -> MergedRows | None:
         """Return the validated initial rows from `start`, or None if there are none. Raise ConfigError if invalid."""
         if self.start is None:
             return None
@@ -71,7 +71,7 @@ class Table:
     def parameter(self, name: str, options: Options) -> Parameter:
         """Build the `Parameter` that describes this table to the servers. Raise ConfigError for invalid options."""
         try:
-            first(self.init)
+            build_initializer(self.init)
             columns, buckets = _require_integer("columns", self.columns), _require_integer("buckets", self.buckets)
             limits = {
                 field: _require_integer(field, getattr(self, field) or 0) for field in ("admit", "ttl", "rows_max")
@@ -105,7 +105,7 @@ class Rows:
     ids: Any
     grads: Any
 
-    def merged(self, table: Parameter, last: Lookup | None = None, what: str = "") -> Merged:
+    def merged(self, table: Parameter, last: Lookup | None = None, what: str = "") -> MergedRows:
         """Sum the gradients of repeated ids and sort them by key.
 
         Args:
@@ -120,7 +120,7 @@ class Rows:
         what = what or f"push of {table.name!r}"
         if not table.buckets:
             raise ConfigError(f"{what}: expected an array of shape {table.shape}, got ps.Rows, which needs a table")
-        words, grads = words_of(what, self.ids), np.asarray(self.grads)
+        words, grads = ids_to_uint64(what, self.ids), np.asarray(self.grads)
         shape = (*words.shape, table.shape[1])
         if grads.shape != shape:
             raise ConfigError(f"{what}: expected rows of shape {shape} to match the ids, got {grads.shape}")
@@ -128,17 +128,19 @@ class Rows:
             raise ConfigError(f"{what}: expected real numbers, got {grads.dtype}")
         word_N = words.reshape(-1)
         matches_last = last is not None and np.array_equal(word_N, last.word_N)
-        key_U, inverse_N = (last.key_U, last.place_N) if last is not None and matches_last else grouped(mix(word_N))
+        key_U, inverse_N = (
+            (last.key_U, last.inverse_N) if last is not None and matches_last else unique_keys(mix(word_N))
+        )
         grad_UD = np.zeros((len(key_U), table.shape[1]), np.float32)
         flat = np.ascontiguousarray(grads, np.float32).reshape(-1)
         kernels.sum_rows(inverse_N, flat, table.shape[1], grad_UD.reshape(-1))
         if last is not None and last.placeholders is not None:
             last.placeholders.discard_gradients(word_N, key_U, grad_UD)
-        return Merged(key_U, grad_UD, edges_of(what, table, key_U))
+        return MergedRows(key_U, grad_UD, bucket_edges(what, table, key_U))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Merged:
+class MergedRows:
     """A sparse gradient with unique, sorted keys. Bucket `b` owns the rows `edge_B[b]:edge_B[b + 1]`."""
 
     key_U: UInt64
@@ -161,10 +163,10 @@ class Lookup:
 
     def __init__(self, label: str, table: Parameter, ids: Any) -> None:
         """Prepare a lookup. Raise ConfigError, prefixed with `label`, if the ids are invalid."""
-        words = words_of(label, ids)
+        words = ids_to_uint64(label, ids)
         self.word_N = words.reshape(-1)
-        self.key_U, self.place_N = grouped(mix(self.word_N))
-        self.edge_B = edges_of(label, table, self.key_U)
+        self.key_U, self.inverse_N = unique_keys(mix(self.word_N))
+        self.edge_B = bucket_edges(label, table, self.key_U)
         self.row_UD = np.empty((len(self.key_U), table.shape[1]), np.float32)
         self._shape = (*words.shape, table.shape[1])
         self.placeholders = PlaceholderTracker() if has_placeholders(table) else None
@@ -173,7 +175,7 @@ class Lookup:
         """Return the sorted keys to request from one bucket."""
         return self.key_U[self.edge_B[bucket] : self.edge_B[bucket + 1]]
 
-    def take(self, bucket: int, rows: Array) -> None:
+    def store_reply(self, bucket: int, rows: Array) -> None:
         """Store one bucket's reply, which is in key order. Raise FrameError if it has the wrong size."""
         values = self.row_UD[self.edge_B[bucket] : self.edge_B[bucket + 1]].reshape(-1)
         if rows.nbytes != values.nbytes:  # NumPy would silently broadcast a single value
@@ -184,7 +186,7 @@ class Lookup:
         """Finish the lookup and return a row for each requested id, with shape `(*ids.shape, columns)`."""
         if self.placeholders is not None:
             self.placeholders.record(self.word_N, self.key_U, self.row_UD)
-        return np.take(self.row_UD, self.place_N, axis=0).reshape(self._shape)
+        return np.take(self.row_UD, self.inverse_N, axis=0).reshape(self._shape)
 
 
 def remember_lookups(latest: dict[str, Lookup], lookups: dict[str, Lookup]) -> None:
@@ -194,14 +196,14 @@ def remember_lookups(latest: dict[str, Lookup], lookups: dict[str, Lookup]) -> N
         latest[name] = lookup
 
 
-def grouped(key_N: UInt64) -> tuple[UInt64, UInt32]:
+def unique_keys(key_N: UInt64) -> tuple[UInt64, UInt32]:
     """Return the sorted unique keys and the index of each input key among them, like `np.unique`."""
     unique_N, inverse_N = np.empty(len(key_N), np.uint64), np.empty(len(key_N), np.uint32)
     count = kernels.group_keys(key_N, unique_N, inverse_N)
     return unique_N[:count], inverse_N
 
 
-def edges_of(label: str, table: Parameter, key_U: UInt64) -> list[int]:
+def bucket_edges(label: str, table: Parameter, key_U: UInt64) -> list[int]:
     """Return the offset at which each bucket starts in sorted keys. A key's highest bits select its bucket.
 
     Raises:

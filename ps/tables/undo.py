@@ -10,23 +10,23 @@ from ps.kernels.rows import UInt64
 from ps.types import Array, Float32
 
 
-class Undo:
+class UndoLog:
     """The previous values of the rows that each commit changed. Logging starts with the first call to `begin`."""
 
     def __init__(self) -> None:
         self._changes: dict[int, list[tuple[UInt64, Float32]]] = {}  # version -> (sorted keys, old rows)
-        self.open: list[tuple[UInt64, Float32]] | None = None  # the current commit's entries
+        self.current: list[tuple[UInt64, Float32]] | None = None  # the current commit's entries
 
     def begin(self, version: int) -> None:
         """Start logging the commit that replaces `version`."""
-        self.open = self._changes[version] = []
+        self.current = self._changes[version] = []
 
-    def forget(self, version: int) -> None:
+    def discard_before(self, version: int) -> None:
         """Discard the log entries for versions older than `version`."""
         for old in [logged_version for logged_version in self._changes if logged_version < version]:
             del self._changes[old]
 
-    def look_back(self, version: int, key_U: UInt64, row_UD: Float32) -> None:
+    def roll_back(self, version: int, key_U: UInt64, row_UD: Float32) -> None:
         """Roll the current rows `row_UD` back to their values at `version`, in place."""
         for logged_version in reversed(self._changes):
             if logged_version < version:
@@ -37,7 +37,7 @@ class Undo:
                     was_changed = old_key[index_U] == key_U
                     row_UD[was_changed] = old_row[index_U[was_changed]]
 
-    def taken(self) -> dict[str, Array]:
+    def to_arrays(self) -> dict[str, Array]:
         """Return the undo log as named arrays, for transfer to a follower."""
         arrays: dict[str, Array] = {}
         for version, changes in self._changes.items():
@@ -46,7 +46,7 @@ class Undo:
                 arrays |= {f"kept/{version}/{index}/keys": keys, f"kept/{version}/{index}/rows": rows}
         return arrays
 
-    def put(self, arrays: Mapping[str, Array]) -> None:
+    def restore(self, arrays: Mapping[str, Array]) -> None:
         """Restore the undo log from the result of `to_arrays`."""
         for name, rows in arrays.items():
             kind, *number = name.split("/")

@@ -7,7 +7,7 @@ from functools import partial
 import numpy as np
 
 from ps.buffers import Pool
-from ps.compression.base import Codec, Memory, wrong_id
+from ps.compression.base import Codec, Memory, codec_id_error
 from ps.errors import FrameError
 from ps.types import Float32, UInt8
 
@@ -35,7 +35,7 @@ def check_codec(codec: Codec, *, conserves: bool = True) -> None:
     Raises:
         AssertionError: The codec violates a rule. The message names it.
     """
-    if invalid := wrong_id(codec):
+    if invalid := codec_id_error(codec):
         raise AssertionError(f"{codec}: {invalid}")
     for rows, columns in SHAPES:
         for kind, grad_N in _gradients(rows * columns).items():

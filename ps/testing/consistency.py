@@ -15,10 +15,10 @@ from ps.consistency import Cadence, Consistency, Gather, OnArrival, consistency
 from ps.testing.schedules import check_schedules
 from ps.types import Bool, Int64
 
-LIVE = range(1, 17)  # workers
+WORKER_COUNTS = range(1, 17)  # workers
 CLOCKS = (0, 1, 2, 3, 5, 8, 40)
-LATER = (50, 100, 1000, 10**4, 10**6)  # large clocks that expose a gate that closes over time
-BEYOND = 1 << 40  # larger than any clock or version that a gate may wait for
+LARGE_CLOCKS = (50, 100, 1000, 10**4, 10**6)  # large clocks that expose a gate that closes over time
+FAR_AHEAD = 1 << 40  # larger than any clock or version that a gate may wait for
 SCHEDULES = 8  # per kind of fault schedule
 
 
@@ -114,11 +114,11 @@ def _check_gate_opens(spec: str, model: Consistency) -> None:
                     f"version from {v} to {v + newer}, got closed"
                 )
     decision = model.commit(1)
-    clock_E = np.array(CLOCKS + LATER)
+    clock_E = np.array(CLOCKS + LARGE_CLOCKS)
     done_E = np.zeros_like(clock_E)  # in an asynchronous model, there may have been no push yet
     if isinstance(decision, Gather):
         done_E = clock_E if decision.by == "version" else clock_E // decision.clocks
-    beyond_E = np.full_like(clock_E, BEYOND)
+    beyond_E = np.full_like(clock_E, FAR_AHEAD)
     for version_E, first, when in ((done_E, True, "all rounds are committed"), (beyond_E, False, "others are ahead")):
         open_E = _call_gate(spec, model, clock_E, clock_E if first else beyond_E, version_E, first)
         closed = clock_E[~open_E]
@@ -130,7 +130,7 @@ def _check_gate_opens(spec: str, model: Consistency) -> None:
 
 
 def _check_commit(spec: str, model: Consistency) -> None:
-    for live in LIVE:
+    for live in WORKER_COUNTS:
         decision, label = model.commit(live), f"{spec}: commit({live}):"
         assert decision == model.commit(live), f"{label} the result must be deterministic"
         assert isinstance(decision, OnArrival | Gather), f"{label} expected OnArrival or Gather, got {decision!r}"

@@ -67,7 +67,7 @@ class Crash:
 
 
 @dataclass(frozen=True, slots=True)
-class Late:
+class LateStart:
     """A worker that starts at time `at`. A rank beyond the planned count joins the running job."""
 
     rank: int
@@ -75,7 +75,7 @@ class Late:
 
 
 @dataclass(frozen=True, slots=True)
-class Leaves:
+class EarlyExit:
     """A worker that leaves the job permanently after `clocks` clocks."""
 
     rank: int
@@ -83,7 +83,7 @@ class Leaves:
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class Partition:
     """A temporary network partition that drops all data messages to and from a peer."""
 
     peer: PeerId
@@ -92,18 +92,20 @@ class Cut:
 
 
 @dataclass(frozen=True, slots=True)
-class Kill:
+class ServerCrash:
     """A crash of a shard's primary server, followed by failover to its follower."""
 
     shard: int
     at: float
 
 
-Fault: TypeAlias = Lossy | Repeating | Reordering | SlowApply | SlowWorker | Crash | Late | Leaves | Cut | Kill
+Fault: TypeAlias = (
+    Lossy | Repeating | Reordering | SlowApply | SlowWorker | Crash | LateStart | EarlyExit | Partition | ServerCrash
+)
 
 
 @dataclass(frozen=True)
-class Schedule:
+class FaultSchedule:
     """The description of one simulated run. `seed` determines link behavior and what the scripts do in each clock."""
 
     seed: int
@@ -120,11 +122,11 @@ class Schedule:
     factors: bool = False  # whether one parameter is a matrix that mostly gets factored gradients
     between: bool = False  # whether workers broadcast factored gradients to each other
 
-    def one(self, kind: type[Any], default: Any) -> Any:
+    def find_fault(self, kind: type[Any], default: Any) -> Any:
         """Return the first fault of the given type, or `default`."""
         return next((fault for fault in self.faults if isinstance(fault, kind)), default)
 
-    def of_rank(self, kind: type[Any], rank: int) -> Any:
+    def find_worker_fault(self, kind: type[Any], rank: int) -> Any:
         """Return the first fault of the given type that affects this worker, or None."""
         return next((fault for fault in self.faults if isinstance(fault, kind) and fault.rank == rank), None)
 
@@ -140,7 +142,7 @@ def draw_schedule(
     factors: bool = False,
     between: bool = False,
     kills: int = 0,
-) -> Schedule:
+) -> FaultSchedule:
     """Generate the fault schedule for a seed and a consistency model.
 
     Under `on_worker_loss="drop"`, one worker never crashes or leaves early, so the job can finish. `kills` is the
@@ -167,10 +169,12 @@ def draw_schedule(
             faults.append(_draw_crash(rng, rank, at, loss == "wait", lease_s))
     if rng.random() < 0.2:
         peers = [server_peer(0), worker_peer(rng.randrange(workers))]
-        faults.append(Cut(rng.choice(peers), round(rng.uniform(0, horizon_s), 4), round(rng.uniform(0.01, 0.5), 4)))
+        faults.append(
+            Partition(rng.choice(peers), round(rng.uniform(0, horizon_s), 4), round(rng.uniform(0.01, 0.5), 4))
+        )
     servers = rng.randint(1, 3)
-    faults += [Kill(rng.randrange(servers), round(rng.uniform(0, horizon_s), 4)) for _ in range(kills)]
-    return Schedule(
+    faults += [ServerCrash(rng.randrange(servers), round(rng.uniform(0, horizon_s), 4)) for _ in range(kills)]
+    return FaultSchedule(
         seed,
         workers,
         servers,
@@ -204,9 +208,9 @@ def _draw_worker_faults(
     if rng.random() < 0.4:
         faults.append(SlowWorker(rank, round(rng.uniform(0, 0.05), 4)))
     if joins or (not is_anchor and rng.random() < 0.15):
-        faults.append(Late(rank, round(rng.uniform(0, horizon_s), 4)))
+        faults.append(LateStart(rank, round(rng.uniform(0, horizon_s), 4)))
     if not is_anchor and rng.random() < 0.2:
-        faults.append(Leaves(rank, rng.randint(1, clocks)))
+        faults.append(EarlyExit(rank, rng.randint(1, clocks)))
     return faults
 
 

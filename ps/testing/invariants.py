@@ -33,17 +33,27 @@ from ps.consistency.bsp import BulkSynchronous
 from ps.consistency.local import LocalSteps
 from ps.consistency.ssp import StaleSynchronous
 from ps.keyspace import Keyspace, Options, Parameter
-from ps.messages import Code
+from ps.messages import PushStatus
 from ps.optim.base import Step
 from ps.optim.sgd import Sgd
-from ps.server.core.log_records import Added, Commit, Contribution, Finished, Initialised, Joined, Left, Record, Refused
-from ps.testing.pull_delta_model import Views
+from ps.server.core.log_records import (
+    ClockFinished,
+    Commit,
+    Contribution,
+    PushRefused,
+    Record,
+    SlicesAdded,
+    SlicesInitialized,
+    WorkerJoined,
+    WorkerLeft,
+)
+from ps.testing.pull_delta_model import ViewModel
 from ps.types import Array
 
-Batch = Mapping[str, tuple[Array, Options]]  # one registration: initial values and options by name
+RegisteredArrays = Mapping[str, tuple[Array, Options]]  # one registration: initial values and options by name
 
 
-class Broken(NamedTuple):
+class Violation(NamedTuple):
     """A violated invariant: the name of the check and a description."""
 
     check: str
@@ -51,7 +61,7 @@ class Broken(NamedTuple):
 
 
 @dataclass(slots=True)
-class PushSeen:
+class ObservedPush:
     """An observed push to one slice, and the result that its worker received."""
 
     worker: int
@@ -63,14 +73,14 @@ class PushSeen:
     weight: float
     frame: Array  # decoded
     codec: int = RAW
-    verdict: tuple[Code, int] | None = None
+    result: tuple[PushStatus, int] | None = None
 
     def __str__(self) -> str:
         return f"push {self.seq} of worker {self.worker} (incarnation {self.incarnation}, clock {self.clock})"
 
 
 @dataclass
-class ShardSeen:
+class ObservedShard:
     """One shard's state as reconstructed from its log, keyed by slice id."""
 
     ids: list[int] = field(default_factory=list)
@@ -87,10 +97,10 @@ class ShardSeen:
         return max((clock for (_, s), clock in self.clock.items() if s == slice_id), default=0)
 
 
-class Witness:
+class InvariantChecker:
     """An observer of log records, pushes, push results and reads that collects invariant violations."""
 
-    def __init__(self, config: RunConfig, batches: Sequence[Batch], fails_over: bool = False) -> None:
+    def __init__(self, config: RunConfig, batches: Sequence[RegisteredArrays], fails_over: bool = False) -> None:
         """Create a checker. With `fails_over`, a gathered push may be lost when both its server and its worker die."""
         self.fails_over = fails_over
         self.model, self.rule = config.model(), config.rule()
@@ -101,30 +111,32 @@ class Witness:
         self.waits = config.on_worker_loss == "wait"
         self.keyspace = Keyspace()
         self.initial: list[Array] = []
-        self.first = len(batches[0])  # number of slices in the first registration
+        self.initial_slice_count = len(batches[0])  # number of slices in the first registration
         for batch in batches:
-            self.keyspace.extend([Parameter.of(name, values, options) for name, (values, options) in batch.items()])
+            self.keyspace.extend(
+                [Parameter.from_array(name, values, options) for name, (values, options) in batch.items()]
+            )
             self.initial += [values.reshape(-1) for values, _ in batch.values()]
         self.names = [f"slice {i} ({self.keyspace.describe(i)})" for i in range(len(self.keyspace.slices))]
         assert len(self.keyspace.slices) == len(self.initial), (
             "Each parameter needs distinct options to get its own slice."
         )
-        self.shards = [ShardSeen(live=set(range(config.workers))) for _ in range(config.servers)]
-        self.shard_of: dict[int, ShardSeen] = {}
+        self.shards = [ObservedShard(live=set(range(config.workers))) for _ in range(config.servers)]
+        self.shard_of: dict[int, ObservedShard] = {}
         self.history: dict[int, dict[int, Array]] = {}  # slice -> version -> values
         self.state: dict[int, list[Array]] = {}  # of the optimizer, by slice
-        self.views = Views(self.codecs, self.keyspace, self.gather is not None, self.history)
+        self.views = ViewModel(self.codecs, self.keyspace, self.gather is not None, self.history)
         # (worker, slice) -> sequence number -> latest push
-        self.pushes: dict[tuple[int, int], dict[int, PushSeen]] = {}
-        self.settled: dict[tuple[int, int], dict[int, tuple[Code, int]]] = {}  # push results according to the log
+        self.pushes: dict[tuple[int, int], dict[int, ObservedPush]] = {}
+        self.results: dict[tuple[int, int], dict[int, tuple[PushStatus, int]]] = {}  # push results according to the log
         self.ticks: dict[tuple[int, int, int], int] = {}  # (worker, slice, base) -> first clock finished on it
-        self.broken: list[Broken] = []
+        self.violations: list[Violation] = []
         self.counts = {"pushes": 0, "commits": 0, "late": 0, "reads": 0}
 
     def expect(self, holds: bool, check: str, *text: Any) -> None:
         """Record a violation unless `holds`. `text` is formatted only on failure, because printing arrays is slow."""
         if not holds:
-            self.broken.append(Broken(check, " ".join(map(str, text))))
+            self.violations.append(Violation(check, " ".join(map(str, text))))
 
     def name(self, slice_id: int) -> str:
         return self.names[slice_id]
@@ -139,24 +151,24 @@ class Witness:
             case Commit():
                 touched = [shard_model.ids[record.slice]]
                 self._commit(shard_model, touched[0], record)
-            case Refused(worker, index, seq, version):
+            case PushRefused(worker, index, seq, version):
                 touched = []
-                self._record_result(worker, shard_model.ids[index], seq, (Code.LATE, version))
-            case Finished(worker, slices, clock):
+                self._record_result(worker, shard_model.ids[index], seq, (PushStatus.LATE, version))
+            case ClockFinished(worker, slices, clock):
                 touched = [shard_model.ids[index] for index in slices]
                 for slice_id in touched:
                     self._finish(shard_model, worker, slice_id, clock, clock)
-            case Joined(worker, incarnation, clock_S):
+            case WorkerJoined(worker, incarnation, clock_S):
                 known = shard_model.incarnation.get(worker, 0)
                 self.expect(incarnation > known, "versions", f"worker {worker} joined as {incarnation} after {known}")
                 shard_model.live.add(worker)
                 shard_model.incarnation[worker] = incarnation
                 shard_model.clock.update({(worker, s): c for s, c in zip(shard_model.ids, clock_S, strict=True)})
-            case Left(worker):
+            case WorkerLeft(worker):
                 shard_model.live.discard(worker)
-            case Added():
+            case SlicesAdded():
                 self._add(shard_model, record)
-            case Initialised(slices):
+            case SlicesInitialized(slices):
                 for slice_id in (shard_model.ids[index] for index in slices):
                     self.expect(slice_id not in self.history, "values", self.name(slice_id), "was initialized twice")
                     self.history[slice_id] = {shard_model.version[slice_id]: self.initial[slice_id].copy()}
@@ -168,7 +180,7 @@ class Witness:
             self.expect(minimum >= before, "versions", label, "min clock", before, "became", minimum, record)
             shard_model.floor[slice_id] = minimum
 
-    def _add(self, shard_model: ShardSeen, added: Added) -> None:
+    def _add(self, shard_model: ObservedShard, added: SlicesAdded) -> None:
         for position, slice_id in enumerate(added.ids):
             self.shard_of[slice_id] = shard_model
             shard_model.ids.append(slice_id)
@@ -177,7 +189,7 @@ class Witness:
                 {(worker, slice_id): clock for worker, clock in enumerate(row[position] for row in added.clock_WE)}
             )
 
-    def _commit(self, shard_model: ShardSeen, slice_id: int, commit: Commit) -> None:
+    def _commit(self, shard_model: ObservedShard, slice_id: int, commit: Commit) -> None:
         before = shard_model.version[slice_id]
         label = f"{self.name(slice_id)}, version {commit.version}:"
         self.expect(commit.version == before + 1, "versions", label, f"came after {before}")
@@ -192,12 +204,12 @@ class Witness:
             self.views.commit(slice_id, commit.version, commit.clock)
         shard_model.version[slice_id] = commit.version
         for worker, seq in commit.late:
-            self._record_result(worker, slice_id, seq, (Code.LATE, commit.version))
+            self._record_result(worker, slice_id, seq, (PushStatus.LATE, commit.version))
         for worker in commit.finished:
             self._finish(shard_model, worker, slice_id, commit.version, commit.clock)
 
-    def _check_contribution(self, slice_id: int, commit: Commit, c: Contribution, label: str) -> PushSeen | None:
-        self._record_result(c.worker, slice_id, c.seq, (Code.APPLIED, commit.version))
+    def _check_contribution(self, slice_id: int, commit: Commit, c: Contribution, label: str) -> ObservedPush | None:
+        self._record_result(c.worker, slice_id, c.seq, (PushStatus.APPLIED, commit.version))
         push = self.pushes.get((c.worker, slice_id), {}).get(c.seq)
         if push is None:
             self.expect(False, "exactly once", label, f"push {c.seq} of worker {c.worker} was never made")
@@ -213,7 +225,7 @@ class Witness:
             self.expect(round_ == commit.version - 1, "versions", label, push, "belongs to round", round_)
         return push
 
-    def _round(self, push: PushSeen) -> int:
+    def _round(self, push: ObservedPush) -> int:
         """Return the round that a push belongs to or, for asynchronous models, its clock."""
         if self.gather is None:
             return push.clock
@@ -226,7 +238,7 @@ class Witness:
         first = slice_id % fragments * every // fragments
         return sum((c - first) % every == 0 for c in range(1, clock + 1))
 
-    def _recompute(self, slice_id: int, old: Array, commit: Commit, pushes: Sequence[PushSeen]) -> Array:
+    def _recompute(self, slice_id: int, old: Array, commit: Commit, pushes: Sequence[ObservedPush]) -> Array:
         """Recompute a commit in the slice's dtype and push order. Only `add` and `sgd` are reimplemented here."""
         if not pushes:
             return old
@@ -249,20 +261,20 @@ class Witness:
         self.rule.update(old, np.asarray(grad), state, new, Step(lr, number=commit.number))
         return new
 
-    def _record_result(self, worker: int, slice_id: int, seq: int, result: tuple[Code, int]) -> None:
-        settled = self.settled.setdefault((worker, slice_id), {})
+    def _record_result(self, worker: int, slice_id: int, seq: int, result: tuple[PushStatus, int]) -> None:
+        settled = self.results.setdefault((worker, slice_id), {})
         push = f"push {seq} of worker {worker} on {self.name(slice_id)}"
         self.expect(seq not in settled, "exactly once", push, f"has {settled.get(seq)} and {result}")
         settled[seq] = result
-        self.counts["late"] += result[0] == Code.LATE
+        self.counts["late"] += result[0] == PushStatus.LATE
 
-    def _finish(self, shard_model: ShardSeen, worker: int, slice_id: int, rounds: int, clock: int) -> None:
+    def _finish(self, shard_model: ObservedShard, worker: int, slice_id: int, rounds: int, clock: int) -> None:
         """Close a worker's clock and check that all its pushes from earlier rounds are in the log."""
         shard_model.clock[worker, slice_id] = max(clock, shard_model.clock.get((worker, slice_id), 0))
-        settled = self.settled.get((worker, slice_id), {})
+        settled = self.results.get((worker, slice_id), {})
         until = sys.maxsize
         if self.by_version:  # a tick sent before the slice was registered also closes one of its rounds
-            until = self.ticks.get((worker, slice_id, rounds - 1), -1) if slice_id < self.first else -1
+            until = self.ticks.get((worker, slice_id, rounds - 1), -1) if slice_id < self.initial_slice_count else -1
         for seq, push in self.pushes.get((worker, slice_id), {}).items():
             before = self._round(push) < rounds and push.clock <= until
             if before and push.incarnation == shard_model.incarnation.get(worker):
@@ -271,10 +283,10 @@ class Witness:
 
     # ---- workers ----------------------------------------------------------------------------------------------------
 
-    def on_push(self, push: PushSeen) -> None:
+    def on_push(self, push: ObservedPush) -> None:
         """Record the first transmission of a push."""
         self.counts["pushes"] += 1
-        settled = self.settled.get((push.worker, push.slice), {})
+        settled = self.results.get((push.worker, push.slice), {})
         self.expect(
             push.seq not in settled, "exactly once", push, "reuses a sequence number with result", settled.get(push.seq)
         )
@@ -284,16 +296,18 @@ class Witness:
         """Record a tick. With version-based rounds, a worker's first tick on a version may close that round."""
         self.ticks.setdefault((worker, slice_id, base), clock)
 
-    def on_verdict(self, worker: int, incarnation: int, slice_id: int, seq: int, result: tuple[Code, int]) -> None:
+    def on_push_result(
+        self, worker: int, incarnation: int, slice_id: int, seq: int, result: tuple[PushStatus, int]
+    ) -> None:
         """Record a push result that a worker received, and check it against the log."""
         push = self.pushes.get((worker, slice_id), {}).get(seq)
         own = push is not None and push.incarnation == incarnation
-        if result[0] != Code.GATHERED:
-            logged = self.settled.get((worker, slice_id), {}).get(seq)
+        if result[0] != PushStatus.GATHERED:
+            logged = self.results.get((worker, slice_id), {}).get(seq)
             label = f"worker {worker}, {self.name(slice_id)}, push {seq}"
             self.expect(logged == result, "verdicts", label, f"received {result}, but the log has {logged}")
-        if push is not None and own and (push.verdict is None or push.verdict[0] == Code.GATHERED):
-            push.verdict = result
+        if push is not None and own and (push.result is None or push.result[0] == PushStatus.GATHERED):
+            push.result = result
 
     def on_read(self, worker: int, slice_id: int, version: int, min_clock: int, frame: Frame) -> Array:
         """Check that a pull reply has correct values and includes all required pushes. Returns the worker's view."""
@@ -317,16 +331,16 @@ class Witness:
         return values
 
     def _check_includes_pushes(
-        self, shard_model: ShardSeen, label: str, slice_id: int, version: int, worker: int, clock: int | None
+        self, shard_model: ObservedShard, label: str, slice_id: int, version: int, worker: int, clock: int | None
     ) -> None:
         """Check that a version includes the worker's pushes from clocks below `clock`, or all of them if it is None."""
-        settled = self.settled.get((worker, slice_id), {})
+        settled = self.results.get((worker, slice_id), {})
         for seq, push in self.pushes.get((worker, slice_id), {}).items():
             if push.incarnation == shard_model.incarnation.get(worker) and (clock is None or push.clock < clock):
                 included = seq in settled and settled[seq][1] <= version
                 self.expect(included, "reads", label, push, "is missing:", settled.get(seq))
 
-    def promise(
+    def read_violation(
         self, slice_id: int, clock: int, since: int, version: int, min_clock: int, restarted: bool
     ) -> str | None:
         """Describe how a read at `clock` violates the consistency model's guarantee, or return None if it does not.

@@ -14,7 +14,7 @@ from ps.optim.base import Optimizer, Step
 from ps.types import Float
 
 STEPS = 4  # commits of one run
-CUTS = (0, 1, 40, 41, 97)  # slice boundaries of the split run; the last is the total length
+SPLIT_POINTS = (0, 1, 40, 41, 97)  # slice boundaries of the split run; the last is the total length
 
 
 def check_optimizer(optimizer: Optimizer, *, zero_gradient_keeps_values: bool = True) -> None:
@@ -37,7 +37,7 @@ def check_optimizer(optimizer: Optimizer, *, zero_gradient_keeps_values: bool = 
     names = optimizer.state
     assert len(set(names)) == len(names), f"{optimizer}: state: expected distinct names, got {names}"
     for dtype in (np.float32, np.float64):
-        for n in (0, 1, 7, CUTS[-1]):
+        for n in (0, 1, 7, SPLIT_POINTS[-1]):
             for with_base in (False, True):
                 for weight_decay in (0.0, 0.01):
                     _check_run(_Case(optimizer, n, dtype, with_base, weight_decay))
@@ -81,7 +81,7 @@ def _check_run(case: _Case) -> None:
     expected = _run_in_place(case)
     _assert_same(expected, _run_in_place(case), f"{case}: expected identical results from identical runs")
     _assert_same(expected, _run_out_of_place(case), f"{case}: expected identical results in place and out of place")
-    if case.n == CUTS[-1]:
+    if case.n == SPLIT_POINTS[-1]:
         _assert_same(expected, _run_split(case), f"{case}: expected identical results when the slice is split")
     for name, array_N in zip(("values", *case.optimizer.state), expected, strict=True):
         assert np.isfinite(array_N).all(), f"{case}: expected finite {name}"
@@ -108,7 +108,7 @@ def _run_out_of_place(case: _Case) -> list[Float]:
 def _run_split(case: _Case) -> list[Float]:
     w_N, state = case.start()
     for grad_N, step in case.steps():
-        for start, stop in pairwise(CUTS):
+        for start, stop in pairwise(SPLIT_POINTS):
             span = slice(start, stop)
             span_step = step if step.base_N is None else replace(step, base_N=step.base_N[span])
             _commit(case, w_N[span], grad_N[span], [x[span] for x in state], w_N[span], span_step)

@@ -32,7 +32,7 @@ OpenNetwork = Callable[[], OpenPeer]  # creates a network in which every address
 
 
 @contextmanager
-def opened(open_network: OpenNetwork, queued_bytes_max: int = BYTES_MAX) -> Iterator[Callable[[str], Transport]]:
+def open_peers(open_network: OpenNetwork, queued_bytes_max: int = BYTES_MAX) -> Iterator[Callable[[str], Transport]]:
     """Yield a function that opens peers on a new network, and close those peers in reverse order on exit."""
     open_in_network = open_network()
     with ExitStack() as peers:
@@ -45,7 +45,7 @@ def opened(open_network: OpenNetwork, queued_bytes_max: int = BYTES_MAX) -> Iter
         yield open_peer
 
 
-class Releases:
+class ReleaseCounter:
     """A factory for messages numbered from 0 that counts how often each one is released."""
 
     def __init__(self) -> None:
@@ -55,9 +55,9 @@ class Releases:
     def message(self) -> Message:
         number = len(self.times)
         self.times.append(0)
-        return numbered(number, [payload(number)], lambda: self._count(number))
+        return numbered_message(number, [payload(number)], lambda: self._count(number))
 
-    def wait_for_one_each(self, sender: Transport | None = None) -> None:
+    def assert_each_released_once(self, sender: Transport | None = None) -> None:
         """Wait until every message is released, and check that none was released twice.
 
         Pass `sender` if it is still open: some transports notice free buffers only while receiving.
@@ -78,7 +78,9 @@ class Releases:
             self._changed.notify_all()
 
 
-def numbered(number: int, buffers: Sequence[Array] = (), on_release: Callable[[], None] | None = None) -> Message:
+def numbered_message(
+    number: int, buffers: Sequence[Array] = (), on_release: Callable[[], None] | None = None
+) -> Message:
     return Message(number.to_bytes(4, "big"), buffers, on_release)
 
 
@@ -104,7 +106,7 @@ def attempts(condition: str) -> Iterator[None]:
     raise AssertionError(f"Timed out after {DEADLINE_S} s waiting until {condition}.")
 
 
-def is_taken(transport: Transport, to: PeerId, message: Message) -> bool:
+def try_send(transport: Transport, to: PeerId, message: Message) -> bool:
     try:
         transport.send_nowait(to, message)
     except OutboxFull:
@@ -114,18 +116,18 @@ def is_taken(transport: Transport, to: PeerId, message: Message) -> bool:
 
 def send(transport: Transport, to: PeerId, message: Message) -> None:
     """Send a message, retrying after OutboxFull until the deadline."""
-    if not is_taken(transport, to, message):
+    if not try_send(transport, to, message):
         for _ in attempts(f"{to} accepts a message"):
-            if is_taken(transport, to, message):
+            if try_send(transport, to, message):
                 return
 
 
 def send_numbers(transport: Transport, to: PeerId, numbers: range) -> None:
     for number in numbers:
-        send(transport, to, numbered(number))
+        send(transport, to, numbered_message(number))
 
 
-def refusal(transport: Transport, to: PeerId, message: Message) -> OutboxFull | Unreachable | None:
+def send_error(transport: Transport, to: PeerId, message: Message) -> OutboxFull | Unreachable | None:
     try:
         transport.send_nowait(to, message)
     except (OutboxFull, Unreachable) as error:
@@ -133,10 +135,10 @@ def refusal(transport: Transport, to: PeerId, message: Message) -> OutboxFull | 
     return None
 
 
-def send_until_unreachable(transport: Transport, releases: Releases) -> None:
+def send_until_unreachable(transport: Transport, releases: ReleaseCounter) -> None:
     """Send to the server until an Unreachable error names it, releasing each refused message."""
     for _ in attempts(f"{SERVER} is unreachable"):
-        error = refusal(transport, SERVER, message := releases.message())
+        error = send_error(transport, SERVER, message := releases.message())
         if error is not None:
             assert releases.times[-1] == 0, "The transport must not release a message that it refuses."
             message.release()

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 import numpy as np
 
 from ps.compression.base import Codec, Memory
-from ps.compression.codecs import FACTORS, RAW, SAME, Codecs, Frame
+from ps.compression.codecs import FACTORS, RAW, UNCHANGED, Codecs, Frame
 from ps.keyspace import Keyspace
 from ps.types import Array
 
 
-class Views:
+class ViewModel:
     """The expected worker views, derived only from each version's values and never from reported view versions."""
 
     def __init__(
@@ -25,7 +25,7 @@ class Views:
 
     def codec(self, slice_id: int) -> Codec | None:
         """Return the slice's pull codec, or None if its pulls are uncompressed."""
-        return self.codecs.of_pull(self.keyspace.slices[slice_id])
+        return self.codecs.pull_codec(self.keyspace.slices[slice_id])
 
     def start(self, slice_id: int, version: int) -> None:
         """Start a slice's view from its initial values."""
@@ -58,7 +58,7 @@ class Views:
             self.held[worker, slice_id] = self.history[slice_id][version]
         elif frame.codec == RAW:  # optimizer state may follow the values
             self.held[worker, slice_id] = np.array(frame.data.view(item.dtype)[: item.size])
-        elif frame.codec != SAME:
+        elif frame.codec != UNCHANGED:
             assert codec is not None
             self.held[worker, slice_id] = self.held[worker, slice_id].copy()
             codec.decode_add(frame.data, self.held[worker, slice_id], 1.0)

@@ -25,54 +25,55 @@ from ps.sim.loop import Simulator
 from ps.sim.script_threads import Script
 from ps.testing.faults import (
     Crash,
-    Cut,
+    EarlyExit,
     Fault,
-    Kill,
-    Late,
-    Leaves,
+    FaultSchedule,
+    LateStart,
     Lossy,
+    Partition,
     Reordering,
     Repeating,
-    Schedule,
+    ServerCrash,
     SlowApply,
     SlowWorker,
     draw_schedule,
 )
-from ps.testing.final_state import check_aftermath
-from ps.testing.invariants import Batch, Broken, Witness
-from ps.testing.worker_model import Life
+from ps.testing.final_state import check_final_state
+from ps.testing.invariants import InvariantChecker, RegisteredArrays, Violation
+from ps.testing.worker_model import WorkerModel
 from ps.transport.base import Message
 from ps.types import Array, PeerId, worker_peer
 
 __all__ = [
-    "Crash", "Cut", "Fault", "Kill", "Late", "Leaves", "Lossy", "Reordering", "Repeating", "SlowApply", "SlowWorker",
-    "Report", "Schedule", "check_schedule", "check_schedules", "draw_schedule", "run_schedule", "shorten",
+    "Crash", "Partition", "Fault", "ServerCrash", "LateStart", "EarlyExit",
+    "Lossy", "Reordering", "Repeating", "SlowApply", "SlowWorker",
+    "ScheduleReport", "FaultSchedule", "check_schedule", "check_schedules", "draw_schedule", "run_schedule", "shrink",
 ]  # fmt: skip
 
 TIMEOUT_S = 200.0  # virtual seconds; more than ten times the longest wait in any schedule
 EVENTS_MAX = 100_000  # a typical run has a few hundred
 ENCODED_ELEMENTS = 45  # slice size at which codecs produce smaller frames
 MATRIX = (6, 8)  # the shape of the parameter that is pushed as factors
-SHORTENINGS_MAX = 300  # maximum number of runs spent on shrinking
+SHRINK_RUNS_MAX = 300  # maximum number of runs spent on shrinking
 
 
 # ---- running ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
-class Report:
+class ScheduleReport:
     """The statistics and invariant violations of one schedule run."""
 
-    schedule: Schedule
+    schedule: FaultSchedule
     model: str
-    broken: tuple[Broken, ...]
+    violations: tuple[Violation, ...]
     counts: dict[str, int]  # pushes, non-empty commits, late pushes and reads, each counted per slice
     seconds: float  # virtual
 
     @property
     def check(self) -> str | None:
         """The name of the first check that failed, or None."""
-        return self.broken[0].check if self.broken else None
+        return self.violations[0].check if self.violations else None
 
 
 class WatchedSimulator(Simulator):
@@ -86,9 +87,9 @@ class WatchedSimulator(Simulator):
         super().send(sender, to, message, replica_id)
 
 
-def parameters(grow: bool, elements: int, factors: bool = False) -> list[Batch]:
+def parameters(grow: bool, elements: int, factors: bool = False) -> list[RegisteredArrays]:
     """Return the test registrations: two float dtypes and an integer buffer, with options that give each a slice."""
-    first: Batch = {
+    first: RegisteredArrays = {
         "a": (np.arange(48, dtype=np.float32).reshape(MATRIX), Options())
         if factors
         else (np.arange(elements, dtype=np.float32), Options()),
@@ -99,49 +100,49 @@ def parameters(grow: bool, elements: int, factors: bool = False) -> list[Batch]:
     return [first, {"d": (np.full(elements - 1, 5, np.float32), Options())}] if grow else [first]
 
 
-class Run:
+class ScheduleRun:
     """One simulated run of a schedule, which starts, kills and restarts workers at the scheduled times."""
 
-    def __init__(self, schedule: Schedule, model: str) -> None:
+    def __init__(self, schedule: FaultSchedule, model: str) -> None:
         self.schedule, self.model = schedule, model
         shared_fields = ("servers", "workers", "optimizer", "on_worker_loss", "lease_s", "seed")
         options = {name: getattr(schedule, name) for name in shared_fields}
         options |= dict(push_compression=schedule.push, pull_compression=schedule.pull)
         options |= dict(consistency=model, resend_s=0.05, timeout_s=TIMEOUT_S, restart_s=TIMEOUT_S)
         config = RunConfig.check({**options, "factors": "workers" if schedule.between else "server"})
-        encoded = config.codecs().of_anything
+        encoded = config.codecs().is_enabled
         elements = ENCODED_ELEMENTS if encoded else 3
         self.batches = parameters(schedule.grow_at is not None, elements, schedule.factors)
-        fails_over = schedule.one(Kill, None) is not None
-        self.witness = Witness(config, self.batches, fails_over)
-        shares = {name: schedule.one(kind, kind(0.0)).share for name, kind in LINKS.items()}
-        apply_s = schedule.one(SlowApply, SlowApply(0.0)).seconds
-        links, on_record = LinkFaults(**shares), self.witness.on_record
-        sim_options = dict(seed=schedule.seed, apply_s=apply_s, followers=not fails_over, copies=fails_over)
+        fails_over = schedule.find_fault(ServerCrash, None) is not None
+        self.checker = InvariantChecker(config, self.batches, fails_over)
+        shares = {name: schedule.find_fault(kind, kind(0.0)).share for name, kind in LINKS.items()}
+        apply_s = schedule.find_fault(SlowApply, SlowApply(0.0)).seconds
+        links, on_record = LinkFaults(**shares), self.checker.on_record
+        sim_options = dict(seed=schedule.seed, apply_s=apply_s, followers=not fails_over, failover=fails_over)
         self.sim = WatchedSimulator(config, links, **sim_options, watch=on_record)
-        self.lives: dict[Script, Life] = {}
+        self.worker_models: dict[Script, WorkerModel] = {}
         self.scripts: list[Script] = []
         self.dead: set[int] = set()  # ranks that wait for their restart
         self.pending = 0  # scheduled starts that have not happened yet
         # deltas are relative to a pull, so none may be skipped
-        self.deltas = self.witness.model.cadence.carries == "delta"
+        self.deltas = self.checker.model.cadence.carries == "delta"
 
     def run(self) -> None:
         """Run until all scripts have ended and all messages have arrived, then check the final state."""
         for rank in range(self.schedule.workers):
-            if self.schedule.of_rank(Late, rank) is None:
+            if self.schedule.find_worker_fault(LateStart, rank) is None:
                 self.start(rank)
         for fault in self.schedule.faults:
             self._plan(fault)
         try:
             self.sim.run(self._is_over, EVENTS_MAX)
         except AssertionError as error:
-            self.witness.expect(False, "liveness", error)
+            self.checker.expect(False, "liveness", error)
         except Exception as error:  # an exception in a core would crash its server
             frame = traceback.extract_tb(error.__traceback__)[-1]
-            self.witness.expect(False, "liveness", f"{frame.filename}:{frame.lineno} raised {error!r}")
+            self.checker.expect(False, "liveness", f"{frame.filename}:{frame.lineno} raised {error!r}")
         else:
-            check_aftermath(self.witness, self.sim, self.scripts, self.lives)
+            check_final_state(self.checker, self.sim, self.scripts, self.worker_models)
         finally:
             for script in self.scripts:
                 if not script.is_over and script._thread.is_alive():
@@ -151,7 +152,7 @@ class Run:
     def _is_over(self) -> bool:
         """Return whether no worker start, message or lease expiry is outstanding."""
         sim = self.sim
-        if self.pending or not sim.is_quiet or (sim._heap and sim._heap[0][0] <= sim.now):
+        if self.pending or not sim.is_finished or (sim._heap and sim._heap[0][0] <= sim.now):
             return False
         controller = sim.controller.core
         leases_active = self.schedule.lease_s < float("inf") and controller.stopped is None
@@ -167,12 +168,12 @@ class Run:
             case Crash(rank, at):
                 self.pending += fault.back_s is not None
                 sim.at(at, lambda: self._crash(fault))
-            case Late(rank, at):
+            case LateStart(rank, at):
                 self.pending += 1
                 sim.at(at, lambda: self._start_pending(rank))
-            case Kill(shard, at):
+            case ServerCrash(shard, at):
                 sim.at(at, lambda: sim.kill_server(shard))
-            case Cut(peer, at, seconds):
+            case Partition(peer, at, seconds):
                 sim.at(at, lambda: sim.links.cut(peer))
                 sim.at(at + seconds, lambda: sim.links.mend(peer))
 
@@ -202,18 +203,18 @@ class Run:
         initial values, see `ps.testing.faults`.
         """
         starts = sum(script.address == worker_peer(crash.rank) for script in self.scripts)
-        if all(seen.incarnation.get(crash.rank) != starts for seen in self.witness.shards):
+        if all(seen.incarnation.get(crash.rank) != starts for seen in self.checker.shards):
             return False
-        return crash.back_s is not None or len(self.witness.history) == len(self.witness.initial)
+        return crash.back_s is not None or len(self.checker.history) == len(self.checker.initial)
 
     # ---- the script -------------------------------------------------------------------------------------------------
 
     def _train(self, client: Client) -> None:
         """Run a training loop that pulls, computes, pushes and ticks, randomly skipping calls and parameters."""
         schedule, rank = self.schedule, client.rank
-        worker_model = Life(self.witness, client)
-        self.lives[self.sim.scripts[worker_peer(rank)]] = worker_model
-        slow, leaves = schedule.of_rank(SlowWorker, rank), schedule.of_rank(Leaves, rank)
+        worker_model = WorkerModel(self.checker, client)
+        self.worker_models[self.sim.scripts[worker_peer(rank)]] = worker_model
+        slow, leaves = schedule.find_worker_fault(SlowWorker, rank), schedule.find_worker_fault(EarlyExit, rank)
         clocks = schedule.clocks if leaves is None else min(schedule.clocks, leaves.clocks)
         batches, names, futures = list(self.batches), list[str](), []
         while not names or client.clock < clocks:
@@ -227,7 +228,7 @@ class Run:
                 break
             if fresh or self.deltas or rng.random() < 0.85:
                 worker_model.pull(
-                    names if fresh or self.deltas or self.witness.by_version else _random_subset(rng, names)
+                    names if fresh or self.deltas or self.checker.by_version else _random_subset(rng, names)
                 )
             if slow is not None:
                 client.spend(slow.seconds * (0.5 + rng.random()))
@@ -238,7 +239,7 @@ class Run:
             worker_model.tick()
         if Random(f"{schedule.seed} {rank}").random() < 0.5:
             # a late worker must continue instead of waiting
-            for future in futures if not self.witness.by_version else ():
+            for future in futures if not self.checker.by_version else ():
                 future.result()
             worker_model.pull(names)
 
@@ -267,24 +268,24 @@ def _random_subset(rng: Random, names: list[str]) -> list[str]:
 LINKS: dict[str, type[Any]] = {"drop": Lossy, "repeat": Repeating, "reorder": Reordering}
 
 
-def run_schedule(schedule: Schedule, model: str) -> Report:
+def run_schedule(schedule: FaultSchedule, model: str) -> ScheduleReport:
     """Run one schedule under the consistency model with spec string `model`, and report any violations."""
-    run = Run(schedule, model)
+    run = ScheduleRun(schedule, model)
     run.run()
-    checker = run.witness
-    return Report(schedule, model, tuple(checker.broken), dict(checker.counts), run.sim.now)
+    checker = run.checker
+    return ScheduleReport(schedule, model, tuple(checker.violations), dict(checker.counts), run.sim.now)
 
 
-def check_schedule(schedule: Schedule, model: str) -> Report:
+def check_schedule(schedule: FaultSchedule, model: str) -> ScheduleReport:
     """Run one schedule and, on a violation, raise an AssertionError with the seed and a shrunk schedule."""
     report = run_schedule(schedule, model)
-    if not report.broken:
+    if not report.violations:
         return report
     short = run_schedule(
-        shorten(schedule, lambda candidate: run_schedule(candidate, model).check == report.check), model
+        shrink(schedule, lambda candidate: run_schedule(candidate, model).check == report.check), model
     )
-    lines = [f"{model}: seed {schedule.seed}: {report.check}: {report.broken[0].text}", f"in full: {schedule}"]
-    lines += [f"shortened: {short.schedule}", *(f"  {check}: {text}" for check, text in short.broken[:6])]
+    lines = [f"{model}: seed {schedule.seed}: {report.check}: {report.violations[0].text}", f"in full: {schedule}"]
+    lines += [f"shortened: {short.schedule}", *(f"  {check}: {text}" for check, text in short.violations[:6])]
     raise AssertionError("\n".join(lines))
 
 
@@ -297,9 +298,9 @@ def check_schedules(model: str, seeds: Iterable[int], **draw_options: Any) -> No
 # ---- shrinking ----
 
 
-def shorten(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
+def shrink(schedule: FaultSchedule, fails: Callable[[FaultSchedule], bool]) -> FaultSchedule:
     """Greedily remove faults, clocks, servers and workers from a schedule while `fails` remains true."""
-    runs_left = SHORTENINGS_MAX
+    runs_left = SHRINK_RUNS_MAX
     improved = True
     while improved:
         improved = False
@@ -313,7 +314,7 @@ def shorten(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
     return schedule
 
 
-def _shrink_candidates(schedule: Schedule) -> Iterator[Schedule]:
+def _shrink_candidates(schedule: FaultSchedule) -> Iterator[FaultSchedule]:
     faults = schedule.faults
     for position in range(len(faults)):
         yield replace(schedule, faults=(*faults[:position], *faults[position + 1 :]))

@@ -25,21 +25,21 @@ from ps.testing.peers import (
     SLACK_BYTES,
     WORKER,
     OpenNetwork,
-    Releases,
+    ReleaseCounter,
     attempts,
     bytes_of,
-    is_taken,
     number_of,
-    numbered,
-    opened,
+    numbered_message,
+    open_peers,
     payload,
     receive,
     receive_numbers,
     receive_or_none,
-    refusal,
     send,
+    send_error,
     send_numbers,
     send_until_unreachable,
+    try_send,
 )
 from ps.transport.base import Transport
 from ps.types import Array
@@ -65,7 +65,7 @@ def check_transport(open_network: OpenNetwork) -> None:
 
 def order_of_several_senders(open_network: OpenNetwork) -> None:
     senders, count = 4, 500
-    with opened(open_network) as open_peer, ThreadPoolExecutor(senders) as pool:
+    with open_peers(open_network) as open_peer, ThreadPoolExecutor(senders) as pool:
         server = open_peer(SERVER)
         workers = [open_peer(f"worker:{rank}") for rank in range(senders)]
         sent = [pool.submit(send_numbers, worker, SERVER, range(count)) for worker in workers]
@@ -79,10 +79,10 @@ def order_of_several_senders(open_network: OpenNetwork) -> None:
 def order_within_a_priority(open_network: OpenNetwork) -> None:
     """Check that each message arrives once and in order within its priority, and that none overtakes priority 0."""
     priorities = [number * 7 % 4 for number in range(60)]
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for number, priority in enumerate(priorities):
-            message = numbered(number, [np.zeros(1 << 18, np.uint8)])
+            message = numbered_message(number, [np.zeros(1 << 18, np.uint8)])
             message.priority = priority
             send(worker, SERVER, message)
         received = receive_numbers(server, len(priorities))[WORKER]
@@ -98,7 +98,7 @@ def order_within_a_priority(open_network: OpenNetwork) -> None:
 
 def order_of_threads_that_share_a_sender(open_network: OpenNetwork) -> None:
     threads, count = 4, 500
-    with opened(open_network) as open_peer, ThreadPoolExecutor(threads) as pool:
+    with open_peers(open_network) as open_peer, ThreadPoolExecutor(threads) as pool:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         ranges = [range(first, first + count) for first in range(0, threads * count, count)]
         sent = [pool.submit(send_numbers, worker, SERVER, numbers) for numbers in ranges]
@@ -111,7 +111,7 @@ def order_of_threads_that_share_a_sender(open_network: OpenNetwork) -> None:
 
 def many_small_messages(open_network: OpenNetwork) -> None:
     count = 5000  # per sender; several times the queue limit
-    with opened(open_network, queued_bytes_max=1 << 12) as open_peer, ThreadPoolExecutor(2) as pool:
+    with open_peers(open_network, queued_bytes_max=1 << 12) as open_peer, ThreadPoolExecutor(2) as pool:
         server = open_peer(SERVER)
         workers = [open_peer("worker:0"), open_peer("worker:1")]
         sent = [pool.submit(send_numbers, worker, SERVER, range(count)) for worker in workers]
@@ -122,12 +122,12 @@ def many_small_messages(open_network: OpenNetwork) -> None:
 
 
 def both_directions(open_network: OpenNetwork) -> None:
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server = open_peer(SERVER)
         workers = [open_peer("worker:0"), open_peer("worker:1")]
         for number in range(200):
             for worker in workers:
-                send(worker, SERVER, numbered(number))
+                send(worker, SERVER, numbered_message(number))
             for _ in workers:
                 sender, request = receive(server)
                 send(server, sender, request)
@@ -170,11 +170,11 @@ def large_buffers_among_small_ones(open_network: OpenNetwork) -> None:
 
 def held_messages_stay_whole(open_network: OpenNetwork) -> None:
     """Check that a received message stays intact until released, even after more traffic or the sender's exit."""
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         held = []
         for number in range(20):
-            send(worker, SERVER, numbered(number, [payload(number)]))
+            send(worker, SERVER, numbered_message(number, [payload(number)]))
             held.append(receive(server)[1])
         worker.close()
         for number, message in enumerate(held):
@@ -188,11 +188,11 @@ def held_messages_stay_whole(open_network: OpenNetwork) -> None:
 def outbox_full_leaves_the_message(open_network: OpenNetwork) -> None:
     """Check that a message refused by a full queue stays intact and is accepted once the reader catches up."""
     queued_bytes_max = 1 << 20
-    with opened(open_network, queued_bytes_max) as open_peer:
+    with open_peers(open_network, queued_bytes_max) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
-        releases = Releases()
+        releases = ReleaseCounter()
         accepted = 0
-        while is_taken(worker, SERVER, refused := releases.message()):
+        while try_send(worker, SERVER, refused := releases.message()):
             accepted += 1
             assert accepted * refused.nbytes <= queued_bytes_max + SLACK_BYTES, "A full queue must raise OutboxFull."
         assert releases.times[accepted] == 0, "The transport must not release a message that it refuses."
@@ -201,25 +201,25 @@ def outbox_full_leaves_the_message(open_network: OpenNetwork) -> None:
         message = receive(server)[1]
         assert (number_of(message), bytes_of(message.buffers)) == (accepted, [payload(accepted).tobytes()])
         message.release()
-        releases.wait_for_one_each(worker)
+        releases.assert_each_released_once(worker)
 
 
 def outbox_counts_buffers_of_any_size(open_network: OpenNetwork) -> None:
     """Check that many small buffers count toward the queue limit just like one large buffer."""
-    with opened(open_network, queued_bytes_max=4 << 20) as open_peer:
+    with open_peers(open_network, queued_bytes_max=4 << 20) as open_peer:
         _, worker = open_peer(SERVER), open_peer(WORKER)
         buffers, sent = [np.zeros(50_000, np.uint8)] * 15, 0
-        while is_taken(worker, SERVER, numbered(sent, buffers)):
+        while try_send(worker, SERVER, numbered_message(sent, buffers)):
             sent += 1
             assert sent * 15 * 50_000 <= (4 << 20) + SLACK_BYTES, "A full queue must raise OutboxFull."
 
 
 def oversize_message(open_network: OpenNetwork) -> None:
     """Check that a message larger than the queue limit is accepted when the queue is empty."""
-    with opened(open_network, queued_bytes_max=1 << 10) as open_peer:
+    with open_peers(open_network, queued_bytes_max=1 << 10) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for number in range(3):
-            send(worker, SERVER, numbered(number, [payload(number)]))
+            send(worker, SERVER, numbered_message(number, [payload(number)]))
             message = receive(server)[1]
             assert (number_of(message), bytes_of(message.buffers)) == (number, [payload(number).tobytes()])
             message.release()
@@ -228,13 +228,13 @@ def oversize_message(open_network: OpenNetwork) -> None:
 def slow_reader(open_network: OpenNetwork) -> None:
     """Check that back-pressure from a slow reader neither loses nor reorders messages."""
     count = 300
-    with opened(open_network, queued_bytes_max=1 << 18) as open_peer:
+    with open_peers(open_network, queued_bytes_max=1 << 18) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         received = []
         for number in range(count):
-            message = numbered(number, [payload(number)])
+            message = numbered_message(number, [payload(number)])
             for _ in attempts("the message is accepted"):
-                if is_taken(worker, SERVER, message):
+                if try_send(worker, SERVER, message):
                     break
                 if arrived := server.recv(0.0):
                     received.append(number_of(arrived[1]))
@@ -247,8 +247,8 @@ def slow_reader(open_network: OpenNetwork) -> None:
 
 
 def released_once_after_reading(open_network: OpenNetwork) -> None:
-    releases = Releases()
-    with opened(open_network) as open_peer:
+    releases = ReleaseCounter()
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for _ in range(50):
             send(worker, SERVER, releases.message())
@@ -256,14 +256,14 @@ def released_once_after_reading(open_network: OpenNetwork) -> None:
             message = receive(server)[1]
             message.release()
             message.release()  # does nothing
-        releases.wait_for_one_each(worker)
-    releases.wait_for_one_each()  # closing releases nothing again
+        releases.assert_each_released_once(worker)
+    releases.assert_each_released_once()  # closing releases nothing again
 
 
 def released_once_after_close(open_network: OpenNetwork) -> None:
     """Check that consumed, held and unread messages are each released exactly once after both ends close."""
-    releases = Releases()
-    with opened(open_network) as open_peer:
+    releases = ReleaseCounter()
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for _ in range(50):
             send(worker, SERVER, releases.message())
@@ -273,7 +273,7 @@ def released_once_after_close(open_network: OpenNetwork) -> None:
         worker.close()
         assert bytes_of(held.buffers) == [payload(1).tobytes()]
         held.release()
-        releases.wait_for_one_each()
+        releases.assert_each_released_once()
 
 
 # Disconnects and restarts
@@ -281,8 +281,8 @@ def released_once_after_close(open_network: OpenNetwork) -> None:
 
 def closed_peer_is_unreachable(open_network: OpenNetwork) -> None:
     """Check that sending to a closed peer eventually raises, and that undelivered messages are released."""
-    releases = Releases()
-    with opened(open_network) as open_peer:
+    releases = ReleaseCounter()
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         send(worker, SERVER, releases.message())
         receive(server)[1].release()
@@ -290,20 +290,20 @@ def closed_peer_is_unreachable(open_network: OpenNetwork) -> None:
         server.close()
         send_until_unreachable(worker, releases)
         worker.close()
-        releases.wait_for_one_each()
+        releases.assert_each_released_once()
 
 
 def absent_peer_is_unreachable(open_network: OpenNetwork) -> None:
-    releases = Releases()
-    with opened(open_network) as open_peer:
+    releases = ReleaseCounter()
+    with open_peers(open_network) as open_peer:
         worker = open_peer(WORKER)
         send_until_unreachable(worker, releases)
         worker.close()
-        releases.wait_for_one_each()
+        releases.assert_each_released_once()
 
 
 def restarted_server_is_reachable(open_network: OpenNetwork) -> None:
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         for restarts in range(4):
             check_reaches(worker, server, restarts)
@@ -312,7 +312,7 @@ def restarted_server_is_reachable(open_network: OpenNetwork) -> None:
 
 
 def restarted_worker_reaches_the_server(open_network: OpenNetwork) -> None:
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server = open_peer(SERVER)
         for restarts in range(4):
             worker = open_peer(WORKER)
@@ -321,7 +321,7 @@ def restarted_worker_reaches_the_server(open_network: OpenNetwork) -> None:
 
 
 def close_wakes_recv(open_network: OpenNetwork) -> None:
-    with opened(open_network) as open_peer, ThreadPoolExecutor(1) as pool:
+    with open_peers(open_network) as open_peer, ThreadPoolExecutor(1) as pool:
         for _ in range(20):
             server, about_to_wait = open_peer(SERVER), Event()
             waiting = pool.submit(receive_or_none, server, about_to_wait)
@@ -333,11 +333,11 @@ def close_wakes_recv(open_network: OpenNetwork) -> None:
 
 
 def recv_times_out(open_network: OpenNetwork) -> None:
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         assert server.recv(0.0) is None
         assert server.recv(0.01) is None
-        send(worker, SERVER, numbered(7))
+        send(worker, SERVER, numbered_message(7))
         assert number_of(receive(server)[1]) == 7
         assert server.recv(0.01) is None
 
@@ -347,11 +347,11 @@ def recv_times_out(open_network: OpenNetwork) -> None:
 
 def check_round_trip(open_network: OpenNetwork, buffers: list[Array]) -> None:
     """Check, twice in a row, that a message arrives with the same bytes and buffer boundaries."""
-    with opened(open_network) as open_peer:
+    with open_peers(open_network) as open_peer:
         server, worker = open_peer(SERVER), open_peer(WORKER)
         expected = bytes_of(buffers)
         for number in range(2):
-            send(worker, SERVER, numbered(number, buffers))
+            send(worker, SERVER, numbered_message(number, buffers))
             sender, message = receive(server)
             assert (sender, number_of(message)) == (WORKER, number)
             assert bytes_of(message.buffers) == expected
@@ -366,7 +366,7 @@ def check_reaches(worker: Transport, server: Transport, restarts: int) -> None:
     first = restarts << 24
     received: list[int] = []
     for number, _ in enumerate(attempts("messages arrive"), first):
-        refusal(worker, SERVER, numbered(number))
+        send_error(worker, SERVER, numbered_message(number))
         arrived = server.recv(0.0)
         if arrived is not None and number_of(arrived[1]) >= first:
             received.append(number_of(arrived[1]))

@@ -11,7 +11,7 @@ import torch
 from ps.client.client import Client
 from ps.errors import ConfigError
 from ps.tables.rows import Rows, Table
-from ps.torch.tensors import outside_graphs, plain_model, to_array
+from ps.torch.tensors import run_eagerly, to_array, unwrap_compiled
 
 
 class Embedding(torch.nn.Module):
@@ -46,7 +46,7 @@ class Embedding(torch.nn.Module):
     def extra_repr(self) -> str:
         return f"{self.table.columns}, init={self.table.init!r}"
 
-    @outside_graphs
+    @run_eagerly
     def _lookup(self, ids: torch.Tensor) -> torch.Tensor:
         if self._client is None:
             raise ConfigError(
@@ -136,6 +136,6 @@ class EmbeddingBag(Embedding):
         return pooled
 
 
-def embeddings_of(model: torch.nn.Module) -> dict[str, Embedding]:
+def find_embeddings(model: torch.nn.Module) -> dict[str, Embedding]:
     """Return the model's `ps.torch.Embedding` modules by qualified name."""
-    return {name: module for name, module in plain_model(model).named_modules() if isinstance(module, Embedding)}
+    return {name: module for name, module in unwrap_compiled(model).named_modules() if isinstance(module, Embedding)}

@@ -17,7 +17,7 @@ from torch import nn
 
 from ps.client.client import Client
 from ps.compression.factors import Factors
-from ps.torch.tensors import Mirror
+from ps.torch.tensors import ParameterMirror
 
 log = logging.getLogger("ps")
 
@@ -27,7 +27,7 @@ PROBES = 4
 TOLERANCE = 2.0**-18
 
 
-class Hook:
+class TransientHook:
     """A module hook that becomes a no-op when the model is copied or pickled, because it belongs to this worker."""
 
     def __init__(self, callback: Callable[..., None]) -> None:
@@ -57,7 +57,7 @@ class LinearFactors:
     then on. Nothing is recorded when the dense gradient is cheaper.
     """
 
-    def __init__(self, model: nn.Module, trained: dict[str, Mirror], client: Client) -> None:
+    def __init__(self, model: nn.Module, trained: dict[str, ParameterMirror], client: Client) -> None:
         self.client = client
         self._rows: dict[str, list[tuple[torch.Tensor, torch.Tensor]] | None] = {}  # None: dense in this clock
         self._is_cheaper: dict[tuple[str, int], bool] = {}  # cached cost decisions by (name, K)
@@ -69,23 +69,22 @@ class LinearFactors:
         ]
         layers = [(module, mirror) for module, mirror in linear if mirror and self._is_eligible(mirror)]
         self._hooks = [
-            module.register_forward_hook(Hook(self._make_forward_hook(mirror)), with_kwargs=True)
+            module.register_forward_hook(TransientHook(self._make_forward_hook(mirror)), with_kwargs=True)
             for module, mirror in layers
         ]
         if layers:
             client.measure_link()
 
     @torch.no_grad()
-    def take(self, mirror: Mirror) -> Factors | None:
+    def take(self, mirror: ParameterMirror) -> Factors | None:
         """Return verified factors for a parameter's gradient, or None if the dense gradient should be sent."""
         name, grad = mirror.name, mirror.parameter.grad
         rows = self._rows.pop(name, None)
         if not rows or grad is None:
             return None
         u_KM, v_KN = (torch.cat(blocks) for blocks in zip(*rows, strict=True))
-        is_cheaper = self._is_cheaper[name, len(u_KM)] = self.client.factors_pay(
-            name, len(u_KM)
-        )  # a warm-up may have ended
+        # a warm-up may have ended
+        is_cheaper = self._is_cheaper[name, len(u_KM)] = self.client.factors_pay(name, len(u_KM))
         if not is_cheaper:
             return None
         error = self._relative_error(grad.detach(), u_KM, v_KN)
@@ -101,16 +100,16 @@ class LinearFactors:
         """Discard the recorded factors at the end of a clock."""
         self._rows.clear()
 
-    def end(self) -> None:
+    def remove_hooks(self) -> None:
         """Remove the forward hooks to stop recording factors."""
         for hook in self._hooks:
             hook.remove()
 
-    def _is_eligible(self, mirror: Mirror) -> bool:
+    def _is_eligible(self, mirror: ParameterMirror) -> bool:
         weight = mirror.parameter
         return weight.dtype == torch.float32 and weight.device.type == "cpu" and self.client.factors_pay(mirror.name, 1)
 
-    def _make_forward_hook(self, mirror: Mirror) -> Callable[..., None]:
+    def _make_forward_hook(self, mirror: ParameterMirror) -> Callable[..., None]:
         name, weight = mirror.name, mirror.parameter
 
         def forward_hook(module: nn.Linear, args: Any, kwargs: Any, output: Any) -> None:

@@ -18,28 +18,28 @@ from ps.config.features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PRO
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.rows import Rows
-from ps.torch.embedding import embeddings_of
-from ps.torch.factors import LinearFactors
-from ps.torch.gradients import Gradients
-from ps.torch.names import Enrolled, names_of
-from ps.torch.optimizer_map import has_moments, rate_of
-from ps.torch.overlap import Overlap, unhook
-from ps.torch.param_groups import Rules
-from ps.torch.pending_params import arrived
-from ps.torch.process_group import About, member
-from ps.torch.state import (
+from ps.torch.checkpoint_state import (
     Stateful,
+    from_plain,
+    group_options,
     load_object_state,
     load_optimizer_state,
     load_random_state,
     object_state,
     optimizer_state,
-    options_of,
     random_state,
-    restored,
 )
-from ps.torch.tensors import Mirror, plain_model
-from ps.torch.write_detection import Written, remember
+from ps.torch.embedding import find_embeddings
+from ps.torch.factors import LinearFactors
+from ps.torch.gradients import GradientCollector
+from ps.torch.optimizer_map import group_lr, has_moments
+from ps.torch.overlap import Overlap, remove_gradient_hooks
+from ps.torch.param_groups import ParamGroupTracker
+from ps.torch.param_names import NameAssignment, name_registry
+from ps.torch.pending_params import wait_for_value
+from ps.torch.process_group import WorkerInfo, worker_processes
+from ps.torch.tensors import ParameterMirror, unwrap_compiled
+from ps.torch.write_detection import WriteDetector, record_baseline
 from ps.types import Array
 
 log = logging.getLogger("ps")
@@ -106,7 +106,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise ConfigError(f"accumulate: expected calls of backward per step >= 1, got {accumulate}")
         if clip_norm is not None and not clip_norm > 0:
             raise ConfigError(f"clip_norm: expected a norm > 0 or None, got {clip_norm}")
-        _reject_parallel_wrappers(plain_model(model))
+        _reject_parallel_wrappers(unwrap_compiled(model))
         features = {
             TORCH_OVERLAP: overlap,
             TORCH_CLIP_NORM: clip_norm is not None,
@@ -114,34 +114,36 @@ class DistributedOptimizer(torch.optim.Optimizer):
             TORCH_PROCESS_GROUP: process_group is not None,
         }
         check_conflicts(features)
-        mirrors = [Mirror(name, parameter) for name, parameter in _parameters(model).items()]
-        self._worker = member(client, process_group, mirrors)
+        mirrors = [ParameterMirror(name, parameter) for name, parameter in _parameters(model).items()]
+        self._worker = worker_processes(client, process_group, mirrors)
         if client is not None:
             check_conflicts(features, client.config.settings())
-        self._steps_locally, self._can_write = self._worker.ask(
+        self._steps_locally, self._can_write = self._worker.call_client(
             lambda client: [client.config.model().cadence.carries == "delta", client.can_write]
         )
         if not self._steps_locally:  # otherwise the wrapped optimizer runs its hooks itself
             self._optimizer_step_pre_hooks = optimizer._optimizer_step_pre_hooks
             self._optimizer_step_post_hooks = optimizer._optimizer_step_post_hooks
-        self._group_tracker = Rules(optimizer)
-        self._trained: dict[str, Mirror] = {}
-        self._write_detector = Written(self._trained)
+        self._group_tracker = ParamGroupTracker(optimizer)
+        self._trained: dict[str, ParameterMirror] = {}
+        self._write_detector = WriteDetector(self._trained)
         self._overlap: Overlap | None = None
         self._adopt_new_groups()
-        self._tables = embeddings_of(model)
+        self._tables = find_embeddings(model)
         if self._tables:
             features |= {TABLES: True, TORCH_SCALER: scaler is not None and scaler.is_enabled()}
             check_conflicts(features, prefix=f"table {next(iter(self._tables))!r}")
             assert client is not None  # only ranks of a process group have no client
-            self._tables = names_of(client).register_tables(client, self._tables)
-        self._gradients = Gradients(self._trained, clip_norm, scaler)
+            self._tables = name_registry(client).register_tables(client, self._tables)
+        self._gradients = GradientCollector(self._trained, clip_norm, scaler)
         self._factors: LinearFactors | None = None
         # torch.compile would trace the factor hooks, and averaged or clipped gradients do not match their factors.
-        can_factorize = process_group is None and clip_norm is None and scaler is None and plain_model(model) is model
+        can_factorize = (
+            process_group is None and clip_norm is None and scaler is None and unwrap_compiled(model) is model
+        )
         if client is not None and can_factorize and not self._steps_locally:
             self._factors = LinearFactors(model, self._trained, client)
-            finalize(self, self._factors.end).atexit = False
+            finalize(self, self._factors.remove_hooks).atexit = False
         if client is not None and process_group is None:
             client.idle_clock = self._idle_clock
         if client is not None:
@@ -150,12 +152,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self._overlap = Overlap(client, ref(self), self._trained, accumulate)
 
     @property
-    def worker(self) -> About:
+    def worker(self) -> WorkerInfo:
         """This worker's `rank`, `clock` and `should_stop`, and the run's `size`.
 
         In a process group, all ranks see the values as of the last step, so they leave the training loop together.
         """
-        return self._worker.about
+        return self._worker.info
 
     # ---- training ---------------------------------------------------------------------------------------------------
 
@@ -186,7 +188,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._factors.clear()
             return loss
         parameters = [mirror.parameter for mirror in self._trained.values()]
-        written = self._write_detector.look() if self._detects_writes else 0
+        written = self._write_detector.scan() if self._detects_writes else 0
         weight = self._worker.reduce(parameters, float(self.examples), written if self._can_write else 0)
         self.inner._opt_called = True  # type: ignore[attr-defined]  # avoids the scheduler's missing-step warning
         is_finite = self._gradients.prepare(self)
@@ -196,8 +198,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return loss
 
     def _check_other_optimizers(self, client: Client) -> None:
-        for other in names_of(client).optimizers:
-            if other is not self and other._overlap is not None and other._overlap.has_begun:
+        for other in name_registry(client).optimizers:
+            if other is not self and other._overlap is not None and other._overlap.has_pushed:
                 raise ConfigError(
                     "step: backward() already pushed gradients for another optimizer that has overlap=True. "
                     "Call detach() on that model's output, or remove overlap=True from its optimizer."
@@ -205,19 +207,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _end_clock(self, send: Callable[[Client], bool]) -> None:
         """End the clock by calling `send`, and load any values that it pulled into the parameters."""
-        if self._worker.ask(send):
+        if self._worker.call_client(send):
             self._worker.load(self._trained.values())
         self.came(self._trained.values())
 
-    def came(self, mirrors: Iterable[Mirror]) -> None:
+    def came(self, mirrors: Iterable[ParameterMirror]) -> None:
         """Record that these parameters hold freshly pulled values, as the baseline for write detection. Internal."""
         if self._detects_writes:
-            remember(mirrors)
+            record_baseline(mirrors)
 
     @property
     def _detects_writes(self) -> bool:
         """Whether direct writes to parameters must be detected, either to send them or to warn about them."""
-        can_warn = self.client is not None and not names_of(self.client).has_warned
+        can_warn = self.client is not None and not name_registry(self.client).has_warned
         return self._can_write or (can_warn and not self._steps_locally)
 
     def _send(self, client: Client, weight: float, is_finite: bool) -> bool:
@@ -226,7 +228,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             client.step_to({name: mirror.read() for name, mirror in self._trained.items()}, weight)
             return self._tick(client)
         self._send_changes(client)
-        grads = self._gradients.taken(self.thin) if is_finite else {}
+        grads = self._gradients.collect(self.thin) if is_finite else {}
         rows = self._take_row_gradients()
         if self._factors is not None:
             self._factors.clear()
@@ -241,8 +243,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if not self._tables:
             return {}
         assert self.client is not None
-        rate = names_of(self.client).table_rate
-        if other_rates := {rate_of(group) for group in self.param_groups} - {rate}:
+        rate = name_registry(self.client).table_lr
+        if other_rates := {group_lr(group) for group in self.param_groups} - {rate}:
             raise ConfigError(
                 f"table {next(iter(self._tables))!r}: expected lr={rate:g} in all groups, got {min(other_rates):g}. "
                 "Tables do not follow PyTorch schedulers or per-group learning rates. Use --schedule instead."
@@ -252,20 +254,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _send_changes(self, client: Client) -> None:
         """Send the group options and parameter values that the script has changed since the last step."""
-        for (optimizer, lr, owner), names in self._group_tracker.news(names_of(client).told):
+        for (optimizer, lr, owner), names in self._group_tracker.take_changes(name_registry(client).sent_settings):
             client.step_by(names, optimizer, lr, owner=owner)
         if self._can_write:
             if written := self._write_detector.changes(client.pull):
                 client.write(written)
-        elif self._write_detector.found and not names_of(client).has_warned:
-            names_of(client).has_warned = True
+        elif self._write_detector.modified and not name_registry(client).has_warned:
+            name_registry(client).has_warned = True
             log.warning(
                 "worker %d: The script modified parameter %r, but this step discards the change. Under %s with %d "
                 "workers, sending it would overwrite other workers' updates. Use bsp to keep such changes.",
-                client.rank, next(iter(self._write_detector.found)), client.config.consistency, client.size,
+                client.rank, next(iter(self._write_detector.modified)), client.config.consistency, client.size,
             )  # fmt: skip
 
-    def thin(self, mirror: Mirror) -> Factors | None:
+    def thin(self, mirror: ParameterMirror) -> Factors | None:
         """Return a parameter's gradient as sufficient factors, or None to send it dense. Internal."""
         return None if self._factors is None else self._factors.take(mirror)
 
@@ -285,21 +287,21 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """End a clock without a gradient, and refresh all wrapped models with the other workers' updates."""
         assert self.client is not None
         self._end_clock(self._tick)
-        for other in names_of(self.client).optimizers:
+        for other in name_registry(self.client).optimizers:
             if other is not self:
                 other._end_clock(other._pull)
 
     def begin_clock(self, client: Client) -> None:
         """Send changed options and parameter writes before the clock's first overlapped push. Internal."""
         if self._detects_writes:
-            self._write_detector.look()
+            self._write_detector.scan()
         self._send_changes(client)
 
     def check_clock(self, client: Client) -> None:
         """Raise ConfigError if options or parameters changed after the clock's first overlapped push. Internal."""
-        before = self._write_detector.found
+        before = self._write_detector.modified
         if (
-            self._detects_writes and self._write_detector.look() and self._write_detector.found != before
+            self._detects_writes and self._write_detector.scan() and self._write_detector.modified != before
         ) or self._options_changed(client):
             raise ConfigError(
                 "step: Parameters or group options changed after the first gradients were pushed. With overlap=True, "
@@ -307,7 +309,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             )
 
     def _options_changed(self, client: Client) -> bool:
-        return any(True for _ in self._group_tracker.news(names_of(client).told))
+        return any(True for _ in self._group_tracker.take_changes(name_registry(client).sent_settings))
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients of all parameters and embedding tables."""
@@ -325,7 +327,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulate gradients without pushing them, like DDP's `no_sync`. It has an effect only with `overlap`."""
-        with nullcontext() if self._overlap is None else self._overlap.silent():
+        with nullcontext() if self._overlap is None else self._overlap.no_sync():
             yield
 
     def synchronize(self) -> None:
@@ -335,7 +337,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         such as TorchScript or `torch.func`.
         """
         for mirror in self._trained.values():
-            arrived(mirror.parameter)
+            wait_for_value(mirror.parameter)
 
     def follow_rate(self, client: Client) -> None:
         """Do nothing. It exists for compatibility; `step` sends learning rate changes automatically."""
@@ -398,42 +400,45 @@ class DistributedOptimizer(torch.optim.Optimizer):
         ]
         if any(-1 in group for group in groups):
             raise ConfigError("optimizer: Some of its parameters are not in the model. Pass the whole model.")
-        assignment = Enrolled(*self._worker.ask(lambda client: names_of(client).enrol(client, parameters, groups)))
+        assignment = NameAssignment(
+            *self._worker.call_client(lambda client: name_registry(client).assign(client, parameters, groups))
+        )
         mirrors = {
-            name: Mirror(name, parameter) for name, parameter in zip(assignment.names, parameters.values(), strict=True)
+            name: ParameterMirror(name, parameter)
+            for name, parameter in zip(assignment.names, parameters.values(), strict=True)
         }
         self._trained |= {name: mirrors[name] for group in assignment.groups for name in group}
         if not self._trained:
             raise ConfigError("optimizer: It has no trainable parameters. Check the run's `frozen` overrides.")
         if assignment.new:
             new = {name: mirrors[name] for name in assignment.new}
-            self._worker.ask(lambda client: self._register(client, new))
+            self._worker.call_client(lambda client: self._register(client, new))
             self._worker.load(new.values())
             if self._detects_writes:
-                remember(new.values())
+                record_baseline(new.values())
         self._group_tracker.add(assignment.groups)
-        unhook(self._trained.values())  # a replaced optimizer may have left hooks
+        remove_gradient_hooks(self._trained.values())  # a replaced optimizer may have left hooks
         if self._overlap is not None:
-            self._overlap.hook()
+            self._overlap.install_hooks()
 
-    def _register(self, client: Client, new: dict[str, Mirror]) -> None:
+    def _register(self, client: Client, new: dict[str, ParameterMirror]) -> None:
         """Register parameters and load the servers' values. The first wrapper determines the run's optimizer."""
-        names = names_of(client)
+        names = name_registry(client)
         if not (names.optimizer or self._steps_locally):
-            first = self._group_tracker.first()
+            first = self._group_tracker.initial_settings()
             names.optimizer = first.optimizer.removesuffix("lr=1") + f"lr={first.lr!r}"
             if client.clock == 0:  # later, other workers may already have changed the settings
-                names.told |= dict.fromkeys(self._trained, first)
+                names.sent_settings |= dict.fromkeys(self._trained, first)
         arrays = {name: mirror.read() for name, mirror in new.items()}
         frozen = dict.fromkeys(new.keys() - self._trained.keys(), Options(frozen=True))
         client.register(arrays, frozen, optimizer=names.optimizer, out=arrays)
 
     def _register_checkpoint_state(self, client: Client, scaler: torch.amp.GradScaler | None) -> None:
         """Register the optimizer, random generator and scaler states for this worker's checkpoints."""
-        names = names_of(client)
+        names = name_registry(client)
         names.optimizers.add(self)
-        names.wrapped += 1
-        suffix = str(names.wrapped) if names.wrapped > 1 else ""
+        names.wrapper_count += 1
+        suffix = str(names.wrapper_count) if names.wrapper_count > 1 else ""
 
         weak_self = ref(self)  # an optimizer that the script has dropped saves no state
 
@@ -467,18 +472,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 "The learning rate scheduler is not checkpointed and would restart on resume. "
                 "Call optimizer.register_state(schedule=schedule)."
             )
-        return options_of(self)
+        return group_options(self)
 
     def _load_groups(self, state: Any) -> None:
         """Restore group options. This is repeated for each registered scheduler, whose constructor resets them."""
         self._restored_groups = state
         for group, options in zip(self.param_groups, state or (), strict=False):
-            group.update(restored(options))
+            group.update(from_plain(options))
 
 
 def _parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
     """Return a model's parameters by name, tied ones once. Raise ConfigError if there are none or any is lazy."""
-    parameters = dict(plain_model(model).named_parameters())
+    parameters = dict(unwrap_compiled(model).named_parameters())
     if not parameters:
         raise ConfigError("model: The model has no parameters.")
     lazy = [

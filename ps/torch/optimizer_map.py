@@ -14,34 +14,34 @@ import torch
 from ps.errors import ConfigError
 from ps.optim import optimizer as server_optimizer
 
-Group = Mapping[str, Any]
+ParamGroup = Mapping[str, Any]
 
 
-def _sgd(group: Group) -> str:
+def _sgd(group: ParamGroup) -> str:
     _require_defaults("SGD", group, dampening=0)
     if not group["momentum"]:
         return "sgd:"
     return f"{'nesterov' if group['nesterov'] else 'momentum'}:decay={group['momentum']!r},"
 
 
-def _adam(name: str, group: Group) -> str:
+def _adam(name: str, group: ParamGroup) -> str:
     _require_defaults(name, group, amsgrad=False)
     beta1, beta2 = (float(beta) for beta in group["betas"])
     is_decoupled = group.get("decoupled_weight_decay", name == "AdamW")  # absent in older PyTorch releases
     return f"{'adamw' if is_decoupled else 'adam'}:beta1={beta1!r},beta2={beta2!r},eps={float(group['eps'])!r},"
 
 
-def _adagrad(group: Group) -> str:
+def _adagrad(group: ParamGroup) -> str:
     _require_defaults("Adagrad", group, lr_decay=0, initial_accumulator_value=0)
     return f"adagrad:eps={float(group['eps'])!r},"
 
 
-def _rmsprop(group: Group) -> str:
+def _rmsprop(group: ParamGroup) -> str:
     _require_defaults("RMSprop", group, momentum=0, centered=False)
     return f"rmsprop:decay={float(group['alpha'])!r},eps={float(group['eps'])!r},"
 
 
-TWINS: dict[type[torch.optim.Optimizer], Callable[[Group], str]] = {
+SERVER_EQUIVALENTS: dict[type[torch.optim.Optimizer], Callable[[ParamGroup], str]] = {
     torch.optim.SGD: _sgd,
     torch.optim.Adam: lambda group: _adam("Adam", group),
     torch.optim.AdamW: lambda group: _adam("AdamW", group),
@@ -50,7 +50,7 @@ TWINS: dict[type[torch.optim.Optimizer], Callable[[Group], str]] = {
 }
 
 
-def twins_of(optimizer: torch.optim.Optimizer) -> list[str]:
+def server_specs(optimizer: torch.optim.Optimizer) -> list[str]:
     """Return a server optimizer spec for each parameter group, ready for `lr=` to be appended.
 
     An example is `adam:beta1=0.9,beta2=0.999,eps=1e-08,`.
@@ -58,10 +58,10 @@ def twins_of(optimizer: torch.optim.Optimizer) -> list[str]:
     Raises:
         ConfigError: The optimizer or one of its options has no server-side equivalent.
     """
-    make_spec = TWINS.get(type(optimizer))
+    make_spec = SERVER_EQUIVALENTS.get(type(optimizer))
     if make_spec is None:
         raise ConfigError(
-            f"optimizer: expected one of torch.optim.{', '.join(kind.__name__ for kind in TWINS)}, got "
+            f"optimizer: expected one of torch.optim.{', '.join(kind.__name__ for kind in SERVER_EQUIVALENTS)}, got "
             f"{type(optimizer).__name__}. Servers cannot run it; --consistency local supports any PyTorch optimizer."
         )
     return [_with_weight_decay(type(optimizer).__name__, make_spec(group), group) for group in optimizer.param_groups]
@@ -69,22 +69,22 @@ def twins_of(optimizer: torch.optim.Optimizer) -> list[str]:
 
 def has_moments(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether the equivalent server optimizer has state, such as momentum buffers."""
-    return any(server_optimizer(f"{spec}lr=1").state for spec in twins_of(optimizer))
+    return any(server_optimizer(f"{spec}lr=1").state for spec in server_specs(optimizer))
 
 
-def _with_weight_decay(name: str, spec: str, group: Group) -> str:
+def _with_weight_decay(name: str, spec: str, group: ParamGroup) -> str:
     """Append the group's weight decay to a spec. For adamw, do so even for zero, because its default is nonzero."""
     _require_defaults(name, group, maximize=False)
     decay = float(group.get("weight_decay", 0.0))
     return f"{spec}weight_decay={decay!r}," if decay or spec.startswith("adamw:") else spec
 
 
-def rate_of(group: Group) -> float:
+def group_lr(group: ParamGroup) -> float:
     """Return a parameter group's learning rate as a float, even if a scheduler stored a tensor."""
     return float(group["lr"])
 
 
-def _require_defaults(name: str, group: Group, **expected: Any) -> None:
+def _require_defaults(name: str, group: ParamGroup, **expected: Any) -> None:
     for option, value in expected.items():
         if group.get(option, value) != value:
             raise ConfigError(

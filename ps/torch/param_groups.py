@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import torch
 
-from ps.torch.optimizer_map import rate_of, twins_of
+from ps.torch.optimizer_map import group_lr, server_specs
 
 
-class Told(NamedTuple):
+class OptimizerSettings(NamedTuple):
     """The optimizer settings for one parameter, in the form that `client.step_by` accepts."""
 
     optimizer: str  # a spec string with lr=1
@@ -18,7 +18,7 @@ class Told(NamedTuple):
     owner: int = 0  # number of earlier optimizers that held the parameter
 
 
-class Rules:
+class ParamGroupTracker:
     """A tracker of parameter group options, which a scheduler or the script may change at any time."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
@@ -33,16 +33,16 @@ class Rules:
         """Track more groups. Each maps parameter names to the number of earlier optimizers that held them."""
         self._groups += map(dict, groups)
 
-    def first(self) -> Told:
+    def initial_settings(self) -> OptimizerSettings:
         """Return the settings for the run's default optimizer: group 0's options with the largest learning rate.
 
         `initial_lr` is considered too, because a warm-up schedule may have set the current rate to 0.
         """
         groups = self._optimizer.param_groups
-        rates = [max(rate_of(group), float(group.get("initial_lr", 0.0))) for group in groups]
-        return Told(f"{twins_of(self._optimizer)[0]}lr=1", max(rates) or 1.0)
+        rates = [max(group_lr(group), float(group.get("initial_lr", 0.0))) for group in groups]
+        return OptimizerSettings(f"{server_specs(self._optimizer)[0]}lr=1", max(rates) or 1.0)
 
-    def news(self, last_sent: dict[str, Told]) -> Iterator[tuple[Told, list[str]]]:
+    def take_changes(self, last_sent: dict[str, OptimizerSettings]) -> Iterator[tuple[OptimizerSettings, list[str]]]:
         """Yield the settings that have changed, each with the names of the parameters that it applies to.
 
         Args:
@@ -51,11 +51,11 @@ class Rules:
         Raises:
             ConfigError: An option has no server-side equivalent.
         """
-        changes: dict[Told, list[str]] = {}
-        groups = zip(self._optimizer.param_groups, twins_of(self._optimizer), self._groups, strict=True)
+        changes: dict[OptimizerSettings, list[str]] = {}
+        groups = zip(self._optimizer.param_groups, server_specs(self._optimizer), self._groups, strict=True)
         for group, spec, names in groups:
             for name, owner in names.items():
-                settings = Told(f"{spec}lr=1", rate_of(group), owner)
+                settings = OptimizerSettings(f"{spec}lr=1", group_lr(group), owner)
                 if last_sent.get(name) != settings:
                     last_sent[name] = settings
                     changes.setdefault(settings, []).append(name)

@@ -8,18 +8,18 @@ from typing import Any
 
 import torch
 
-from ps.torch.tensors import outside_graphs
+from ps.torch.tensors import run_eagerly
 
 Tensor = torch.Tensor
 # Attributes that scripts read between steps and that do not depend on the parameter's value.
-ABOUT_IT = {
+METADATA_GETTERS = {
     getattr(Tensor, name).__get__ for name in ("grad", "requires_grad", "dtype", "device", "is_leaf", "_version")
 }
 
 SET_GRAD = getattr(Tensor, "grad").__set__  # noqa: B009  # mypy does not see the descriptor
 
 
-class Awaited(torch.nn.Parameter):
+class PendingParameter(torch.nn.Parameter):
     """A parameter that waits for its pulled value on first use.
 
     Its data is NaN until then, so code that bypasses Python, such as TorchScript, cannot silently read stale values.
@@ -32,23 +32,23 @@ class Awaited(torch.nn.Parameter):
         cls, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         keywords = kwargs or {}
-        if func in ABOUT_IT or (func == SET_GRAD and args[1] is None):
+        if func in METADATA_GETTERS or (func == SET_GRAD and args[1] is None):
             with torch._C.DisableTorchFunctionSubclass():
                 return func(*args, **keywords)
         for parameter in _find_pending((args, keywords)):
-            arrived(parameter)
+            wait_for_value(parameter)
         return func(*args, **keywords)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
-        arrived(self)
+        wait_for_value(self)
         return copy.deepcopy(self, memo)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        arrived(self)
+        wait_for_value(self)
         return self.__reduce_ex__(protocol)
 
 
-def expect(parameter: torch.nn.Parameter, wait: Callable[[], None]) -> bool:
+def mark_pending(parameter: torch.nn.Parameter, wait: Callable[[], None]) -> bool:
     """Mark a parameter as pending, so that its next use calls `wait`, which must end with `clear_pending`.
 
     Returns:
@@ -59,19 +59,19 @@ def expect(parameter: torch.nn.Parameter, wait: Callable[[], None]) -> bool:
     data = parameter.data
     placeholder = data.new_full((), torch.nan).expand(data.shape)  # allocates a single element
     parameter._ps_pending = wait, data  # type: ignore[attr-defined]
-    parameter.__class__ = Awaited
+    parameter.__class__ = PendingParameter
     _set_data(parameter, placeholder)
     return True
 
 
-def is_awaited(parameter: torch.nn.Parameter) -> bool:
+def is_pending(parameter: torch.nn.Parameter) -> bool:
     """Return whether a parameter is still marked as waiting for its pulled value."""
-    return type(parameter) is Awaited
+    return type(parameter) is PendingParameter
 
 
-def put_back(parameter: torch.nn.Parameter) -> None:
+def clear_pending(parameter: torch.nn.Parameter) -> None:
     """Turn a pending parameter back into an ordinary one with its original storage. Safe to call twice."""
-    if type(parameter) is Awaited:
+    if type(parameter) is PendingParameter:
         _set_data(parameter, parameter._ps_pending[1])
         parameter.__class__ = torch.nn.Parameter  # type: ignore[assignment]
         del parameter._ps_pending
@@ -82,15 +82,15 @@ def _set_data(parameter: torch.nn.Parameter, data: Tensor) -> None:
         parameter.data = data
 
 
-@outside_graphs
-def arrived(parameter: torch.nn.Parameter) -> None:
+@run_eagerly
+def wait_for_value(parameter: torch.nn.Parameter) -> None:
     """Block until a pending parameter's value has arrived. After an exception, the next use may wait again."""
-    if type(parameter) is Awaited:
+    if type(parameter) is PendingParameter:
         parameter._ps_pending[0]()
 
 
-def _find_pending(value: Any) -> Iterator[Awaited]:
-    if type(value) is Awaited:
+def _find_pending(value: Any) -> Iterator[PendingParameter]:
+    if type(value) is PendingParameter:
         yield value
     elif isinstance(value, list | tuple):
         for item in value:

@@ -21,9 +21,9 @@ from ps.torch.tensors import from_array, to_array
 log = logging.getLogger("ps")
 
 Loss: TypeAlias = Callable[[torch.Tensor, Any], torch.Tensor]
-ON, BACK, SCORES, NORM = "ps.torch.on", "ps.torch.back", "ps.torch.scores", "ps.torch.norm"  # mailboxes
-CUT, TARGETS = "ps.torch.cut", "ps.torch.targets"  # mailboxes for the consistency check at clock 0
-SHOWN = 64  # number of target elements that the stages compare
+FORWARD, BACKWARD, EVALUATION, NORM = "ps.torch.on", "ps.torch.back", "ps.torch.scores", "ps.torch.norm"  # mailboxes
+SPLIT, TARGETS = "ps.torch.cut", "ps.torch.targets"  # mailboxes for the consistency check at clock 0
+TARGET_SAMPLE_SIZE = 64  # number of target elements that the stages compare
 
 
 class Pipeline(torch.nn.Sequential):
@@ -73,7 +73,7 @@ class Pipeline(torch.nn.Sequential):
         self.is_first, self.is_last = client.part == 0, client.part == client.config.parts - 1
         if self.is_first and self.is_last and client.size > 1 and client.rank == 0:
             log.warning(
-                "Pipeline: Each of the %d workers holds the whole model. Use psctl run --parts N to split it.",
+                "Pipeline: Each of the %d workers holds the whole model. Use --pipeline-stages N to split it.",
                 client.size,
             )
         for name, layer in self.named_children():
@@ -108,7 +108,7 @@ class Pipeline(torch.nn.Sequential):
                 len(micro_batch)
                 for micro_batch in np.array_split(np.empty(len(inputs)), min(self.micro_batches, len(inputs)))
             ]
-            activations = self._forward(inputs.split(sizes), ON)
+            activations = self._forward(inputs.split(sizes), FORWARD)
             if not self.is_last:
                 self._backward(activations, [None] * len(activations))
                 return None
@@ -125,9 +125,8 @@ class Pipeline(torch.nn.Sequential):
             if not self.is_first:
                 stage_input = self._receive(mailbox)
                 stage_input.requires_grad_(stage_input.is_floating_point() and torch.is_grad_enabled())
-            writable = (
-                stage_input.clone() if stage_input.requires_grad else stage_input
-            )  # In-place layers cannot modify an autograd leaf.
+            # In-place layers cannot modify an autograd leaf.
+            writable = stage_input.clone() if stage_input.requires_grad else stage_input
             with ExitStack() as guards:
                 for guard in self._guards:
                     guards.enter_context(guard.watch())
@@ -149,13 +148,13 @@ class Pipeline(torch.nn.Sequential):
         client = self.client
         sample = np.empty(0)
         if isinstance(targets, torch.Tensor):
-            sample = targets.detach().reshape(-1)[:SHOWN].cpu().double().numpy()
+            sample = targets.detach().reshape(-1)[:TARGET_SAMPLE_SIZE].cpu().double().numpy()
         if self.is_first:
             for stage in range(1, client.config.parts):
-                client.send(CUT, self.cut, stage)
+                client.send(SPLIT, self.cut, stage)
                 client.send(TARGETS, sample, stage)
             return
-        first_split, first_sample = client.receive(CUT), client.receive(TARGETS)
+        first_split, first_sample = client.receive(SPLIT), client.receive(TARGETS)
         if not np.array_equal(first_split, self.cut):
             (expected, *layers), (got, *own_layers) = first_split.tolist(), self.cut.tolist()
             raise ConfigError(
@@ -183,12 +182,12 @@ class Pipeline(torch.nn.Sequential):
     ) -> None:
         for (stage_input, out), grad in zip(activations, grads, strict=True):
             if not self.is_last and out.is_floating_point():
-                grad = self._receive(BACK)
+                grad = self._receive(BACKWARD)
             if out.requires_grad:
                 out.backward(grad)
             if not self.is_first and stage_input.is_floating_point():
                 self._send(
-                    BACK,
+                    BACKWARD,
                     torch.zeros_like(stage_input) if stage_input.grad is None else stage_input.grad,
                     self.client.part - 1,
                 )
@@ -230,7 +229,7 @@ class Pipeline(torch.nn.Sequential):
         """
         try:
             with torch.no_grad():
-                [(_, out)] = self._forward([inputs], SCORES)
+                [(_, out)] = self._forward([inputs], EVALUATION)
         except StoppedError as error:
             self._handle_stop(error)
             return None
@@ -282,14 +281,13 @@ def _stage_lengths(
     requested = count if parts is None else parts if isinstance(parts, int) else len(parts)
     if requested != count:
         raise ConfigError(
-            f"parts: expected the run's {count} stages, got {requested}. Start it with --parts {requested}."
+            f"parts: expected the run's {count} stages, got {requested}. Start it with --pipeline-stages {requested}."
         )
     sizes = [sum(parameter.numel() for parameter in layer.parameters()) for layer in layers]
     inseparable = [state for state in shared if state.needs_one_stage]
     if parts is None or isinstance(parts, int):
-        lengths = _balance_stages(sizes, count, inseparable) or _balance_stages(
-            sizes, count, []
-        )  # the latter is rejected below
+        # the latter is rejected below
+        lengths = _balance_stages(sizes, count, inseparable) or _balance_stages(sizes, count, [])
     else:
         lengths = list(parts)
         if min(lengths) < 1 or sum(lengths) != len(layers):

@@ -13,16 +13,16 @@ import torch.distributed as dist
 
 from ps import errors
 from ps.client.client import Client
-from ps.torch.tensors import Mirror, in_buckets
+from ps.torch.tensors import ParameterMirror, exchange_in_buckets
 
 T = TypeVar("T")
 FRAME_BYTES = 256  # fixed size of rank 0's per-step broadcast; longer messages, such as errors, need a second one
-KINDS: dict[str, type[errors.Error]] = {
+ERROR_TYPES: dict[str, type[errors.Error]] = {
     kind.__name__: kind for kind in (errors.ConfigError, errors.DeadlineError, errors.StoppedError)
 }
 
 
-class About(NamedTuple):
+class WorkerInfo(NamedTuple):
     """A worker's rank, clock and stop flag, and the number of workers in the run."""
 
     rank: int
@@ -31,13 +31,13 @@ class About(NamedTuple):
     should_stop: bool
 
 
-class Member(Protocol):
+class WorkerProcesses(Protocol):
     """The processes that make up one worker. Every method is collective: all of them must call it in the same order."""
 
     @property
-    def about(self) -> About: ...
+    def info(self) -> WorkerInfo: ...
 
-    def ask(self, call: Callable[[Client], T]) -> T:
+    def call_client(self, call: Callable[[Client], T]) -> T:
         """Run `call` with the worker's client, and return its JSON-compatible result on every process."""
 
     def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, write_digest: int) -> float:
@@ -46,11 +46,11 @@ class Member(Protocol):
         `write_digest` is a hash below 2**20 of the script's direct parameter writes, or 0 if there were none.
         """
 
-    def load(self, mirrors: Iterable[Mirror]) -> None:
+    def load(self, mirrors: Iterable[ParameterMirror]) -> None:
         """Load the pulled values into the parameters on every process."""
 
 
-class Alone:
+class SingleProcessWorker:
     """A worker that consists of a single process."""
 
     def __init__(self, client: Client | None) -> None:
@@ -61,28 +61,28 @@ class Alone:
         self._client = client
 
     @property
-    def about(self) -> About:
+    def info(self) -> WorkerInfo:
         return _status(self._client)
 
-    def ask(self, call: Callable[[Client], T]) -> T:
+    def call_client(self, call: Callable[[Client], T]) -> T:
         return call(self._client)
 
     def reduce(self, parameters: Sequence[torch.nn.Parameter], examples: float, write_digest: int) -> float:
         return examples
 
-    def load(self, mirrors: Iterable[Mirror]) -> None:
+    def load(self, mirrors: Iterable[ParameterMirror]) -> None:
         for mirror in mirrors:
             mirror.load()
 
 
-class Group:
+class ProcessGroupWorker:
     """A worker that consists of a process group. Each call is a collective and uses the group's timeout.
 
     Raises:
         ConfigError: On all ranks, if their parameters differ or rank 0 is not the only one with a client.
     """
 
-    def __init__(self, client: Client | None, group: dist.ProcessGroup, mirrors: Sequence[Mirror]) -> None:
+    def __init__(self, client: Client | None, group: dist.ProcessGroup, mirrors: Sequence[ParameterMirror]) -> None:
         if dist.get_rank(group) < 0:
             raise errors.ConfigError(
                 "process_group: This process is not a member of the group. Pass the group that it belongs to."
@@ -91,15 +91,15 @@ class Group:
         self._root_rank = dist.get_global_rank(group, 0)
         self._device = mirrors[0].parameter.device  # a device that the group's backend supports
         self._check_ranks_agree(mirrors)
-        self._status = About(0, 0, 0, False)
-        self.ask(lambda _: None)
+        self._status = WorkerInfo(0, 0, 0, False)
+        self.call_client(lambda _: None)
 
     @property
-    def about(self) -> About:
+    def info(self) -> WorkerInfo:
         """The worker's status as of the last step."""
         return self._status
 
-    def ask(self, call: Callable[[Client], T]) -> T:
+    def call_client(self, call: Callable[[Client], T]) -> T:
         """Run `call` on rank 0 and broadcast its result. An exception is raised on all ranks."""
         message: dict[str, Any] = {}
         if self._client is not None:
@@ -112,9 +112,9 @@ class Group:
         message = self._broadcast_message(message)
         if "error" in message:
             kind, text = message["error"]
-            prefix = "" if kind in KINDS else f"{kind}: "
-            raise KINDS.get(kind, errors.PeerError)(f"rank 0 of process_group: {prefix}{text}")
-        self._status = About(*message["about"])
+            prefix = "" if kind in ERROR_TYPES else f"{kind}: "
+            raise ERROR_TYPES.get(kind, errors.PeerError)(f"rank 0 of process_group: {prefix}{text}")
+        self._status = WorkerInfo(*message["about"])
         result: T = message["result"]
         return result
 
@@ -140,18 +140,18 @@ class Group:
                 if parameter.grad is None:
                     parameter.grad = torch.zeros_like(parameter)
                 grads.append(parameter.grad)
-        in_buckets(grads, lambda flat: dist.all_reduce(flat.mul_(share), group=self._group))
+        exchange_in_buckets(grads, lambda flat: dist.all_reduce(flat.mul_(share), group=self._group))
         return float(total)
 
-    def load(self, mirrors: Iterable[Mirror]) -> None:
+    def load(self, mirrors: Iterable[ParameterMirror]) -> None:
         tensors = []
         for mirror in mirrors:
             if self._client is not None:
                 mirror.load()
             tensors.append(mirror.parameter.data)
-        in_buckets(tensors, self._broadcast)
+        exchange_in_buckets(tensors, self._broadcast)
 
-    def _check_ranks_agree(self, mirrors: Sequence[Mirror]) -> None:
+    def _check_ranks_agree(self, mirrors: Sequence[ParameterMirror]) -> None:
         signature = [(mirror.name, tuple(mirror.parameter.shape), str(mirror.parameter.dtype)) for mirror in mirrors]
         row = [int(self._client is not None), zlib.crc32(repr(signature).encode())]
         local_row = torch.tensor(row, device=self._device)
@@ -189,13 +189,15 @@ class Group:
         dist.broadcast(tensor, self._root_rank, group=self._group)
 
 
-def member(client: Client | None, group: dist.ProcessGroup | None, mirrors: Sequence[Mirror]) -> Member:
+def worker_processes(
+    client: Client | None, group: dist.ProcessGroup | None, mirrors: Sequence[ParameterMirror]
+) -> WorkerProcesses:
     """Wrap a single process, or `group` if given, as one worker. Raise ConfigError if the setup is invalid."""
-    return Alone(client) if group is None else Group(client, group, mirrors)
+    return SingleProcessWorker(client) if group is None else ProcessGroupWorker(client, group, mirrors)
 
 
-def _status(client: Client) -> About:
-    return About(client.rank, client.size, client.clock, client.should_stop)
+def _status(client: Client) -> WorkerInfo:
+    return WorkerInfo(client.rank, client.size, client.clock, client.should_stop)
 
 
 def _format_ranks(ranks: Sequence[int]) -> str:

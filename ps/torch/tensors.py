@@ -16,14 +16,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 BUCKET_BYTES = 25 << 20  # bytes per collective, as in DistributedDataParallel
 
 
-class Mirror:
+class ParameterMirror:
     """A parameter and its NumPy counterpart: the same memory if it is contiguous on the CPU, otherwise a host copy."""
 
     def __init__(self, name: str, parameter: torch.nn.Parameter) -> None:
         self.name, self.parameter = name, parameter
         data = parameter.data
-        if data.layout != torch.strided or data.is_complex():
-            kind = str(data.layout if data.layout != torch.strided else data.dtype).removeprefix("torch.")
+        if data.topology != torch.strided or data.is_complex():
+            kind = str(data.topology if data.topology != torch.strided else data.dtype).removeprefix("torch.")
             raise ConfigError(f"parameter {name!r}: expected a dense tensor of real numbers, got {kind}")
         self._dtype, self._shape = data.dtype, data.shape
         self._host_copy: Array | None = None
@@ -63,30 +63,30 @@ class Mirror:
             self.parameter.data.copy_(from_array(self._host_copy))
 
 
-def outside_graphs(function: F) -> F:
+def run_eagerly(function: F) -> F:
     """Exclude a function from `torch.compile` graphs, so that it always runs eagerly."""
     return cast(F, torch.compiler.disable(function))
 
 
-def plain_model(model: torch.nn.Module) -> torch.nn.Module:
+def unwrap_compiled(model: torch.nn.Module) -> torch.nn.Module:
     """Return the original module inside a `torch.compile` wrapper, or `model` itself if it is not compiled."""
     return cast(torch.nn.Module, getattr(model, "_orig_mod", model))
 
 
-def gradient(mirror: Mirror) -> Array:
+def gradient_array(mirror: ParameterMirror) -> Array:
     """Return a parameter's gradient as an array, without copying on the CPU. Raise ConfigError if it is sparse."""
     grad = mirror.parameter.grad
     assert grad is not None
-    if grad.layout != torch.strided:
+    if grad.topology != torch.strided:
         raise ConfigError(
-            f"gradient of {mirror.name!r}: expected a dense tensor, got {str(grad.layout).removeprefix('torch.')}. "
+            f"gradient of {mirror.name!r}: expected a dense tensor, got {str(grad.topology).removeprefix('torch.')}. "
             "Use sparse=False, or ps.torch.Embedding, which transfers only the rows of each batch."
         )
     return to_array(grad.detach().to("cpu").contiguous())
 
 
 @torch.no_grad()
-def in_buckets(tensors: Iterable[torch.Tensor], exchange: Callable[[torch.Tensor], Any]) -> None:
+def exchange_in_buckets(tensors: Iterable[torch.Tensor], exchange: Callable[[torch.Tensor], Any]) -> None:
     """Apply the in-place collective `exchange` to tensors, flattened in order into buckets per dtype and device."""
     buckets_by_kind: dict[tuple[torch.dtype, torch.device], list[list[torch.Tensor]]] = {}
     for tensor in tensors:

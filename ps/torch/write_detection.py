@@ -10,14 +10,14 @@ import numpy as np
 import xxhash
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from ps.torch.tensors import Mirror
+from ps.torch.tensors import ParameterMirror
 from ps.types import Array
 
-Values = Callable[[list[str]], Mapping[str, Array]]
+FetchValues = Callable[[list[str]], Mapping[str, Array]]
 
 
 @dataclass
-class Known:
+class Baseline:
     """A parameter's last synchronized value: always a digest, and also a full copy once the script has written to
     it.
     """
@@ -29,38 +29,38 @@ class Known:
 _BASELINES = WeakTensorKeyDictionary()  # parameter -> baseline, shared by all optimizers that train it
 
 
-def remember(mirrors: Iterable[Mirror]) -> None:
+def record_baseline(mirrors: Iterable[ParameterMirror]) -> None:
     """Record the parameters' current values as the baseline for detecting later writes."""
     for mirror in mirrors:
         array, baseline = mirror.read(), _BASELINES.get(mirror.parameter)
         if baseline is None:
-            _BASELINES[mirror.parameter] = Known(digest(array))
+            _BASELINES[mirror.parameter] = Baseline(digest(array))
             continue
         baseline.digest = digest(array)
         if baseline.copy is not None:
             np.copyto(baseline.copy, array)
 
 
-class Written:
+class WriteDetector:
     """A detector of direct writes to one optimizer's parameters, such as weight clipping."""
 
-    def __init__(self, mirrors: Mapping[str, Mirror]) -> None:
+    def __init__(self, mirrors: Mapping[str, ParameterMirror]) -> None:
         self._mirrors = mirrors
-        self.found: dict[str, int] = {}  # name -> new digest, for each modified parameter
+        self.modified: dict[str, int] = {}  # name -> new digest, for each modified parameter
 
-    def look(self) -> int:
+    def scan(self) -> int:
         """Find the modified parameters, and return a nonzero hash of their values below 2**20, or 0 if there are
         none.
         """
         digests = {name: digest(mirror.read()) for name, mirror in self._mirrors.items()}
-        self.found = {
+        self.modified = {
             name: current
             for name, current in digests.items()
             if current != _BASELINES[self._mirrors[name].parameter].digest
         }
-        return zlib.crc32(repr(self.found).encode()) % (2**20 - 1) + 1 if self.found else 0
+        return zlib.crc32(repr(self.modified).encode()) % (2**20 - 1) + 1 if self.modified else 0
 
-    def changes(self, fetch_previous: Values) -> dict[str, Array]:
+    def changes(self, fetch_previous: FetchValues) -> dict[str, Array]:
         """Return the parameters that `scan` found modified, with NaN in every unchanged element.
 
         Unchanged elements must not be overwritten, because servers store half-precision parameters at higher precision.
@@ -68,7 +68,7 @@ class Written:
         Args:
             fetch_previous: Fetches the last step's values for parameters whose baseline has no copy yet.
         """
-        baselines = {name: _BASELINES[self._mirrors[name].parameter] for name in self.found}
+        baselines = {name: _BASELINES[self._mirrors[name].parameter] for name in self.modified}
         if without_copy := [name for name, baseline in baselines.items() if baseline.copy is None]:
             for name, copy in fetch_previous(without_copy).items():
                 baselines[name].copy = copy

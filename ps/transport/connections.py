@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 import zmq
 
 from ps.transport.base import Message
-from ps.transport.priorities import Allowance, Backlog
+from ps.transport.priorities import Backlog, SendWindow
 from ps.types import Array, PeerId
 
 
 @dataclass(eq=False)
-class Way:
+class Connection:
     """The socket, liveness state and send queue for one peer."""
 
     to: PeerId
@@ -21,20 +21,20 @@ class Way:
     prefix: tuple[bytes, ...]  # the peer's routing id on a shared ROUTER socket; otherwise empty
     endpoint: str = ""
     monitor: zmq.Socket[bytes] | None = None
-    looked_at: float = 0.0  # when the monitor was last polled
+    checked_at: float = 0.0  # when the monitor was last polled
     down_since: float = float("inf")  # infinity while connected
     has_been_up: bool = False
     queued_bytes: int = 0  # size of the messages whose buffers libzmq still holds
-    allowance: Allowance = field(default_factory=Allowance)
+    window: SendWindow = field(default_factory=SendWindow)
     backlog: Backlog = field(default_factory=Backlog)  # held back for prioritization, because libzmq's queue is FIFO
 
 
 @dataclass(eq=False)
-class Flight:
+class InFlightMessage:
     """A message sent without copying, whose buffers libzmq has not finished reading."""
 
     message: Message
-    way: Way
+    connection: Connection
     nbytes: int
-    left: int  # buffers that libzmq still holds
+    pending_buffers: int  # buffers that libzmq still holds
     views: list[weakref.ref[Array]] = field(default_factory=list)

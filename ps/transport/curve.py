@@ -13,14 +13,14 @@ from zmq.utils import z85
 
 from ps.transport.key import Key
 
-PLACE = "inproc://zeromq.zap.01"  # libzmq's fixed per-context endpoint for authentication requests
+ZAP_ENDPOINT = "inproc://zeromq.zap.01"  # libzmq's fixed per-context endpoint for authentication requests
 OVERHEAD_BYTES = 64  # upper bound on the bytes that encryption adds to a frame
 DOMAIN = b"ps"
 HANDSHAKE_S = 5  # a client that has not authenticated by then is disconnected and its data discarded
 NOBLOCK, POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 
 
-def lock(socket: zmq.Socket[bytes], key: Key) -> None:
+def configure_server(socket: zmq.Socket[bytes], key: Key) -> None:
     """Require the cluster key on a socket before binding it. Without an `Authenticator`, all clients are rejected."""
     socket.setsockopt(zmq.CURVE_SERVER, 1)
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.servers.secret)
@@ -29,24 +29,24 @@ def lock(socket: zmq.Socket[bytes], key: Key) -> None:
     socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
-def unlock(socket: zmq.Socket[bytes], key: Key) -> None:
+def configure_client(socket: zmq.Socket[bytes], key: Key) -> None:
     """Set a client socket's CURVE credentials before it connects to a server that requires the cluster key."""
     socket.setsockopt(zmq.CURVE_SERVERKEY, key.servers.public)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, key.dialers.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, key.dialers.secret)
 
 
-class Door:
+class Authenticator:
     """ZAP handler that admits only clients with the cluster key. Create it before binding; it is not thread-safe."""
 
     def __init__(self, context: zmq.Context[Any], key: Key) -> None:
         self._client_public_key = z85.decode(key.dialers.public)
         self._socket: zmq.Socket[bytes] = context.socket(zmq.REP)
         self._socket.setsockopt(zmq.LINGER, 0)
-        self._socket.bind(PLACE)
+        self._socket.bind(ZAP_ENDPOINT)
         self.fd: int = self._socket.FD
 
-    def answer(self) -> None:
+    def handle_requests(self) -> None:
         """Answer all pending authentication requests without blocking."""
         while int(self._socket.getsockopt(zmq.EVENTS)) & POLLIN:
             version, request, _, _, _, mechanism, *credentials = self._socket.recv_multipart(NOBLOCK)

@@ -17,11 +17,11 @@ from dataclasses import dataclass, field
 
 from ps.errors import ConfigError
 
-NAME = "ps"  # subject name of the certificate
+CERTIFICATE_NAME = "ps"  # subject name of the certificate
 FILE_BYTES_MAX = 64 << 10
-VARIABLE = "PS_KEY"
-MODE = 0o600
-REMEDY = "Create a key with `psctl key FILE` and copy it to every host."
+KEY_ENV = "PS_KEY"
+KEY_FILE_MODE = 0o600
+CREATE_KEY_HINT = "Create a key with `psctl key FILE` and copy it to every host."
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----\n?", re.DOTALL)
 
 
@@ -72,7 +72,7 @@ def make_key(path: str) -> None:
     """
     content = _new_pem()
     try:
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, MODE)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, KEY_FILE_MODE)
     except FileExistsError:
         raise ConfigError(
             f"{path} already exists. Choose another path: overwriting a key would lock out every host that has a copy."
@@ -81,7 +81,7 @@ def make_key(path: str) -> None:
         raise ConfigError(f"Cannot create key file {path}: {error.strerror}. Choose another path.") from None
     try:
         with os.fdopen(fd, "wb") as file:
-            os.fchmod(fd, MODE)  # override the umask
+            os.fchmod(fd, KEY_FILE_MODE)  # override the umask
             file.write(content)
     except BaseException as error:
         os.unlink(path)
@@ -98,7 +98,7 @@ def hidden(content: bytes) -> str:
         directory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None  # keep the key off the disk if possible
         with tempfile.TemporaryFile(dir=directory) as file:
             fd = os.dup(file.fileno())
-    os.fchmod(fd, MODE)
+    os.fchmod(fd, KEY_FILE_MODE)
     os.write(fd, content)
     return f"/proc/{os.getpid()}/fd/{fd}"
 
@@ -137,7 +137,7 @@ def key_of_environment(path: str | None = None) -> Key | None:
     """
     if path is not None:
         return read_key(path, "key")
-    return key_in(os.environ.get(VARIABLE) or None, f"environment variable {VARIABLE}")
+    return key_in(os.environ.get(KEY_ENV) or None, f"environment variable {KEY_ENV}")
 
 
 def _read(path: str, source: str) -> bytes:
@@ -146,17 +146,19 @@ def _read(path: str, source: str) -> bytes:
         with open(os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK), "rb") as file:
             file_stat = os.fstat(file.fileno())
             if not stat.S_ISREG(file_stat.st_mode):
-                raise ConfigError(f"{source}: {path} is not a regular file. {REMEDY}")
+                raise ConfigError(f"{source}: {path} is not a regular file. {CREATE_KEY_HINT}")
             # A non-root service may read a root-owned key through its group, as with a Kubernetes Secret.
             is_provisioned = file_stat.st_uid == 0 != os.geteuid()
             if (mode := stat.S_IMODE(file_stat.st_mode)) & (0o037 if is_provisioned else 0o077):
                 raise ConfigError(
                     f"{source}: {path} is accessible to other users (mode {mode:04o}). "
-                    f"Run `chmod {MODE:o} {path}`, and replace the key if it may have been exposed."
+                    f"Run `chmod {KEY_FILE_MODE:o} {path}`, and replace the key if it may have been exposed."
                 )
             return file.read(FILE_BYTES_MAX)
     except OSError as error:
-        raise ConfigError(f"{source}: Cannot read key file {path}: {error.strerror or error}. {REMEDY}") from None
+        raise ConfigError(
+            f"{source}: Cannot read key file {path}: {error.strerror or error}. {CREATE_KEY_HINT}"
+        ) from None
 
 
 def _parse(content: bytes, source: str) -> tuple[bytes, bytes, bytes]:
@@ -173,17 +175,19 @@ def _parse(content: bytes, source: str) -> tuple[bytes, bytes, bytes]:
         block_names = b", ".join(blocks).decode() or "no PEM"
         raise ConfigError(
             f"{invalid}: expected a private key and its certificate, "
-            f"got {len(content)} bytes with {block_names}. {REMEDY}"
+            f"got {len(content)} bytes with {block_names}. {CREATE_KEY_HINT}"
         )
     try:
         private = load_pem_private_key(private_pem, None)
         certified = x509.load_pem_x509_certificate(certificate_pem).public_key()
     except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # omit its text, which could quote the secret
-        raise ConfigError(f"{invalid}: the PEM data cannot be parsed ({type(error).__name__}). {REMEDY}") from None
+        raise ConfigError(
+            f"{invalid}: the PEM data cannot be parsed ({type(error).__name__}). {CREATE_KEY_HINT}"
+        ) from None
     if not isinstance(private, ec.EllipticCurvePrivateKey) or not isinstance(private.curve, ec.SECP256R1):
-        raise ConfigError(f"{invalid}: the private key is not an EC P-256 key. {REMEDY}")
+        raise ConfigError(f"{invalid}: the private key is not an EC P-256 key. {CREATE_KEY_HINT}")
     if private.public_key() != certified:
-        raise ConfigError(f"{invalid}: the certificate belongs to another key. {REMEDY}")
+        raise ConfigError(f"{invalid}: the certificate belongs to another key. {CREATE_KEY_HINT}")
     return private_pem, certificate_pem, private.private_numbers().private_value.to_bytes(32, "big")
 
 
@@ -196,7 +200,7 @@ def _new_pem() -> bytes:
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
     private = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, NAME)])
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, CERTIFICATE_NAME)])
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -206,7 +210,7 @@ def _new_pem() -> bytes:
         # The certificate never expires: keys are retired by replacing them, and host clocks may be wrong.
         .not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
         .not_valid_after(datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC))
-        .add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(CERTIFICATE_NAME)]), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .sign(private, hashes.SHA256())
     )

@@ -18,7 +18,7 @@ from ps.types import PeerId
 OUT, IN = 0, 1
 
 
-class Host(BaseModel):
+class EmulatedHost(BaseModel):
     """An emulated host with one full-duplex NIC."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -27,35 +27,35 @@ class Host(BaseModel):
     delay_s: float = 0.0  # one-way latency to the switch; a path's latency is the sum over both hosts
 
 
-class Layout(BaseModel):
+class Topology(BaseModel):
     """The emulated hosts and the placement of peers on them. Traffic of unplaced peers is not shaped."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    hosts: dict[str, Host]
+    hosts: dict[str, EmulatedHost]
     place: dict[str, str]  # peer id, such as "worker:0" -> host name
 
     def write(self, path: Path) -> None:
         """Write the topology as JSON, and next to it a reservation table with every NIC idle."""
-        table_of(path).write_bytes(np.zeros((len(self.hosts), 2)).tobytes())
+        reservation_table_path(path).write_bytes(np.zeros((len(self.hosts), 2)).tobytes())
         path.write_text(self.model_dump_json())
 
 
-class Cards:
+class EmulatedNics:
     """One process's handle on the shared NIC reservation table.
 
     Construction raises OSError or ValueError unless `Topology.write` has created the files.
     """
 
     def __init__(self, path: Path) -> None:
-        self.layout = Layout.model_validate_json(path.read_text())
-        self._file = table_of(path).open("r+b")
-        self._busy_until = np.memmap(self._file, np.float64, "r+", shape=(len(self.layout.hosts), 2))
-        self._row = {host: row for row, host in enumerate(self.layout.hosts)}
+        self.topology = Topology.model_validate_json(path.read_text())
+        self._file = reservation_table_path(path).open("r+b")
+        self._busy_until = np.memmap(self._file, np.float64, "r+", shape=(len(self.topology.hosts), 2))
+        self._row = {host: row for row, host in enumerate(self.topology.hosts)}
 
     def host_of(self, peer: PeerId) -> str | None:
         """Return the name of a peer's emulated host, or None if it has none."""
-        return self.layout.place.get(peer)
+        return self.topology.place.get(peer)
 
     def rate(self, sender: str, to: str) -> float:
         """Return the uncontended bandwidth between two hosts in bytes per second."""
@@ -63,7 +63,7 @@ class Cards:
 
     def delay_s(self, sender: str, to: str) -> float:
         """Return the one-way latency between two hosts in seconds, excluding transmission time."""
-        return self.layout.hosts[sender].delay_s + self.layout.hosts[to].delay_s
+        return self.topology.hosts[sender].delay_s + self.topology.hosts[to].delay_s
 
     def reserve(self, sender: str, to: str, nbytes: float, ready: float) -> float:
         """Reserve both NICs for `nbytes` from time `ready` on, and return the time when the slower one finishes."""
@@ -82,10 +82,10 @@ class Cards:
         self._file.close()
 
     def _rate(self, host: str) -> float:
-        rate = self.layout.hosts[host].rate
+        rate = self.topology.hosts[host].rate
         return float("inf") if rate is None else rate
 
 
-def table_of(path: Path) -> Path:
+def reservation_table_path(path: Path) -> Path:
     """Return the path of the reservation table: float64 busy-until times by host and direction (OUT, IN)."""
     return path.with_suffix(".busy")

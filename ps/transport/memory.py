@@ -12,7 +12,7 @@ from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
 from ps.types import PeerId
 
-Item: TypeAlias = tuple[PeerId, Message, int]  # sender, message, size in bytes at send time
+InboxEntry: TypeAlias = tuple[PeerId, Message, int]  # sender, message, size in bytes at send time
 
 
 class MemoryNetwork:
@@ -41,7 +41,7 @@ class MemoryTransport:
         self.is_closed = False
         self._peers = peers  # shared by the whole network
         self._lock = Lock()
-        self._inbox: SimpleQueue[Item | None] = SimpleQueue()  # None signals that the transport is closed
+        self._inbox: SimpleQueue[InboxEntry | None] = SimpleQueue()  # None signals that the transport is closed
         self._queued_bytes: defaultdict[PeerId, int] = defaultdict(int)  # in the inbox, by sender
 
     def send_nowait(self, to: PeerId, message: Message) -> None:

@@ -15,11 +15,11 @@ from ps.transport.priorities import Backlog
 from ps.types import Array, PeerId
 
 
-class Copied(Protocol):
+class ReplicationProgress(Protocol):
     """Replication progress: the number of log records submitted to a follower, and the number it has acknowledged."""
 
-    given: int
-    had: int
+    submitted: int
+    acknowledged: int
 
 
 class Outbox:
@@ -35,7 +35,7 @@ class Outbox:
         self._header_bytes = metrics.counter("header_bytes", direction="sent")
         self._posted: dict[PeerId, list[Any]] = {}
         self._backlogs: dict[PeerId, Backlog] = {}
-        self._replication: Copied | None = None
+        self._replication: ReplicationProgress | None = None
         # (acknowledged record count to wait for, action to run then, message to release if it is discarded)
         self._held: deque[tuple[int, Callable[[], None], Message]] = deque()
 
@@ -70,7 +70,7 @@ class Outbox:
             for to, bodies in posted.items():
                 self._submit(to, Message(wire.encode(self._job, *bodies)), True)
 
-    def hand_over(self, to: PeerId, message: Message, *, keep: bool = True) -> None:
+    def send_encoded(self, to: PeerId, message: Message, *, keep: bool = True) -> None:
         """Send an already encoded message, or queue it for `retry` if the transport is full.
 
         With keep=False it is dropped instead, so that a peer that never reads cannot consume memory.
@@ -78,7 +78,7 @@ class Outbox:
         self.flush()
         self._submit(to, message, keep)
 
-    def in_turn(self, action: Callable[[], None]) -> None:
+    def after_replication(self, action: Callable[[], None]) -> None:
         """Run `action` once the current log records are replicated, in order with held messages. `clear` cancels it."""
         self._run_when_replicated(action, Message(b""))
 
@@ -89,8 +89,10 @@ class Outbox:
             self._run_when_replicated(partial(self._send_or_queue, to, message, keep), message)
 
     def _run_when_replicated(self, action: Callable[[], None], message: Message) -> None:
-        if self._held or (self._replication is not None and self._replication.given > self._replication.had):
-            self._held.append((0 if self._replication is None else self._replication.given, action, message))
+        if self._held or (
+            self._replication is not None and self._replication.submitted > self._replication.acknowledged
+        ):
+            self._held.append((0 if self._replication is None else self._replication.submitted, action, message))
         else:
             action()
 
@@ -105,7 +107,7 @@ class Outbox:
 
     def retry(self) -> None:
         """Send waiting messages as far as replication progress and transport capacity allow."""
-        while self._held and (self._replication is None or self._held[0][0] <= self._replication.had):
+        while self._held and (self._replication is None or self._held[0][0] <= self._replication.acknowledged):
             self._held.popleft()[1]()
         if not self._backlogs:
             return
@@ -115,10 +117,10 @@ class Outbox:
             if not backlog:
                 del self._backlogs[to]
 
-    def wait_for(self, replication: Copied | None) -> None:
+    def wait_for(self, replication: ReplicationProgress | None) -> None:
         """Make held and future messages wait for this follower's acknowledgments. None disables the wait."""
         self._replication = replication
-        submitted = 0 if replication is None else replication.given
+        submitted = 0 if replication is None else replication.submitted
         self._held = deque((submitted, action, message) for _, action, message in self._held)
 
     def clear(self) -> None:

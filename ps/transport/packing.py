@@ -20,13 +20,13 @@ from ps.types import Array
 from ps.wire import BUFFERS_MAX
 
 LARGE_BYTES = 256 << 10  # minimum size for a zero-copy frame; smaller buffers are cheaper to copy than to track
-ALIGNED = 16  # alignment of small buffers, sufficient for any dtype
+ALIGNMENT = 16  # alignment of small buffers, sufficient for any dtype
 # Message kinds: ordinary, shared-memory descriptor, zero-copy handshake, RDMA descriptor, RDMA acknowledgment.
-PLAIN, PLACED, OFFER, FAR, READ = range(5)
-PADDING = [bytes(-length % ALIGNED) for length in range(ALIGNED)]
+PLAIN, SHM_DESCRIPTOR, OFFER, RDMA_DESCRIPTOR, RDMA_ACK = range(5)
+PADDING = [bytes(-length % ALIGNMENT) for length in range(ALIGNMENT)]
 
 
-def packed(header: bytes, buffers: Sequence[Array], kind: int = PLAIN) -> list[bytes | Array]:
+def pack_frames(header: bytes, buffers: Sequence[Array], kind: int = PLAIN) -> list[bytes | Array]:
     """Return a message's frames: `bytes` for those to copy, and arrays for those to send without copying.
 
     Each array is a new view, so its finalization signals that libzmq has finished reading it.
@@ -34,21 +34,21 @@ def packed(header: bytes, buffers: Sequence[Array], kind: int = PLAIN) -> list[b
     assert len(buffers) <= BUFFERS_MAX, len(buffers)
     lengths = [buffer.nbytes for buffer in buffers]
     table = struct.pack(f"<{len(buffers) + 1}I", len(buffers) + (kind << 24), *lengths)
-    pieces: list[Any] = [table, PADDING[len(table) % ALIGNED]]
+    pieces: list[Any] = [table, PADDING[len(table) % ALIGNMENT]]
     large: list[bytes | Array] = []
     for buffer, length in zip(buffers, lengths, strict=True):
         if length >= LARGE_BYTES:
             large.append(buffer.reshape(-1).view(np.uint8))
             continue
         pieces.append(buffer)
-        if length % ALIGNED:
-            pieces.append(PADDING[length % ALIGNED])
+        if length % ALIGNMENT:
+            pieces.append(PADDING[length % ALIGNMENT])
     pieces.append(header)
     first = b"".join(pieces)
     return [first if len(first) < LARGE_BYTES else np.frombuffer(first, np.uint8), *large]
 
 
-def sent_bytes(message: Message) -> int:
+def wire_bytes(message: Message) -> int:
     """Return a message's size on the wire in bytes, including ZeroMQ's frame headers (ZMTP 3.1)."""
     small = [buffer.nbytes for buffer in message.buffers if buffer.nbytes < LARGE_BYTES]
     large = [buffer.nbytes for buffer in message.buffers if buffer.nbytes >= LARGE_BYTES]
@@ -56,12 +56,12 @@ def sent_bytes(message: Message) -> int:
     return sum(size + (2 if size < 256 else 9) for size in (first, *large))
 
 
-def kind_of(first: bytes | memoryview) -> int:
+def message_kind(first: bytes | memoryview) -> int:
     """Return the message kind stored in a message's first frame."""
     return first[3] if len(first) > 3 else PLAIN
 
 
-def unpacked(first: bytes | memoryview, large: Sequence[Array], kind: int = PLAIN) -> Message:
+def unpack_frames(first: bytes | memoryview, large: Sequence[Array], kind: int = PLAIN) -> Message:
     """Rebuild a message from its frames. Malformed input is returned as a bare header for the decoder to reject."""
     try:
         count = struct.unpack_from("<I", first)[0] - (kind << 24)
@@ -90,4 +90,4 @@ def unpacked(first: bytes | memoryview, large: Sequence[Array], kind: int = PLAI
 
 
 def _aligned(offset: int) -> int:
-    return offset + -offset % ALIGNED
+    return offset + -offset % ALIGNMENT

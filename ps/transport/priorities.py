@@ -7,13 +7,13 @@ import math
 from collections.abc import Iterator
 
 from ps.transport.base import Message
-from ps.wire import PART_BYTES
+from ps.wire import CHUNK_BYTES
 
-SLICES = 1 << 32  # upper bound on slice ids
-AHEAD_S = 0.02  # seconds of data to keep queued in the socket, so that GIL contention does not idle the link
+SLICE_ID_LIMIT = 1 << 32  # upper bound on slice ids
+WINDOW_S = 0.02  # seconds of data to keep queued in the socket, so that GIL contention does not idle the link
 
 
-def priority_of(series: int, slice_id: int) -> int:
+def send_priority(series: int, slice_id: int) -> int:
     """Return the send priority of a message; lower values are sent first.
 
     Args:
@@ -21,7 +21,7 @@ def priority_of(series: int, slice_id: int) -> int:
             of each slice in order.
         slice_id: The message's first slice. Ids follow registration order, in which a forward pass needs them.
     """
-    return series * SLICES + slice_id
+    return series * SLICE_ID_LIMIT + slice_id
 
 
 class Backlog:
@@ -57,23 +57,24 @@ class Backlog:
         return message
 
 
-class Allowance:
+class SendWindow:
     """Adaptive limit on the bytes handed to a socket, after which they can no longer be reordered.
 
     The limit is the amount that the connection has recently sent per `WINDOW_S`, but always at least one message.
     """
 
     def __init__(self) -> None:
+        # exponentially decayed byte count and the time of its last update
         self._recent_bytes, self._updated_at = (
             0.0,
             0.0,
-        )  # exponentially decayed byte count and the time of its last update
+        )
 
-    def took(self, nbytes: int, now: float) -> None:
+    def record_sent(self, nbytes: int, now: float) -> None:
         """Record that the connection finished sending `nbytes` at time `now`."""
-        self._recent_bytes = self._recent_bytes * math.exp((self._updated_at - now) / AHEAD_S) + nbytes
+        self._recent_bytes = self._recent_bytes * math.exp((self._updated_at - now) / WINDOW_S) + nbytes
         self._updated_at = now
 
     def allows(self, queued_bytes: int, nbytes: int) -> bool:
         """Return whether a message of `nbytes` fits in the window while `queued_bytes` are still unsent."""
-        return not queued_bytes or queued_bytes + nbytes <= max(self._recent_bytes, PART_BYTES)
+        return not queued_bytes or queued_bytes + nbytes <= max(self._recent_bytes, CHUNK_BYTES)

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field
 from ps.errors import OutboxFull
 from ps.metrics import Metrics
 from ps.transport.base import Message, Transport, Unreachable
-from ps.transport.link_rates import Cards
+from ps.transport.link_rates import EmulatedNics
 from ps.transport.outbox import Outbox
-from ps.transport.packing import sent_bytes
+from ps.transport.packing import wire_bytes
 from ps.transport.priorities import Backlog
 from ps.types import PeerId
 
@@ -32,7 +32,7 @@ FLUSH_S = 1.0  # how long `close` waits for queued messages
 
 
 @dataclass(eq=False, slots=True)
-class Lane:
+class ShapedFlow:
     """The queue and transmission state of emulated traffic to one peer."""
 
     to: PeerId
@@ -40,39 +40,39 @@ class Lane:
     turn_bytes: float
     delay_s: float
     waiting: Backlog = field(default_factory=Backlog)
-    moving: tuple[Message, float] | None = None  # the message in transmission and its unreserved bytes
+    transmitting: tuple[Message, float] | None = None  # the message in transmission and its unreserved bytes
     is_idle: bool = True
     held: int = 0  # messages not yet passed to the inner transport
     held_bytes: int = 0
 
 
-class Turns:
+class FlowScheduler:
     """Event queue that computes message arrival times. The caller supplies the time and polls again at `next_due`."""
 
-    def __init__(self, nics: Cards, host: str) -> None:
+    def __init__(self, nics: EmulatedNics, host: str) -> None:
         self._nics, self._host = nics, host
         # a message's arrival, or None for the flow's next turn
-        self._events: list[tuple[float, int, Lane, Message | None]] = []
+        self._events: list[tuple[float, int, ShapedFlow, Message | None]] = []
         self._order = 0
 
     @property
-    def next(self) -> float:
+    def next_due(self) -> float:
         """The time of the next event, or infinity if all flows are idle."""
         return self._events[0][0] if self._events else float("inf")
 
-    def lane(self, to: PeerId, host: str) -> Lane:
+    def new_flow(self, to: PeerId, host: str) -> ShapedFlow:
         """Create a flow to peer `to` on the emulated host `host`."""
         turn_bytes = TURN_S * self._nics.rate(self._host, host)
-        return Lane(to, host, turn_bytes, self._nics.delay_s(self._host, host))
+        return ShapedFlow(to, host, turn_bytes, self._nics.delay_s(self._host, host))
 
-    def put(self, flow: Lane, message: Message, now: float) -> None:
+    def put(self, flow: ShapedFlow, message: Message, now: float) -> None:
         """Queue a message on a flow, and start the flow if it is idle."""
         flow.waiting.put(message)
         if flow.is_idle:
             flow.is_idle = False
             self._schedule(now, flow, None)
 
-    def take(self, now: float) -> list[tuple[PeerId, Message]]:
+    def pop_arrived(self, now: float) -> list[tuple[PeerId, Message]]:
         """Process the events due by `now` and return the (destination, message) pairs that have arrived, in order."""
         arrived = []
         while self._events and self._events[0][0] <= now:
@@ -83,36 +83,36 @@ class Turns:
                 arrived.append((flow.to, message))
         return arrived
 
-    def drop(self) -> None:
+    def discard_all(self) -> None:
         """Release all messages that have not arrived."""
         events, self._events = self._events, []
         for _, _, flow, message in events:
-            current = [] if flow.moving is None else [flow.moving[0]]
+            current = [] if flow.transmitting is None else [flow.transmitting[0]]
             for dropped in [message] if message is not None else [*current, *flow.waiting]:
                 dropped.release()
 
-    def _take_turn(self, flow: Lane, ready: float) -> None:
+    def _take_turn(self, flow: ShapedFlow, ready: float) -> None:
         """Reserve the NICs for a flow's next turn.
 
         `ready` is the turn's scheduled time rather than the current time, so polling late costs no bandwidth.
         """
-        if flow.moving is None:
+        if flow.transmitting is None:
             if not flow.waiting:
                 flow.is_idle = True
                 return
             message = flow.waiting.pop()
-            flow.moving = message, sent_bytes(message)
-        message, remaining = flow.moving
+            flow.transmitting = message, wire_bytes(message)
+        message, remaining = flow.transmitting
         nbytes = min(remaining, flow.turn_bytes)
         finish_time = self._nics.reserve(self._host, flow.host, nbytes, ready)
         if nbytes < remaining:
-            flow.moving = message, remaining - nbytes
+            flow.transmitting = message, remaining - nbytes
         else:
-            flow.moving = None
+            flow.transmitting = None
             self._schedule(finish_time + flow.delay_s, flow, message)
         self._schedule(finish_time, flow, None)
 
-    def _schedule(self, due: float, flow: Lane, message: Message | None) -> None:
+    def _schedule(self, due: float, flow: ShapedFlow, message: Message | None) -> None:
         self._order += 1
         heapq.heappush(self._events, (due, self._order, flow, message))
 
@@ -123,11 +123,11 @@ class ShapedTransport:
     Like a real transport on a slow link, it queues at most `queued_bytes_max` bytes and `UNSENT_MAX` messages per peer.
     """
 
-    def __init__(self, inner: Transport, nics: Cards, host: str, queued_bytes_max: int) -> None:
+    def __init__(self, inner: Transport, nics: EmulatedNics, host: str, queued_bytes_max: int) -> None:
         self._inner, self._nics, self._host = inner, nics, host
         self._queued_bytes_max = queued_bytes_max
-        self._scheduler = Turns(nics, host)
-        self._flows: dict[PeerId, Lane] = {}
+        self._scheduler = FlowScheduler(nics, host)
+        self._flows: dict[PeerId, ShapedFlow] = {}
         self._delivery_errors: dict[PeerId, Unreachable] = {}  # delivery failures, raised by the next send to that peer
         self._outbox = Outbox(self._forward, Metrics(), b"")  # retries while `inner` is full; its metrics are discarded
         self._changed = threading.Condition()  # guards everything except the outbox, which the thread owns
@@ -155,7 +155,7 @@ class ShapedTransport:
                 raise failure
             flow = self._flows.get(to)
             if flow is None:
-                flow = self._flows[to] = self._scheduler.lane(to, host)
+                flow = self._flows[to] = self._scheduler.new_flow(to, host)
             if flow.held >= UNSENT_MAX or (flow.held and flow.held_bytes + nbytes > self._queued_bytes_max):
                 raise OutboxFull(
                     f"Send queue to {to} is full (limit: {UNSENT_MAX} messages, {self._queued_bytes_max} bytes): "
@@ -163,9 +163,9 @@ class ShapedTransport:
                 )
             flow.held += 1
             flow.held_bytes += nbytes
-            previous_due = self._scheduler.next
+            previous_due = self._scheduler.next_due
             self._scheduler.put(flow, message, time.monotonic())
-            if self._scheduler.next < previous_due:
+            if self._scheduler.next_due < previous_due:
                 self._changed.notify()
             if self._thread is None:
                 self._thread = threading.Thread(target=self._delivery_loop, name="ps links", daemon=True)
@@ -185,7 +185,7 @@ class ShapedTransport:
             self._thread.join(2 * FLUSH_S)
         self._inner.close()
         self._outbox.retry()  # sending to the closed transport releases the messages
-        self._scheduler.drop()
+        self._scheduler.discard_all()
         self._nics.close()
 
     # ---- delivery thread ----
@@ -195,7 +195,7 @@ class ShapedTransport:
             while (arrived := self._wait()) is not None:
                 self._outbox.retry()
                 for to, message in arrived:
-                    self._outbox.hand_over(to, message)
+                    self._outbox.send_encoded(to, message)
         except Exception as error:  # without shaping, `inner` would have raised this in the sender
             with self._changed:
                 self._thread_error = error
@@ -204,11 +204,15 @@ class ShapedTransport:
         """Block until messages are due and return them. Return [] to retry the outbox, or None on shutdown."""
         with self._changed:
             while (now := time.monotonic()) < self._close_deadline:
-                if arrived := self._scheduler.take(now):
+                if arrived := self._scheduler.pop_arrived(now):
                     return arrived
-                if self._close_deadline < float("inf") and self._scheduler.next == float("inf") and not self._outbox:
+                if (
+                    self._close_deadline < float("inf")
+                    and self._scheduler.next_due == float("inf")
+                    and not self._outbox
+                ):
                     return None
-                until = min(self._scheduler.next, self._close_deadline)
+                until = min(self._scheduler.next_due, self._close_deadline)
                 if self._outbox:
                     self._changed.wait(min(until - now, RETRY_S))
                     return []

@@ -13,20 +13,20 @@ from typing import Any
 
 import numpy as np
 
-from ps.buffers import own_memory
+from ps.buffers import allocate_private
 from ps.types import Array
 
 CAN_SHARE = hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")
-NAME = "ps-region"
+MEMFD_NAME = "ps-region"
 TOKEN_BYTES = 16
-PLACED_BYTES = 32 << 10  # minimum size for zero-copy transfer; smaller arrays are cheaper to copy
-PIECE_BYTES = 64 << 20  # unit of RDMA registration; an array up to this size never spans two segments
-ALIGNED = 64  # one cache line
+ZERO_COPY_MIN_BYTES = 32 << 10  # minimum size for zero-copy transfer; smaller arrays are cheaper to copy
+SEGMENT_BYTES = 64 << 20  # unit of RDMA registration; an array up to this size never spans two segments
+ALIGNMENT = 64  # one cache line
 SIZE_MAX = 1 << 38  # bytes of address space, not of memory; a process can map about 500 such regions
 F_SEAL_FUTURE_WRITE = 0x10  # blocks writes from other processes; missing from Python 3.11's fcntl
 
 
-class Region:
+class SharedRegion:
     """A thread-safe allocator over a sparse anonymous file as large as physical memory.
 
     Pages are committed on first use and never returned. The file starts with a random token, which lets peers verify
@@ -39,7 +39,7 @@ class Region:
             raise OSError("Shared memory requires a Python that was built on Linux 5.3 or newer")
         self.size = min(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"), SIZE_MAX)
         self.token = secrets.token_bytes(TOKEN_BYTES)
-        self.fd = os.memfd_create(NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        self.fd = os.memfd_create(MEMFD_NAME, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(self.fd, self.size)
             mapping = mmap.mmap(self.fd, self.size)
@@ -52,7 +52,7 @@ class Region:
             raise
         self._bytes[:TOKEN_BYTES] = self.token
         self.address = _address(np.frombuffer(self._bytes, np.uint8))
-        self._next, self._is_closed = ALIGNED, False
+        self._next, self._is_closed = ALIGNMENT, False
         self._free: dict[int, list[int]] = {}  # block size -> offsets of free blocks
         self._lock = threading.RLock()  # reentrant, because garbage collection may free a block while it is held
 
@@ -62,38 +62,38 @@ class Region:
         The block is freed when the last view of the array is garbage-collected.
         """
         nbytes = size * np.dtype(dtype).itemsize
-        start = self.take(nbytes) if nbytes >= PLACED_BYTES else -1
+        start = self.allocate(nbytes) if nbytes >= ZERO_COPY_MIN_BYTES else -1
         if start < 0:
-            return own_memory(size, dtype)
+            return allocate_private(size, dtype)
         block = np.frombuffer(self._bytes[start : start + nbytes], np.uint8)  # the base of every later view
-        weakref.finalize(block, self.give_back, start, nbytes).atexit = False
+        weakref.finalize(block, self.free, start, nbytes).atexit = False
         return block.view(dtype)
 
-    def take(self, nbytes: int) -> int:
+    def allocate(self, nbytes: int) -> int:
         """Allocate `nbytes` and return their offset, or -1 if the region is full."""
-        nbytes += -nbytes % ALIGNED
+        nbytes += -nbytes % ALIGNMENT
         with self._lock:
             if free := self._free.get(nbytes):
                 return free.pop()
             start = self._next
-            if nbytes <= PIECE_BYTES and start // PIECE_BYTES != (start + nbytes - 1) // PIECE_BYTES:
-                start += -start % PIECE_BYTES
+            if nbytes <= SEGMENT_BYTES and start // SEGMENT_BYTES != (start + nbytes - 1) // SEGMENT_BYTES:
+                start += -start % SEGMENT_BYTES
             if start + nbytes > self.size:
                 return -1
             self._next = start + nbytes
         return start
 
-    def give_back(self, start: int, nbytes: int) -> None:
+    def free(self, start: int, nbytes: int) -> None:
         """Free a block for reuse. Does nothing after `close`, because peers may still be reading the block."""
         with self._lock:
             if not self._is_closed:
-                self._free.setdefault(nbytes + -nbytes % ALIGNED, []).append(start)
+                self._free.setdefault(nbytes + -nbytes % ALIGNMENT, []).append(start)
 
-    def words(self, start: int, count: int) -> memoryview:
+    def uint64_view(self, start: int, count: int) -> memoryview:
         """Return a view of `count` 64-bit integers at offset `start`. Each is read and written atomically."""
         return self._bytes[start : start + 8 * count].cast("Q")
 
-    def place_of(self, array: Array) -> int:
+    def offset_of(self, array: Array) -> int:
         """Return an array's offset in the region, or -1 if it is outside the region or not contiguous."""
         start = _address(array) - self.address
         return start if 0 <= start < self.size and array.flags.c_contiguous else -1
@@ -105,7 +105,7 @@ class Region:
         os.close(self.fd)
 
 
-def mapped(pid: int, fd: int, token: bytes) -> Array | None:
+def map_peer_region(pid: int, fd: int, token: bytes) -> Array | None:
     """Map another process's region read-only.
 
     Returns None if it is inaccessible, such as when the process belongs to another host, container or user.
@@ -113,7 +113,7 @@ def mapped(pid: int, fd: int, token: bytes) -> Array | None:
     path = f"/proc/{pid}/fd/{fd}"
     with suppress(OSError, ValueError):
         # opening any other file could block or have side effects
-        if not os.readlink(path).startswith(f"/memfd:{NAME}"):
+        if not os.readlink(path).startswith(f"/memfd:{MEMFD_NAME}"):
             return None
         local_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:

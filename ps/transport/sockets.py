@@ -15,7 +15,7 @@ FLUSH_S = 1.0  # how long closing waits for unsent messages
 # TCP keepalive: idle time, probe interval and probe count. libzmq's heartbeats are unsuitable: they disconnect a peer
 # that is busy computing, or one that receives a long frame over a slow link, since only complete frames count as
 # activity. The reconnection can then abort the process (libzmq#3937).
-IDLE_S, ASK_S, ASKS = 10, 5, 4
+KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 10, 5, 4
 POLLIN = int(zmq.POLLIN)  # a plain int, because each enum operation costs a microsecond
 
 
@@ -28,21 +28,21 @@ def new_socket(context: zmq.Context[Any], kind: int, has_key: bool) -> zmq.Socke
         (zmq.SNDHWM, UNSENT_MAX),
         (zmq.RCVHWM, UNREAD_MAX),
         (zmq.TCP_KEEPALIVE, 1),
-        (zmq.TCP_KEEPALIVE_IDLE, IDLE_S),
-        (zmq.TCP_KEEPALIVE_INTVL, ASK_S),
-        (zmq.TCP_KEEPALIVE_CNT, ASKS),
+        (zmq.TCP_KEEPALIVE_IDLE, KEEPALIVE_IDLE_S),
+        (zmq.TCP_KEEPALIVE_INTVL, KEEPALIVE_INTERVAL_S),
+        (zmq.TCP_KEEPALIVE_CNT, KEEPALIVE_PROBES),
         (zmq.IPV6, 1),
     ):
         socket.setsockopt(option, value)
     return socket
 
 
-def monitor_of(context: zmq.Context[Any], socket: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
+def open_monitor(context: zmq.Context[Any], socket: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
     """Return a socket that reports the handshakes and disconnections of `socket`.
 
     Its queue is unbounded, because a full queue would block libzmq's I/O thread and prevent the process from exiting.
     """
-    endpoint = f"inproc://connection-{option_of(socket, zmq.FD)}"
+    endpoint = f"inproc://connection-{get_int_option(socket, zmq.FD)}"
     socket.monitor(endpoint, int(zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED))
     monitor: zmq.Socket[bytes] = context.socket(zmq.PAIR)
     monitor.setsockopt(zmq.RCVHWM, 0)
@@ -50,14 +50,14 @@ def monitor_of(context: zmq.Context[Any], socket: zmq.Socket[bytes]) -> zmq.Sock
     return monitor
 
 
-def end_monitor(socket: zmq.Socket[bytes], monitor: zmq.Socket[bytes] | None) -> None:
+def close_monitor(socket: zmq.Socket[bytes], monitor: zmq.Socket[bytes] | None) -> None:
     """Detach and close a socket's monitor, if it has one."""
     if monitor is not None:
         socket.disable_monitor()
         monitor.close(0)
 
 
-def option_of(socket: zmq.Socket[bytes], option: zmq.SocketOption) -> int:
+def get_int_option(socket: zmq.Socket[bytes], option: zmq.SocketOption) -> int:
     """Return the value of an integer socket option."""
     value: Any = socket.getsockopt(option)
     return int(value)
@@ -65,4 +65,4 @@ def option_of(socket: zmq.Socket[bytes], option: zmq.SocketOption) -> int:
 
 def is_readable(socket: zmq.Socket[bytes]) -> bool:
     """Return whether a socket has a message. This takes microseconds and consumes the event on its descriptor."""
-    return bool(option_of(socket, zmq.EVENTS) & POLLIN)
+    return bool(get_int_option(socket, zmq.EVENTS) & POLLIN)

@@ -6,16 +6,16 @@ import os
 from contextlib import suppress
 
 
-class Bell:
+class Waker:
     """Wakes a `poll` from any thread. The descriptor closes only on garbage collection, so late calls are safe."""
 
     def __init__(self) -> None:
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         os.eventfd_write(self.fd, 1)
 
-    def hush(self) -> None:
+    def clear(self) -> None:
         """Clear the signal, so that the next `poll` blocks again."""
         with suppress(BlockingIOError):
             os.eventfd_read(self.fd)

@@ -30,30 +30,48 @@ import zmq
 import zmq.utils.garbage  # its thread frees zero-copy buffers; imported early so that it shuts down last
 from zmq.utils.monitor import recv_monitor_message
 
-from ps.buffers import own_memory
+from ps.buffers import allocate_private
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
-from ps.transport.connections import Flight, Way
-from ps.transport.curve import Door, lock, unlock
-from ps.transport.fabric import Card, Far
+from ps.transport.connections import Connection, InFlightMessage
+from ps.transport.curve import Authenticator, configure_client, configure_server
+from ps.transport.fabric import RdmaDevice, RdmaPeer
 from ps.transport.key import Key
-from ps.transport.packing import FAR, LARGE_BYTES, OFFER, PLACED, PLAIN, READ, kind_of, packed, unpacked
-from ps.transport.shm_buffers import Neighbour, ends_of
-from ps.transport.shm_peers import HAS_READ, NO_OFFER, Neighbours
-from ps.transport.shm_region import PLACED_BYTES
-from ps.transport.sockets import FLUSH_S, UNREAD_MAX, end_monitor, is_readable, monitor_of, new_socket, option_of
+from ps.transport.packing import (
+    LARGE_BYTES,
+    OFFER,
+    PLAIN,
+    RDMA_ACK,
+    RDMA_DESCRIPTOR,
+    SHM_DESCRIPTOR,
+    message_kind,
+    pack_frames,
+    unpack_frames,
+)
+from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
+from ps.transport.shm_peers import ACK, NO_OFFER, ZeroCopyPeers
+from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
+from ps.transport.sockets import (
+    FLUSH_S,
+    UNREAD_MAX,
+    close_monitor,
+    get_int_option,
+    is_readable,
+    new_socket,
+    open_monitor,
+)
 from ps.transport.sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # re-exported for compatibility
-from ps.transport.wakeup import Bell
+from ps.transport.wakeup import Waker
 from ps.types import Array, PeerId
 
-CONNECT_S = 2.0  # a peer disconnected for longer is unreachable; until then, its messages are queued
-LOOK_S = 0.1  # minimum interval between connection status checks
-SILENT_S = 30  # a client reconnects if its connection has accepted no data for this long
-CARD_S = 1.0  # maximum interval between checks of RDMA reads and peers
-CLOSING_S = 0.001
-SIZES = {OFFER: len(NO_OFFER), READ: HAS_READ.size}  # header sizes of transport control messages
-STRANGER = "stranger:"
-LOCAL = "ipc://"
+CONNECT_TIMEOUT_S = 2.0  # a peer disconnected for longer is unreachable; until then, its messages are queued
+MONITOR_INTERVAL_S = 0.1  # minimum interval between connection status checks
+STALL_TIMEOUT_S = 30  # a client reconnects if its connection has accepted no data for this long
+RDMA_POLL_S = 1.0  # maximum interval between checks of RDMA reads and peers
+FLUSH_POLL_S = 0.001
+CONTROL_SIZES = {OFFER: len(NO_OFFER), RDMA_ACK: ACK.size}  # header sizes of transport control messages
+UNKNOWN_PEER_PREFIX = "stranger:"
+IPC_PREFIX = "ipc://"
 NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # plain ints, because each enum operation costs a microsecond
 
 
@@ -80,13 +98,13 @@ class ZmqTransport:
         # Changes to `address` and `job` apply only to new connections.
         self.address, self.job, self._endpoint_of = address, job, endpoint_of
         self.queued_bytes_max, self._key = queued_bytes_max, key
-        self._zero_copy: Neighbours | None = None
+        self._zero_copy: ZeroCopyPeers | None = None
         self._first_offer: bytes | None = None  # sent on each outgoing connection; None if zero-copy is disabled
-        self._rdma: Card | None = None
+        self._rdma: RdmaDevice | None = None
         self._context = zmq.Context(io_threads=1)
         self._router: zmq.Socket[bytes] | None = None
-        self._authenticator: Door | None = None
-        self._connections: dict[PeerId, Way] = {}
+        self._authenticator: Authenticator | None = None
+        self._connections: dict[PeerId, Connection] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}  # sockets to receive from, by notification descriptor
         # may have messages that their edge-triggered descriptors will not signal
         self._maybe_readable: list[zmq.Socket[bytes]] = []
@@ -95,16 +113,16 @@ class ZmqTransport:
         self._drain_pending = False  # a send completed on a connection that has a backlog
         # Guards in-flight accounting. Reentrant, because garbage collection can run a completion callback.
         self._in_flight_lock = threading.RLock()
-        self._in_flight: set[Flight] = set()
-        self._backlogged: dict[PeerId, Way] = {}  # connections with a nonempty backlog
+        self._in_flight: set[InFlightMessage] = set()
+        self._backlogged: dict[PeerId, Connection] = {}  # connections with a nonempty backlog
         self._ready: deque[tuple[PeerId, Message]] = deque()  # returned by `recv` before it reads any socket
-        self._waker = Bell()
+        self._waker = Waker()
         self._poll = select.poll()
         self._poll.register(self._waker.fd, select.POLLIN)
         self._is_polling = False
         self._wake_requested = self._closed = False
 
-    def share(self, has_card: bool = False) -> None:
+    def enable_zero_copy(self, use_rdma: bool = False) -> None:
         """Enable zero-copy transfer of large buffers with peers on this host that also enable it.
 
         Args:
@@ -115,24 +133,24 @@ class ZmqTransport:
         """
         self._first_offer = NO_OFFER
         with suppress(OSError):
-            self._zero_copy = Neighbours(has_card)
-            self._first_offer = self._zero_copy.offer()
-            self._rdma = self._zero_copy.card
+            self._zero_copy = ZeroCopyPeers(use_rdma)
+            self._first_offer = self._zero_copy.make_offer()
+            self._rdma = self._zero_copy.rdma
             if self._rdma is not None:
                 self._poll.register(self._rdma.fd, select.POLLIN)
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
         """Allocate an uninitialized array, in shared memory if possible, so that it can be sent without copying."""
-        return own_memory(size, dtype) if self._zero_copy is None else self._zero_copy.region.empty(size, dtype)
+        return allocate_private(size, dtype) if self._zero_copy is None else self._zero_copy.region.empty(size, dtype)
 
     @property
-    def neighbours(self) -> int:
+    def zero_copy_readers(self) -> int:
         """The number of peers that read this process's large buffers through shared memory or RDMA."""
         return 0 if self._zero_copy is None else self._zero_copy.readers
 
-    def is_read_by(self, peer: PeerId) -> bool:
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
         """Return whether `peer` has confirmed that it reads our large buffers through shared memory or RDMA."""
-        return self._zero_copy is not None and self._zero_copy.at(peer) is not None
+        return self._zero_copy is not None and self._zero_copy.best_path(peer) is not None
 
     @property
     def is_closed(self) -> bool:
@@ -147,12 +165,12 @@ class ZmqTransport:
         socket = new_socket(self._context, zmq.ROUTER, self._key is not None)
         socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a restarted peer takes over its routing id
-        if endpoint.startswith(LOCAL):
+        if endpoint.startswith(IPC_PREFIX):
             socket.setsockopt(zmq.IPC_FILTER_UID, os.getuid())  # any user can find the name in /proc/net/unix
         elif self._key is not None:
-            lock(socket, self._key)
+            configure_server(socket, self._key)
             if self._authenticator is None:
-                self._authenticator = Door(self._context, self._key)
+                self._authenticator = Authenticator(self._context, self._key)
                 self._poll.register(self._authenticator.fd, select.POLLIN)
         try:
             socket.bind(f"{endpoint[:-1]}*" if endpoint.endswith(":0") else endpoint)
@@ -182,35 +200,34 @@ class ZmqTransport:
         with self._lock:
             connection = self._get_connection(to)
             self._check_connection(connection)
-            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.at(to)
+            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.best_path(to)
             queued_bytes = (
                 connection.queued_bytes
                 + connection.backlog.nbytes
-                + (0 if zero_copy_peer is None else zero_copy_peer.unseen_bytes)
+                + (0 if zero_copy_peer is None else zero_copy_peer.undelivered_bytes)
             )
             if queued_bytes and queued_bytes + nbytes > self.queued_bytes_max:
                 if zero_copy_peer is not None:
-                    zero_copy_peer.nudge(partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
+                    zero_copy_peer.probe(partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
                     self._read_rdma_acks(connection.socket)
                 raise OutboxFull(
                     f"Send queue to {to} is full: {queued_bytes} queued + {nbytes} new bytes exceed the limit of "
                     f"{self.queued_bytes_max}. Retry later."
                 )
-            with (
-                self._in_flight_lock
-            ):  # otherwise the last in-flight send could complete without seeing the new backlog
+            # otherwise the last in-flight send could complete without seeing the new backlog
+            with self._in_flight_lock:
                 if message.priority and (
-                    connection.backlog or not connection.allowance.allows(connection.queued_bytes, nbytes)
+                    connection.backlog or not connection.window.allows(connection.queued_bytes, nbytes)
                 ):
                     connection.backlog.put(message)
                     self._backlogged[to] = connection
                     return False
             return self._transmit(connection, zero_copy_peer, message)
 
-    def _transmit(self, connection: Way, zero_copy_peer: Neighbour | Far | None, message: Message) -> bool:
+    def _transmit(self, connection: Connection, zero_copy_peer: ShmPeer | RdmaPeer | None, message: Message) -> bool:
         """Send by shared memory or RDMA if possible, otherwise by socket. Return True if the message was copied."""
-        if zero_copy_peer is not None and message.nbytes >= PLACED_BYTES and zero_copy_peer.reads(message):
-            zero_copy_peer.lend(message, partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
+        if zero_copy_peer is not None and message.nbytes >= ZERO_COPY_MIN_BYTES and zero_copy_peer.can_send(message):
+            zero_copy_peer.send(message, partial(self._send_on_socket, connection, kind=zero_copy_peer.KIND))
             return False
         return self._send_on_socket(connection, message)
 
@@ -228,8 +245,8 @@ class ZmqTransport:
     def _drain_backlogs(self) -> None:
         """Send backlogged messages as far as each connection's send window allows."""
         for to, connection in list(self._backlogged.items()):
-            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.at(to)
-            while connection.backlog and connection.allowance.allows(
+            zero_copy_peer = None if self._zero_copy is None else self._zero_copy.best_path(to)
+            while connection.backlog and connection.window.allows(
                 connection.queued_bytes, connection.backlog.first.nbytes
             ):
                 try:
@@ -254,12 +271,12 @@ class ZmqTransport:
                 if item[1] is not None:
                     self._ready.append((item[0], item[1]))
             if self._ready:
-                self._waker.ring()
+                self._waker.wake()
 
-    def _send_on_socket(self, connection: Way, message: Message, kind: int = PLAIN) -> bool:
+    def _send_on_socket(self, connection: Connection, message: Message, kind: int = PLAIN) -> bool:
         """Pass a message to libzmq. Return True if it was copied and can be released immediately."""
         nbytes = message.nbytes
-        frames: list[bytes | Array] = [*connection.prefix, *packed(message.header, message.buffers, kind)]
+        frames: list[bytes | Array] = [*connection.prefix, *pack_frames(message.header, message.buffers, kind)]
         tracked = self._track_send(connection, message, frames, nbytes)
         if connection.socket not in self._maybe_readable:
             self._maybe_readable.append(connection.socket)
@@ -274,26 +291,28 @@ class ZmqTransport:
             raise
         finally:
             if self._is_polling and is_readable(connection.socket):
-                self._waker.ring()  # this thread consumed the event that `recv` is waiting for
+                self._waker.wake()  # this thread consumed the event that `recv` is waiting for
         if tracked is None:
             self._forget_if_idle(connection)
         return tracked is None
 
-    def _track_send(self, connection: Way, message: Message, frames: list[bytes | Array], nbytes: int) -> Flight | None:
+    def _track_send(
+        self, connection: Connection, message: Message, frames: list[bytes | Array], nbytes: int
+    ) -> InFlightMessage | None:
         """Arrange to release a message when libzmq is done with its frames. Return None if all frames are copied."""
         uncopied = [frame for frame in frames if not isinstance(frame, bytes)]
         if not uncopied:
             return None
-        tracked = Flight(message, connection, nbytes, len(uncopied))
+        tracked = InFlightMessage(message, connection, nbytes, len(uncopied))
 
         def on_frame_sent(_: object) -> None:  # runs on the thread that drops the last reference, often pyzmq's
             with self._in_flight_lock:
-                tracked.left -= 1
-                last = tracked.left == 0 and tracked in self._in_flight
+                tracked.pending_buffers -= 1
+                last = tracked.pending_buffers == 0 and tracked in self._in_flight
                 if last:
                     self._in_flight.discard(tracked)
                     connection.queued_bytes -= nbytes
-                    connection.allowance.took(nbytes, time.monotonic())
+                    connection.window.record_sent(nbytes, time.monotonic())
                     self._forget_if_idle(connection)
             if last:
                 message.release()
@@ -307,7 +326,7 @@ class ZmqTransport:
             connection.queued_bytes += nbytes
         return tracked
 
-    def _forget_if_idle(self, connection: Way) -> None:
+    def _forget_if_idle(self, connection: Connection) -> None:
         """Drop the state of an idle inbound connection, so that transient clients do not accumulate."""
         if (
             connection.prefix
@@ -316,7 +335,7 @@ class ZmqTransport:
         ):
             self._connections.pop(connection.to, None)
 
-    def _send_frames(self, connection: Way, frames: list[bytes | Array]) -> None:
+    def _send_frames(self, connection: Connection, frames: list[bytes | Array]) -> None:
         """Send frames, emptying the list so that libzmq holds the last reference to each array.
 
         Only the first frame can be rejected, so a message is sent completely or not at all.
@@ -339,27 +358,27 @@ class ZmqTransport:
             flags = 0
             del frame
 
-    def _check_connection(self, connection: Way) -> None:
+    def _check_connection(self, connection: Connection) -> None:
         """Process connection events, and raise Unreachable if the peer has been disconnected for too long."""
         now = time.monotonic()
-        if connection.monitor is None or now - connection.looked_at < LOOK_S:
+        if connection.monitor is None or now - connection.checked_at < MONITOR_INTERVAL_S:
             return
-        connection.looked_at = now
+        connection.checked_at = now
         while connection.monitor.poll(0):
             up = recv_monitor_message(connection.monitor)["event"] == zmq.Event.HANDSHAKE_SUCCEEDED
             connection.down_since = float("inf") if up else min(connection.down_since, now)
             if up and connection.has_been_up:
                 self._start_handshake(connection)
             connection.has_been_up |= up
-        if now - connection.down_since > CONNECT_S:
-            connection.looked_at = 0.0  # make the next send fail as well
+        if now - connection.down_since > CONNECT_TIMEOUT_S:
+            connection.checked_at = 0.0  # make the next send fail as well
             hint = "" if self._key is None else " and uses the same key"
             raise Unreachable(
-                f"{connection.to} has not responded at {connection.endpoint} for {CONNECT_S:g} s. "
+                f"{connection.to} has not responded at {connection.endpoint} for {CONNECT_TIMEOUT_S:g} s. "
                 f"Check that it is running{hint}."
             )
 
-    def _get_connection(self, to: PeerId) -> Way:
+    def _get_connection(self, to: PeerId) -> Connection:
         """Return the connection to a peer, creating it if needed. Raises Unreachable if there is no route."""
         if self._closed:
             raise Unreachable(f"{self.address} cannot send because its transport is closed.")
@@ -370,7 +389,7 @@ class ZmqTransport:
         if endpoint is None:
             if self._router is None:
                 raise Unreachable(f"{to} is unreachable: its endpoint is unknown.")
-            connection = Way(to, self._router, (self._routing_id(to),))
+            connection = Connection(to, self._router, (self._routing_id(to),))
         else:
             if connection is not None:  # the peer has moved to another endpoint
                 self._close_connection(connection)
@@ -378,29 +397,29 @@ class ZmqTransport:
         self._connections[to] = connection
         return connection
 
-    def _dial(self, to: PeerId, endpoint: str) -> Way:
+    def _dial(self, to: PeerId, endpoint: str) -> Connection:
         socket = new_socket(self._context, zmq.DEALER, self._key is not None)
         socket.setsockopt(zmq.ROUTING_ID, self._routing_id(self.address))
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         # client side only, because a busy worker may not read for a long time
-        socket.setsockopt(zmq.TCP_MAXRT, SILENT_S * 1000)
-        if self._key is not None and not endpoint.startswith(LOCAL):
-            unlock(socket, self._key)
-        monitor = monitor_of(self._context, socket)
+        socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_S * 1000)
+        if self._key is not None and not endpoint.startswith(IPC_PREFIX):
+            configure_client(socket, self._key)
+        monitor = open_monitor(self._context, socket)
         try:
             socket.connect(endpoint)
         except zmq.ZMQError as error:
-            end_monitor(socket, monitor)
+            close_monitor(socket, monitor)
             socket.close(0)
             raise Unreachable(f"{to}: expected an address like tcp://host:port, got {endpoint!r} ({error})") from None
         self._register_socket(socket)
         self._peer_by_socket[socket] = to
-        connection = Way(to, socket, (), endpoint, monitor, down_since=time.monotonic())
+        connection = Connection(to, socket, (), endpoint, monitor, down_since=time.monotonic())
         self._start_handshake(connection)
         return connection
 
-    def _start_handshake(self, connection: Way) -> None:
+    def _start_handshake(self, connection: Connection) -> None:
         """Restart the zero-copy handshake on a new connection, which may lead to a different process."""
         if self._zero_copy is not None:
             self._zero_copy.forget(connection.to)
@@ -408,23 +427,23 @@ class ZmqTransport:
             with suppress(OutboxFull, Unreachable):
                 self._send_on_socket(connection, Message(self._first_offer), OFFER)
 
-    def _discard_backlog(self, connection: Way) -> None:
+    def _discard_backlog(self, connection: Connection) -> None:
         """Release a connection's backlogged messages without sending them."""
         self._backlogged.pop(connection.to, None)
         while connection.backlog:
             connection.backlog.pop().release()
 
-    def _close_connection(self, connection: Way) -> None:
+    def _close_connection(self, connection: Connection) -> None:
         self._discard_backlog(connection)
-        fd = option_of(connection.socket, zmq.FD)
+        fd = get_int_option(connection.socket, zmq.FD)
         self._poll.unregister(fd)
         del self._sockets[fd], self._peer_by_socket[connection.socket]
         if connection.socket in self._maybe_readable:
             self._maybe_readable.remove(connection.socket)
-        end_monitor(connection.socket, connection.monitor)
+        close_monitor(connection.socket, connection.monitor)
         connection.socket.close(0)
 
-    def leave(self, to: PeerId) -> None:
+    def disconnect(self, to: PeerId) -> None:
         """Close the outgoing connection to a peer and discard its unread messages."""
         with self._lock:
             connection = self._connections.pop(to, None)
@@ -442,22 +461,22 @@ class ZmqTransport:
                 self._wake_requested = False
                 return item
             remaining_s = deadline - time.monotonic() if timeout > 0 else 0.0
-            wait_s = remaining_s if self._rdma is None else min(remaining_s, CARD_S)
+            wait_s = remaining_s if self._rdma is None else min(remaining_s, RDMA_POLL_S)
             events = self._poll.poll(wait_s * 1e3 + 1 if remaining_s > 0 else 0)
             if remaining_s <= 0:
                 item = self._try_recv(events) if events else None
                 self._is_polling = False
                 return item
 
-    def hand_in(self, sender: PeerId, message: Message) -> None:
+    def inject(self, sender: PeerId, message: Message) -> None:
         """Deliver a message from another source through `recv`. Thread-safe."""
         self._ready.append((sender, message))
-        self._waker.ring()
+        self._waker.wake()
 
     def wake(self) -> None:
         """Make a blocked `recv` return early. Thread-safe."""
         self._wake_requested = True
-        self._waker.ring()
+        self._waker.wake()
 
     def close(self) -> None:
         """Close all sockets, after waiting up to `FLUSH_S` for unsent messages."""
@@ -466,11 +485,10 @@ class ZmqTransport:
                 return
             self._flush()
             self._closed = True
-            for connection in list(
-                self._connections.values()
-            ):  # iterate over a copy, because pyzmq's thread may remove entries
+            # iterate over a copy, because pyzmq's thread may remove entries
+            for connection in list(self._connections.values()):
                 self._discard_backlog(connection)
-                end_monitor(connection.socket, connection.monitor)
+                close_monitor(connection.socket, connection.monitor)
             for socket in self._sockets.values():
                 socket.close(int(FLUSH_S * 1e3))
             self._sockets.clear()
@@ -479,7 +497,7 @@ class ZmqTransport:
             if self._zero_copy is not None:
                 self._zero_copy.close()
                 self._zero_copy = self._rdma = None
-        self._waker.ring()
+        self._waker.wake()
         self._context.term()
         while self._ready:
             self._ready.popleft()[1].release()
@@ -488,12 +506,12 @@ class ZmqTransport:
         """Wait up to `FLUSH_S` for backlogs to drain and RDMA reads to finish, since closing would lose that data."""
         deadline = time.monotonic() + FLUSH_S
         while time.monotonic() < deadline and (
-            self._backlogged or (self._zero_copy is not None and self._zero_copy.lends_far)
+            self._backlogged or (self._zero_copy is not None and self._zero_copy.has_rdma_outstanding)
         ):
             self._drain_backlogs()
             for socket in self._sockets.values():
                 self._read_rdma_acks(socket)
-            time.sleep(CLOSING_S)
+            time.sleep(FLUSH_POLL_S)
 
     def _try_recv(self, events: list[tuple[int, int]]) -> tuple[PeerId, Message] | None:
         """Return the next message without blocking. After a None result, `poll` signals the next arrival.
@@ -507,18 +525,18 @@ class ZmqTransport:
             if self._closed:
                 return None
             if self._authenticator is not None:
-                self._authenticator.answer()
+                self._authenticator.handle_requests()
             if self._backlogged:
                 self._drain_backlogs()
             if self._zero_copy is not None:
-                self._zero_copy.look()
+                self._zero_copy.poll()
                 if self._rdma is not None:
                     self._poll_rdma(self._zero_copy, self._rdma)
                     if self._ready:
                         return self._ready.popleft()
             for fd, _ in events:
                 if fd == self._waker.fd:
-                    self._waker.hush()
+                    self._waker.clear()
                 elif (socket := self._sockets.get(fd)) is not None and socket not in self._maybe_readable:
                     self._maybe_readable.append(socket)
             while self._maybe_readable:
@@ -548,12 +566,16 @@ class ZmqTransport:
         while frame.more:
             frame = socket.recv(NOBLOCK, copy=False)
             large.append(np.frombuffer(frame.buffer, np.uint8))
-        if (kind := kind_of(first)) != PLAIN:
-            message = unpacked(first, large, kind)
-            if ends_of(message) if kind in (PLACED, FAR) else len(message.header) == SIZES.get(kind):
+        if (kind := message_kind(first)) != PLAIN:
+            message = unpack_frames(first, large, kind)
+            if (
+                descriptor_tokens(message)
+                if kind in (SHM_DESCRIPTOR, RDMA_DESCRIPTOR)
+                else len(message.header) == CONTROL_SIZES.get(kind)
+            ):
                 return sender, self._handle_control(sender, message, kind)
-        message = unpacked(first, large)
-        if self._rdma is not None and self._rdma.waits(sender, message):
+        message = unpack_frames(first, large)
+        if self._rdma is not None and self._rdma.defer_if_reading(sender, message):
             return sender, None
         return sender, message
 
@@ -561,20 +583,20 @@ class ZmqTransport:
         """Handle a handshake, acknowledgment or descriptor. Only a shared-memory descriptor returns a message."""
         peers = self._zero_copy
         if kind == OFFER:
-            answer = None if peers is None else peers.hear(sender, message.header)
+            answer = None if peers is None else peers.on_offer(sender, message.header)
             self._send_control(sender, answer or b"", OFFER)
             return None
-        if kind == READ:
+        if kind == RDMA_ACK:
             if peers is not None:
-                peers.hear_read(message.header)
+                peers.on_ack(message.header)
             return None
-        owner = None if peers is None else peers.lender(message, kind == FAR)
+        owner = None if peers is None else peers.find_owner(message, kind == RDMA_DESCRIPTOR)
         if peers is None or owner is None:  # meant for a predecessor of this process, so renew the offer
             self._send_control(sender, self._first_offer or NO_OFFER, OFFER)
-        elif isinstance(owner, Neighbour):
-            return owner.take(message)
-        elif owner.take(sender, message):
-            self._send_control(sender, peers.how_far(owner), READ)
+        elif isinstance(owner, ShmPeer):
+            return owner.receive(message)
+        elif owner.receive(sender, message):
+            self._send_control(sender, peers.make_ack(owner), RDMA_ACK)
         return None
 
     def _send_control(self, to: PeerId, header: bytes, kind: int) -> None:
@@ -586,33 +608,35 @@ class ZmqTransport:
             with suppress(OutboxFull, Unreachable):
                 self._send_on_socket(self._get_connection(to), Message(header), kind)
 
-    def _poll_rdma(self, peers: Neighbours, device: Card) -> None:
+    def _poll_rdma(self, peers: ZeroCopyPeers, device: RdmaDevice) -> None:
         """Deliver and acknowledge completed RDMA reads, and probe peers whose acknowledgments are overdue."""
-        for sender, message, remote in device.arrived():
+        for sender, message, remote in device.poll_completed():
             if message is not None:
                 self._ready.append((sender, message))
             if remote is not None:
-                self._send_control(sender, peers.how_far(remote), READ)
-        peers.ask(lambda to, message: self._send_on_socket(self._get_connection(to), message, FAR))
+                self._send_control(sender, peers.make_ack(remote), RDMA_ACK)
+        peers.probe_overdue(
+            lambda to, message: self._send_on_socket(self._get_connection(to), message, RDMA_DESCRIPTOR)
+        )
 
     # ---- socket registration and routing ids ----
 
     def _register_socket(self, socket: zmq.Socket[bytes]) -> None:
-        fd = option_of(socket, zmq.FD)
+        fd = get_int_option(socket, zmq.FD)
         self._sockets[fd] = socket
         self._maybe_readable.append(socket)
         self._poll.register(fd, select.POLLIN)
         if self._is_polling:
-            self._waker.ring()  # a `poll` in progress does not include the new socket
+            self._waker.wake()  # a `poll` in progress does not include the new socket
 
     def _routing_id(self, peer: PeerId) -> bytes:
-        if peer.startswith(STRANGER):
-            return bytes.fromhex(peer[len(STRANGER) :])
+        if peer.startswith(UNKNOWN_PEER_PREFIX):
+            return bytes.fromhex(peer[len(UNKNOWN_PEER_PREFIX) :])
         return self.job + peer.encode()
 
     def _sender(self, routing_id: bytes) -> PeerId:
         if routing_id.startswith(self.job):
             name = routing_id[len(self.job) :].decode("ascii", "replace")
-            if not name.startswith(STRANGER):
+            if not name.startswith(UNKNOWN_PEER_PREFIX):
                 return PeerId(name)
-        return PeerId(STRANGER + routing_id.hex())
+        return PeerId(UNKNOWN_PEER_PREFIX + routing_id.hex())

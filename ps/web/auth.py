@@ -16,18 +16,18 @@ from collections.abc import Callable
 from http import HTTPStatus
 
 from ps.transport.key import Key
-from ps.web.http import Reply, Request, said
+from ps.web.http import Reply, Request, text_reply
 
 LINK_S = 600  # lifetime of a login link
 COOKIE_S = 30 * 86400
-PASS = "pass"  # query parameter of a login link
-REFUSED = (
+LINK_PARAMETER = "pass"  # query parameter of a login link
+UNAUTHORIZED_MESSAGE = (
     "Authentication required. Send the header `Authorization: Bearer TOKEN` with the token from `psctl key --token "
     "FILE`, or open the single-use link from `psctl status --dashboard` in a browser."
 )
 
 
-class Guard:
+class HttpAuthenticator:
     """The access check for one HTTP server.
 
     Args:
@@ -40,15 +40,15 @@ class Guard:
         self._lock = threading.Lock()
         self._now = now
 
-    def refusal(self, request: Request) -> Reply | None:
+    def check(self, request: Request) -> Reply | None:
         """Return a 401 reply if the request lacks valid credentials, or None if it is allowed."""
         if self._secret is None or self._has_token(request) or self._has_cookie(request):
             return None
-        return said(REFUSED, HTTPStatus.UNAUTHORIZED)
+        return text_reply(UNAUTHORIZED_MESSAGE, HTTPStatus.UNAUTHORIZED)
 
-    def opened(self, request: Request) -> Reply | None:
+    def redeem_link(self, request: Request) -> Reply | None:
         """Redeem a login link with a redirect that sets a session cookie. Return None unless it is valid and unused."""
-        credential = request.query.get(PASS)
+        credential = request.query.get(LINK_PARAMETER)
         if self._secret is None or credential is None or not self._redeem(credential):
             return None
         expiry = int(self._now()) + COOKIE_S
@@ -85,17 +85,17 @@ class Guard:
         )
 
 
-def token(key: Key) -> str:
+def bearer_token(key: Key) -> str:
     """Return the bearer token for reading metrics. It does not grant permission to join the cluster."""
     return _mac(_secret(key), "token", "")
 
 
-def link(address: str, key: Key | None) -> str:
+def login_link(address: str, key: Key | None) -> str:
     """Return the URL of the dashboard at HOST:PORT. With a key, it is a single-use login link that expires."""
     if key is None:
         return f"http://{address}/"
     text = f"{int(time.time()) + LINK_S}.{secrets.token_urlsafe(9)}"
-    return f"http://{address}/?{PASS}={_sign(_secret(key), 'link', text)}"
+    return f"http://{address}/?{LINK_PARAMETER}={_sign(_secret(key), 'link', text)}"
 
 
 def _secret(key: Key) -> bytes:

@@ -17,16 +17,16 @@ from prometheus_client.registry import Collector
 
 from ps.metrics import METRICS, Histogram, Series, Snapshot, value_of
 
-KIND = "text/plain; version=0.0.4; charset=utf-8"
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PROCESS = "process"
-SUMS = ("cpu",)  # monotonic gauges, exported as counters
+MONOTONIC_GAUGES = ("cpu",)  # monotonic gauges, exported as counters
 UNITS = ("seconds", "bytes", "commits")  # units that are appended to metric names
 BOUNDS = (0.0, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 50.0, 100.0, 1000.0, 10000.0)  # bucket limits, in commits
 
 Value = TypeVar("Value")
 
 
-def text(families: Iterable[Metric]) -> bytes:
+def render_metrics(families: Iterable[Metric]) -> bytes:
     """Serialize metric families as the body of a scrape response."""
     registry = CollectorRegistry()
     registry.register(_StaticCollector(families))
@@ -41,19 +41,19 @@ class _StaticCollector(Collector):
         return self._families
 
 
-def exported(name: str) -> str:
+def prometheus_name(name: str) -> str:
     """Return a metric's Prometheus name, without the `_total` suffix of counter samples."""
     unit = METRICS[name].unit
     return f"ps_{name}_{unit}" if unit in UNITS and METRICS[name].kind != "counter" else f"ps_{name}"
 
 
-def measured(by_process: Mapping[str, Snapshot]) -> Iterator[Metric]:
+def metric_families(by_process: Mapping[str, Snapshot]) -> Iterator[Metric]:
     """Convert snapshots, keyed by process name, to Prometheus metric families. Trace spans are not exported."""
     counters = _group_by_name({process: snapshot.counters for process, snapshot in by_process.items()})
     gauges = _group_by_name({process: snapshot.gauges for process, snapshot in by_process.items()})
     histograms = _group_by_name({process: snapshot.histograms for process, snapshot in by_process.items()})
     for name, metric in METRICS.items():
-        name_and_help = exported(name), metric.help
+        name_and_help = prometheus_name(name), metric.help
         labels = [PROCESS, *metric.labels]
         if name in counters:
             counter = CounterMetricFamily(*name_and_help, labels=labels)
@@ -61,7 +61,9 @@ def measured(by_process: Mapping[str, Snapshot]) -> Iterator[Metric]:
                 counter.add_metric(_label_values(series_labels, labels), count)
             yield counter
         elif name in gauges:
-            gauge = (CounterMetricFamily if name in SUMS else GaugeMetricFamily)(*name_and_help, labels=labels)
+            gauge = (CounterMetricFamily if name in MONOTONIC_GAUGES else GaugeMetricFamily)(
+                *name_and_help, labels=labels
+            )
             for series_labels, value in gauges[name]:
                 gauge.add_metric(_label_values(series_labels, labels), value)
             yield gauge

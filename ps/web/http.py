@@ -16,7 +16,7 @@ from http import HTTPStatus
 from urllib.parse import parse_qsl, urlsplit
 
 from ps.control import loop as loops
-from ps.control.addresses import is_loopback, joined, split_address
+from ps.control.addresses import is_loopback, join_address, split_address
 from ps.errors import ConfigError
 
 HEAD_BYTES_MAX = 16 << 10  # browsers send a few hundred bytes
@@ -24,7 +24,7 @@ REQUEST_S = 10.0
 CONNECTIONS_MAX = 64  # concurrent connections beyond this get a 503 reply
 OPEN_MAX = 128  # connections beyond this are closed immediately, to save file descriptors
 CALL_S = 10.0
-LAST_S = 1.0  # time for in-flight replies to finish at shutdown
+DRAIN_S = 1.0  # time for in-flight replies to finish at shutdown
 TLS = b"\x16"  # first byte of a TLS handshake
 TEXT = "text/plain; charset=utf-8"
 HEADERS = (
@@ -51,19 +51,19 @@ class Reply:
     """An HTTP response. Its `headers` are sent in addition to the standard ones."""
 
     body: bytes
-    kind: str = TEXT
+    content_type: str = TEXT
     status: HTTPStatus = HTTPStatus.OK
     headers: Mapping[str, str] = field(default_factory=dict)
 
 
-def said(text: str, status: HTTPStatus = HTTPStatus.OK) -> Reply:
+def text_reply(text: str, status: HTTPStatus = HTTPStatus.OK) -> Reply:
     """Build a one-line plain-text response."""
     return Reply(f"{text}\n".encode(), status=status)
 
 
-def probed(problem: str) -> Reply:
+def probe_reply(problem: str) -> Reply:
     """Build a health probe response: 200 if `problem` is empty, otherwise 503 with the problem as its text."""
-    return said(problem, HTTPStatus.SERVICE_UNAVAILABLE) if problem else said("yes")
+    return text_reply(problem, HTTPStatus.SERVICE_UNAVAILABLE) if problem else text_reply("yes")
 
 
 class HttpServer:
@@ -80,7 +80,7 @@ class HttpServer:
         self._handler = handler
         self._connections = 0
         self._executor = ThreadPoolExecutor(1, "ps http")
-        self._loop = loops.enter()
+        self._loop = loops.acquire()
         try:
             self._server = loops.call(self._loop, self._listen(port), CALL_S, f"binding {address}")
         except (OSError, UnicodeError) as error:
@@ -93,18 +93,18 @@ class HttpServer:
             self._release_resources()
             raise
         self.port = int(self._server.sockets[0].getsockname()[1])
-        self.address = joined(self._host, self.port)
+        self.address = join_address(self._host, self.port)
 
     def close(self) -> None:
         """Stop listening and finish the requests in progress. Repeated calls do nothing."""
         server, self._server = self._server, None  # type: ignore[assignment]
         if server is not None:
             self._loop.call_soon_threadsafe(server.close)
-            if not loops.is_here():
+            if not loops.in_loop_thread():
                 loops.call(self._loop, self._drain(), CALL_S, "finishing HTTP responses")
             self._release_resources()
 
-    def forget(self) -> None:
+    def release_after_fork(self) -> None:
         """Release the listening sockets in a forked child, so that the port is free even if it outlives its parent."""
         if self._server is not None:
             null_fd = os.open(os.devnull, os.O_RDWR)
@@ -114,13 +114,13 @@ class HttpServer:
 
     async def _drain(self) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout(LAST_S):
+            async with asyncio.timeout(DRAIN_S):
                 while self._connections:
                     await asyncio.sleep(0.01)
 
     def _release_resources(self) -> None:
-        self._executor.shutdown(wait=not loops.is_here(), cancel_futures=True)
-        loops.leave()
+        self._executor.shutdown(wait=not loops.in_loop_thread(), cancel_futures=True)
+        loops.release()
 
     async def _listen(self, port: int) -> asyncio.Server:
         return await asyncio.start_server(self._serve, self._host, port, limit=HEAD_BYTES_MAX)
@@ -145,12 +145,12 @@ class HttpServer:
             return  # browsers then fall back to plain HTTP
         try:
             head = await reader.readuntil(b"\r\n\r\n")
-            method, request = read_head(first + head)
+            method, request = parse_head(first + head)
         except (asyncio.LimitOverrunError, ValueError):
-            method, reply = "GET", said("Malformed request. Only HTTP/1.x is supported.", HTTPStatus.BAD_REQUEST)
+            method, reply = "GET", text_reply("Malformed request. Only HTTP/1.x is supported.", HTTPStatus.BAD_REQUEST)
         else:
             reply = await self._reply(method, request)
-        writer.write(written(reply, has_body=method != "HEAD"))
+        writer.write(encode_reply(reply, has_body=method != "HEAD"))
         await writer.drain()
         writer.write_eof()
         while await reader.read(HEAD_BYTES_MAX):  # closing with unread input would reset the connection
@@ -158,12 +158,12 @@ class HttpServer:
 
     async def _reply(self, method: str, request: Request) -> Reply:
         if method not in ("GET", "HEAD"):
-            return said("Only GET and HEAD are supported.", HTTPStatus.METHOD_NOT_ALLOWED)
+            return text_reply("Only GET and HEAD are supported.", HTTPStatus.METHOD_NOT_ALLOWED)
         if self._connections > CONNECTIONS_MAX:
-            return said("Too many concurrent connections. Try again later.", HTTPStatus.SERVICE_UNAVAILABLE)
+            return text_reply("Too many concurrent connections. Try again later.", HTTPStatus.SERVICE_UNAVAILABLE)
         if is_loopback(self._host) and not is_loopback(host_of(request)):
             # Prevent DNS rebinding: a remote site could point its name at this host to read a loopback-only service.
-            return said("The Host header must be localhost or a loopback address.", HTTPStatus.FORBIDDEN)
+            return text_reply("The Host header must be localhost or a loopback address.", HTTPStatus.FORBIDDEN)
         try:
             try:
                 future = self._executor.submit(self._handler, request)
@@ -172,10 +172,10 @@ class HttpServer:
             return await asyncio.wrap_future(future)
         except Exception:
             log.exception("Failed to handle GET %s", request.path[:80])
-            return said("Internal error. See the process's log for details.", HTTPStatus.INTERNAL_SERVER_ERROR)
+            return text_reply("Internal error. See the process's log for details.", HTTPStatus.INTERNAL_SERVER_ERROR)
 
 
-def read_head(head: bytes) -> tuple[str, Request]:
+def parse_head(head: bytes) -> tuple[str, Request]:
     """Parse the request line and headers into the method and a request. Raises ValueError if they are malformed."""
     first, *lines = head.decode("latin-1").removesuffix("\r\n\r\n").split("\r\n")
     method, target, version = first.split(" ")
@@ -194,9 +194,9 @@ def host_of(request: Request) -> str:
     return text.partition(":")[0]
 
 
-def written(reply: Reply, has_body: bool) -> bytes:
+def encode_reply(reply: Reply, has_body: bool) -> bytes:
     """Serialize a response for sending."""
     extra_headers = "".join(f"{name}: {value}\r\n" for name, value in reply.headers.items())
-    first = f"HTTP/1.1 {reply.status.value} {reply.status.phrase}\r\nContent-Type: {reply.kind}\r\n"
+    first = f"HTTP/1.1 {reply.status.value} {reply.status.phrase}\r\nContent-Type: {reply.content_type}\r\n"
     head = f"{first}Content-Length: {len(reply.body)}\r\n{HEADERS}{extra_headers}\r\n"
     return head.encode("latin-1") + (reply.body if has_body else b"")

@@ -13,31 +13,31 @@ import sys
 from collections.abc import Callable
 from http import HTTPStatus
 
-from ps.control.addresses import check_reach, split_address
+from ps.control.addresses import check_exposure, split_address
 from ps.metrics import Metrics
 from ps.transport.key import Key
-from ps.web.auth import Guard
-from ps.web.http import HttpServer, Reply, Request, probed, said
+from ps.web.auth import HttpAuthenticator
+from ps.web.http import HttpServer, Reply, Request, probe_reply, text_reply
 
-VARIABLE = "PS_HTTP"
-HANGS_S = 60.0  # /alive fails after this long; a server polls twice per second, but one step can be slow
+HTTP_VARIABLE = "PS_HTTP"
+UNRESPONSIVE_S = 60.0  # /alive fails after this long; a server polls twice per second, but one step can be slow
 
 
-class Own:
+class ProcessProbes:
     """The health and metrics that a process reports. The process updates them, and the HTTP thread reads them."""
 
     def __init__(self) -> None:
-        self.left()
+        self.mark_left()
 
-    def left(self) -> None:
+    def mark_left(self) -> None:
         """Mark the process as not belonging to a job."""
-        self.joined("", lacks=lambda: "The process has not joined a job yet.")
+        self.mark_joined("", unready_reason=lambda: "The process has not joined a job yet.")
 
-    def joined(
+    def mark_joined(
         self,
         name: str,
         metrics: Metrics | None = None,
-        lacks: Callable[[], str] = lambda: "",
+        unready_reason: Callable[[], str] = lambda: "",
         idle_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Mark the process as a member of a job.
@@ -47,30 +47,38 @@ class Own:
             unready_reason: Returns why the process is not ready, or an empty string if it is.
             idle_s: Returns the seconds since its main loop last polled for work.
         """
-        self.name, self.metrics, self._unready_reason, self._idle_s = name, metrics, lacks, idle_s
+        self.name, self.metrics, self._unready_reason, self._idle_s = name, metrics, unready_reason, idle_s
 
-    def answer(self, request: Request, authenticator: Guard) -> Reply:
+    def handle(self, request: Request, authenticator: HttpAuthenticator) -> Reply:
         match request.path:
             case "/alive":
                 idle_s = self._idle_s()
-                return probed(f"The process has been unresponsive for {idle_s:.0f} s." if idle_s > HANGS_S else "")
+                return probe_reply(
+                    f"The process has been unresponsive for {idle_s:.0f} s." if idle_s > UNRESPONSIVE_S else ""
+                )
             case "/ready":
-                return probed(self._unready_reason())
+                return probe_reply(self._unready_reason())
             case "/metrics":
-                if (refusal := authenticator.refusal(request)) is not None:
+                if (refusal := authenticator.check(request)) is not None:
                     return refusal
-                from ps.web.exposition import KIND, measured, text  # lazy: only scraped processes need it
+                from ps.web.exposition import (  # lazy: only scraped processes need it
+                    CONTENT_TYPE,
+                    metric_families,
+                    render_metrics,
+                )
 
                 snapshots = {} if self.metrics is None else {self.name: self.metrics.snapshot()}
-                return Reply(text(measured(snapshots)), KIND)
+                return Reply(render_metrics(metric_families(snapshots)), CONTENT_TYPE)
             case _:
-                return said("Not found. The available paths are /alive, /ready and /metrics.", HTTPStatus.NOT_FOUND)
+                return text_reply(
+                    "Not found. The available paths are /alive, /ready and /metrics.", HTTPStatus.NOT_FOUND
+                )
 
 
-_probes: Own | None = None
+_probes: ProcessProbes | None = None
 
 
-def own_of_process(key: Key | None, insecure: bool | None = None) -> Own:
+def process_probes(key: Key | None, insecure: bool | None = None) -> ProcessProbes:
     """Return this process's probe state. The first call starts serving it at PS_HTTP, if that is set.
 
     The server runs until the process exits, because a script may keep running after it has left its job.
@@ -83,12 +91,12 @@ def own_of_process(key: Key | None, insecure: bool | None = None) -> Own:
     """
     global _probes
     if _probes is None:
-        probes, authenticator, pid = Own(), Guard(key), os.getpid()
-        if address := os.environ.get(VARIABLE):
-            check_reach(VARIABLE, split_address(VARIABLE, address)[0], insecure, key)
-            server = HttpServer(address, lambda request: probes.answer(request, authenticator), VARIABLE)
+        probes, authenticator, pid = ProcessProbes(), HttpAuthenticator(key), os.getpid()
+        if address := os.environ.get(HTTP_VARIABLE):
+            check_exposure(HTTP_VARIABLE, split_address(HTTP_VARIABLE, address)[0], insecure, key)
+            server = HttpServer(address, lambda request: probes.handle(request, authenticator), HTTP_VARIABLE)
             print(f"ps: probes and metrics: http://{server.address}/", file=sys.stderr, flush=True)
-            os.register_at_fork(after_in_child=server.forget)
+            os.register_at_fork(after_in_child=server.release_after_fork)
             atexit.register(lambda: server.close() if os.getpid() == pid else None)  # not in forked children
         _probes = probes
     return _probes

@@ -5,40 +5,40 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeAlias
 
-from ps.checkpoint.writer import Writer
+from ps.checkpoint.writer import CheckpointWriter
 from ps.messages import Done
 from ps.metrics import Metrics
 from ps.tables.rows import Lookup
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
-from ps.worker.encoding.factor_choice import DenseOrFactors
-from ps.worker.encoding.table_rows import NOTHING, PulledRows
-from ps.worker.io.driver import Port
-from ps.worker.io.event_loop import Engine
-from ps.worker.io.factor_broadcast import Broadcast
+from ps.worker.encoding.factor_choice import SchemeSelector
+from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.io.driver import Driver
+from ps.worker.io.event_loop import EventLoop
+from ps.worker.io.factor_broadcast import FactorBroadcast
 from ps.worker.io.join import enroll
 from ps.worker.io.p2p import Mailboxes
-from ps.worker.ops.checkpoint import Keeping
-from ps.worker.ops.loop_checks import Unfinished
-from ps.worker.ops.overlapped_sync import Ahead
-from ps.worker.ops.overrides import Notes
+from ps.worker.ops.checkpoint import WorkerCheckpointer
+from ps.worker.ops.loop_checks import LoopChecker
+from ps.worker.ops.overlapped_sync import OverlappedSync
+from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import PullFuture
-from ps.worker.ops.push import Pushed, Pushing
-from ps.worker.ops.registration import Registration
-from ps.worker.ops.step_timer import Pace
+from ps.worker.ops.push import PushedGradients, Pusher
+from ps.worker.ops.registration import Registrar
+from ps.worker.ops.step_timer import StepTimer
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
 NO_LOOKUPS: Lookups = {}
 
 
-class Worker(Engine):
+class Worker(EventLoop):
     """A complete worker: the event loop, the push and pull operations, and the features that the run enables."""
 
-    def __init__(self, driver: Port, job: bytes, rank: int, timeout_s: float = 60.0) -> None:
+    def __init__(self, driver: Driver, job: bytes, rank: int, timeout_s: float = 60.0) -> None:
         metrics = Metrics()
         outbox = Outbox(driver.send_nowait, metrics, job)
         enrolled = enroll(driver, outbox, job, rank, timeout_s)
-        driver.is_known_as(worker_peer(enrolled.rank))
+        driver.set_address(worker_peer(enrolled.rank))
         try:
             super().__init__(driver, outbox, metrics, job, enrolled)
             self._join()
@@ -48,24 +48,26 @@ class Worker(Engine):
             raise
 
     def _join(self) -> None:
-        self.mail = Mailboxes(self) if self.config.parts > 1 else None
-        self.broadcast = Broadcast(self) if self.config.factors == "workers" else None
-        self.schemes = DenseOrFactors(self.keyspace, self.session, self.arrays.encoder, self.config)
-        self.registration = Registration(self, self.schemes)
-        self.unfinished, self.pace = Unfinished(self), Pace(self)
+        self.p2p = Mailboxes(self) if self.config.parts > 1 else None
+        self.broadcast = FactorBroadcast(self) if self.config.factors == "workers" else None
+        self.schemes = SchemeSelector(self.keyspace, self.session, self.arrays.encoder, self.config)
+        self.registrar = Registrar(self, self.schemes)
+        self.loop_checker, self.step_timer = LoopChecker(self), StepTimer(self)
         folder = self.config.checkpoint_dir
-        self.keeping = Keeping(self, None if folder is None else Writer(folder, self.port.waits_for_files))
-        self.notes = Notes(self)
-        self.pushing = Pushing(self, self.notes, self.schemes, self.unfinished)
-        self._overlapped_sync = Ahead(self) if self.session.cadence.overlap else None
-        self.perform(self.session.join(self.port.now()))
-        self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.missing.silent_shards)
+        self.checkpointer = WorkerCheckpointer(
+            self, None if folder is None else CheckpointWriter(folder, self.driver.synchronous_writes)
+        )
+        self.overrides = OverrideQueue(self)
+        self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker)
+        self._overlapped_sync = OverlappedSync(self) if self.session.cadence.overlap else None
+        self.perform(self.session.join(self.driver.now()))
+        self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
 
     # ---- push, pull, tick -------------------------------------------------------------------------------------------
 
     def push_pull_later(
         self,
-        grads: Pushed,
+        grads: PushedGradients,
         weight: float,
         names: list[str],
         outputs: dict[str, Array],
@@ -76,19 +78,23 @@ class Worker(Engine):
 
         When possible, the tick and the pull are sent before the push, so that downloads overlap with the upload.
         """
-        session, pusher = self.session, self.pushing
-        if session.cadence.accumulates or session.cadence.lazy or (self.mail is not None and self.mail.must_arrive):
+        session, pusher = self.session, self.pusher
+        if (
+            session.cadence.accumulates
+            or session.cadence.lazy
+            or (self.p2p is not None and self.p2p.needs_acks_before_tick)
+        ):
             pusher.push(grads, weight, True, timeout_s)
             self.tick(timeout_s)
             return self.pull_later(names, outputs, timeout_s, lookups)
-        prepared = pusher.ready(grads, weight, True, timeout_s)
-        ids, _ = pusher.hold(prepared)
-        pusher.let_go()
-        entry, chunks = session.push(ids, weight, self.port.now(), prepared.thin)
+        prepared = pusher.prepare(grads, weight, True, timeout_s)
+        ids, _ = pusher.buffer_partial_bundles(prepared)
+        pusher.flush_bundles()
+        entry, chunks = session.push(ids, weight, self.driver.now(), prepared.frame_sizes)
         self._end_clock()
         pull = self._begin_pull(names, outputs, timeout_s, lookups)  # no poll: the push has no frames yet
         try:
-            self.sending.send(entry, chunks, prepared.take)
+            self.payloads.send(entry, chunks, prepared.get_gradient)
         except BaseException:
             pull.end()
             raise
@@ -114,87 +120,87 @@ class Worker(Engine):
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups
     ) -> PullFuture:
         arrays, ids = self.arrays, self.keyspace.slice_ids(names)
-        self.unfinished.fetches()
-        self.pushing.before_pull(ids)
-        to_fetch = self.session.travelling(ids)
-        rows = PulledRows(self.keyspace, lookups, self.session.by_version) if lookups else NOTHING
+        self.loop_checker.on_fetch()
+        self.pusher.before_pull(ids)
+        to_fetch = self.session.slices_to_fetch(ids)
+        rows = PulledRows(self.keyspace, lookups, self.session.by_version) if lookups else NO_PULLED_ROWS
         requested = sorted([*to_fetch, *rows.slices]) if lookups else to_fetch
-        entry = self.ask_for(requested, outputs, rows=rows) if requested else None
+        entry = self.start_pull(requested, outputs, rows=rows) if requested else None
         if len(to_fetch) < len(ids):
             for slice_id in sorted(set(ids).difference(to_fetch)):
-                arrays.deliver(slice_id, arrays.replica[slice_id], outputs)
+                arrays.deliver(slice_id, arrays.cache[slice_id], outputs)
         return PullFuture(self, entry, outputs, timeout_s, lookups)
 
     def tick(self, timeout_s: float) -> None:
         """Finish the current clock, and send the accumulated updates if it ends a round."""
         self.poll()
-        ends_round = self.session.push_travels
+        ends_round = self.session.is_push_due
         if ends_round:
-            self.session.skip_to_travelling_clock()
+            self.session.skip_to_exchange()
         if self._overlapped_sync is not None:  # merge before sending; skipped clocks count toward the overlap
-            self._overlapped_sync.take_in(timeout_s)
-        if ends_round and self.arrays.summed:
-            self.pushing.send_accumulated(timeout_s)
-        self.pushing.let_go()
-        if self.mail is not None and self.mail.must_arrive:
-            self.deliver(timeout_s)
+            self._overlapped_sync.merge_if_due(timeout_s)
+        if ends_round and self.arrays.accumulators:
+            self.pusher.send_accumulated(timeout_s)
+        self.pusher.flush_bundles()
+        if self.p2p is not None and self.p2p.needs_acks_before_tick:
+            self.flush_p2p(timeout_s)
         self._end_clock()
         if ends_round and self._overlapped_sync is not None:
             self._overlapped_sync.begin(timeout_s)
         self.outbox.flush()
 
     def _end_clock(self) -> None:
-        self.perform(self.session.tick(self.port.now()))
+        self.perform(self.session.tick(self.driver.now()))
         self.has_ticked = True
-        self.unfinished.ticked()
+        self.loop_checker.on_tick()
 
-    def deliver(self, timeout_s: float) -> None:
+    def flush_p2p(self, timeout_s: float) -> None:
         """Wait until peers have acknowledged all p2p messages, which this worker cannot resend once it has exited."""
-        if self.mail is None:
+        if self.p2p is None:
             return
-        p2p, self.behind = self.mail, None
+        p2p, self.blocker = self.p2p, None
 
         def is_done() -> bool:
-            return p2p.owed() < 0 or self.stopped is not None
+            return p2p.unacked_peer() < 0 or self.stopped is not None
 
-        self.wait(is_done, timeout_s, self.missing.at_mail, lambda: p2p.ask(p2p.owed()))
+        self.wait(is_done, timeout_s, self.stalls.describe_p2p, lambda: p2p.request_status(p2p.unacked_peer()))
 
-    def stay(self, timeout_s: float) -> None:
+    def linger_for_peers(self, timeout_s: float) -> None:
         """Wait until no peer would need this worker's p2p messages again after a restart."""
-        if self.mail is None or self.leaves:  # this worker will be restarted, or its whole pipeline is ending
+        if self.p2p is None or self.is_leaving:  # this worker will be restarted, or its whole pipeline is ending
             return
-        p2p, self.behind = self.mail, None
+        p2p, self.blocker = self.p2p, None
         p2p.end()
 
         def retry() -> None:
-            p2p.remind(p2p.needed_by())
-            p2p.ask(p2p.needed_by())
+            p2p.poll_peer(p2p.dependent_peer())
+            p2p.request_status(p2p.dependent_peer())
 
         def is_done() -> bool:
-            return p2p.needed_by() < 0 or self.stopped is not None
+            return p2p.dependent_peer() < 0 or self.stopped is not None
 
-        self.wait(is_done, timeout_s, self.missing.at_close, retry)
+        self.wait(is_done, timeout_s, self.stalls.describe_close, retry)
 
     def finish(self, timeout_s: float) -> None:
         """Flush the updates of unfinished rounds before closing.
 
         Raise ConfigError if the script pushed but never ticked.
         """
-        if self.leaves and self.config.parts > 1 and self.config.keep_versions:
+        if self.is_leaving and self.config.parts > 1 and self.config.keep_versions:
             return  # the other stages have not finished this round, so the next incarnation repeats it
-        self.deliver(timeout_s)
-        if self.unfinished.counts():
+        self.flush_p2p(timeout_s)
+        if self.loop_checker.needs_final_tick():
             self.tick(timeout_s)
-        while self.arrays.summed:
-            self.session.skip_to_travelling_clock()
+        while self.arrays.accumulators:
+            self.session.skip_to_exchange()
             self.tick(timeout_s)
         if self._overlapped_sync is not None:
-            self._overlapped_sync.end()
+            self._overlapped_sync.cancel()
 
     def settle(self, call: str, timeout_s: float) -> None:
         """Wait until the servers have acknowledged all pushes and ticks.
 
         On timeout, raise DeadlineError naming `call`.
         """
-        self.pushing.let_go()
-        self.wait(lambda: self.session.is_settled, timeout_s, lambda: f"{call}: {self.missing.verdicts()}")
+        self.pusher.flush_bundles()
+        self.wait(lambda: self.session.is_settled, timeout_s, lambda: f"{call}: {self.stalls.describe_pushes()}")

@@ -10,11 +10,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from ps.testing.peers import SERVER, OpenPeer, attempts, numbered, receive
+from ps.testing.peers import SERVER, OpenPeer, attempts, numbered_message, receive
 from ps.testing.transports import CHECKS
 from ps.transport.base import Message, Transport
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.link_rates import Cards, Host, Layout
+from ps.transport.link_rates import EmulatedHost, EmulatedNics, Topology
 from ps.transport.memory import MemoryNetwork
 from ps.transport.shaped import ShapedTransport
 from ps.transport.zmq import ZmqTransport
@@ -66,17 +66,17 @@ def shared_network(use_rdma: bool = False) -> OpenPeer:
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
         peer = SharedRegionTransport(address, job, endpoints.get, queued_bytes_max=queued_bytes_max)
-        peer.share(use_rdma)
+        peer.enable_zero_copy(use_rdma)
         if address == SERVER:
             endpoints[address] = peer.listen("tcp://127.0.0.1:0")
             server[:] = [peer]
         elif server and not server[0].is_closed:
-            peer.send_nowait(SERVER, numbered(0))
+            peer.send_nowait(SERVER, numbered_message(0))
             receive(server[0])
             for _ in attempts("both peers have zero-copy access"):
                 for transport in (peer, server[0]):
                     transport.recv(0.0)  # discards any message left by an earlier worker
-                if peer.is_read_by(SERVER) and server[0].is_read_by(address):
+                if peer.is_zero_copy_reader(SERVER) and server[0].is_zero_copy_reader(address):
                     break
         return peer
 
@@ -88,11 +88,11 @@ def shaped_network(folder: Path) -> OpenPeer:
     open_inner = zmq_network("tcp")
     path = folder / "links.json"
     place = {**{f"worker:{rank}": f"h{rank}" for rank in range(8)}, "server:0": "h8"}
-    Layout(hosts=dict.fromkeys(place.values(), Host(rate=1e9, delay_s=1e-4)), place=place).write(path)
+    Topology(hosts=dict.fromkeys(place.values(), EmulatedHost(rate=1e9, delay_s=1e-4)), place=place).write(path)
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
         inner = open_inner(address, queued_bytes_max=queued_bytes_max)
-        return ShapedTransport(inner, Cards(path), place[address], queued_bytes_max)
+        return ShapedTransport(inner, EmulatedNics(path), place[address], queued_bytes_max)
 
     return open_peer
 

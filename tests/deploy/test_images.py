@@ -16,9 +16,8 @@ from tests.docs.commands import check_psctl
 from tests.docs.pages import ROOT
 
 FOLDER = ROOT / "deploy" / "docker"
-COMPOSE: dict[str, Any] = yaml.safe_load(
-    re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", (FOLDER / "compose.yaml").read_text())  # substitute the variable defaults
-)
+# substitute the variable defaults
+COMPOSE: dict[str, Any] = yaml.safe_load(re.sub(r"\$\{\w+:-([^}]*)\}", r"\1", (FOLDER / "compose.yaml").read_text()))
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 
 

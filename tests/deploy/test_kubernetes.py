@@ -14,9 +14,9 @@ import pytest
 import yaml
 from kubernetes_validate import validate
 
-from ps.launch.config_file import ControllerFile, read_file
-from ps.launch.engines.base import Asked
-from ps.launch.engines.kubernetes import planned
+from ps.launch.config_file import ControllerFile, read_config_file
+from ps.launch.engines.base import BackendRequest
+from ps.launch.engines.kubernetes import describe_plan
 from tests.docs.commands import check_psctl
 
 FOLDER = Path(__file__).resolve().parents[2] / "deploy/kubernetes"
@@ -119,7 +119,7 @@ def test_manifests_are_valid_in_supported_releases() -> None:
 def test_generated_manifests_are_valid_in_supported_releases() -> None:
     args = "--image registry.example/train:1 --gpus 1 --user 1000 --node-selector pool=gpu"
     for release in RELEASES:
-        for manifest in planned(Asked(None, args, workers=4)).split("---"):
+        for manifest in describe_plan(BackendRequest(None, args, workers=4)).split("---"):
             validate(json.loads(manifest), release, strict=True)
 
 
@@ -145,7 +145,7 @@ def test_container_arguments_are_valid() -> None:
             args = args.replace(f"$({variable['name']})", value)
         assert "$" not in args, name
         check_psctl(args.split())
-    read_file(str(FOLDER / "run/run.toml"), ControllerFile)
+    read_config_file(str(FOLDER / "run/run.toml"), ControllerFile)
 
 
 def test_pods_meet_the_restricted_standard() -> None:

@@ -16,20 +16,21 @@ import yaml
 
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
-from ps.launch.dashboard.prometheus import families
-from ps.launch.dashboard.state import Board
-from ps.web.exposition import text
+from ps.launch.dashboard.prometheus import collect_metrics
+from ps.launch.dashboard.state import DashboardState
+from ps.web.exposition import render_metrics
 from tests.docs.pages import PAGES, ROOT
-from tests.unit.web.test_exposition import every_measure
+from tests.unit.web.test_exposition import all_metrics
 
 FOLDER = ROOT / "deploy" / "prometheus"
 RULES = [rule for group in yaml.safe_load((FOLDER / "ps.rules.yml").read_text())["groups"] for rule in group["rules"]]
 DASHBOARD = json.loads((ROOT / "deploy" / "grafana" / "ps.json").read_text())
+# sample name suffixes by metric type
 SUFFIXES = {
     "counter": ("_total",),
     "histogram": ("_bucket", "_sum", "_count"),
     "summary": ("_sum", "_count"),
-}  # sample name suffixes by metric type
+}
 
 
 def promtool(folder: Path, *args: str, stdin: str = "") -> None:
@@ -53,23 +54,23 @@ def panels() -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def board(tmp_path_factory: pytest.TempPathFactory) -> Board:
+def board(tmp_path_factory: pytest.TempPathFactory) -> DashboardState:
     """Return dashboard state that exports every possible metric."""
     folder = str(tmp_path_factory.mktemp("checkpoints"))
     with closing(ControlServer(RunConfig(workers=2, replicas=2, checkpoint_dir=folder))) as control:
         control.start()
         status = control.status()
         control.stop("status captured")
-    board, metrics = Board(), {"worker:0": every_measure().snapshot().to_dict()}
+    board, metrics = DashboardState(), {"worker:0": all_metrics().snapshot().to_dict()}
     checkpoint = {"number": 1, "clock": 1, "bytes": 1, "seconds": 1.0}
-    board.look(status | {"metrics": metrics, "checkpoint": checkpoint}, 1.0, None)
+    board.update(status | {"metrics": metrics, "checkpoint": checkpoint}, 1.0, None)
     return board
 
 
 @pytest.fixture(scope="module")
-def exported(board: Board) -> set[str]:
+def exported(board: DashboardState) -> set[str]:
     """Return the names of all exported Prometheus samples."""
-    return {item.name + suffix for item in families(board) for suffix in SUFFIXES.get(item.type, ("",))}
+    return {item.name + suffix for item in collect_metrics(board) for suffix in SUFFIXES.get(item.type, ("",))}
 
 
 def unknown_metrics(source: str, exported: set[str]) -> set[str]:
@@ -80,8 +81,8 @@ def test_prometheus_config_is_valid(tmp_path: Path) -> None:
     promtool(tmp_path, "check", "config", "prometheus.yml")
 
 
-def test_metrics_follow_prometheus_conventions(board: Board, tmp_path: Path) -> None:
-    promtool(tmp_path, "check", "metrics", stdin=text(families(board)).decode())
+def test_metrics_follow_prometheus_conventions(board: DashboardState, tmp_path: Path) -> None:
+    promtool(tmp_path, "check", "metrics", stdin=render_metrics(collect_metrics(board)).decode())
 
 
 def test_alert_rule_tests_pass(tmp_path: Path) -> None:

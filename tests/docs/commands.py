@@ -15,8 +15,8 @@ from typing import Any
 import typer
 
 from ps.cli.main import app
-from ps.config import SPELLED
-from ps.launch.options import checked_config, rules_of
+from ps.config import FLAG_OPTIONS
+from ps.launch.options import parse_stop_rules, validate_config
 from ps.launch.sinks import SINKS
 from tests.docs.pages import ROOT
 
@@ -84,11 +84,11 @@ def check_psctl(words: list[str]) -> None:
     with contextlib.redirect_stderr(io.StringIO()) as stderr:
         params = root.get_command(None, words[0]).make_context(words[0], words[1:]).params  # type: ignore[attr-defined]
     assert not stderr.getvalue(), stderr.getvalue()
-    config = {name: params[name] for name in SPELLED if params.get(name) is not None}
+    config = {name: params[name] for name in FLAG_OPTIONS if params.get(name) is not None}
     if words[0] == "recommend":
         del config["servers"]  # a list of candidates
-    checked_config(config, ranges=words[0] == "controller")
-    rules_of(*(params.get(name) for name in ("stop_after", "stop_when", "patience")))
+    validate_config(config, ranges=words[0] == "controller")
+    parse_stop_rules(*(params.get(name) for name in ("stop_after", "stop_when", "patience")))
     sinks = (params.get("log_to") or "jsonl").split(",")
     assert set(sinks) <= set(SINKS), f"--log-to: expected some of {', '.join(SINKS)}, got {sinks}"
     if params.get("script"):
@@ -139,11 +139,11 @@ CHECKS: dict[str, Callable[[list[str]], Any]] = {
 def check_toml(text: str, name: str) -> None:
     """Validate an experiment file (it has a `script` key) or a `psctl run` configuration file."""
     from ps.experiments.config_file import parse_experiment
-    from ps.launch.config_file import RunFile, read_file
+    from ps.launch.config_file import RunFile, read_config_file
 
     if "script" in tomllib.loads(text):
         parse_experiment(Path(name), text)
         return
     Path(name).write_text(text)
-    options, _ = read_file(name, RunFile)
-    checked_config({key: value for key, value in options.items() if key in (*SPELLED, "parameters")})
+    options, _ = read_config_file(name, RunFile)
+    validate_config({key: value for key, value in options.items() if key in (*FLAG_OPTIONS, "parameters")})

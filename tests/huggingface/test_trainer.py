@@ -139,11 +139,12 @@ def test_two_workers_under_bsp_equal_one_process(dataset: CharDataset, tmp_path:
 
 
 def test_single_worker_clips_and_accumulates_like_plain_trainer(dataset: CharDataset, tmp_path: Path) -> None:
+    # 24 = 4 x 5 + 4
     training_args = {
         "max_grad_norm": 0.1,
         "gradient_accumulation_steps": 5,
         "per_device_train_batch_size": 2,
-    }  # 24 = 4 x 5 + 4
+    }
     ((values, losses),) = train_distributed(dataset, tmp_path, 1, training_args)
     expected, losses_expected = train_reference(dataset, tmp_path, 1, training_args)
     assert distance(values, expected) < 1e-6

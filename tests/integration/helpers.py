@@ -28,23 +28,23 @@ def vector(value: float = 0.0, size: int = 3) -> Arrays:
     return {"w": np.full(size, value, np.float32)}
 
 
-def nothing(client: ps.Client, grads: Arrays) -> None:
+def no_op(client: ps.Client, grads: Arrays) -> None:
     pass
 
 
-def noise(params: Arrays, rng: np.random.Generator) -> Arrays:
+def random_gradients(params: Arrays, rng: np.random.Generator) -> Arrays:
     """Return random gradients for `params`."""
     return {name: np.asarray(rng.standard_normal(value.shape), np.float32) for name, value in params.items()}
 
 
-def steps(clocks: int, each: Callable[[ps.Client, Arrays], None] = nothing) -> Callable[[ps.Client], Arrays]:
+def training_loop(clocks: int, each: Callable[[ps.Client, Arrays], None] = no_op) -> Callable[[ps.Client], Arrays]:
     """Return a function that trains for `clocks` clocks and returns the final values. `each` runs after every push."""
 
     def train(client: ps.Client) -> Arrays:
         rng = np.random.default_rng(client.rank)
         client.register(model())
         while client.clock < clocks:
-            grads = noise(client.pull(), rng)
+            grads = random_gradients(client.pull(), rng)
             client.push(grads, weight=client.rank + 1)
             each(client, grads)
             client.tick()
@@ -54,7 +54,7 @@ def steps(clocks: int, each: Callable[[ps.Client, Arrays], None] = nothing) -> C
     return train
 
 
-def until_stopped(client: ps.Client) -> int:
+def train_until_stopped(client: ps.Client) -> int:
     """Train until the job is stopped and return the final clock."""
     client.register(vector())
     while not client.should_stop:
@@ -64,18 +64,18 @@ def until_stopped(client: ps.Client) -> int:
     return client.clock
 
 
-def cluster(seed: int | None, **options: Any) -> ps.LocalCluster:
+def make_cluster(seed: int | None, **options: Any) -> ps.LocalCluster:
     """Create a two-worker cluster whose call timeout is well below `DEADLINE_S`."""
     return ps.LocalCluster(**{"workers": 2, "timeout_s": 15.0, "seed": seed, **options})
 
 
 def run(seed: int | None, train: Callable[..., Any], **options: Any) -> list[Any]:
     """Run `train` in a new cluster and return the workers' results."""
-    with cluster(seed, **options) as local:
+    with make_cluster(seed, **options) as local:
         return local.run(train, timeout=DEADLINE_S)
 
 
-def our_threads() -> list[str]:
+def live_ps_threads() -> list[str]:
     """Return the names of the live threads that `ps` started."""
     return [thread.name for thread in threading.enumerate() if thread.name.startswith(("ps ", "sim "))]
 

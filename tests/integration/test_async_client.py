@@ -10,7 +10,16 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, model, noise, our_threads, run, steps
+from tests.integration.helpers import (
+    DEADLINE_S,
+    assert_equal,
+    live_ps_threads,
+    make_cluster,
+    model,
+    random_gradients,
+    run,
+    training_loop,
+)
 
 
 async def train_async(client: ps.AsyncClient, clocks: int) -> dict[str, Any]:
@@ -18,7 +27,7 @@ async def train_async(client: ps.AsyncClient, clocks: int) -> dict[str, Any]:
     rng = np.random.default_rng(client.rank)
     await client.register(model())
     while client.clock < clocks:
-        grads = noise(await client.pull(), rng)
+        grads = random_gradients(await client.pull(), rng)
         await client.push(grads, client.rank + 1)
         await client.tick()
     await client.barrier()
@@ -33,9 +42,9 @@ class Trainer:
 
 
 def test_async_training_matches_sync_training(seed: int | None) -> None:
-    expected = run(seed, steps(5), servers=2)
+    expected = run(seed, training_loop(5), servers=2)
     assert_equal(run(seed, partial(train_async, clocks=5), servers=2)[1], expected[1])
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_async_callable_object_runs_inside_event_loop(seed: int | None) -> None:
@@ -69,7 +78,7 @@ def test_client_calls_can_be_awaited(seed: int | None) -> None:
             client.sync.spend(0.001)
         return [float(value) for value in values["w"]]
 
-    with cluster(seed, optimizer="sgd:lr=0.5") as local:
+    with make_cluster(seed, optimizer="sgd:lr=0.5") as local:
         assert local.run(train, timeout=DEADLINE_S) == [[0.25] * 3] * 2
         assert local.status()["stopped"] == "worker 0: enough" or local.status()["stopped"] == "worker 1: enough"
 
@@ -124,7 +133,7 @@ def test_async_exception_propagates_without_leaking_threads(seed: int | None) ->
 
     with pytest.raises(KeyError, match="lost"):
         run(seed, train)
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_killed_async_worker_leaves_no_thread(seed: int | None) -> None:
@@ -136,9 +145,9 @@ def test_killed_async_worker_leaves_no_thread(seed: int | None) -> None:
                 local.kill("worker:1")
         return client.clock
 
-    with cluster(seed, workers=3) as local:
+    with make_cluster(seed, workers=3) as local:
         assert local.run(train, timeout=DEADLINE_S) == [6, None, 6]
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_async_client_wraps_connected_client(capsys: pytest.CaptureFixture[str]) -> None:
@@ -148,4 +157,4 @@ def test_async_client_wraps_connected_client(capsys: pytest.CaptureFixture[str])
             return float((await client.push_pull({"w": np.ones(3, np.float32)}))["w"][0])
 
     assert asyncio.run(main()) == pytest.approx(-0.1)
-    assert our_threads() == [] and "one-worker cluster" in capsys.readouterr().err
+    assert live_ps_threads() == [] and "one-worker cluster" in capsys.readouterr().err

@@ -7,7 +7,7 @@ import pytest
 
 import ps
 from ps.config import RunConfig
-from ps.config.auto import decide, decided
+from ps.config.auto_compression import select_codec, with_selected_codec
 from ps.keyspace import Options, Parameter
 from ps.sim.network import Host, Network
 from ps.worker.ops import bandwidth_probe
@@ -36,7 +36,7 @@ def train(client: ps.Client) -> dict[str, int]:
 def test_slow_link_enables_onebit_on_all_workers(
     consistency: str, seed: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(bandwidth_probe, "measured", lambda worker, timeout_s: GIGABIT / 100)
+    monkeypatch.setattr(bandwidth_probe, "measure_bandwidth", lambda worker, timeout_s: GIGABIT / 100)
     raw, encoded = 4 * 4096, 16 + 8 * (8 + 64)  # bytes per slice of 4096 elements
     with ps.LocalCluster(workers=2, consistency=consistency, compression="auto", seed=seed) as cluster:
         for sizes in cluster.run(train):
@@ -53,7 +53,7 @@ def test_measured_bandwidth_matches_link_rate(rate: float) -> None:
     def measure(client: ps.Client) -> float:
         client.register({"w": np.zeros(8, np.float32)})
         client.measure_link()
-        return client._worker.link
+        return client._worker.bandwidth
 
     with ps.LocalCluster(seed=1, network=Network(worker=Host(rate), server=Host(rate))) as cluster:
         assert cluster.run(measure) == [pytest.approx(rate, rel=0.05)]
@@ -72,16 +72,20 @@ def test_fast_link_disables_compression(capsys: pytest.CaptureFixture[str]) -> N
     [([WIDE], GIGABIT, "onebit"), ([WIDE], 1000 * GIGABIT, "none"), ([NARROW], GIGABIT / 100, "none")],
 )
 def test_codec_selection_depends_on_bandwidth_and_size(parameters: list[Parameter], link: float, spec: str) -> None:
-    decision = decide(parameters, link)
+    decision = select_codec(parameters, link)
     assert decision.spec == spec and decision.why
 
 
 def test_explicit_codecs_take_precedence() -> None:
     config = RunConfig.check({"compression": "auto", "pull_compression": "int8"})
-    assert decided(config, Options(), "onebit") == Options(push_compression="onebit", pull_compression="int8")
-    assert decided(config, Options(push_compression="topk"), "onebit").push_compression == "topk"
+    assert with_selected_codec(config, Options(), "onebit") == Options(
+        push_compression="onebit", pull_compression="int8"
+    )
+    assert with_selected_codec(config, Options(push_compression="topk"), "onebit").push_compression == "topk"
     compensated = RunConfig.check({"compression": "auto", "optimizer": "dcasgd:lam=1+sgd:lr=1"})
-    assert decided(compensated, Options(), "onebit") == Options(push_compression="onebit", pull_compression="none")
+    assert with_selected_codec(compensated, Options(), "onebit") == Options(
+        push_compression="onebit", pull_compression="none"
+    )
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from ps.checkpoint.store import Store
+from ps.checkpoint.store import CheckpointStore
 
 LISTING = b"""<ListBucketResult><IsTruncated>false</IsTruncated><KeyCount>1</KeyCount><Contents><Key>a/1/begun</Key>
 <LastModified>2026-12-24T05:00:00.000Z</LastModified><ETag>"0"</ETag><Size>7</Size></Contents></ListBucketResult>"""
@@ -31,6 +31,6 @@ def test_plain_http_endpoint_is_used_when_configured(monkeypatch: pytest.MonkeyP
             monkeypatch.setenv(f"AWS_{name}", "x")
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{service.server_port}")
         try:
-            assert Store("s3://runs/a").names() == {"1/begun": 7}
+            assert CheckpointStore("s3://runs/a").names() == {"1/begun": 7}
         finally:
             service.shutdown()

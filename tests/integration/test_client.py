@@ -9,7 +9,16 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, Arrays, assert_equal, model, noise, run, steps, vector
+from tests.integration.helpers import (
+    DEADLINE_S,
+    Arrays,
+    assert_equal,
+    model,
+    random_gradients,
+    run,
+    training_loop,
+    vector,
+)
 
 BSP, ASYNC = "bsp", "async"
 LOCAL = "local:every=2,local_lr=0.1"
@@ -28,7 +37,7 @@ def test_arrays_may_be_overwritten_right_after_push(seed: int | None, consistenc
             grad.fill(np.nan)
 
     options: dict[str, Any] = {"servers": 2, "consistency": consistency, "optimizer": "sgd:lr=1"}
-    untouched, overwritten = run(seed, steps(6), **options), run(seed, steps(6, overwrite), **options)
+    untouched, overwritten = run(seed, training_loop(6), **options), run(seed, training_loop(6, overwrite), **options)
     assert_equal(untouched[0], overwritten[0])
     assert np.isfinite(overwritten[0]["big"]).all()
 
@@ -122,7 +131,7 @@ def test_out_fills_and_returns_the_same_arrays(seed: int | None) -> None:
         subset = client.pull(["b", "w"], out={"w": out["w"]})
         assert list(subset) == ["b", "w"] and subset["w"] is out["w"]
         assert client.pull([]) == {}
-        grads = noise(pulled, np.random.default_rng(0))
+        grads = random_gradients(pulled, np.random.default_rng(0))
         assert client.push_pull(grads, out=out)["big"] is out["big"]
 
     run(seed, train)
@@ -353,7 +362,7 @@ def test_undecodable_pull_reply_is_requested_again(seed: int | None) -> None:
     def train(client: ps.Client) -> float:
         client.register(vector(size=size))
         client.pull()
-        original, broken = client._worker.arrays.look, [1]
+        original, broken = client._worker.arrays.update_view, [1]
 
         def fail_once(*args: Any) -> Any:
             if broken:
@@ -361,7 +370,7 @@ def test_undecodable_pull_reply_is_requested_again(seed: int | None) -> None:
                 raise ps.FrameError("a broken frame")
             return original(*args)
 
-        client._worker.arrays.look = fail_once  # type: ignore[method-assign, assignment]
+        client._worker.arrays.update_view = fail_once  # type: ignore[method-assign, assignment]
         pull = client.push_pull_later(vector(1.0, size))
         with pytest.raises(ps.FrameError, match="a broken frame"):
             pull.result()

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, cluster, run, vector
+from tests.integration.helpers import DEADLINE_S, make_cluster, run, vector
 
 BSP, ASYNC = "bsp", "async"
 
@@ -92,7 +92,7 @@ def test_stop_by_a_worker_reaches_all(seed: int | None) -> None:
                 client.stop("loss < 0.1")
         return client.clock
 
-    with cluster(seed, workers=3) as local:
+    with make_cluster(seed, workers=3) as local:
         clocks = local.run(train, timeout=DEADLINE_S)
         assert min(clocks) >= 3
         assert local.status()["stopped"] == "worker 1: loss < 0.1"
@@ -112,7 +112,7 @@ def test_should_stop_raises_when_another_worker_fails(seed: int | None) -> None:
             seen.append(error)
             raise
 
-    with cluster(seed, workers=2) as local, pytest.raises(ZeroDivisionError, match="mine"):
+    with make_cluster(seed, workers=2) as local, pytest.raises(ZeroDivisionError, match="mine"):
         local.run(train, timeout=DEADLINE_S)
     assert len(seen) == 1 and "worker 1 failed" in str(seen[0])
 
@@ -135,7 +135,7 @@ def test_log_shows_in_status(seed: int | None) -> None:
         client.log(loss=np.float32(0.5), accuracy=1)
         client.log(loss=0.25 + client.rank, diverged=float("nan"))
 
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         local.run(train, timeout=DEADLINE_S)
         logged = [worker["logged"] for worker in local.status()["workers"]]
         assert logged == [{"loss": 0.25, "accuracy": 1.0}, {"loss": 1.25, "accuracy": 1.0}]
@@ -148,7 +148,7 @@ def test_log_accepts_many_metrics_and_drops_overlong_names(seed: int | None, cap
         for _ in range(2):
             client.log(loss=0.5, **{"n" * 10_000: 1.0}, **many)
 
-    with cluster(seed, workers=1) as local:
+    with make_cluster(seed, workers=1) as local:
         local.run(train, timeout=DEADLINE_S)
         assert local.status()["workers"][0]["logged"] == {"loss": 0.5, **many}
     (warning,) = (record.message for record in caplog.records if record.message.startswith("log: "))
@@ -246,7 +246,7 @@ def test_easgd_workers_see_local_values_and_readers_see_center(seed: int | None)
             client.tick()
         return [*read, float(client.pull()["w"][0])]
 
-    with cluster(seed, workers=1, consistency="easgd:alpha=0.25,every=2,local_lr=0.5", optimizer="add") as local:
+    with make_cluster(seed, workers=1, consistency="easgd:alpha=0.25,every=2,local_lr=0.5", optimizer="add") as local:
         read = local.run(train)
         # First exchange: worker 9, center 1, so 8 / 4 = 2 moves. Second: 15 and 3, so 12 / 4 = 3 moves.
         assert read == [[1.0, 5.0, 7.0, 11.0, 12.0]]
@@ -264,7 +264,7 @@ def test_reader_sees_each_slice_in_one_version(seed: int | None) -> None:
             client.pull()
             pulls.release()
 
-    with cluster(seed, servers=2, consistency=ASYNC, optimizer="sgd:lr=2") as local:
+    with make_cluster(seed, servers=2, consistency=ASYNC, optimizer="sgd:lr=2") as local:
         local.start(train)
         last = 0.0
         for _ in range(5):
@@ -327,7 +327,7 @@ def test_epoch_share_ends_epoch_early_and_counts_skipped_examples(seed: int | No
             client.tick()
         return seen
 
-    with cluster(seed, consistency=ASYNC, epoch_share=0.5) as local:
+    with make_cluster(seed, consistency=ASYNC, epoch_share=0.5) as local:
         fast_count, slow_count = local.run(train, timeout=DEADLINE_S)
         skipped = local.status()["skipped_examples"]
         assert fast_count == epochs * len(x) // 2
@@ -360,7 +360,7 @@ def test_pull_after_barrier_includes_all_pushes(seed: int | None, consistency: s
         client.barrier()
         return client.pull()["w"].tolist()
 
-    with cluster(seed, workers=2, consistency=consistency, optimizer="add") as local:
+    with make_cluster(seed, workers=2, consistency=consistency, optimizer="add") as local:
         last = local.run(train, timeout=DEADLINE_S)
         assert last == [local.pull()["w"].tolist()] * 2 == [[16.0] * len(vector()["w"])] * 2
 

@@ -74,7 +74,7 @@ def test_lost_probe_is_retransmitted(seed: int) -> None:
 def test_zero_bandwidth_is_rejected() -> None:
     controller = build_controller(RunConfig.check({"compression": "auto"}))
     controller.handle(PeerId("worker:0"), Enroll(WorkerId(0), False, 1), 0.0)
-    spec = Spec.of(Parameter("w", (N,), "float32"))
+    spec = Spec.from_parameter(Parameter("w", (N,), "float32"))
     (answer,) = controller.handle(PeerId("worker:0"), Register(WorkerId(0), 1, 0, (spec,), 0.0), 0.0)
     assert isinstance(answer.body, Rejected) and "link: expected bytes per second > 0, got 0.0" in answer.body.reason
 

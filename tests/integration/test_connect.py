@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import our_threads
+from tests.integration.helpers import live_ps_threads
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 
@@ -29,8 +29,8 @@ def test_connect_starts_embedded_cluster_and_prints_notice(capsys: pytest.Captur
         assert (client.rank, client.size, client.seed) == (0, 1, 0)
         client.register({"w": np.zeros(3, np.float32)})
         assert client.push_pull({"w": np.ones(3, np.float32)})["w"] == pytest.approx([-0.1] * 3)
-        assert {"ps controller", "ps server 0"} <= set(our_threads())
-    assert our_threads() == []
+        assert {"ps controller", "ps server 0"} <= set(live_ps_threads())
+    assert live_ps_threads() == []
 
 
 def test_options_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -39,7 +39,7 @@ def test_options_come_from_the_environment(monkeypatch: pytest.MonkeyPatch, caps
         monkeypatch.setenv(f"PS_{name}", value)
     with ps.connect() as client:
         assert "(async, sgd:lr=0.5)" in capsys.readouterr().err
-        assert client.seed == 9 and "ps server 1" in our_threads()
+        assert client.seed == 9 and "ps server 1" in live_ps_threads()
         client.register({"w": np.zeros(3, np.float32)})
         assert (client.push_pull({"w": np.ones(3, np.float32)})["w"] == -0.5).all()
 
@@ -60,7 +60,7 @@ def test_invalid_option_error_names_variable(
     monkeypatch.setenv(variable, value)
     with pytest.raises(ps.ConfigError, match=text):
         ps.connect()
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_variables_of_other_systems_are_ignored(
@@ -84,7 +84,7 @@ def test_reader_requires_controller() -> None:
 def test_exception_in_with_block_stops_threads() -> None:
     with pytest.raises(ZeroDivisionError), ps.connect() as client:
         client.register({"w": np.zeros(3, np.float32) / (1 // 0)})
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_embedded_clusters_are_independent_and_close_is_idempotent() -> None:
@@ -94,7 +94,7 @@ def test_embedded_clusters_are_independent_and_close_is_idempotent() -> None:
     assert (first.pull()["w"] == 0).all() and (second.pull()["w"] == 1).all()
     for client in (first, first, second):
         client.close()
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 FORK = """

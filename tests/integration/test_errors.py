@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, run
+from tests.integration.helpers import DEADLINE_S, assert_equal, make_cluster, run
 
 Mistake = Callable[[Any], Any]
 shard: Any = ps.data.shard
@@ -408,7 +408,7 @@ def test_push_blocks_at_inflight_limit_and_names_oldest_push(seed: int | None) -
 
 
 def test_losing_an_empty_server_fails_the_job(seed: int | None) -> None:
-    with cluster(seed, servers=2, timeout_s=1.0) as local:
+    with make_cluster(seed, servers=2, timeout_s=1.0) as local:
 
         def train(client: ps.Client) -> None:
             client.register({"w": np.zeros(3)})

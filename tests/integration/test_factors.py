@@ -10,14 +10,14 @@ import pytest
 
 import ps
 from ps.compression import Codec, compressor
-from ps.compression.cost import Machine, factor_bytes
+from ps.compression.cost import HardwareProfile, factor_bytes
 from ps.testing.worker_model import product
-from tests.cases import spread
-from tests.integration.helpers import Arrays, assert_equal, cluster, run
+from tests.cases import sampled_product
+from tests.integration.helpers import Arrays, assert_equal, make_cluster, run
 
 M, N = 96, 64
-FAST = Machine(server_flops=float("inf"))  # selects factors whenever they are smaller
-NEVER = Machine(server_flops=1.0)
+FAST = HardwareProfile(server_flops=float("inf"))  # selects factors whenever they are smaller
+NEVER = HardwareProfile(server_flops=1.0)
 
 
 def normal(rng: np.random.Generator, *shape: int) -> np.ndarray[Any, Any]:
@@ -28,7 +28,7 @@ def factors(rng: np.random.Generator, k: int, shape: Any = (M, N), dtype: Any = 
     return ps.Factors(normal(rng, k, shape[0]).astype(dtype), normal(rng, k, shape[1]).astype(dtype))
 
 
-def set_machine(client: ps.Client, machine: Machine = FAST) -> None:
+def set_machine(client: ps.Client, machine: HardwareProfile = FAST) -> None:
     client._worker.schemes.machine = machine
 
 
@@ -73,7 +73,7 @@ def test_loss_curve_matches_dense_gradients(consistency: str, optimizer: str) ->
             np.testing.assert_allclose(value, expected[name], rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.parametrize(("servers", "k"), spread(2, [1, 2, 3], [0, 1, 5, 40]))
+@pytest.mark.parametrize(("servers", "k"), sampled_product(2, [1, 2, 3], [0, 1, 5, 40]))
 def test_update_is_bitwise_equal_to_reference_product(seed: int | None, servers: int, k: int) -> None:
     """Three slices of 1024 x 3072, summed over two workers in rank order with their weights."""
     shape = (1024, 3072)
@@ -155,7 +155,7 @@ def test_bytes_match_formula(servers: int, k: int) -> None:
         messages = client.metrics.snapshot().total("push_messages", direction="sent")
         return pushed_bytes(client), messages, len(shards)
 
-    with cluster(1, servers=servers) as local:
+    with make_cluster(1, servers=servers) as local:
         results = local.run(train)
         counted = sum(s.total("push_bytes", direction="received") for p, s in local.metrics() if p.startswith("server"))
     shards = results[0][2]
@@ -227,13 +227,13 @@ def test_choice_uses_measured_bandwidth() -> None:
     def train(client: ps.Client) -> tuple[float, int]:
         client.register(MATRIX)
         link = client._worker.schemes.machine.link_bytes_per_s
-        set_machine(client, Machine(link, server_flops=1e9))
+        set_machine(client, HardwareProfile(link, server_flops=1e9))
         client.push_pull({"w": factors(np.random.default_rng(0), 1)})
         return client._worker.schemes.machine.link_bytes_per_s, pushed_bytes(client)
 
-    assert run(1, train, workers=1) == [(Machine().link_bytes_per_s, factor_bytes(1, M, N, 1, 1))]
+    assert run(1, train, workers=1) == [(HardwareProfile().link_bytes_per_s, factor_bytes(1, M, N, 1, 1))]
     [(link, nbytes)] = run(1, train, workers=1, compression="auto")
-    assert link > Machine().link_bytes_per_s and nbytes == 4 * M * N
+    assert link > HardwareProfile().link_bytes_per_s and nbytes == 4 * M * N
 
 
 SMALL = {"w": np.zeros((8, 8), np.float32), "v": np.zeros((8, 8), np.float32)}

@@ -11,20 +11,20 @@ import pytest
 import ps
 from ps.types import Array
 from tests.integration.helpers import DEADLINE_S, run
-from tests.minimising import ROWS, SIZE, by_name, flat, logistic
+from tests.lbfgs_reference import ROWS, SIZE, flatten, logistic, unflatten
 
 loss = logistic(8)
 
 
 def gradient(values: dict[str, Array], rows: Array) -> tuple[float, dict[str, Array]]:
-    total, grad = loss(flat(values), rows)
-    return total, by_name(grad)
+    total, grad = loss(flatten(values), rows)
+    return total, unflatten(grad)
 
 
 def train(client: ps.Client) -> tuple[Any, bytes]:
-    client.register(by_name(np.zeros(SIZE)))
+    client.register(unflatten(np.zeros(SIZE)))
     result = client.minimize(gradient, ROWS, steps=5, portion=20)
-    return result, flat(client.pull()).tobytes()
+    return result, flatten(client.pull()).tobytes()
 
 
 def test_threads_and_simulator_are_bitwise_identical() -> None:
@@ -82,7 +82,7 @@ def test_tables_are_rejected() -> None:
 )
 def test_invalid_arguments_are_rejected(arguments: dict[str, Any], message: str) -> None:
     def script(client: ps.Client) -> None:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         client.minimize(**{"gradient": gradient, "examples": ROWS, **arguments})
 
     with pytest.raises(ps.ConfigError, match=f"minimize: {message}"):
@@ -101,7 +101,7 @@ def test_mean_instead_of_sum_is_rejected() -> None:
         return total, {name: grad / len(rows) for name, grad in grads.items()}
 
     def script(client: ps.Client, function: Any) -> None:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         client.minimize(function, ROWS)
 
     for function, quantity in ((mean, "loss"), (mean_gradient, "gradient of 'w'")):
@@ -115,7 +115,7 @@ def test_wrong_gradient_sign_is_reported() -> None:
         return total, {name: -grad for name, grad in grads.items()}
 
     def script(client: ps.Client) -> tuple[int, str]:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         result = client.minimize(negated_gradient, ROWS)
         return result.steps, result.why
 
@@ -125,8 +125,8 @@ def test_wrong_gradient_sign_is_reported() -> None:
 
 def test_push_in_same_clock_is_rejected() -> None:
     def script(client: ps.Client) -> None:
-        client.register(by_name(np.zeros(SIZE)))
-        client.push(by_name(np.ones(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
+        client.push(unflatten(np.ones(SIZE)))
         client.minimize(gradient, ROWS)
 
     with pytest.raises(ps.ConfigError, match=r"already pushed in the current clock. Call client.tick\(\) first"):
@@ -144,7 +144,7 @@ def test_half_precision_is_rejected() -> None:
 
 def test_argument_mismatch_between_workers_is_rejected() -> None:
     def script(client: ps.Client) -> None:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         client.minimize(gradient, ROWS, memory=5 + client.rank)
 
     with pytest.raises(ps.ConfigError, match=r"minimize: memory: expected \d like the other workers, got \d"):
@@ -157,7 +157,7 @@ def test_values_are_read_only() -> None:
         return gradient(values, rows)
 
     def script(client: ps.Client) -> None:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         client.minimize(mutating_gradient, ROWS)
 
     with pytest.raises(ValueError, match="read-only"):

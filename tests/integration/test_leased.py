@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, cluster, run
+from tests.integration.helpers import DEADLINE_S, make_cluster, run
 
 EXAMPLES = 60
 
@@ -50,7 +50,7 @@ def test_killed_workers_examples_are_reassigned(model: str) -> None:
         client.pull()
         raise AssertionError("a killed worker must not continue")
 
-    with cluster(None, workers=2, consistency=model, optimizer="add") as local:
+    with make_cluster(None, workers=2, consistency=model, optimizer="add") as local:
         first, killed = local.run(body, timeout=DEADLINE_S)
         assert killed is None and sorted(first) == sorted(2 * list(range(EXAMPLES)))
         assert (local.pull()["w"] == 2).all()
@@ -74,7 +74,7 @@ def test_timeout_names_lease_holder() -> None:
         finished.set()
         return str(caught.value)
 
-    with cluster(None, workers=2, consistency="async") as local:
+    with make_cluster(None, workers=2, consistency="async") as local:
         message, _ = local.run(hold_lease, timeout=DEADLINE_S)
     assert message.startswith("Timed out after 0.3 s: dataset 'data': waiting for worker 1 (clock 0, last seen ")
     assert message.endswith(" s ago), which holds the remaining examples")

@@ -11,7 +11,15 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, model, run, steps, until_stopped
+from tests.integration.helpers import (
+    DEADLINE_S,
+    assert_equal,
+    make_cluster,
+    model,
+    run,
+    train_until_stopped,
+    training_loop,
+)
 
 MODELS = ["bsp", "ssp:staleness=1", "async"]
 
@@ -29,7 +37,7 @@ def test_results_come_in_rank_order(seed: int | None) -> None:
 
 @pytest.mark.parametrize("model_name", ["bsp", "async"])
 def test_all_workers_end_with_the_same_values(seed: int | None, model_name: str) -> None:
-    first, *others = run(seed, steps(10), servers=2, workers=3, consistency=model_name)
+    first, *others = run(seed, training_loop(10), servers=2, workers=3, consistency=model_name)
     for other in others:
         assert_equal(first, other)
     assert not np.array_equal(first["big"], model()["big"])
@@ -54,7 +62,7 @@ def test_worker_exception_propagates_and_stops_others(seed: int | None) -> None:
             others.append(error)
             raise
 
-    with cluster(seed, workers=3) as local:
+    with make_cluster(seed, workers=3) as local:
         with pytest.raises(ZeroDivisionError, match="no examples in batch 7") as raised:
             local.run(train, timeout=DEADLINE_S)
         text = "".join(traceback.format_exception(raised.value))
@@ -85,7 +93,7 @@ def test_long_non_ascii_failure_message_is_reported(seed: int | None) -> None:
         client.tick()
         client.pull()
 
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         with pytest.raises(ValueError, match="損失"):
             local.run(train, timeout=DEADLINE_S)
         assert "損失" in local.status()["stopped"]
@@ -117,7 +125,7 @@ def test_start_status_pull_stop_results(seed: int | None) -> None:
                 at_three.set()
         return client.clock
 
-    with cluster(seed, optimizer="sgd:lr=1") as local:
+    with make_cluster(seed, optimizer="sgd:lr=1") as local:
         local.start(train)
         assert at_three.wait(DEADLINE_S)
         status = local.status()
@@ -135,15 +143,15 @@ def test_start_status_pull_stop_results(seed: int | None) -> None:
 
 
 def test_pull_right_after_start_waits_for_the_values(seed: int | None) -> None:
-    with cluster(seed) as local:
-        local.start(steps(2))
+    with make_cluster(seed) as local:
+        local.start(training_loop(2))
         assert local.pull(["w"])["w"].shape == (3, 4)
         local.results(timeout=DEADLINE_S)
 
 
 def test_repeated_pulls_reuse_one_reader() -> None:
-    with cluster(None) as local:
-        local.run(steps(1))
+    with make_cluster(None) as local:
+        local.run(training_loop(1))
         for _ in range(3):
             local.pull()
         backend: Any = local._backend
@@ -151,7 +159,7 @@ def test_repeated_pulls_reuse_one_reader() -> None:
 
 
 def test_pull_without_registration_raises(seed: int | None) -> None:
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         local.run(lambda client: None, timeout=DEADLINE_S)
         with pytest.raises(ps.StoppedError, match=r"no worker has registered parameters.*all workers are done"):
             local.pull()
@@ -168,8 +176,8 @@ def test_inspection_does_not_change_seeded_run() -> None:
     def checksum(inspect: bool) -> str:
         halfway.clear()
         resume.clear()
-        with cluster(3, consistency="async", workers=3) as local:
-            local.start(steps(10, pause))
+        with make_cluster(3, consistency="async", workers=3) as local:
+            local.start(training_loop(10, pause))
             assert halfway.wait(DEADLINE_S)
             if inspect:
                 inspector = threading.Thread(target=lambda: (local.pull(), local.status(), local.pull(["b"])))
@@ -184,10 +192,10 @@ def test_inspection_does_not_change_seeded_run() -> None:
 
 
 def test_stop_before_start_ends_the_run(seed: int | None) -> None:
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         local.stop("changed my mind")
         with pytest.raises(ps.StoppedError, match="changed my mind"):
-            local.run(until_stopped, timeout=DEADLINE_S)
+            local.run(train_until_stopped, timeout=DEADLINE_S)
 
 
 def test_html_repr_before_run_and_after_failure(seed: int | None) -> None:
@@ -195,7 +203,7 @@ def test_html_repr_before_run_and_after_failure(seed: int | None) -> None:
         client.log(**{"<script>": 1.0})
         raise ValueError("<b>")
 
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         assert "not started" in local._repr_html_()
         with pytest.raises(ValueError, match="<b>"):
             local.run(train, timeout=DEADLINE_S)
@@ -205,7 +213,7 @@ def test_html_repr_before_run_and_after_failure(seed: int | None) -> None:
 
 
 def test_one_cluster_runs_one_job(seed: int | None) -> None:
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         assert local.run(lambda client: client.rank, timeout=DEADLINE_S) == [0, 1]
         with pytest.raises(ps.ConfigError, match=r"can run only one job. Create a new cluster"):
             local.run(lambda client: client.rank)
@@ -214,16 +222,16 @@ def test_one_cluster_runs_one_job(seed: int | None) -> None:
 
 def test_works_inside_a_running_event_loop(seed: int | None) -> None:
     async def main() -> list[Any]:
-        return run(seed, steps(3))
+        return run(seed, training_loop(3))
 
     first, second = asyncio.run(main())
     assert_equal(first, second)
 
 
 def test_two_clusters_run_concurrently(seed: int | None) -> None:
-    with cluster(seed) as local, cluster(seed, consistency="async", servers=2) as other:
-        local.start(steps(8))
-        other.start(steps(8))
+    with make_cluster(seed) as local, make_cluster(seed, consistency="async", servers=2) as other:
+        local.start(training_loop(8))
+        other.start(training_loop(8))
         assert_equal(*other.results(timeout=DEADLINE_S))
         assert_equal(*local.results(timeout=DEADLINE_S))
         assert local.checksum() != other.checksum()
@@ -233,8 +241,10 @@ def test_two_clusters_run_concurrently(seed: int | None) -> None:
 
 
 def checksum(seed: int | None, **options: Any) -> str:
-    with cluster(seed, **{"servers": 2, "workers": 3, "optimizer": "momentum:lr=0.1,decay=0.9", **options}) as local:
-        local.run(steps(12), timeout=DEADLINE_S)
+    with make_cluster(
+        seed, **{"servers": 2, "workers": 3, "optimizer": "momentum:lr=0.1,decay=0.9", **options}
+    ) as local:
+        local.run(training_loop(12), timeout=DEADLINE_S)
         return local.checksum()
 
 

@@ -16,7 +16,14 @@ import pytest
 
 import ps
 from ps.worker.ops import registration
-from tests.integration.helpers import DEADLINE_S, assert_equal, cluster, our_threads, steps, until_stopped
+from tests.integration.helpers import (
+    DEADLINE_S,
+    assert_equal,
+    live_ps_threads,
+    make_cluster,
+    train_until_stopped,
+    training_loop,
+)
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 MODELS = ["bsp", "ssp:staleness=1", "async"]
@@ -31,8 +38,8 @@ def test_killed_worker_is_dropped_and_the_rest_finishes(seed: int | None, model_
         if client.rank == 1 and client.clock == 4:
             local.kill("worker:1")
 
-    with cluster(seed, workers=3, servers=2, consistency=model_name) as local:
-        first, killed, third = local.run(steps(10, crash), timeout=DEADLINE_S)
+    with make_cluster(seed, workers=3, servers=2, consistency=model_name) as local:
+        first, killed, third = local.run(training_loop(10, crash), timeout=DEADLINE_S)
         assert killed is None
         if not model_name.startswith("ssp"):  # under ssp each may read its own cache
             assert_equal(first, third)
@@ -49,10 +56,10 @@ def test_job_fails_if_lost_worker_does_not_restart(seed: int | None, model_name:
     options = {"on_worker_loss": "wait", "restart_s": 0.2}
     text = r"worker 1 was lost at clock \d and was not replaced within 0.2 s"
     with (
-        cluster(seed, workers=3, consistency=model_name, **options) as local,
+        make_cluster(seed, workers=3, consistency=model_name, **options) as local,
         pytest.raises(ps.StoppedError, match=text),
     ):
-        local.run(steps(10, crash), timeout=DEADLINE_S)
+        local.run(training_loop(10, crash), timeout=DEADLINE_S)
 
 
 def test_async_workers_do_not_wait_for_restart(seed: int | None) -> None:
@@ -66,7 +73,7 @@ def test_async_workers_do_not_wait_for_restart(seed: int | None) -> None:
                 local.kill("worker:1")
         return client.clock
 
-    with cluster(seed, workers=3, consistency="async", on_worker_loss="wait") as local:
+    with make_cluster(seed, workers=3, consistency="async", on_worker_loss="wait") as local:
         assert local.run(train, timeout=DEADLINE_S) == [10, None, 10]
 
 
@@ -80,12 +87,12 @@ def test_killed_server_fails_job_and_reports_lost_slices(seed: int | None, model
 
     def train(client: ps.Client) -> None:
         try:
-            steps(1000, crash)(client)
+            training_loop(1000, crash)(client)
         except BaseException as error:
             ended.append(type(error))
             raise
 
-    with cluster(seed, workers=3, servers=2, consistency=model_name) as local:
+    with make_cluster(seed, workers=3, servers=2, consistency=model_name) as local:
         pattern = r"server 0 was lost \(it was killed\|its process was killed\) with the only copy of"
         with pytest.raises(ps.StoppedError, match=pattern.replace(r"\|", "|")) as raised:
             local.run(train, timeout=DEADLINE_S)
@@ -106,7 +113,7 @@ def test_kill_from_main_thread_during_run(seed: int | None) -> None:
             started.set()
         return client.clock
 
-    with cluster(seed, workers=3) as local:
+    with make_cluster(seed, workers=3) as local:
         local.start(train)
         assert started.wait(DEADLINE_S)
         local.kill("worker:2")
@@ -119,7 +126,7 @@ def test_kill_from_main_thread_during_run(seed: int | None) -> None:
     "peer", ["worker:2", "server:1", "worker", "worker:x", "worker:-1", "worker:²", "controller", ""]
 )
 def test_kill_of_unknown_peer_lists_valid_peers(seed: int | None, peer: str) -> None:
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         local.run(lambda client: None, timeout=DEADLINE_S)
         with pytest.raises(ps.ConfigError, match="kill: expected one of worker:0 to worker:1, server:0 to server:0"):
             local.kill(peer)
@@ -137,7 +144,7 @@ def test_results_timeout_names_running_workers(seed: int | None) -> None:
         if client.rank == 1:
             release.wait(DEADLINE_S)  # in the simulator this blocks all workers
 
-    with cluster(seed, timeout_s=2.0) as local:
+    with make_cluster(seed, timeout_s=2.0) as local:
         local.start(train)
         with pytest.raises(ps.DeadlineError, match=r"After 0.5 s, train has not returned in .*worker 1 \(at clock 1\)"):
             local.results(timeout=0.5)
@@ -152,7 +159,7 @@ def test_blocked_simulation_raises_with_explanation() -> None:
         inside.set()
         release.wait(DEADLINE_S)
 
-    with cluster(1, timeout_s=0.2) as local:
+    with make_cluster(1, timeout_s=0.2) as local:
         local.start(train)
         assert inside.wait(DEADLINE_S)
         with pytest.raises(ps.DeadlineError, match=r"Virtual time has not advanced .*only one worker runs at a time"):
@@ -166,7 +173,7 @@ def test_simulation_without_events_raises() -> None:
         client.register({"w": np.zeros(3, np.float32)})
         client.spend(float("inf"))
 
-    with cluster(1) as local:
+    with make_cluster(1) as local:
         local.start(train)
         with pytest.raises(ps.DeadlineError, match="The simulation has no events left"):
             local.results()
@@ -188,16 +195,16 @@ def test_close_ends_workers_that_still_run(seed: int | None) -> None:
             client.spend(0.001)
             client.log(at=client.clock)
 
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         local.start(train)
         assert running.wait(DEADLINE_S)
-    assert our_threads() == []
+    assert live_ps_threads() == []
     with pytest.raises(ps.StoppedError, match=r"closed while workers \[0, 1\] were running"):
         local.results()
 
 
 def test_calls_before_start_and_after_close_raise(seed: int | None) -> None:
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         with pytest.raises(ps.ConfigError, match="pull: No job has started"):
             local.pull()
         with pytest.raises(ps.ConfigError, match="kill: No job has started"):
@@ -205,19 +212,19 @@ def test_calls_before_start_and_after_close_raise(seed: int | None) -> None:
         with pytest.raises(ps.ConfigError, match="results: No job has started"):
             local.results()
         with pytest.raises(ps.ConfigError, match="run: timeout: expected seconds > 0, or None for no limit, got 0"):
-            local.run(until_stopped, timeout=0)
+            local.run(train_until_stopped, timeout=0)
         with pytest.raises(ps.ConfigError, match="expected a function that takes a client, got 3"):
             local.run(3)  # type: ignore[arg-type]
         assert local.run(lambda client: 1, timeout=DEADLINE_S) == [1, 1]
     local.close()
-    for call in (local.pull, lambda: local.kill("worker:0"), local.stop, lambda: local.start(until_stopped)):
+    for call in (local.pull, lambda: local.kill("worker:0"), local.stop, lambda: local.start(train_until_stopped)):
         with pytest.raises(ps.ConfigError, match="This cluster is closed"):
             call()
     assert local.status()["stopped"] == "all workers are done" and local.results() == [1, 1] and local.checksum()
 
 
 def test_train_may_close_its_own_cluster(seed: int | None) -> None:
-    local = cluster(seed)
+    local = make_cluster(seed)
     local.start(lambda client: local.close())
     with pytest.raises(ps.StoppedError, match="closed while workers"):
         local.results(timeout=DEADLINE_S)
@@ -262,16 +269,18 @@ def test_keyboard_interrupt_stops_run_and_threads(seed: int | None) -> None:
 def test_repeated_clusters_leak_no_threads(seed: int | None, tmp_path: Path) -> None:
     before = threading.active_count()
     for attempt in range(8):
-        with cluster(seed, servers=2, workers=3, checkpoint_dir=str(tmp_path), checkpoint_every="1clocks") as local:
+        with make_cluster(
+            seed, servers=2, workers=3, checkpoint_dir=str(tmp_path), checkpoint_every="1clocks"
+        ) as local:
             if attempt % 4 == 0:
-                local.run(partial(steps(2)), timeout=DEADLINE_S)
+                local.run(partial(training_loop(2)), timeout=DEADLINE_S)
                 local.pull()
             elif attempt % 4 == 1:
                 with pytest.raises(ZeroDivisionError):
                     local.run(lambda client: 1 // 0, timeout=DEADLINE_S)
             elif attempt % 4 == 2:
-                local.start(until_stopped)
-        assert our_threads() == [] and threading.active_count() == before
+                local.start(train_until_stopped)
+        assert live_ps_threads() == [] and threading.active_count() == before
 
 
 @pytest.mark.parametrize(
@@ -297,11 +306,11 @@ def test_repeated_clusters_leak_no_threads(seed: int | None, tmp_path: Path) -> 
 def test_invalid_options_are_rejected(options: dict[str, Any], text: str) -> None:
     with pytest.raises(ps.ConfigError, match=text):
         ps.LocalCluster(**options)
-    assert our_threads() == []
+    assert live_ps_threads() == []
 
 
 def test_stop_interrupts_pending_registration(seed: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registration, "LAST_S", 0.01)
+    monkeypatch.setattr(registration, "STOP_GRACE_S", 0.01)
 
     def train(client: ps.Client) -> str:
         if client.rank == 1:
@@ -316,5 +325,5 @@ def test_stop_interrupts_pending_registration(seed: int | None, monkeypatch: pyt
 
     notified: list[bool] = []
 
-    with cluster(seed) as local:
+    with make_cluster(seed) as local:
         assert local.run(train, timeout=DEADLINE_S) == ["notified", "left"]

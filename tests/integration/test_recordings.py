@@ -14,11 +14,11 @@ import ps
 from ps.cli.main import main
 from ps.config import RunConfig
 from ps.errors import ConfigError, Error
-from ps.record.reader import Recording, recordings
+from ps.record.reader import Recording, open_recordings
 from ps.record.replay import Replay
-from ps.server.replay_log.format import End, file_of, packed, prefix_of
+from ps.server.replay_log.format import RecordingEnd, encode_entry, encode_prefix, recording_path
 from ps.sim.loop import Simulator
-from tests.recorded import MOMENTUM, one_slice, record, train
+from tests.recording_helpers import MOMENTUM, record, train, train_one_slice
 from tests.sim.helpers import end_scripts
 
 
@@ -29,8 +29,8 @@ def record_dir(tmp_path: Path) -> Path:
 
 
 def test_truncated_recording_replays_up_to_last_complete_entry(record_dir: Path) -> None:
-    record(record_dir, one_slice, servers=1, consistency="async")
-    path = file_of(record_dir, 0)
+    record(record_dir, train_one_slice, servers=1, consistency="async")
+    path = recording_path(record_dir, 0)
     data, ends = path.read_bytes(), list[int]()
     begin = data.index(b"\n") + 1
     list(Recording(path).entries(ends.append))
@@ -46,7 +46,7 @@ def test_truncated_recording_replays_up_to_last_complete_entry(record_dir: Path)
 
 def test_flipped_byte_is_always_detected(record_dir: Path) -> None:
     record(record_dir, servers=1, workers=1)
-    path = file_of(record_dir, 0)
+    path = recording_path(record_dir, 0)
     data = bytearray(path.read_bytes())
     for offset in [*range(0, 2000, 7), *range(2000, len(data), 997), len(data) - 1]:
         data[offset] ^= 0x10
@@ -75,7 +75,7 @@ def test_killed_server_recording_reproduces_its_last_state(record_dir: Path) -> 
     finally:
         end_scripts(sim)
         sim.close()
-    replays = [Replay(recording) for recording in recordings(record_dir)]
+    replays = [Replay(recording) for recording in open_recordings(record_dir)]
     first, second = [replay.run() for replay in replays]
     assert first.is_equal
     assert second.recorded is None and second.commits > 0
@@ -86,15 +86,15 @@ def test_killed_server_recording_reproduces_its_last_state(record_dir: Path) -> 
     ("damage", "text"),
     [
         (
-            lambda record_dir: file_of(record_dir, 1).unlink(),
+            lambda record_dir: recording_path(record_dir, 1).unlink(),
             "server-1.record: Cannot read the recording: No ",
         ),
         (
-            lambda record_dir: file_of(record_dir, 1).write_bytes(b"x" * 999),
+            lambda record_dir: recording_path(record_dir, 1).write_bytes(b"x" * 999),
             "server-1.record: This file is not a recording",
         ),
         (
-            lambda record_dir: file_of(record_dir, 0).write_bytes(file_of(record_dir, 1).read_bytes()),
+            lambda record_dir: recording_path(record_dir, 0).write_bytes(recording_path(record_dir, 1).read_bytes()),
             "server-0.record: This file was not recorded by server 0 of this run",
         ),
     ],
@@ -103,7 +103,7 @@ def test_error_names_missing_or_mismatched_file(record_dir: Path, damage: Callab
     record(record_dir)
     damage(record_dir)
     with pytest.raises(ConfigError, match=text):
-        recordings(record_dir)
+        open_recordings(record_dir)
 
 
 def test_unknown_format_version_is_rejected(record_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +111,7 @@ def test_unknown_format_version_is_rejected(record_dir: Path, monkeypatch: pytes
     record(record_dir)
     monkeypatch.undo()
     with pytest.raises(ConfigError, match=r"server-0\.record: .* version 2, but this release reads version 1\."):
-        recordings(record_dir)
+        open_recordings(record_dir)
 
 
 def test_existing_directory_is_not_overwritten(tmp_path: Path) -> None:
@@ -159,11 +159,11 @@ def test_command_distinguishes_mismatch_truncation_and_corruption(
     record_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     record(record_dir, servers=1)
-    path, ends = file_of(record_dir, 0), list[int]()
+    path, ends = recording_path(record_dir, 0), list[int]()
     list(Recording(path).entries(ends.append))
-    header, _ = packed(End(7), 1.0, ())
+    header, _ = encode_entry(RecordingEnd(7), 1.0, ())
     truncated = path.read_bytes()[: ends[-2]]
-    path.write_bytes(truncated + prefix_of(header, ()) + header)
+    path.write_bytes(truncated + encode_prefix(header, ()) + header)
     capsys.readouterr()
     assert psctl(str(record_dir)) == 1
     assert "checksum recorded 00000007, replayed " in capsys.readouterr().out

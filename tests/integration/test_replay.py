@@ -13,12 +13,23 @@ import ps
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.metrics import series
-from ps.record.reader import recordings
-from ps.record.replay import Changes, Replay, final_values
-from ps.server.core.log_records import Commit, Finished, Joined, LrChanged, Record
+from ps.record.reader import open_recordings
+from ps.record.replay import Replay, ReplayOptions, final_values
+from ps.server.core.log_records import ClockFinished, Commit, LrChanged, Record, WorkerJoined
 from ps.sim.loop import Simulator
 from ps.types import Array
-from tests.recorded import CLOCKS, MOMENTUM, SHAPES, Train, gradients, one_slice, record, replayed, start, train
+from tests.recording_helpers import (
+    CLOCKS,
+    MOMENTUM,
+    SHAPES,
+    Train,
+    gradients,
+    initial_values,
+    record,
+    replay_all,
+    train,
+    train_one_slice,
+)
 from tests.sim.helpers import end_scripts, restart
 
 MODELS = ["bsp", "ssp:staleness=1", "async", "quorum:n=2", "local:every=2,local_lr=0.1", "downpour:local_lr=0.1"]
@@ -37,7 +48,7 @@ def record_dir(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("consistency", MODELS)
 def test_replay_is_bitwise_identical_to_run(record_dir: Path, consistency: str, compression: str) -> None:
     checksum = record(record_dir, consistency=consistency, compression=compression, schedule="step:every=3,decay=0.5")
-    outcomes, replay_checksum = replayed(record_dir)
+    outcomes, replay_checksum = replay_all(record_dir)
     assert replay_checksum == checksum
     assert [outcome.is_equal for outcome in outcomes] == [True, True]
     assert all(outcome.commits >= CLOCKS // 2 and outcome.seconds > 0.0 for outcome in outcomes)
@@ -46,7 +57,7 @@ def test_replay_is_bitwise_identical_to_run(record_dir: Path, consistency: str, 
 @pytest.mark.parametrize("optimizer", ["staleness:kind=sqrt+dcasgd:lam=0.04+momentum:lr=0.1,decay=0.5", "adam:lr=0.01"])
 def test_optimizer_state_is_replayed(record_dir: Path, optimizer: str) -> None:
     checksum = record(record_dir, consistency="async", optimizer=optimizer)
-    assert replayed(record_dir)[1] == checksum
+    assert replay_all(record_dir)[1] == checksum
 
 
 @pytest.mark.parametrize("consistency", MODELS)
@@ -59,12 +70,12 @@ def test_partial_pushes_to_bundled_slice_are_replayed(record_dir: Path, consiste
             client.tick()
 
     checksum = record(record_dir, train, consistency=consistency, optimizer="adamw:lr=0.01,weight_decay=0.1")
-    assert replayed(record_dir)[1] == checksum
+    assert replay_all(record_dir)[1] == checksum
 
 
 def test_threaded_cluster_is_replayed(record_dir: Path) -> None:
     """The push order differs in every threaded run, so only the recording can reproduce this checksum."""
-    assert record(record_dir, consistency="async", seed=None) == replayed(record_dir)[1]
+    assert record(record_dir, consistency="async", seed=None) == replay_all(record_dir)[1]
 
 
 def test_factored_gradients_and_late_registration_are_replayed(record_dir: Path) -> None:
@@ -79,12 +90,12 @@ def test_factored_gradients_and_late_registration_are_replayed(record_dir: Path)
             client.push({"w": ps.Factors(*(part.astype(np.float32) for part in pushed))})
             client.tick()
 
-    assert record(record_dir, train, consistency="async") == replayed(record_dir)[1]
+    assert record(record_dir, train, consistency="async") == replay_all(record_dir)[1]
 
 
 def test_script_optimizer_and_learning_rates_are_replayed(record_dir: Path) -> None:
     def train(client: ps.Client) -> None:
-        client.register(start(), optimizer=MOMENTUM)
+        client.register(initial_values(), optimizer=MOMENTUM)
         for clock in range(CLOCKS):
             client.pull()
             client.push(gradients(client.rank, clock))
@@ -92,14 +103,14 @@ def test_script_optimizer_and_learning_rates_are_replayed(record_dir: Path) -> N
                 client.set_lr(0.02)
             client.tick()
 
-    assert record(record_dir, train, optimizer=None) == replayed(record_dir)[1]
+    assert record(record_dir, train, optimizer=None) == replay_all(record_dir)[1]
 
 
 def test_staleness_and_commit_counts_match_run_metrics(record_dir: Path) -> None:
     with ps.LocalCluster(servers=2, workers=3, consistency="async", seed=1, record=record_dir) as cluster:
         cluster.run(train)
         staleness = [dict(cluster.metrics())[f"server:{shard}"].histograms for shard in range(2)]
-    for outcome, histograms in zip(replayed(record_dir)[0], staleness, strict=True):
+    for outcome, histograms in zip(replay_all(record_dir)[0], staleness, strict=True):
         assert tuple(sorted(outcome.staleness.items())) == histograms[series("staleness")].buckets
         assert outcome.commits == histograms[series("staleness")].n
 
@@ -131,13 +142,13 @@ def reference_momentum(log: list[Record], lr: float, set_lr: float) -> Array:
 
     The learning rate halves every 3 clocks until the script sets it.
     """
-    w_N, v_N = start()["w"], np.zeros(SHAPES["w"], np.float32)
+    w_N, v_N = initial_values()["w"], np.zeros(SHAPES["w"], np.float32)
     finished, rates = [0, 0, 0], {0: lr, 3: lr / 2, 6: lr / 4}
     for entry in log:
         if isinstance(entry, LrChanged):
             rates = {clock: rate for clock, rate in rates.items() if clock < entry.at_clock}
             rates[entry.at_clock] = set_lr
-        if isinstance(entry, Finished):
+        if isinstance(entry, ClockFinished):
             finished[entry.worker] = entry.clock
         if isinstance(entry, Commit):
             (push,) = entry.contributions
@@ -149,11 +160,11 @@ def reference_momentum(log: list[Record], lr: float, set_lr: float) -> Array:
 
 @pytest.mark.parametrize(("lr", "set_lr"), [(None, 0.2), (0.05, 0.1)])
 def test_changed_lr_matches_numpy_reference(record_dir: Path, lr: float | None, set_lr: float) -> None:
-    (log,) = record_simulation(record_dir, one_slice, consistency="async", schedule="step:every=3,decay=0.5")
+    (log,) = record_simulation(record_dir, train_one_slice, consistency="async", schedule="step:every=3,decay=0.5")
     commits = [record for record in log if isinstance(record, Commit)]
     assert len(commits) == 3 * CLOCKS and any(record.staleness for record in commits)
-    (recording,) = recordings(record_dir)
-    replay = Replay(recording, Changes(lr=lr))
+    (recording,) = open_recordings(record_dir)
+    replay = Replay(recording, ReplayOptions(lr=lr))
     replay.run()
     actual = final_values([replay])["w"]
     np.testing.assert_allclose(actual, reference_momentum(log, lr or 0.1, set_lr), rtol=2e-6, atol=2e-6)
@@ -168,7 +179,7 @@ def test_pipeline_run_scales_lr_by_number_of_pipelines(record_dir: Path) -> None
             client.push_pull(own)
 
     checksum = record(record_dir, split, workers=4, parts=2, consistency="async", optimizer="sgd:lr=0.1")
-    assert replayed(record_dir, lr=0.1)[1] == checksum
+    assert replay_all(record_dir, lr=0.1)[1] == checksum
 
 
 @pytest.mark.parametrize(
@@ -189,7 +200,7 @@ def test_changed_options_match_run_with_those_options(
     """The gradients do not depend on the parameters, so the reference run applies the same ones in the same order."""
 
     def train(client: ps.Client) -> None:
-        client.register(start())
+        client.register(initial_values())
         for clock in range(CLOCKS):
             client.pull()
             client.push(gradients(client.rank, clock), weight=1.0 + client.rank)
@@ -198,7 +209,7 @@ def test_changed_options_match_run_with_those_options(
     schedule = {"schedule": changes["schedule"]} if "schedule" in changes else {}
     recorded = record(record_dir, train, consistency=consistency)
     reference = record(tmp_path / "reference", train, consistency=consistency, **options, **schedule)
-    outcomes, replay_checksum = replayed(record_dir, **changes)
+    outcomes, replay_checksum = replay_all(record_dir, **changes)
     assert replay_checksum == reference != recorded
     assert not any(outcome.is_equal for outcome in outcomes)
 
@@ -211,20 +222,20 @@ def test_reencoding_drops_residual_of_restarted_worker(record_dir: Path, tmp_pat
 
     options = dict(on_worker_loss="wait", servers=2)
     logs = record_simulation(record_dir, train, plan, **options)
-    assert any(isinstance(record, Joined) and record.incarnation == 2 for record in logs[0])
+    assert any(isinstance(record, WorkerJoined) and record.incarnation == 2 for record in logs[0])
     record_simulation(tmp_path / "reference", train, plan, **options, compression="onebit")
-    assert replayed(record_dir, compression="onebit")[1] == replayed(tmp_path / "reference")[1]
+    assert replay_all(record_dir, compression="onebit")[1] == replay_all(tmp_path / "reference")[1]
 
 
 def test_changed_schedule_uses_first_clock_of_round(record_dir: Path, tmp_path: Path) -> None:
     """Pseudo-gradients are differences of parameter values, so the reference run matches only up to rounding."""
     schedule = "step:every=3,decay=0.5"
     record(record_dir, consistency="local:every=2,local_lr=0.1")
-    replays = [Replay(recording, Changes(schedule=schedule)) for recording in recordings(record_dir)]
+    replays = [Replay(recording, ReplayOptions(schedule=schedule)) for recording in open_recordings(record_dir)]
     for replay in replays:
         replay.run()
     record(tmp_path / "reference", consistency="local:every=2,local_lr=0.1", schedule=schedule)
-    references = [Replay(recording) for recording in recordings(tmp_path / "reference")]
+    references = [Replay(recording) for recording in open_recordings(tmp_path / "reference")]
     assert all(replay.run().is_equal for replay in references)
     expected = final_values(references)
     for name, value in final_values(replays).items():
@@ -235,17 +246,17 @@ def test_schedule_uses_round_clocks_of_each_fragment(record_dir: Path) -> None:
     """Fragments are staggered, so their rounds begin at different clocks."""
     schedule = "inverse_sqrt:warmup=2"
     checksum = record(record_dir, consistency="local:every=4,fragments=2,local_lr=0.1", schedule=schedule)
-    assert replayed(record_dir, schedule=schedule)[1] == checksum
+    assert replay_all(record_dir, schedule=schedule)[1] == checksum
 
 
 def test_compressed_recording_accepts_new_lr_but_not_new_codec(record_dir: Path) -> None:
     checksum = record(record_dir, consistency="async", compression="onebit")
-    assert replayed(record_dir, compression="onebit")[1] == checksum
-    assert replayed(record_dir, lr=0.01)[1] != checksum
+    assert replay_all(record_dir, compression="onebit")[1] == checksum
+    assert replay_all(record_dir, lr=0.01)[1] != checksum
     with pytest.raises(ConfigError, match="--compression: Cannot re-encode gradients recorded with onebit as topk"):
-        replayed(record_dir, compression="topk")
+        replay_all(record_dir, compression="topk")
     with pytest.raises(ConfigError, match="--compression: Cannot re-encode gradients recorded with onebit as none"):
-        replayed(record_dir, compression="none")
+        replay_all(record_dir, compression="none")
 
 
 @pytest.mark.parametrize(
@@ -263,5 +274,5 @@ def test_compressed_recording_accepts_new_lr_but_not_new_codec(record_dir: Path)
 def test_invalid_changes_are_rejected(record_dir: Path, changes: dict[str, Any], text: str) -> None:
     record(record_dir)
     with pytest.raises(ConfigError) as caught:
-        replayed(record_dir, **changes)
+        replay_all(record_dir, **changes)
     assert str(caught.value).startswith(text)

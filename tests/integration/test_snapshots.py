@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import ps
-from tests.integration.helpers import DEADLINE_S, Arrays, assert_equal, cluster, model, steps
+from tests.integration.helpers import DEADLINE_S, Arrays, assert_equal, make_cluster, model, training_loop
 
 BIG = 4 * 5000  # bytes of model()["big"]; the other parameters share one slice
 
@@ -41,7 +41,7 @@ def push_on_signal(events: list[threading.Event]) -> Any:
 
 def test_only_changed_slices_are_transferred() -> None:
     events = [threading.Event() for _ in range(4)]
-    with cluster(None, workers=1, servers=2, optimizer="sgd:lr=1") as local:
+    with make_cluster(None, workers=1, servers=2, optimizer="sgd:lr=1") as local:
         local.start(push_on_signal(events))
         first = local.snapshot()
         assert_equal(first.values, model())
@@ -68,8 +68,8 @@ def test_only_changed_slices_are_transferred() -> None:
 
 
 def test_final_snapshot_matches_trained_values(seed: int | None) -> None:
-    with cluster(seed, servers=2, consistency="async") as local:
-        results = local.run(steps(12), timeout=DEADLINE_S)
+    with make_cluster(seed, servers=2, consistency="async") as local:
+        results = local.run(training_loop(12), timeout=DEADLINE_S)
         snapshot = local.snapshot()
         assert_equal(snapshot.values, local.pull())
         assert any(all((snapshot.values[n] == r[n]).all() for n in r) for r in results)
@@ -77,8 +77,8 @@ def test_final_snapshot_matches_trained_values(seed: int | None) -> None:
 
 
 def test_recent_snapshot_is_served_from_cache(seed: int | None) -> None:
-    with cluster(seed) as local:
-        local.run(steps(3), timeout=DEADLINE_S)
+    with make_cluster(seed) as local:
+        local.run(training_loop(3), timeout=DEADLINE_S)
         first = local.snapshot(max_age=float("inf"))
         assert first.values.keys() == model().keys()
         before = pull_traffic(local)
@@ -90,16 +90,16 @@ def test_recent_snapshot_is_served_from_cache(seed: int | None) -> None:
 
 
 def test_snapshot_is_read_only() -> None:
-    with cluster(1) as local:
-        local.run(steps(1), timeout=DEADLINE_S)
+    with make_cluster(1) as local:
+        local.run(training_loop(1), timeout=DEADLINE_S)
         with pytest.raises(ValueError, match="read-only"):
             local.snapshot().values["w"][0] = 1
         local.pull()["w"][0] = 1
 
 
 def test_concurrent_snapshots_share_one_request() -> None:
-    with cluster(None) as local:
-        local.run(steps(3), timeout=DEADLINE_S)
+    with make_cluster(None) as local:
+        local.run(training_loop(3), timeout=DEADLINE_S)
         before, seen = pull_traffic(local), list[Arrays]()
         threads = [threading.Thread(target=lambda: seen.append(local.snapshot(max_age=1e6).values)) for _ in range(8)]
         for thread in threads:
@@ -112,7 +112,7 @@ def test_concurrent_snapshots_share_one_request() -> None:
 
 
 def test_close_interrupts_read_in_another_thread() -> None:
-    with cluster(None) as local:
+    with make_cluster(None) as local:
         errors: list[str] = []
 
         def close_during_read(reader: ps.Reader) -> None:
@@ -142,7 +142,7 @@ def test_close_interrupts_read_in_another_thread() -> None:
     ],
 )
 def test_invalid_arguments_are_rejected(arguments: dict[str, Any], text: str) -> None:
-    with cluster(1) as local:
-        local.run(steps(1), timeout=DEADLINE_S)
+    with make_cluster(1) as local:
+        local.run(training_loop(1), timeout=DEADLINE_S)
         with pytest.raises(ps.ConfigError, match=text):
             local.snapshot(**arguments)

@@ -274,7 +274,7 @@ def test_sweep_rejects_folder_with_unrelated_files(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "out")
 
 
-@pytest.mark.skipif(netlab.missing() is not None, reason=str(netlab.missing()))
+@pytest.mark.skipif(netlab.unavailable_reason() is not None, reason=str(netlab.unavailable_reason()))
 @pytest.mark.parametrize("servers", ["1", '"colocated"'])
 def test_netlab_run_survives_partition(tmp_path: Path, servers: str) -> None:
     text = real_time_experiment("netlab").replace("[run]", f"[run]\nservers = {servers}")

@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 import ps
-from ps.cli.status import tables
+from ps.cli.status import table_sizes
 from ps.config import RunConfig
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
-from tests.integration.helpers import DEADLINE_S, cluster
+from tests.integration.helpers import DEADLINE_S, make_cluster
 from tests.integration.test_tables import train
 
 
@@ -28,7 +28,7 @@ def one_row_each(client: ps.Client) -> int:
 
 
 def test_quorum_completes_when_workers_use_disjoint_buckets(seed: int | None) -> None:
-    with cluster(seed, workers=2, servers=2, optimizer="add", consistency="quorum:n=2") as local:
+    with make_cluster(seed, workers=2, servers=2, optimizer="add", consistency="quorum:n=2") as local:
         assert local.run(one_row_each, timeout=DEADLINE_S) == [12, 12]
         assert local.pull(rows={"t": [1, 8]})["t"].tolist() == [[12], [12]]
 
@@ -63,7 +63,7 @@ def test_step_with_no_ids_succeeds(seed: int | None, consistency: str) -> None:
         client.tick()
         return client.pull(rows={"t": np.zeros((3, 0), int)})["t"].shape
 
-    with cluster(seed, workers=2, consistency=consistency) as local:
+    with make_cluster(seed, workers=2, consistency=consistency) as local:
         assert local.run(empty, timeout=DEADLINE_S) == [(3, 0, 2)] * 2
 
 
@@ -75,7 +75,7 @@ def test_servers_report_row_counts() -> None:
     metrics = {}
     for shard, server in sim.servers.items():
         metrics[f"server:{shard}"] = server.snapshot_metrics().to_dict()
-    [(name, rows, nbytes, evicted)] = tables({"metrics": metrics})
+    [(name, rows, nbytes, evicted)] = table_sizes({"metrics": metrics})
     assert (name, rows, evicted) == ("t", 2, 0) and nbytes >= 2 * (4 + 8)
 
 
@@ -120,12 +120,12 @@ def test_restarted_worker_reads_same_row_versions(replicas: int) -> None:
             client.barrier()
             return client.pull(rows={"t": np.arange(300)})["t"]
 
-        sim = Simulator(RunConfig.check(options), LinkFaults(drop=0.3), seed=2, copies=replicas > 1)
+        sim = Simulator(RunConfig.check(options), LinkFaults(drop=0.3), seed=2, failover=replicas > 1)
         scripts = [sim.run_worker(rank, train_from_clock) for rank in range(2)]
         for kill_clock in kill_clocks:
             sim.run(lambda: clock_W[1] >= kill_clock, 1_000_000)  # noqa: B023
             sim.kill_worker(1)
-            sim.run(lambda then=sim.now + 1: sim.now >= then or sim.is_quiet, 1_000_000)
+            sim.run(lambda then=sim.now + 1: sim.now >= then or sim.is_finished, 1_000_000)
             scripts[1] = sim.run_worker(1, train_from_clock)
         sim.run(lambda: all(script.is_over for script in scripts), 1_000_000)
         assert [script.error for script in scripts] == [None] * 2
@@ -146,5 +146,5 @@ def test_id_and_gradient_buffers_can_be_reused_while_requests_are_in_flight(seed
         assert pull.result()["t"].tolist() == [[1]]
         return client.pull(rows={"t": [1, 2, 3]})["t"].tolist()
 
-    with cluster(seed, workers=1, optimizer="add") as local:
+    with make_cluster(seed, workers=1, optimizer="add") as local:
         assert local.run(reuse_buffers, timeout=DEADLINE_S) == [[[10], [1], [0]]]

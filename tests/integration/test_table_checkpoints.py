@@ -11,8 +11,8 @@ from safetensors.numpy import load_file
 
 import ps
 from ps.checkpoint.export import export
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.types import Array
 from tests.unit.cli.test_cli import psctl
@@ -59,8 +59,8 @@ def test_resumed_run_matches_uninterrupted_run(directory: str, servers: int, see
 
 
 def test_export_matches_server_state(directory: str, tmp_path: Path) -> None:
-    store, target = Store(directory), tmp_path / "model.safetensors"
-    manifest, _ = Series(store).newest()
+    store, target = CheckpointStore(directory), tmp_path / "model.safetensors"
+    manifest, _ = CheckpointSeries(store).newest()
     assert manifest is not None and manifest.version == 2  # older releases would take tables for empty arrays
     export(store, manifest, target)
     assert_same(load_file(target), run_training(manifest.clock))
@@ -75,7 +75,7 @@ def test_delta_export_updates_older_export(tmp_path: Path, capsys: pytest.Captur
     config = {"workers": 2, "seed": 3, "optimizer": "adagrad:lr=0.1"}
     with ps.LocalCluster(**config, checkpoint_dir=directory, checkpoint_every="9clocks") as cluster:
         cluster.run(train_with_churn)
-    newest = max(Series(Store(directory)).numbers())
+    newest = max(CheckpointSeries(CheckpointStore(directory)).numbers())
     files = {}
     for name, flags in (("old", ("--number", str(newest - 1))), ("change", ("--since", str(newest - 1))), ("new", ())):
         assert psctl(capsys, "checkpoints", directory, "--export", str(tmp_path / name), *flags)[0] == 0

@@ -14,7 +14,7 @@ import pytest
 import ps
 from ps.tables import frame
 from ps.tables import rows as tables
-from tests.integration.helpers import DEADLINE_S, cluster
+from tests.integration.helpers import DEADLINE_S, make_cluster
 
 ROWS, COLUMNS, CLOCKS = 60, 3, 15
 IDS = np.random.default_rng(0).integers(0, 2**64, ROWS, np.uint64)
@@ -46,7 +46,7 @@ def train(client: ps.Client, buckets: int = 8) -> Any:
 @pytest.mark.parametrize("optimizer", ["sgd:lr=0.5", "adagrad:lr=0.1", "add"])
 @pytest.mark.parametrize("servers", [1, 3])
 def test_table_matches_dense_parameter_bitwise(seed: int | None, optimizer: str, servers: int) -> None:
-    with cluster(seed, workers=3, servers=servers, optimizer=optimizer, clip_value=1.0) as local:
+    with make_cluster(seed, workers=3, servers=servers, optimizer=optimizer, clip_value=1.0) as local:
         for table, dense in local.run(train, timeout=DEADLINE_S):
             assert table.tobytes() == dense.tobytes()
 
@@ -90,7 +90,7 @@ def test_large_pull_is_split_across_frames(monkeypatch: pytest.MonkeyPatch) -> N
 
 @pytest.mark.parametrize("consistency", ["async", "ssp:staleness=2"])
 def test_table_matches_dense_under_async_and_ssp(seed: int | None, consistency: str) -> None:
-    with cluster(seed, workers=3, servers=1, optimizer="adagrad:lr=0.1", consistency=consistency) as local:
+    with make_cluster(seed, workers=3, servers=1, optimizer="adagrad:lr=0.1", consistency=consistency) as local:
         for table, dense in local.run(train, timeout=DEADLINE_S):
             assert table.tobytes() == dense.tobytes()
 
@@ -107,7 +107,7 @@ def test_worker_without_leased_data_keeps_pace(others: Any) -> None:
             batches += 1
         return client.clock, batches
 
-    with cluster(1, workers=2, optimizer="add") as local:
+    with make_cluster(1, workers=2, optimizer="add") as local:
         (first, second), batches = zip(*local.run(train, timeout=DEADLINE_S), strict=True)
         assert first == second and sum(batches) == 7 < 2 * first
         ids, rows = local.table("t")
@@ -150,7 +150,7 @@ def test_reader_pulls_rows_and_whole_tables(seed: int | None) -> None:
         client.push({"t": ps.Rows([5, -7, 5], [[1, 2], [3, 4], [1, 2]])})
         client.tick()
 
-    with cluster(seed, workers=1, servers=2, optimizer="add") as local:
+    with make_cluster(seed, workers=1, servers=2, optimizer="add") as local:
         local.run(push_rows, timeout=DEADLINE_S)
         values, (ids, rows) = local.pull(rows={"t": [[5, 6]]}), local.table("t")
         assert list(local.snapshot().values) == ["w"]

@@ -18,7 +18,7 @@ BATCH = 8  # examples per worker and step
 Array = np.ndarray[Any, Any]
 
 
-def wide(enabled: bool) -> AbstractContextManager[None]:
+def float64_mode(enabled: bool) -> AbstractContextManager[None]:
     """Enable or disable float64. The setting is thread-local, so each worker must apply it."""
     context: AbstractContextManager[None] = jax.enable_x64(enabled)
     return context
@@ -51,14 +51,14 @@ def loss(params: Any, x: Any, y: Any) -> jax.Array:
 gradient = jax.jit(jax.grad(loss))
 
 
-def batch_of(step: int, worker: int, rows: int = BATCH, dtype: Any = np.float32) -> tuple[Array, Array]:
+def make_batch(step: int, worker: int, rows: int = BATCH, dtype: Any = np.float32) -> tuple[Array, Array]:
     """Return a worker's batch for one step."""
     x, y = data(dtype)
     indices = (np.arange(rows) + BATCH * (3 * step + worker)) % len(x)
     return x[indices], y[indices]
 
 
-def whole_loss(params: Any) -> float:
+def full_loss(params: Any) -> float:
     return float(loss(params, *data()))
 
 
@@ -68,7 +68,7 @@ def run(train: Callable[[ps.Client], Any], workers: int = 1, **options: Any) -> 
         return cluster.run(train)
 
 
-def together(
+def train_distributed(
     spec: str | optax.GradientTransformation | None,
     workers: int,
     steps: int,
@@ -80,14 +80,14 @@ def together(
     """Train on a cluster with `options`, and return each worker's final parameters."""
 
     def train(client: ps.Client) -> Any:
-        with wide(dtype == np.float64):
+        with float64_mode(dtype == np.float64):
             params = initial_params(dtype)
             if client.rank:  # must be replaced by rank 0's values
                 params = jax.tree.map(lambda leaf: leaf + 1, params)
             optimizer = ps.jax.DistributedOptimizer(spec, params, client)
             rows = batches[client.rank] if batches else BATCH
             for step in range(steps):
-                grads = gradient(optimizer.params, *batch_of(step, client.rank, rows, dtype))
+                grads = gradient(optimizer.params, *make_batch(step, client.rank, rows, dtype))
                 optimizer.step(grads, weight=rows)
             client.barrier()  # while a pull is in flight
             return jax.tree.map(np.array, optimizer.params)
@@ -95,7 +95,7 @@ def together(
     return run(train, workers, **{"servers": 2, **options})
 
 
-def alone(
+def train_reference(
     make: Callable[[], optax.GradientTransformation],
     workers: int,
     steps: int,
@@ -105,7 +105,7 @@ def alone(
 ) -> Any:
     """Train in one process with optax, using the example-weighted mean of all workers' gradients."""
     rows = list(batches) or [BATCH] * workers
-    with wide(dtype == np.float64):
+    with float64_mode(dtype == np.float64):
         inner, params = make(), initial_params(dtype)
         params = jax.tree.map(jnp.asarray, params)
         state = inner.init(params)
@@ -119,7 +119,7 @@ def alone(
             return optax.apply_updates(params, updates), state
 
         for step in range(steps):
-            grads = [gradient(params, *batch_of(step, worker, n, dtype)) for worker, n in enumerate(rows)]
+            grads = [gradient(params, *make_batch(step, worker, n, dtype)) for worker, n in enumerate(rows)]
             params, state = update(grads, state, params)
         return jax.tree.map(np.array, params)
 

@@ -10,7 +10,16 @@ import numpy as np
 import optax
 import pytest
 
-from tests.jax.models import alone, batch_of, distance, flat, gradient, initial_params, together, wide
+from tests.jax.models import (
+    distance,
+    flat,
+    float64_mode,
+    gradient,
+    initial_params,
+    make_batch,
+    train_distributed,
+    train_reference,
+)
 
 STEPS = 30
 OPTAX: dict[str, Callable[[], optax.GradientTransformation]] = {
@@ -27,39 +36,41 @@ OPTAX: dict[str, Callable[[], optax.GradientTransformation]] = {
 @pytest.mark.parametrize("spec", OPTAX)
 @pytest.mark.parametrize("workers", [1, 3])
 def test_bsp_in_double_precision(spec: str, workers: int) -> None:
-    values = together(spec, workers, STEPS, dtype=np.float64)
+    values = train_distributed(spec, workers, STEPS, dtype=np.float64)
     assert all(np.array_equal(flat(values[0]), flat(other)) for other in values)
-    assert distance(values[0], alone(OPTAX[spec], workers, STEPS, dtype=np.float64)) < 1e-12
+    assert distance(values[0], train_reference(OPTAX[spec], workers, STEPS, dtype=np.float64)) < 1e-12
 
 
 @pytest.mark.parametrize("spec", OPTAX)
 def test_bsp_in_single_precision(spec: str) -> None:
     """optax computes 1 - 0.999^t in float32, with an initial error of 3e-5. The servers use float64."""
     bound = 5e-6 if "adamw" in spec else 1e-6
-    assert distance(together(spec, 2, STEPS)[0], alone(OPTAX[spec], 2, STEPS)) < bound
+    assert distance(train_distributed(spec, 2, STEPS)[0], train_reference(OPTAX[spec], 2, STEPS)) < bound
 
 
 def test_gradients_are_weighted_by_example_count() -> None:
     """Batches of 12 and 4 examples give the same step as one batch of 16."""
-    values = together("sgd:lr=0.05", 2, 10, dtype=np.float64, batches=(12, 4))
-    assert distance(values[0], alone(OPTAX["sgd:lr=0.05"], 2, 10, dtype=np.float64, batches=(12, 4))) < 1e-12
+    values = train_distributed("sgd:lr=0.05", 2, 10, dtype=np.float64, batches=(12, 4))
+    assert distance(values[0], train_reference(OPTAX["sgd:lr=0.05"], 2, 10, dtype=np.float64, batches=(12, 4))) < 1e-12
 
 
 def test_run_optimizer_is_used_when_script_has_none() -> None:
-    values = together(None, 2, 10, dtype=np.float64, optimizer="momentum:lr=0.02,decay=0.8")
-    assert distance(values[0], alone(OPTAX["momentum:lr=0.02,decay=0.8"], 2, 10, dtype=np.float64)) < 1e-12
+    values = train_distributed(None, 2, 10, dtype=np.float64, optimizer="momentum:lr=0.02,decay=0.8")
+    assert distance(values[0], train_reference(OPTAX["momentum:lr=0.02,decay=0.8"], 2, 10, dtype=np.float64)) < 1e-12
 
 
 @pytest.mark.parametrize("spec", OPTAX)
 def test_single_worker_local_steps_match_optax(spec: str) -> None:
     """With one worker and the outer optimizer `sgd:lr=1`, the servers adopt the worker's parameters exactly."""
-    values = together(spec, 1, 12, dtype=np.float64, consistency="local:every=4", optimizer="sgd:lr=1")
-    assert distance(values[0], alone(OPTAX[spec], 1, 12, dtype=np.float64)) < 1e-12
+    values = train_distributed(spec, 1, 12, dtype=np.float64, consistency="local:every=4", optimizer="sgd:lr=1")
+    assert distance(values[0], train_reference(OPTAX[spec], 1, 12, dtype=np.float64)) < 1e-12
 
 
 def test_local_sgd_with_period_one_matches_bsp() -> None:
-    values = together("sgd:lr=0.05", 3, 20, dtype=np.float64, consistency="local:every=1", optimizer="sgd:lr=1")
-    assert distance(values[0], together("sgd:lr=0.05", 3, 20, dtype=np.float64)[0]) < 1e-12
+    values = train_distributed(
+        "sgd:lr=0.05", 3, 20, dtype=np.float64, consistency="local:every=1", optimizer="sgd:lr=1"
+    )
+    assert distance(values[0], train_distributed("sgd:lr=0.05", 3, 20, dtype=np.float64)[0]) < 1e-12
 
 
 def reference_diloco(workers: int, steps: int, every: int, fragments: int, overlap: int, mix: float) -> list[Any]:
@@ -69,7 +80,7 @@ def reference_diloco(workers: int, steps: int, every: int, fragments: int, overl
     overlap is plain DiLoCo (arXiv 2311.08105, algorithm 1). The small parameters share the first slice, and the large
     weight has the second.
     """
-    with wide(True):
+    with float64_mode(True):
         inner, shared = optax.adamw(5e-3), initial_params(np.float64)
         update, structure = jax.jit(inner.update), jax.tree.structure(shared)
         states, worker_leaves = [inner.init(shared)] * workers, [jax.tree.leaves(shared)] * workers
@@ -78,7 +89,7 @@ def reference_diloco(workers: int, steps: int, every: int, fragments: int, overl
         for clock in range(1, steps + 1):
             for worker, leaves in enumerate(worker_leaves):
                 params = jax.tree.unflatten(structure, leaves)
-                grads = gradient(params, *batch_of(clock - 1, worker, dtype=np.float64))
+                grads = gradient(params, *make_batch(clock - 1, worker, dtype=np.float64))
                 updates, states[worker] = update(grads, states[worker], params)
                 worker_leaves[worker] = jax.tree.leaves(optax.apply_updates(params, updates))
             for i, leaf in enumerate(theta):
@@ -99,7 +110,7 @@ def reference_diloco(workers: int, steps: int, every: int, fragments: int, overl
     ("every", "fragments", "overlap", "mix"), [(5, 1, 0, 0.0), (4, 2, 0, 0.0), (6, 2, 2, 0.5), (5, 1, 3, 0.25)]
 )
 def test_diloco_with_inner_adamw_matches_reference(every: int, fragments: int, overlap: int, mix: float) -> None:
-    values = together(
+    values = train_distributed(
         optax.adamw(5e-3), 3, 20, dtype=np.float64, optimizer="nesterov:lr=0.7,decay=0.9",
         consistency=f"local:every={every},fragments={fragments},overlap={overlap},mix={mix}",
     )  # fmt: skip

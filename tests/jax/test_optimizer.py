@@ -17,8 +17,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import ps
 from ps.errors import ConfigError
 from ps.jax import DistributedOptimizer
-from tests.jax.models import batch_of, flat, gradient, initial_params, loss, run, together, whole_loss
-from tests.runs import MODELS
+from tests.jax.models import flat, full_loss, gradient, initial_params, loss, make_batch, run, train_distributed
+from tests.run_configs import MODELS
 
 LOCAL = {"consistency": "local:every=4", "optimizer": "sgd:lr=1"}
 
@@ -43,15 +43,15 @@ def assert_rejected(message: str, spec: Any = "sgd:lr=0.1", params: Any = None, 
 
 @pytest.mark.parametrize("options", MODELS, ids=lambda options: ",".join(options.values()))
 def test_same_script_trains_under_every_consistency_model(options: dict[str, Any]) -> None:
-    values = together("momentum:lr=0.1,decay=0.5", 2, 50, seed=1, **options)
-    before = whole_loss(initial_params())
-    assert all(whole_loss(result) < 0.5 * before for result in values)
+    values = train_distributed("momentum:lr=0.1,decay=0.5", 2, 50, seed=1, **options)
+    before = full_loss(initial_params())
+    assert all(full_loss(result) < 0.5 * before for result in values)
 
 
 def test_local_lr_is_used_when_script_has_no_optimizer() -> None:
     options: dict[str, Any] = {"consistency": "local:every=4,local_lr=0.1", "optimizer": "sgd:lr=1"}
-    for result in together(None, 2, 80, seed=1, **options):
-        assert whole_loss(result) < 0.7 * whole_loss(initial_params())
+    for result in train_distributed(None, 2, 80, seed=1, **options):
+        assert full_loss(result) < 0.7 * full_loss(initial_params())
 
 
 @pytest.mark.parametrize("options", [{}, LOCAL], ids=["bsp", "local"])
@@ -67,7 +67,7 @@ def test_jitted_function_is_traced_once(options: dict[str, Any]) -> None:
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("adam:lr=0.01", {"net": initial_params(), "gain": 1.0}, client)
         for step in range(10):
-            _, grads = traced_loss(optimizer.params, *batch_of(step, 0))
+            _, grads = traced_loss(optimizer.params, *make_batch(step, 0))
             optimizer.step(grads)
 
     run(train, **options)
@@ -151,7 +151,7 @@ def test_leaves_stay_on_their_devices() -> None:
 def test_params_stay_current_during_idle_clocks() -> None:
     def train(client: ps.Client) -> Any:
         optimizer, steps = DistributedOptimizer("sgd:lr=0.1", initial_params(), client), 0
-        for x, y in ps.data.leased(batch_of(0, 0, 56), client, batch=8, epochs=1, lease=16):
+        for x, y in ps.data.leased(make_batch(0, 0, 56), client, batch=8, epochs=1, lease=16):
             optimizer.step(gradient(optimizer.params, x, y), weight=len(x))
             steps += 1
         return client.clock - steps, flat(optimizer.params), flat(optimizer.pull())
@@ -166,7 +166,7 @@ def test_parameters_frozen_by_run_do_not_change(options: dict[str, Any]) -> None
     def train(client: ps.Client) -> Any:
         optimizer = DistributedOptimizer("adamw:lr=0.1", initial_params(), client)
         for step in range(6):
-            optimizer.step(gradient(optimizer.params, *batch_of(step, 0)))
+            optimizer.step(gradient(optimizer.params, *make_batch(step, 0)))
         return optimizer.params
 
     (after,) = run(train, parameters=({"match": "layers/0/*", "frozen": True},), **options)
@@ -182,7 +182,7 @@ def test_local_moments_are_part_of_worker_state() -> None:
         history = [flat(optimizer.params)]
 
         def step(number: int) -> None:
-            optimizer.step(gradient(initial_params(), *batch_of(number, 0)))
+            optimizer.step(gradient(initial_params(), *make_batch(number, 0)))
             history.append(flat(optimizer.params))
 
         step(0)
@@ -334,7 +334,7 @@ def test_step_without_reading_params_warns(caplog: pytest.LogCaptureFixture) -> 
         params = initial_params()
         optimizer = DistributedOptimizer("sgd:lr=0.1", params, client)
         for clock in range(4):
-            optimizer.step(gradient(params, *batch_of(clock, 0)))  # deliberately not optimizer.params
+            optimizer.step(gradient(params, *make_batch(clock, 0)))  # deliberately not optimizer.params
 
     run(train)
     assert [record.getMessage() for record in caplog.records if "optimizer.params" in record.getMessage()] == [

@@ -12,7 +12,7 @@ import torch.distributed as dist
 import ps
 import ps.torch
 from tests.pytorch.models import flat
-from tests.pytorch.test_groups import MAKE, TORCHRUN
+from tests.pytorch.test_groups import OPTIMIZERS, TORCHRUN
 
 
 def main() -> None:
@@ -21,7 +21,7 @@ def main() -> None:
     group = dist.group.WORLD
     client = ps.connect() if dist.get_rank(group) == 0 else None
     case, model = TORCHRUN, TORCHRUN.problem.copy()
-    optimizer = ps.torch.DistributedOptimizer(MAKE[case.make](model), model, client, process_group=group)
+    optimizer = ps.torch.DistributedOptimizer(OPTIMIZERS[case.make](model), model, client, process_group=group)
     index = optimizer.worker.rank * dist.get_world_size(group) + dist.get_rank(group)
     optimizer.examples = case.batches[index]
     while optimizer.worker.clock < case.steps:

@@ -25,7 +25,7 @@ RANKS = 4  # in both groups; a rank's index is 2 * group + its rank in the group
 
 
 @dataclass(frozen=True)
-class Place:
+class RankContext:
     """One rank's client, process group and index among all four ranks."""
 
     client: ps.Client | None
@@ -34,7 +34,7 @@ class Place:
 
 
 @dataclass(frozen=True)
-class Raised:
+class RankFailure:
     """The type name and message of an exception raised on a rank."""
 
     kind: str
@@ -44,7 +44,7 @@ class Raised:
 Train = Callable[..., Any]  # called as train(context, *args); must be importable by name
 
 
-class World:
+class GroupHarness:
     """The child processes and process groups, shared between tests."""
 
     def __init__(self, folder: Path) -> None:
@@ -66,7 +66,7 @@ class World:
         for _, pipe in self._peers:
             pipe.send_bytes(pickle.dumps((train, args)))
         local = run(
-            lambda client: _run_rank(train, Place(client, self._groups[client.rank], 2 * client.rank), args),
+            lambda client: _run_rank(train, RankContext(client, self._groups[client.rank], 2 * client.rank), args),
             workers=2,
             **options,
         )
@@ -86,9 +86,9 @@ class World:
         return pickle.loads(pipe.recv_bytes())
 
 
-def good(outcomes: Sequence[Any]) -> list[Any]:
+def assert_succeeded(outcomes: Sequence[Any]) -> list[Any]:
     """Assert that no rank failed, and return the results."""
-    assert not [outcome for outcome in outcomes if isinstance(outcome, Raised)], outcomes
+    assert not [outcome for outcome in outcomes if isinstance(outcome, RankFailure)], outcomes
     return list(outcomes)
 
 
@@ -108,11 +108,11 @@ def _serve(rank: int, store: str, pipe: Connection) -> None:
         except EOFError:
             dist.destroy_process_group()
             return
-        pipe.send_bytes(pickle.dumps(_run_rank(train, Place(None, group, 2 * rank - 1), args)))
+        pipe.send_bytes(pickle.dumps(_run_rank(train, RankContext(None, group, 2 * rank - 1), args)))
 
 
-def _run_rank(train: Train, context: Place, args: Sequence[Any]) -> Any:
+def _run_rank(train: Train, context: RankContext, args: Sequence[Any]) -> Any:
     try:
         return train(context, *args)
     except Exception as error:
-        return Raised(type(error).__name__, str(error))
+        return RankFailure(type(error).__name__, str(error))

@@ -16,7 +16,7 @@ import ps
 import ps.torch
 
 BATCH = 8  # examples per worker and step
-Optimizers = Callable[[nn.Module], torch.optim.Optimizer]
+OptimizerFactory = Callable[[nn.Module], torch.optim.Optimizer]
 Schedule = Callable[[torch.optim.Optimizer], torch.optim.lr_scheduler.LRScheduler]
 Gradient = Sequence[torch.Tensor]  # one worker's gradient, a tensor per parameter
 
@@ -74,7 +74,7 @@ class Problem:
         rows = (torch.arange(batch) + batch * (3 * step + worker)) % len(self.x)
         return nn.functional.cross_entropy(model(self.x[rows]), self.y[rows].flatten())
 
-    def whole_loss(self, values: torch.Tensor) -> float:
+    def full_loss(self, values: torch.Tensor) -> float:
         """Return the loss on the full dataset for a flat parameter vector."""
         model = self.copy()
         nn.utils.vector_to_parameters(values, model.parameters())
@@ -89,9 +89,9 @@ def run(train: Callable[[ps.Client], Any], workers: int = 1, **options: Any) -> 
         return cluster.run(train)
 
 
-def together(
+def train_distributed(
     problem: Problem,
-    make: Optimizers,
+    make: OptimizerFactory,
     workers: int,
     steps: int,
     *,
@@ -132,9 +132,9 @@ def together(
     return run(train, workers, servers=servers, **options)
 
 
-def alone(
+def train_reference(
     problem: Problem,
-    make: Optimizers,
+    make: OptimizerFactory,
     workers: int,
     steps: int,
     *,

@@ -20,11 +20,11 @@ from torch import nn
 
 import ps
 import ps.torch
-from ps.compression.cost import Machine, factor_bytes
-from tests.pytorch.models import BATCH, Problem, alone, distance, flat, run
+from ps.compression.cost import HardwareProfile, factor_bytes
+from tests.pytorch.models import BATCH, Problem, distance, flat, run, train_reference
 
-FAST = Machine(server_flops=float("inf"))  # chooses factors whenever they are smaller
-NEVER = Machine(server_flops=1.0)
+FAST = HardwareProfile(server_flops=float("inf"))  # chooses factors whenever they are smaller
+NEVER = HardwareProfile(server_flops=1.0)
 BOUND = 1e-6
 M, N = 96, 64  # layer shape; at 24 kB it gets its own slice
 Batch = Callable[[nn.Module, int], torch.Tensor]  # (model, step) -> loss
@@ -74,7 +74,7 @@ def train_and_compare(
     make: Callable[[], nn.Module],
     loop: Loop,
     steps: int = 4,
-    machine: Machine = FAST,
+    machine: HardwareProfile = FAST,
     wrapper: dict[str, Any] | None = None,
     **options: Any,
 ) -> Outcome:
@@ -132,7 +132,7 @@ def test_two_workers_match_single_process(servers: int) -> None:
     for values, nbytes in outcomes:
         assert torch.equal(values, outcomes[0][0])
         assert nbytes == steps * (square + 4 * rest)
-        assert 0 < distance(values, alone(problem, sgd, 2, steps)) < BOUND
+        assert 0 < distance(values, train_reference(problem, sgd, 2, steps)) < BOUND
 
 
 def test_layer_sends_predicted_bytes() -> None:
@@ -395,12 +395,15 @@ def test_link_is_measured_only_if_a_layer_can_be_factored() -> None:
     def train(client: ps.Client) -> tuple[bool, bool]:
         model = nn.Sequential(nn.Linear(4, 4), nn.Linear(N, M).double())  # ineligible: bundled, and float64
         ps.torch.DistributedOptimizer(sgd(model), model, client)
-        return client._worker.link > 0, client._worker.schemes.machine.link_bytes_per_s == Machine().link_bytes_per_s
+        return (
+            client._worker.bandwidth > 0,
+            client._worker.schemes.machine.link_bytes_per_s == HardwareProfile().link_bytes_per_s,
+        )
 
     def train_eligible(client: ps.Client) -> tuple[bool, bool]:
         model = linear()
         ps.torch.DistributedOptimizer(sgd(model), model, client)
-        return client._worker.link > 0, client._worker.schemes.machine.link_bytes_per_s == client._worker.link
+        return client._worker.bandwidth > 0, client._worker.schemes.machine.link_bytes_per_s == client._worker.bandwidth
 
     assert run(train) == [(False, True)]
     assert run(train_eligible) == [(True, True)]

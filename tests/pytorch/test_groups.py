@@ -12,11 +12,11 @@ from torch import nn
 
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.torch import DistributedOptimizer
-from tests.pytorch.groups import RANKS, Place, Raised, World, good
-from tests.pytorch.models import Optimizers, Problem, distance, flat
-from tests.pytorch.test_wrapper import Uneven
+from tests.pytorch.groups import RANKS, GroupHarness, RankContext, RankFailure, assert_succeeded
+from tests.pytorch.models import OptimizerFactory, Problem, distance, flat
+from tests.pytorch.test_wrapper import IrregularModel
 
-MAKE: dict[str, Optimizers] = {
+OPTIMIZERS: dict[str, OptimizerFactory] = {
     "sgd": lambda model: torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.05),
     "momentum": lambda model: torch.optim.SGD(model.parameters(), 0.05, momentum=0.9),
     "adam": lambda model: torch.optim.Adam(model.parameters(), 2e-3, betas=(0.8, 0.99), eps=1e-6),
@@ -48,8 +48,8 @@ PLAIN = Case()  # created on the main thread, because PyTorch's random state is 
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    harness = World(tmp_path_factory.mktemp("world"))
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[GroupHarness]:
+    harness = GroupHarness(tmp_path_factory.mktemp("world"))
     yield harness
     harness.close()
 
@@ -57,7 +57,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 # Training loops.
 
 
-def wrap(context: Place, case: Case = PLAIN, **overrides: Any) -> tuple[nn.Module, DistributedOptimizer]:
+def wrap(context: RankContext, case: Case = PLAIN, **overrides: Any) -> tuple[nn.Module, DistributedOptimizer]:
     """Create a rank's model and optimizer. Only rank 0 of worker 0 starts with the correct values."""
     model = case.problem.copy()
     if context.index:
@@ -66,11 +66,11 @@ def wrap(context: Place, case: Case = PLAIN, **overrides: Any) -> tuple[nn.Modul
                 parameter.add_(1.0)
     wrapper = {**case.wrapper, **overrides}
     return model, DistributedOptimizer(
-        MAKE[case.make](model), model, context.client, process_group=context.group, **wrapper
+        OPTIMIZERS[case.make](model), model, context.client, process_group=context.group, **wrapper
     )
 
 
-def train(context: Place, case: Case) -> torch.Tensor:
+def train(context: RankContext, case: Case) -> torch.Tensor:
     model, optimizer = wrap(context, case)
     assert optimizer.worker == (context.index // 2, 2, 0, False)
     scheduler = case.schedule(optimizer)
@@ -104,7 +104,7 @@ def group_gradient(case: Case, model: nn.Module, step: int, group: int) -> list[
 def reference(case: Case) -> torch.Tensor:
     """Train in one process, averaging by example count within each group and then across groups."""
     model = case.problem.copy()
-    optimizer = MAKE[case.make](model)
+    optimizer = OPTIMIZERS[case.make](model)
     scheduler = case.schedule(optimizer)
     rows = [sum(case.batches[:2]), sum(case.batches[2:])]
     for step in range(case.steps):
@@ -132,22 +132,22 @@ TORCHRUN = Case("adam", batches=(12, 4, 6, 2))  # used by group_script.py
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_two_groups_match_reference(world: World, name: str) -> None:
-    values = good(world.run(train, CASES[name], servers=2))
+def test_two_groups_match_reference(world: GroupHarness, name: str) -> None:
+    values = assert_succeeded(world.run(train, CASES[name], servers=2))
     assert all(torch.equal(values[0], other) for other in values)
     assert distance(values[0], reference(CASES[name])) < 1e-12
 
 
-def test_groups_match_diloco_reference(world: World) -> None:
+def test_groups_match_diloco_reference(world: GroupHarness) -> None:
     """A group's ranks step with a shared gradient, and the outer Nesterov step uses the groups' pseudo-gradients."""
     every, case = 5, Case("adam")
-    values = good(
+    values = assert_succeeded(
         world.run(train, case, consistency=f"local:every={every}", optimizer="nesterov:lr=0.7,decay=0.5", servers=2)
     )
     global_model = case.problem.copy()
     outer = torch.optim.SGD(global_model.parameters(), 0.7, momentum=0.5, nesterov=True)
     models = [case.problem.copy() for _ in range(2)]
-    inner = [MAKE["adam"](model) for model in models]
+    inner = [OPTIMIZERS["adam"](model) for model in models]
     for step in range(case.steps):
         for group, model in enumerate(models):
             group_gradient(case, model, step, group)
@@ -164,11 +164,11 @@ def test_groups_match_diloco_reference(world: World) -> None:
     assert distance(values[0], flat(global_model)) < 1e-12
 
 
-def train_uneven(context: Place, model: nn.Module) -> dict[str, torch.Tensor]:
+def train_uneven(context: RankContext, model: nn.Module) -> dict[str, torch.Tensor]:
     """Train a model with a layer that only rank 1 uses, and only in even steps."""
-    local = Uneven().double()
+    local = IrregularModel().double()
     local.load_state_dict(model.state_dict())
-    optimizer = DistributedOptimizer(MAKE["sgd"](local), local, context.client, process_group=context.group)
+    optimizer = DistributedOptimizer(OPTIMIZERS["sgd"](local), local, context.client, process_group=context.group)
     for step in range(6):
         optimizer.zero_grad()
         x = torch.arange(8).roll(step)
@@ -177,13 +177,13 @@ def train_uneven(context: Place, model: nn.Module) -> dict[str, torch.Tensor]:
     return {name: parameter.detach() for name, parameter in local.named_parameters()}
 
 
-def test_tied_frozen_and_unused_parameters(world: World) -> None:
+def test_tied_frozen_and_unused_parameters(world: GroupHarness) -> None:
     """All ranks use the same batch, so their batch norm statistics agree."""
     with torch.random.fork_rng():
         torch.manual_seed(3)
-        model, reference_model = Uneven().double(), Uneven().double()
+        model, reference_model = IrregularModel().double(), IrregularModel().double()
     reference_model.load_state_dict(model.state_dict())
-    optimizer = MAKE["sgd"](reference_model)
+    optimizer = OPTIMIZERS["sgd"](reference_model)
     for step in range(6):
         optimizer.zero_grad()
         x = torch.arange(8).roll(step)
@@ -191,11 +191,11 @@ def test_tied_frozen_and_unused_parameters(world: World) -> None:
             (nn.functional.cross_entropy(reference_model(x, used), x) / 2).backward()
         optimizer.step()
     expected = {name: parameter.detach() for name, parameter in reference_model.named_parameters()}
-    for values in good(world.run(train_uneven, model, servers=2)):
+    for values in assert_succeeded(world.run(train_uneven, model, servers=2)):
         torch.testing.assert_close(values, expected, rtol=1e-12, atol=1e-12)
 
 
-def train_with_overflow(context: Place) -> tuple[torch.Tensor, float]:
+def train_with_overflow(context: RankContext) -> tuple[torch.Tensor, float]:
     """Train for two steps. In the first, the gradient overflows on rank 1 of worker 0."""
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
     model, optimizer = wrap(context, scaler=scaler)
@@ -207,9 +207,9 @@ def train_with_overflow(context: Place) -> tuple[torch.Tensor, float]:
     return flat(model), scaler.get_scale()
 
 
-def test_overflow_skips_step_for_whole_group(world: World) -> None:
+def test_overflow_skips_step_for_whole_group(world: GroupHarness) -> None:
     """Only the other group contributes to the first step. Both contribute to the second."""
-    outcomes = good(world.run(train_with_overflow))
+    outcomes = assert_succeeded(world.run(train_with_overflow))
     assert [scale for _, scale in outcomes] == [2.0, 2.0, 4.0, 4.0]
     model = PLAIN.problem.copy()
     for groups in ([1], [0, 1]):
@@ -220,16 +220,16 @@ def test_overflow_skips_step_for_whole_group(world: World) -> None:
     assert all(distance(values, flat(model)) < 1e-12 for values, _ in outcomes)
 
 
-def state_names(context: Place) -> list[str]:
+def state_names(context: RankContext) -> list[str]:
     _, optimizer = wrap(context, scaler=torch.amp.GradScaler("cpu"))
     optimizer.register_state(schedule=torch.optim.lr_scheduler.StepLR(optimizer, 5))
     return [] if context.client is None else sorted(context.client.state())
 
 
-def test_worker_state_is_kept_by_rank_0(world: World) -> None:
+def test_worker_state_is_kept_by_rank_0(world: GroupHarness) -> None:
     torch_names = [f"ps.torch.{name}" for name in ("groups", "optimizer", "random", "scaler")]
     names = ["ps.compression", *torch_names, "schedule"]
-    assert good(world.run(state_names)) == [names, [], names, []]
+    assert assert_succeeded(world.run(state_names)) == [names, [], names, []]
 
 
 # Stopping and errors.
@@ -241,7 +241,7 @@ def step_once(model: nn.Module, optimizer: DistributedOptimizer, index: int) -> 
     optimizer.step()
 
 
-def until_stopped(context: Place) -> tuple[int, bool]:
+def until_stopped(context: RankContext) -> tuple[int, bool]:
     """Train until the job stops. Return the step count and whether `step` raised StoppedError."""
     model, optimizer = wrap(context)
     steps = 0
@@ -257,24 +257,24 @@ def until_stopped(context: Place) -> tuple[int, bool]:
     return steps, False
 
 
-def test_stop_reaches_all_ranks_in_same_step(world: World) -> None:
-    outcomes = good(world.run(until_stopped))
+def test_stop_reaches_all_ranks_in_same_step(world: GroupHarness) -> None:
+    outcomes = assert_succeeded(world.run(until_stopped))
     assert outcomes[0] == outcomes[1] and outcomes[2] == outcomes[3] and min(outcomes)[0] >= 3
 
 
-def step_after_close(context: Place) -> None:
+def step_after_close(context: RankContext) -> None:
     model, optimizer = wrap(context)
     if context.client is not None:
         context.client.close()
     step_once(model, optimizer, context.index)
 
 
-def test_config_error_on_rank_0_is_raised_on_all_ranks(world: World) -> None:
+def test_config_error_on_rank_0_is_raised_on_all_ranks(world: GroupHarness) -> None:
     for outcome in world.run(step_after_close):
         assert outcome.kind == "ConfigError" and "This client is closed" in outcome.text
 
 
-def step_with_error(context: Place, error: Exception) -> None:
+def step_with_error(context: RankContext, error: Exception) -> None:
     model, optimizer = wrap(context)
     client: Any = context.client
     if client is not None:
@@ -287,19 +287,19 @@ def step_with_error(context: Place, error: Exception) -> None:
 
 
 @pytest.mark.parametrize("text", ["unexpected failure", "with umlauts äöü " * 1000])
-def test_other_error_on_rank_0_becomes_peer_error(world: World, text: str) -> None:
+def test_other_error_on_rank_0_becomes_peer_error(world: GroupHarness, text: str) -> None:
     outcomes = world.run(step_with_error, RuntimeError(text))
-    assert outcomes[::2] == [Raised("RuntimeError", text)] * 2
-    assert outcomes[1::2] == [Raised("PeerError", f"rank 0 of process_group: RuntimeError: {text}")] * 2
+    assert outcomes[::2] == [RankFailure("RuntimeError", text)] * 2
+    assert outcomes[1::2] == [RankFailure("PeerError", f"rank 0 of process_group: RuntimeError: {text}")] * 2
 
 
-def test_deadline_on_rank_0_is_raised_on_all_ranks(world: World) -> None:
+def test_deadline_on_rank_0_is_raised_on_all_ranks(world: GroupHarness) -> None:
     outcomes = world.run(step_with_error, DeadlineError("after 30 s: server 0 has not answered"))
     assert [outcome.kind for outcome in outcomes] == ["DeadlineError"] * 4
     assert outcomes[1].text == f"rank 0 of process_group: {outcomes[0].text}"
 
 
-def write_and_step(context: Place, identical: bool) -> torch.Tensor:
+def write_and_step(context: RankContext, identical: bool) -> torch.Tensor:
     model, optimizer = wrap(context)
     step_once(model, optimizer, context.index)
     next(model.parameters()).data.fill_(0.5 if identical else context.index)
@@ -309,16 +309,16 @@ def write_and_step(context: Place, identical: bool) -> torch.Tensor:
     return next(model.parameters()).detach()
 
 
-def test_identical_writes_on_all_ranks_are_kept(world: World) -> None:
+def test_identical_writes_on_all_ranks_are_kept(world: GroupHarness) -> None:
     assert all((weight == 0.5).all() for weight in world.run(write_and_step, True))
 
 
-def test_conflicting_writes_between_ranks_are_rejected(world: World) -> None:
+def test_conflicting_writes_between_ranks_are_rejected(world: GroupHarness) -> None:
     for outcome in world.run(write_and_step, False):
-        assert isinstance(outcome, Raised) and "wrote different values into their parameters" in outcome.text
+        assert isinstance(outcome, RankFailure) and "wrote different values into their parameters" in outcome.text
 
 
-def misconfigure(context: Place, mode: str) -> None:
+def misconfigure(context: RankContext, mode: str) -> None:
     client: Any = context.client
     if mode == "everywhere":
         client = client or object()
@@ -337,8 +337,8 @@ def misconfigure(context: Place, mode: str) -> None:
         ("model", "model: The parameters on rank 1 of process_group differ from rank 0. Their names, shapes and"),
     ],
 )  # fmt: skip
-def test_invalid_setup_is_rejected_on_all_ranks(world: World, mode: str, message: str) -> None:
-    outcomes: Sequence[Raised] = world.run(misconfigure, mode)
+def test_invalid_setup_is_rejected_on_all_ranks(world: GroupHarness, mode: str, message: str) -> None:
+    outcomes: Sequence[RankFailure] = world.run(misconfigure, mode)
     assert len(outcomes) == RANKS
     assert all(outcome.kind == "ConfigError" and outcome.text.startswith(message) for outcome in outcomes), outcomes
 

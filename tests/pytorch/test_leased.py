@@ -159,6 +159,6 @@ def test_leased_data_trains_under_every_consistency_model(options: dict[str, Any
 
     results = run(train, workers=3, **options)
     assert sum(seen for seen, _ in results) == 6 * len(x)
-    start = problem.whole_loss(torch.cat([p.detach().flatten() for p in problem.model.parameters()]))
+    start = problem.full_loss(torch.cat([p.detach().flatten() for p in problem.model.parameters()]))
     for _, values in results:
-        assert problem.whole_loss(values) < 0.95 * start
+        assert problem.full_loss(values) < 0.95 * start

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from tests.pytorch.models import Gradient, Optimizers, Problem, alone, distance, together
+from tests.pytorch.models import Gradient, OptimizerFactory, Problem, distance, train_distributed, train_reference
 
 STEPS = 30
-OPTIMIZERS: dict[str, Optimizers] = {
+OPTIMIZERS: dict[str, OptimizerFactory] = {
     "sgd": lambda model: torch.optim.SGD(model.parameters(), 0.05),
     "momentum": lambda model: torch.optim.SGD(model.parameters(), 0.02, momentum=0.9, weight_decay=1e-3),
     "nesterov": lambda model: torch.optim.SGD(model.parameters(), 0.02, momentum=0.9, nesterov=True),
@@ -23,9 +23,9 @@ OPTIMIZERS: dict[str, Optimizers] = {
 @pytest.mark.parametrize("workers", [1, 3])
 def test_bsp_matches_reference_in_float64(name: str, workers: int) -> None:
     problem = Problem("mlp", dtype=torch.float64)
-    values = together(problem, OPTIMIZERS[name], workers, STEPS)
+    values = train_distributed(problem, OPTIMIZERS[name], workers, STEPS)
     assert all(torch.equal(values[0], other) for other in values)
-    assert distance(values[0], alone(problem, OPTIMIZERS[name], workers, STEPS)) < 1e-12
+    assert distance(values[0], train_reference(problem, OPTIMIZERS[name], workers, STEPS)) < 1e-12
 
 
 @pytest.mark.parametrize("kind", ["cnn", "gpt", "mlp"])
@@ -39,15 +39,15 @@ def test_bsp_matches_reference_in_float32(kind: str, name: str) -> None:
     """
     bound = {"adam": 1e-6, "adamw": 5e-6}.get(name, 1e-6) * (20 if kind == "gpt" and "adam" in name else 1)
     problem = Problem(kind)
-    values = together(problem, OPTIMIZERS[name], 2, STEPS)
-    assert distance(values[0], alone(problem, OPTIMIZERS[name], 2, STEPS)) < bound
+    values = train_distributed(problem, OPTIMIZERS[name], 2, STEPS)
+    assert distance(values[0], train_reference(problem, OPTIMIZERS[name], 2, STEPS)) < bound
 
 
 @pytest.mark.parametrize("kind", ["cnn", "gpt"])
 def test_cnn_and_gpt_match_reference_in_float64(kind: str) -> None:
     problem = Problem(kind, dtype=torch.float64)
-    values = together(problem, OPTIMIZERS["adamw"], 2, STEPS)
-    assert distance(values[0], alone(problem, OPTIMIZERS["adamw"], 2, STEPS)) < 1e-11
+    values = train_distributed(problem, OPTIMIZERS["adamw"], 2, STEPS)
+    assert distance(values[0], train_reference(problem, OPTIMIZERS["adamw"], 2, STEPS)) < 1e-11
 
 
 def test_per_group_lr_and_weight_decay_are_applied() -> None:
@@ -61,7 +61,7 @@ def test_per_group_lr_and_weight_decay_are_applied() -> None:
         ]
         return torch.optim.SGD(groups, 0.05, momentum=0.5)
 
-    assert distance(together(problem, make, 2, STEPS)[0], alone(problem, make, 2, STEPS)) < 1e-12
+    assert distance(train_distributed(problem, make, 2, STEPS)[0], train_reference(problem, make, 2, STEPS)) < 1e-12
 
 
 def test_servers_follow_torch_scheduler() -> None:
@@ -70,15 +70,15 @@ def test_servers_follow_torch_scheduler() -> None:
     def schedule(optimizer: torch.optim.Optimizer) -> torch.optim.lr_scheduler.LRScheduler:
         return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
 
-    values = together(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)
-    assert distance(values[0], alone(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)) < 1e-12
+    values = train_distributed(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)
+    assert distance(values[0], train_reference(problem, OPTIMIZERS["momentum"], 2, steps, schedule=schedule)) < 1e-12
 
 
 def test_gradients_are_weighted_by_example_count() -> None:
     """Batches of 12 and 4 examples give the same step as one batch of 16."""
     problem, batches = Problem("mlp", dtype=torch.float64), (12, 4)
-    values = together(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)
-    assert distance(values[0], alone(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)) < 1e-12
+    values = train_distributed(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)
+    assert distance(values[0], train_reference(problem, OPTIMIZERS["sgd"], 2, 10, batches=batches)) < 1e-12
 
 
 def test_clip_norm_applies_to_each_workers_gradient() -> None:
@@ -88,6 +88,6 @@ def test_clip_norm_applies_to_each_workers_gradient() -> None:
         norm = torch.sqrt(sum((g.square().sum() for g in grads), torch.zeros((), dtype=torch.float64)))
         return [g * (0.05 / norm).clamp(max=1.0) for g in grads]
 
-    values = together(problem, OPTIMIZERS["sgd"], 2, 20, wrapper={"clip_norm": 0.05})
-    expected = alone(problem, OPTIMIZERS["sgd"], 2, 20, transform=clip)
+    values = train_distributed(problem, OPTIMIZERS["sgd"], 2, 20, wrapper={"clip_norm": 0.05})
+    expected = train_reference(problem, OPTIMIZERS["sgd"], 2, 20, transform=clip)
     assert distance(values[0], expected) < 1e-6  # torch adds 1e-6 to the norm

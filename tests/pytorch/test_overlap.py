@@ -16,8 +16,8 @@ import ps
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.torch import DistributedOptimizer
-from tests.pytorch.models import Optimizers, Problem, alone, flat, run, together
-from tests.runs import MODELS
+from tests.pytorch.models import OptimizerFactory, Problem, flat, run, train_distributed, train_reference
+from tests.run_configs import MODELS
 
 OVERLAP = {"overlap": True}
 WIDE = 1200  # a WIDE x WIDE gradient exceeds one chunk, so it is pushed before `step`
@@ -52,12 +52,12 @@ def run_loop(loop: Callable[[nn.Module, DistributedOptimizer], Any], **options: 
 
 @pytest.mark.parametrize("make", [with_momentum, adamw])
 @pytest.mark.parametrize("kind", ["mlp", "cnn", "gpt"])
-def test_overlap_is_bitwise_identical(kind: str, make: Optimizers) -> None:
+def test_overlap_is_bitwise_identical(kind: str, make: OptimizerFactory) -> None:
     problem = Problem(kind, dtype=torch.float64)
-    plain, *_ = together(problem, make, 2, 8)
-    for values in together(problem, make, 2, 8, wrapper=OVERLAP):
+    plain, *_ = train_distributed(problem, make, 2, 8)
+    for values in train_distributed(problem, make, 2, 8, wrapper=OVERLAP):
         assert torch.equal(values, plain)
-    assert torch.allclose(plain, alone(problem, make, 2, 8), rtol=0, atol=1e-9)
+    assert torch.allclose(plain, train_reference(problem, make, 2, 8), rtol=0, atol=1e-9)
 
 
 ON_SERVERS = [options for options in MODELS if not RunConfig(**options).model().cadence.accumulates]
@@ -66,9 +66,9 @@ ON_SERVERS = [options for options in MODELS if not RunConfig(**options).model().
 @pytest.mark.parametrize("options", ON_SERVERS, ids=lambda options: ",".join(options.values()))
 def test_overlap_trains_under_every_server_side_consistency_model(options: dict[str, Any]) -> None:
     problem = Problem("mlp")
-    values = together(problem, with_momentum, 2, 50, seed=1, wrapper=OVERLAP, **options)
-    before = problem.whole_loss(flat(problem.model))
-    assert all(problem.whole_loss(tensor) < 0.5 * before for tensor in values)
+    values = train_distributed(problem, with_momentum, 2, 50, seed=1, wrapper=OVERLAP, **options)
+    before = problem.full_loss(flat(problem.model))
+    assert all(problem.full_loss(tensor) < 0.5 * before for tensor in values)
 
 
 def test_gradients_are_pushed_before_step() -> None:

@@ -198,7 +198,7 @@ def test_stage_restart_after_signal_does_not_change_result(consistency: str) -> 
         ) -> None:
             def body(script: Script) -> None:
                 script.spend(at_s)
-                clients[rank]._worker.leaves = True  # like the SIGTERM handler
+                clients[rank]._worker.is_leaving = True  # like the SIGTERM handler
                 while not sim.scripts[worker_peer(rank)].is_over:
                     script.spend(0.01)
                 script.spend(0.3)
@@ -208,7 +208,7 @@ def test_stage_restart_after_signal_does_not_change_result(consistency: str) -> 
 
         run = simulate(train, seed=seed, plan=signal, **options)
         for name, value in expected.items():
-            torch.testing.assert_close(run.final()[name], value, rtol=1e-9, atol=1e-12, msg=run.say(name))
+            torch.testing.assert_close(run.final()[name], value, rtol=1e-9, atol=1e-12, msg=run.describe(name))
 
 
 def test_deepcopy_is_independent_and_can_evaluate() -> None:

@@ -16,8 +16,8 @@ from torch import nn
 
 import ps
 import ps.torch
-from ps.torch.state import plain, restored
-from tests.carried import carried
+from ps.torch.checkpoint_state import from_plain, to_plain
+from tests.state_round_trip import checkpoint_round_trip
 
 N, M = 8, 12  # steps before and after the restart; a `local` round has 4
 ROWS = 8
@@ -41,7 +41,7 @@ def run_segment(train: Train, options: dict[str, Any], seed: int, start: Saved |
     values, state = (None, {}) if start is None else start
     results: list[Saved] = []
     with ps.LocalCluster(workers=1, seed=1, **options) as cluster:
-        cluster.run(partial(_train, train, values, carried(state), steps, results))
+        cluster.run(partial(_train, train, values, checkpoint_round_trip(state), steps, results))
     return results[0]
 
 
@@ -126,11 +126,12 @@ def test_restarted_job_matches_uninterrupted_job(job: str) -> None:
     train, options, needed = JOBS[job]
     uninterrupted, _ = run_segment(train, options, 7, None, N + M)
     values, state = run_segment(train, options, 7, None, N)
+    # the last two both contain the learning rates
     assert set(state) - needed <= {
         "ps.compression",
         "ps.torch.groups",
         "ps.torch.optimizer",
-    }  # the last two both contain the learning rates
+    }
     resumed, _ = run_segment(train, options, 99, (values, state), M)
     assert equal_values(resumed, uninterrupted)
     for name in sorted(needed):
@@ -217,7 +218,7 @@ def test_supported_types_round_trip() -> None:
         "array": np.arange(3, dtype=np.uint32),
         "scalar": np.float64(0.5),
     }
-    decoded = restored(carried(plain(value, "value")))
+    decoded = from_plain(checkpoint_round_trip(to_plain(value, "value")))
     array = decoded.pop("array"), value.pop("array")
     assert array[0].dtype == np.uint32 and (array[0] == array[1]).all() and array[0].flags.writeable
     assert decoded == value and type(decoded["tuple"]) is tuple and type(decoded["counter"]) is Counter
@@ -227,17 +228,17 @@ def test_supported_types_round_trip() -> None:
 @pytest.mark.parametrize("size", [(), (0,), (3, 2)])
 def test_tensors_round_trip_without_sharing_memory(dtype: torch.dtype, size: tuple[int, ...]) -> None:
     tensor = torch.ones(size, dtype=dtype)
-    encoded = plain(tensor, "tensor")
+    encoded = to_plain(tensor, "tensor")
     tensor.zero_()
-    first, second = restored(carried(encoded)), restored(encoded)
+    first, second = from_plain(checkpoint_round_trip(encoded)), from_plain(encoded)
     second.zero_()
     assert (
         torch.equal(first, torch.ones(size, dtype=dtype))
-        and torch.equal(restored(encoded), first)
+        and torch.equal(from_plain(encoded), first)
         and first.dtype == dtype
     )
 
 
 def test_unsupported_type_error_names_its_path() -> None:
     with pytest.raises(ps.ConfigError, match=r"^state: schedule\.lambdas\[1\]: expected numbers, .* got a function$"):
-        plain({"lambdas": [1, lambda: 2]}, "schedule")
+        to_plain({"lambdas": [1, lambda: 2]}, "schedule")

@@ -16,8 +16,8 @@ from torch import nn
 import ps
 from ps.errors import ConfigError, Error
 from ps.torch import DistributedOptimizer
-from tests.pytorch.models import Optimizers, Problem, alone, flat, run, together
-from tests.runs import MODELS
+from tests.pytorch.models import OptimizerFactory, Problem, flat, run, train_distributed, train_reference
+from tests.run_configs import MODELS
 
 MLP = Problem("mlp")
 State = dict[str, torch.Tensor]  # a model's state_dict
@@ -38,7 +38,7 @@ def adamw(model: nn.Module) -> torch.optim.Optimizer:
 def run_distributed(
     loop: Callable[[nn.Module, DistributedOptimizer], None],
     model: nn.Module = MLP.model,
-    make: Optimizers = sgd,
+    make: OptimizerFactory = sgd,
     servers: int = 1,
     **wrapper: Any,
 ) -> State:
@@ -60,7 +60,7 @@ def run_plain(loop: Callable[[nn.Module, torch.optim.Optimizer], None], model: n
     return local.state_dict()
 
 
-def assert_rejected(message: str, model: nn.Module = MLP.model, make: Optimizers = sgd, **options: Any) -> None:
+def assert_rejected(message: str, model: nn.Module = MLP.model, make: OptimizerFactory = sgd, **options: Any) -> None:
     """Assert that wrapping the model in a cluster with `options` raises an error that matches `message`."""
 
     def train(client: ps.Client) -> None:
@@ -73,18 +73,18 @@ def assert_rejected(message: str, model: nn.Module = MLP.model, make: Optimizers
 
 @pytest.mark.parametrize("options", MODELS, ids=lambda options: ",".join(options.values()))
 def test_same_script_trains_under_every_consistency_model(options: dict[str, Any]) -> None:
-    values = together(MLP, with_momentum, 2, 50, seed=1, **options)
-    before = MLP.whole_loss(flat(MLP.model))
-    assert all(MLP.whole_loss(tensor) < 0.5 * before for tensor in values)
+    values = train_distributed(MLP, with_momentum, 2, 50, seed=1, **options)
+    before = MLP.full_loss(flat(MLP.model))
+    assert all(MLP.full_loss(tensor) < 0.5 * before for tensor in values)
 
 
 @pytest.mark.parametrize("inner", [with_momentum, adamw])
 @pytest.mark.parametrize("model", ["local", "async_local"])
-def test_single_worker_local_steps_match_inner_optimizer(model: str, inner: Optimizers) -> None:
+def test_single_worker_local_steps_match_inner_optimizer(model: str, inner: OptimizerFactory) -> None:
     """With one worker and the outer optimizer `sgd:lr=1`, the servers adopt the worker's parameters exactly."""
     problem = Problem("mlp", dtype=torch.float64)
-    values = together(problem, inner, 1, 12, servers=1, consistency=f"{model}:every=4", optimizer="sgd:lr=1")
-    torch.testing.assert_close(values[0], alone(problem, inner, 1, 12), rtol=1e-12, atol=1e-14)
+    values = train_distributed(problem, inner, 1, 12, servers=1, consistency=f"{model}:every=4", optimizer="sgd:lr=1")
+    torch.testing.assert_close(values[0], train_reference(problem, inner, 1, 12), rtol=1e-12, atol=1e-14)
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_streaming_diloco_matches_reference(every: int, fragments: int, overlap:
                     anchor[name] = values
                     for local in params:
                         local[name].copy_(mix * local[name] + (1 - mix) * values)
-    results = together(
+    results = train_distributed(
         problem, with_momentum, 2, 21, optimizer=f"nesterov:lr=0.7,decay={decay}",
         consistency=f"local:every={every},fragments={fragments},overlap={overlap},mix={mix}",
     )  # fmt: skip
@@ -198,7 +198,7 @@ def test_scaler_skips_overflowed_step() -> None:
     run_distributed(loop, scaler=scaler)
 
 
-class Uneven(nn.Module):
+class IrregularModel(nn.Module):
     """Tied, frozen, conditionally used and bypassed parameters, and a buffer."""
 
     def __init__(self) -> None:
@@ -227,7 +227,7 @@ def test_tied_frozen_unused_and_bypassed_parameters() -> None:
 
     with torch.random.fork_rng():
         torch.manual_seed(3)
-        model = Uneven().double()
+        model = IrregularModel().double()
     trained = run_distributed(loop, model, servers=2)
     torch.testing.assert_close(trained, run_plain(loop, model), rtol=1e-12, atol=1e-12)
 
@@ -282,10 +282,12 @@ def test_compiled_model_matches_reference() -> None:
             assert isinstance(compiled, nn.Module)
             return compiled
 
-    torch.testing.assert_close(together(Compiled("mlp"), sgd, 1, 5, servers=1)[0], alone(MLP, sgd, 1, 5))
+    torch.testing.assert_close(
+        train_distributed(Compiled("mlp"), sgd, 1, 5, servers=1)[0], train_reference(MLP, sgd, 1, 5)
+    )
 
 
-UNSUPPORTED: list[tuple[Optimizers, str]] = [
+UNSUPPORTED: list[tuple[OptimizerFactory, str]] = [
     (lambda m: torch.optim.LBFGS(m.parameters()), "expected one of torch.optim.SGD, Adam, AdamW, Adagrad, RMSprop"),
     (lambda m: torch.optim.Adam(m.parameters(), amsgrad=True), "Adam: amsgrad: expected False, got True"),
     (lambda m: torch.optim.SGD(m.parameters(), 0.1, 0.9, dampening=0.5), "SGD: dampening: expected 0, got 0.5"),
@@ -295,7 +297,7 @@ UNSUPPORTED: list[tuple[Optimizers, str]] = [
 
 
 @pytest.mark.parametrize(("make", "message"), UNSUPPORTED, ids=range(len(UNSUPPORTED)))
-def test_unsupported_optimizer_is_rejected(make: Optimizers, message: str) -> None:
+def test_unsupported_optimizer_is_rejected(make: OptimizerFactory, message: str) -> None:
     assert_rejected(re.escape(message), make=make)
 
 

@@ -30,6 +30,8 @@ DOCUMENTED = [
     "ps.experiments.measures", "ps.experiments.results", "ps.experiments.tables", "ps.predict.measure",
     "ps.predict.profile", "ps.predict.recommend", "ps.predict.simulate",
 ]  # fmt: skip
+# A subclass of the internal controller service that `ps.predict.measure` defines, by released and current name.
+INTERNAL = {"Watching", "ProfilingController"}
 # Classes that programs receive from the client but never construct.
 RETURNED = ["ps.worker.verdicts:PushFuture", "ps.worker.pulling:PullFuture", "ps.client.minimising:Minimum"]
 # Modules with classes whose field names are keys in TOML or JSON files, in addition to those of the documented modules.
@@ -75,7 +77,7 @@ def exports(module_name: str) -> dict[str, Any]:
         for name, value in vars(module).items()
         if not name.startswith("_") and getattr(value, "__module__", "").startswith(module.__name__)
     ]
-    return {name: value for name in names if callable(value := getattr(module, name))}
+    return {name: value for name in names if name not in INTERNAL and callable(value := getattr(module, name))}
 
 
 def flags(command: Any) -> dict[str, Any]:
@@ -94,8 +96,9 @@ def spark_classes() -> dict[str, list[str]]:
     for name, tree in source.classes("ps.spark.estimator").items():
         constructors = [node.args for node in tree.body if getattr(node, "name", "") == "__init__"]
         arguments = [f"{node.arg}=" for args in constructors for node in ast.walk(args) if isinstance(node, ast.arg)]
-        described[name] = source.definitions(tree) + arguments
-    return described
+        inherited = [member for base in tree.bases for member in described.get(ast.unparse(base), [])]
+        described[name] = inherited + source.definitions(tree) + arguments
+    return {name: described[name] for name in ("Estimator", "Model")}
 
 
 def status_keys() -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 
 import ps
 from ps.compression.bf16 import Bf16
-from tests.recorded import record, replayed
+from tests.recording_helpers import record, replay_all
 
 FREE_IDS = range(12, 252)
 globals().update({f"Id{number}": type(f"Id{number}", (Bf16,), {"ID": number}) for number in FREE_IDS})
@@ -64,4 +64,4 @@ def test_custom_codec_survives_failover_in_a_run_with_tables(codec_id: int) -> N
 @pytest.mark.parametrize("codec_id", [FREE_IDS[0], FREE_IDS[-1]])
 def test_recording_with_custom_codec_replays(tmp_path: Path, codec_id: int) -> None:
     recorded = record(tmp_path / "custom", compression=custom(codec_id))
-    assert replayed(tmp_path / "custom")[1] == recorded == record(tmp_path / "built_in", compression=BUILT_IN)
+    assert replay_all(tmp_path / "custom")[1] == recorded == record(tmp_path / "built_in", compression=BUILT_IN)

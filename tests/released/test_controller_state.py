@@ -24,11 +24,11 @@ from ps.control.admin_client import fetch_status
 from ps.control.agents import AgentLink, submit
 from ps.control.handshake import Hello
 from ps.controller.rpc.service import ControlServer
-from ps.controller.rpc.wal import EventLog
-from ps.messages import Barrier, BarrierOpen, Cut, KeepState, Led, Lost
+from ps.controller.rpc.wal import WriteAheadLog
+from ps.messages import Barrier, BarrierOpen, CaptureState, CheckpointCut, PrimaryChanged, WorkerLost
 from ps.metrics import Metrics
 from ps.types import WorkerId
-from tests.integration.control.peers import WAIT_S, Peer, done
+from tests.integration.control.peers import WAIT_S, ScriptedPeer, send_done
 
 SAMPLE = Path(__file__).parent / "5cbee20" / "controller"
 CONFIG = RunConfig(
@@ -44,7 +44,7 @@ CONFIG = RunConfig(
 
 @pytest.fixture
 def recovered(tmp_path: Path) -> Iterator[ControlServer]:
-    log = EventLog(Path(shutil.copy(SAMPLE / "state", tmp_path)), CONFIG)
+    log = WriteAheadLog(Path(shutil.copy(SAMPLE / "state", tmp_path)), CONFIG)
     config = log.config.model_copy(update={"checkpoint_dir": str(tmp_path / "checkpoints")})
     with closing(ControlServer(config, job=log.job, log=log)) as controller:
         controller.start()
@@ -52,39 +52,39 @@ def recovered(tmp_path: Path) -> Iterator[ControlServer]:
 
 
 @pytest.fixture
-def peers(recovered: ControlServer) -> Iterator[dict[int, Peer]]:
+def peers(recovered: ControlServer) -> Iterator[dict[int, ScriptedPeer]]:
     """The reconnected peers by rank (-1 for the server), each of which has missed its last message."""
     by_rank = {}
     with ExitStack() as stack:
         for stored in json.loads((SAMPLE / "peers.json").read_text("utf-8")):
             hello = Hello(stored["role"], recovered.job, line=stored["line"], got=stored["sent"][-2])
-            by_rank[stored["rank"]] = peer = Peer(recovered.address, recovered.job, hello)
+            by_rank[stored["rank"]] = peer = ScriptedPeer(recovered.address, recovered.job, hello)
             stack.callback(peer.link.close)
         yield by_rank
     by_rank.clear()  # pytest keeps fixture values, and gRPC keeps its thread while any link exists
 
 
-def next_message(peer: Peer) -> Any:
+def next_message(peer: ScriptedPeer) -> Any:
     """Return the peer's next message that is not a checkpoint request."""
-    while isinstance(message := peer.inbox.get(timeout=WAIT_S), KeepState | Cut):
+    while isinstance(message := peer.inbox.get(timeout=WAIT_S), CaptureState | CheckpointCut):
         pass
     return message
 
 
-def test_job_recovers_from_released_state_file(recovered: ControlServer, peers: dict[int, Peer]) -> None:
+def test_job_recovers_from_released_state_file(recovered: ControlServer, peers: dict[int, ScriptedPeer]) -> None:
     status = recovered.status()
     assert [worker["state"] for worker in status["workers"]] == ["running", "running", "lost"]
     assert (status["stopped"], status["rejected"], status["refused"]) == (None, 0, 0)
     assert {parameter.name: parameter.shape for parameter in recovered.parameters()} == {"w": (4, 6), "b": (3,)}
-    assert next_message(peers[-1]) == Lost(WorkerId(2), 1, False)
+    assert next_message(peers[-1]) == WorkerLost(WorkerId(2), 1, False)
     for rank in (0, 1):
-        assert next_message(peers[rank]) == Led(0, 1, status["servers"][0]["address"])
-        peers[rank].say(Barrier(WorkerId(rank), 1, 3, True))
+        assert next_message(peers[rank]) == PrimaryChanged(0, 1, status["servers"][0]["address"])
+        peers[rank].send(Barrier(WorkerId(rank), 1, 3, True))
     for rank in (0, 1):
         assert next_message(peers[rank]) == BarrierOpen(3)
         peers[rank].incarnation = 1
-        done(peers[rank], rank)
-    assert [peer.end() for peer in peers.values()] == [("all workers are done", False)] * 3
+        send_done(peers[rank], rank)
+    assert [peer.wait_for_end() for peer in peers.values()] == [("all workers are done", False)] * 3
 
 
 def key_paths(value: Any, prefix: str = "") -> set[str]:
@@ -104,15 +104,17 @@ def train(client: ps.Client) -> None:
         client.push_pull({"w": np.ones(2, np.float32)})
 
 
-def test_released_status_keys_are_kept(recovered: ControlServer, peers: dict[int, Peer], tmp_path: Path) -> None:
-    peers[0].link.metrics(json.dumps(Metrics().snapshot().to_dict()))
+def test_released_status_keys_are_kept(
+    recovered: ControlServer, peers: dict[int, ScriptedPeer], tmp_path: Path
+) -> None:
+    peers[0].link.send_metrics(json.dumps(Metrics().snapshot().to_dict()))
     deadline = time.monotonic() + WAIT_S
     while not (status := fetch_status(recovered.address, WAIT_S))["metrics"]:
         assert time.monotonic() < deadline
     keys = key_paths(status)
     # A recovered job has no agents, submission or completed checkpoint, so other jobs supply those sections.
     with (
-        closing(ControlServer(RunConfig(), takes_jobs=True)) as idle,
+        closing(ControlServer(RunConfig(), accepts_jobs=True)) as idle,
         closing(AgentLink(idle.start(), b"", "/scripts", WAIT_S)),
     ):
         next(submit(idle.address, "train.py", []))

@@ -29,6 +29,9 @@ def test_old_paths_shadow_nothing():
 
 def test_old_names_resolve_and_are_not_reused():
     for path, names in RENAMED.items():
+        if path.startswith("ps.spark"):  # importing it needs pyspark
+            assert set(names.values()) <= set(definitions(syntax_trees()[path]))
+            continue
         module = importlib.import_module(path)
         for name in names:
             assert hasattr(module, name) and name not in vars(module), f"{path}.{name}"

@@ -15,56 +15,56 @@ import numpy as np
 from ps.consistency import consistency
 from ps.keyspace import Parameter
 from ps.messages import (
-    Ask,
-    Code,
+    CommandAck,
     Committed,
     CommittedByAll,
-    Confirmed,
     Gap,
     InitDone,
     Join,
+    JoinReply,
     Leave,
     LeaveDone,
-    Lost,
-    Place,
-    Placed,
+    LrChange,
+    PlaceSlices,
     Pull,
     Push,
-    Rate,
+    PushResults,
+    PushStatus,
+    PushStatusRequest,
     Rejected,
+    SlicesPlaced,
     Spec,
     Tick,
-    Ticked,
-    Verdicts,
+    TickAck,
     Waiting,
-    Welcome,
+    WorkerLost,
 )
 from ps.optim import optimizer, schedule
 from ps.server.core.actions import (
     Action,
-    Answer,
-    Apply,
-    Drop,
-    DropUnfinished,
-    Entrust,
-    Forget,
-    Keep,
-    Send,
-    Store,
-    Waited,
+    AnswerPull,
+    ApplyCommits,
+    PruneVersions,
+    ReleaseFrames,
+    ReleaseUnfinished,
+    ReplicatePending,
+    ReportPullWait,
+    RetainFrames,
+    ShardSend,
+    StoreInitialValues,
 )
 from ps.server.core.log_records import (
-    Added,
-    Adopted,
+    ClockFinished,
     Commit,
-    Finished,
-    Initialised,
-    Joined,
-    Left,
     LrChanged,
+    OptimizerAdopted,
+    PushRefused,
     Record,
-    Refused,
-    Sent,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesSent,
+    WorkerJoined,
+    WorkerLeft,
 )
 from ps.server.core.shard import Shard
 from ps.types import Clock, WorkerId
@@ -86,14 +86,14 @@ class TrackedWorker:
     pull: int = 0  # last pull id
 
 
-class Drive:
+class ShardDriver:
     """A shard with initialized slices and joined workers. Each event method returns the actions as lines of text."""
 
     def __init__(
         self, model: str, workers: int = 2, slices: int = 1, rule: str = "sgd:lr=0.1", keep: bool = False
     ) -> None:
         self.shard = Shard(0, workers, consistency(model), optimizer(rule), schedule("constant"), keep)
-        self.books = {worker: TrackedWorker() for worker in range(workers)}
+        self.workers = {worker: TrackedWorker() for worker in range(workers)}
         self.applies: list[list[Commit]] = []  # started, not yet reported
         self.records: list[Record] = []
         self.now = 0.0
@@ -113,15 +113,15 @@ class Drive:
         """Register `slices` new slices on this shard, followed by `elsewhere` slices on shard 1."""
         first, count = self.slices, slices + elsewhere
         self.slices += count
-        specs = tuple(Spec.of(Parameter(f"w{first + i}", PARAMETER_SHAPE, "float32")) for i in range(count))
+        specs = tuple(Spec.from_parameter(Parameter(f"w{first + i}", PARAMETER_SHAPE, "float32")) for i in range(count))
         shard_E = np.array([0] * slices + [1] * elsewhere)
-        return self.handle(Place(self.shard.slices.epoch, specs, self.shard.slices.epoch + 1, shard_E))
+        return self.handle(PlaceSlices(self.shard.slices.epoch, specs, self.shard.slices.epoch + 1, shard_E))
 
     def init(self, worker: int = 0, slices: Ids = None) -> list[str]:
         return self._format_actions(self.shard.on_init(worker, self._ids(slices), self.now))
 
     def join(self, worker: int, incarnation: int = 1) -> list[str]:
-        self.books.setdefault(worker, TrackedWorker()).incarnation = incarnation
+        self.workers.setdefault(worker, TrackedWorker()).incarnation = incarnation
         return self.handle(Join(WorkerId(worker), incarnation))
 
     def push(
@@ -134,7 +134,7 @@ class Drive:
         weight: float = 1.0,
         incarnation: int | None = None,
     ) -> list[str]:
-        state, ids = self.books[worker], self._ids(slices)
+        state, ids = self.workers[worker], self._ids(slices)
         seq_E = self._numbers(number, [state.number.get(int(i), 0) + 1 for i in ids])
         base_E = self._numbers(base, [state.base.get(int(i), 0) for i in ids])
         if incarnation is None:
@@ -153,7 +153,7 @@ class Drive:
         base: Numbers = None,
         incarnation: int | None = None,
     ) -> list[str]:
-        state, ids = self.books[worker], self._ids(slices)
+        state, ids = self.workers[worker], self._ids(slices)
         seq_E = self._numbers(number, [state.number.get(int(i), 0) for i in ids])
         base_E = self._numbers(base, [state.base.get(int(i), 0) for i in ids])
         sent_clock = Clock(state.clock if clock is None else clock)
@@ -172,7 +172,7 @@ class Drive:
         late: bool = False,
         incarnation: int | None = None,
     ) -> list[str]:
-        state, ids = self.books[worker], self._ids(slices)
+        state, ids = self.workers[worker], self._ids(slices)
         seq_E = self._numbers(number, [state.number.get(int(i), 0) for i in ids])
         state.pull = state.pull + 1 if id is None else max(id, state.pull)
         pull_id = state.pull if id is None else id
@@ -183,21 +183,23 @@ class Drive:
 
     def ask(self, worker: int, number: Numbers, slices: Ids = None) -> list[str]:
         ids = self._ids(slices)
-        return self.handle(Ask(WorkerId(worker), self.books[worker].incarnation, ids, self._numbers(number, [])))
+        return self.handle(
+            PushStatusRequest(WorkerId(worker), self.workers[worker].incarnation, ids, self._numbers(number, []))
+        )
 
     def leave(self, worker: int, incarnation: int | None = None) -> list[str]:
-        sent_incarnation = self.books[worker].incarnation if incarnation is None else incarnation
+        sent_incarnation = self.workers[worker].incarnation if incarnation is None else incarnation
         return self.handle(Leave(WorkerId(worker), sent_incarnation))
 
     def lost(self, worker: int, wait: bool = False, incarnation: int | None = None) -> list[str]:
-        sent_incarnation = self.books[worker].incarnation if incarnation is None else incarnation
-        return self.handle(Lost(WorkerId(worker), sent_incarnation, wait))
+        sent_incarnation = self.workers[worker].incarnation if incarnation is None else incarnation
+        return self.handle(WorkerLost(WorkerId(worker), sent_incarnation, wait))
 
     def committed_by_all(self, clock: int) -> list[str]:
         return self.handle(CommittedByAll(clock))
 
     def set_lr(self, lr: float, clock: int) -> list[str]:
-        return self.handle(Rate(1, lr, Clock(clock)))
+        return self.handle(LrChange(1, lr, Clock(clock)))
 
     def applied(self) -> list[str]:
         """Complete the oldest pending apply."""
@@ -230,26 +232,26 @@ class Drive:
         lines = []
         for action in actions:
             self._track(action)
-            if isinstance(action, Apply):
+            if isinstance(action, ApplyCommits):
                 lines += map(format_commit, action.commits)
-            elif not isinstance(action, Entrust):  # there is no follower here
-                lines.append(show(action))
+            elif not isinstance(action, ReplicatePending):  # there is no follower here
+                lines.append(format_action(action))
         return lines
 
     def _track(self, action: Action) -> None:
         """Update the tracked applies, records and worker states from an action."""
         match action:
-            case Apply(commits):
+            case ApplyCommits(commits):
                 self.applies.append(commits)
             case _ if isinstance(action, Record):
                 self.records.append(action)
-            case Answer():
-                state = self.books.get(int(action.to.split(":")[1]))
+            case AnswerPull():
+                state = self.workers.get(int(action.to.split(":")[1]))
                 if state is not None:
                     ids = [self.shard.ledger.ids_S[index] for index in action.slices]
                     state.base.update(zip(ids, action.version_E, strict=True))
-            case Send(to, Welcome() as welcome):
-                state = self.books[int(to.split(":")[1])]
+            case ShardSend(to, JoinReply() as welcome):
+                state = self.workers[int(to.split(":")[1])]
                 state.number = dict(zip(welcome.slice_E, welcome.seq_E, strict=True))
                 clocks = [int(welcome.clock), *welcome.clock_E]
                 state.clock = max(clocks) if welcome.joined else min(clocks)
@@ -258,45 +260,45 @@ class Drive:
 # ---- formatting ----
 
 
-def show(action: Action) -> str:
+def format_action(action: Action) -> str:
     """Format an action as one line."""
     match action:
-        case Send(to, body):
+        case ShardSend(to, body):
             return f"{to} <- {format_message(body)}"
-        case Answer():
+        case AnswerPull():
             values = ", ".join(f"{i} v{v}" for i, v in zip(action.slices, action.version_E, strict=True))
             minimum = min(action.min_clock_E, default=0)
-            rate = f"lr {action.lr:g} x {action.rate:g}"
+            rate = f"lr {action.lr:g} x {action.lr_multiplier:g}"
             return f"{action.to} <- values for pull {action.id}: {values}; min clock {minimum}; {rate}"
-        case Keep(worker, _, slices, numbers):
+        case RetainFrames(worker, _, slices, numbers):
             return f"keep worker {worker}: {format_pushes(slices, numbers)}"
-        case Drop(keys):
+        case ReleaseFrames(keys):
             return "drop " + ", ".join(f"worker {worker}: {index}#{seq}" for worker, index, seq in keys)
-        case DropUnfinished(worker, kept_S):
+        case ReleaseUnfinished(worker, kept_S):
             return f"drop worker {worker} above: {format_pushes(range(len(kept_S)), kept_S)}"
-        case Store(_, slices):
+        case StoreInitialValues(_, slices):
             return f"store {format_list(slices)}"
         case _ if isinstance(action, Record):
             return f"log {format_record(action)}"
-        case Forget(version_S):
+        case PruneVersions(version_S):
             return f"forget below {', '.join(f'{index} v{version}' for index, version in enumerate(version_S))}"
-        case Waited(worker, waited_for, seconds):
+        case ReportPullWait(worker, waited_for, seconds):
             return f"waited worker {worker}: {seconds:g} s for worker {waited_for}"
-        case Apply(commits):
+        case ApplyCommits(commits):
             return "; ".join(map(format_commit, commits))
 
 
 def format_message(body: Any) -> str:
     """Format a message as one line."""
     match body:
-        case Verdicts():
+        case PushResults():
             columns = (body.slice_E, body.seq_E, body.code_E, body.version_E)
             return "verdicts " + ", ".join(format_push_result(*entry) for entry in zip(*columns, strict=True))
         case Gap():
             return f"gap, last taken {format_pushes(body.slice_E, body.seq_E)}"
-        case Ticked():
+        case TickAck():
             return f"ticked {body.clock}{' late' if body.late else ''}"
-        case Welcome():
+        case JoinReply():
             entries = zip(body.slice_E, body.seq_E, body.clock_E, strict=True)
             slices = ", ".join(f"{i}#{n} clock {c}" for i, n, c in entries)
             return f"welcome{' as joiner' if body.joined else ''}, clock {body.clock}: {slices}"
@@ -308,9 +310,9 @@ def format_message(body: Any) -> str:
             return "leave done"
         case Rejected():
             return f"rejected{' and fenced' if body.fenced else ''}: {body.reason}"
-        case Confirmed(_, order):
+        case CommandAck(_, order):
             return f"confirmed {order}"
-        case Placed(_, epoch):
+        case SlicesPlaced(_, epoch):
             return f"placed, epoch {epoch}"
         case Committed(_, clock):
             return f"committed clock {clock}"
@@ -318,8 +320,8 @@ def format_message(body: Any) -> str:
 
 
 def format_push_result(index: int, seq: int, code: int, version: int) -> str:
-    suffix = "" if code == Code.GATHERED else f" v{version}"
-    return f"{index}#{seq} {Code(code).name.lower()}{suffix}"
+    suffix = "" if code == PushStatus.GATHERED else f" v{version}"
+    return f"{index}#{seq} {PushStatus(code).name.lower()}{suffix}"
 
 
 def format_record(record: Record) -> str:
@@ -327,23 +329,23 @@ def format_record(record: Record) -> str:
     match record:
         case Commit():
             return f"commit {record.slice} v{record.version}"
-        case Adopted(optimizer):
+        case OptimizerAdopted(optimizer):
             return f"adopted {optimizer}"
-        case Refused(worker, index, seq, version):
+        case PushRefused(worker, index, seq, version):
             return f"refused worker {worker}: {index}#{seq} v{version}"
-        case Finished(worker, slices, clock):
+        case ClockFinished(worker, slices, clock):
             return f"finished worker {worker}: {format_list(slices)} clock {clock}"
-        case Joined(worker, incarnation, clock_S):
+        case WorkerJoined(worker, incarnation, clock_S):
             return f"joined worker {worker}, incarnation {incarnation}, clock {format_list(clock_S)}"
-        case Left(worker, incarnation):
+        case WorkerLeft(worker, incarnation):
             return f"left worker {worker}, incarnation {incarnation}"
-        case Added(ids, version_E):
+        case SlicesAdded(ids, version_E):
             return f"added {format_list(ids)} at v{format_list(version_E)}"
-        case Initialised(slices):
+        case SlicesInitialized(slices):
             return f"initialised {format_list(slices)}"
         case LrChanged(lr, at_clock):
             return f"lr {lr:g} from clock {at_clock}"
-        case Sent(worker, slices):
+        case SlicesSent(worker, slices):
             return f"sent worker {worker}: {format_list(slices)}"
 
 
@@ -366,12 +368,12 @@ def format_list(items: Iterable[int]) -> str:
     return ",".join(str(item) for item in items)
 
 
-def values(lines: list[str], worker: int) -> list[str]:
+def pull_replies(lines: list[str], worker: int) -> list[str]:
     """Return the slices and versions of each pull reply to a worker, such as `0 v1, 1 v1`."""
     start = f"worker:{worker} <- values for pull"
     return [line.split(": ", 1)[1].split(";")[0] for line in lines if line.startswith(start)]
 
 
-def said(lines: list[str], to: str) -> list[str]:
+def messages_to(lines: list[str], to: str) -> list[str]:
     """Return the messages sent to one peer."""
     return [line.removeprefix(f"{to} <- ") for line in lines if line.startswith(f"{to} <- ")]

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.scenarios.drive import Drive
+from tests.scenarios.drive import ShardDriver
 
 TRANSCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 INDENT = " " * 4
@@ -39,7 +39,7 @@ def parse_arguments(tokens: list[str]) -> tuple[list[Any], dict[str, Any]]:
 
 def run_transcript(transcript: str) -> str:
     """Run a transcript's events and return it with the actions that the shard produced."""
-    driver: Drive | None = None
+    driver: ShardDriver | None = None
     lines: list[str] = []
     for line in transcript.splitlines():
         if line.startswith(INDENT):
@@ -51,7 +51,7 @@ def run_transcript(transcript: str) -> str:
         if event == "shard":
             model, *sizes = rest
             _, options = parse_arguments(sizes)
-            driver = Drive(model, **options)
+            driver = ShardDriver(model, **options)
             continue
         assert driver is not None, "a transcript must start with a shard line"
         args, kwargs = parse_arguments(rest)

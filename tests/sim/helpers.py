@@ -15,7 +15,7 @@ import numpy as np
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Commit, Record, Refused
+from ps.server.core.log_records import Commit, PushRefused, Record
 from ps.server.runtime import Server
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
@@ -23,7 +23,7 @@ from ps.sim.script_threads import Script
 from ps.types import Array, PeerId, worker_peer
 
 FAULTS = LinkFaults(drop=0.1, repeat=0.1, reorder=0.2)  # default faults on data links
-ROUGH = LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1)  # duplicate all messages and drop 20%
+HEAVY_FAULTS = LinkFaults(drop=0.2, repeat=1.0, reorder=0.5, reorder_s=0.1)  # duplicate all messages and drop 20%
 APPLY_S = 3e-3  # maximum duration of an optimizer step, comparable to the message latency
 MODELS = (
     "bsp",
@@ -43,7 +43,7 @@ Plan = Callable[[Simulator], object]
 
 
 @dataclass
-class Run:
+class SimulationResult:
     """A finished simulation. `log` holds each shard's records in order."""
 
     sim: Simulator
@@ -67,7 +67,7 @@ class Run:
     def servers(self) -> list[Server]:
         return [server for _, server in sorted(self.sim.servers.items())]
 
-    def say(self, label: str) -> str:
+    def describe(self, label: str) -> str:
         """Prefix a failure message with the seed and configuration that reproduce it."""
         config = self.sim.config
         size = f"{config.workers} workers, {config.servers} servers"
@@ -79,7 +79,7 @@ class Run:
             if slice_id in server.shard.ledger.ids_S:
                 local_index = server.shard.ledger.ids_S.index(slice_id)
                 return [r for r in self.log[shard] if isinstance(r, Commit) and r.slice == local_index]
-        raise AssertionError(self.say(f"slice {slice_id} is not on any server"))
+        raise AssertionError(self.describe(f"slice {slice_id} is not on any server"))
 
     @property
     def all_commits(self) -> list[Commit]:
@@ -87,20 +87,20 @@ class Run:
 
     @property
     def slices(self) -> int:
-        return len(self.sim.controller.core.batches.keyspace.slices)
+        return len(self.sim.controller.core.registry.keyspace.slices)
 
     def final(self) -> dict[str, Array]:
         """Return the servers' final values by parameter name, in the master dtype."""
-        return values_of(self.sim)
+        return server_values(self.sim)
 
-    def counted(self, name: str) -> int:
+    def counter_total(self, name: str) -> int:
         """Return the sum of a counter over all servers."""
         return sum(server.metrics.snapshot().total(name) for server in self.servers)
 
 
-def values_of(sim: Simulator) -> dict[str, Array]:
+def server_values(sim: Simulator) -> dict[str, Array]:
     """Return the servers' current values by parameter name, in the master dtype."""
-    keyspace = sim.controller.core.batches.keyspace
+    keyspace = sim.controller.core.registry.keyspace
     flat = {p.name: np.zeros(p.size, p.master) for p in keyspace.parameters}
     for server in sim.servers.values():
         ids = server.shard.ledger.ids_S
@@ -125,7 +125,7 @@ def simulate(
     fails: bool = False,
     until: Callable[[Simulator], bool] | None = None,
     **options: Any,
-) -> Run:
+) -> SimulationResult:
     """Run a simulated job to completion and check the common invariants.
 
     Args:
@@ -139,9 +139,9 @@ def simulate(
     defaults: dict[str, Any] = dict(timeout_s=60.0, resend_s=0.05)
     explicit = dict(servers=servers, workers=workers, consistency=consistency, optimizer=optimizer)
     config = RunConfig.check({**defaults, **explicit, **options})
-    log = Log(seed, config)
-    sim = Simulator(config, faults, seed=seed, apply_s=apply_s, followers=True, watch=log.see)
-    run = Run(sim, log.records)
+    log = LogChecker(seed, config)
+    sim = Simulator(config, faults, seed=seed, apply_s=apply_s, followers=True, watch=log.observe)
+    run = SimulationResult(sim, log.records)
     trains = train if isinstance(train, Mapping) else dict.fromkeys(range(workers), train)
     try:
         for rank, body in trains.items():
@@ -175,7 +175,7 @@ def restart(sim: Simulator, rank: int, train: Train, at: float, after: float = 0
     sim.spawn(PeerId(f"restart:{len(sim.scripts)}"), body)  # as a script, it keeps the simulation running
 
 
-class Log:
+class LogChecker:
     """A checker that replays each shard's records into a separate ledger and asserts that progress is monotonic."""
 
     def __init__(self, seed: int, config: RunConfig) -> None:
@@ -184,7 +184,7 @@ class Log:
         self.ledgers = [Ledger(config.workers) for _ in range(config.servers)]
         self.settled: set[tuple[int, int, int, int]] = set()  # (shard, slice, worker, push number)
 
-    def see(self, shard: int, record: Record) -> None:
+    def observe(self, shard: int, record: Record) -> None:
         """Apply and check one record."""
         self.records[shard].append(record)
         ledger = self.ledgers[shard]
@@ -196,7 +196,7 @@ class Log:
             index = record.slice
             assert record.version == version_S[index] + 1, f"seed {self.seed}: shard {shard}: version gap: {record}"
             results = [(push.worker, push.seq) for push in record.contributions] + list(record.late)
-        elif isinstance(record, Refused):
+        elif isinstance(record, PushRefused):
             index, results = record.slice, [(record.worker, record.seq)]
         else:
             return
@@ -211,7 +211,7 @@ class Log:
         )
 
 
-def check_shards(run: Run, at_rest: bool) -> None:
+def check_shards(run: SimulationResult, at_rest: bool) -> None:
     """Assert that followers match their primaries and no buffer has leaked.
 
     `at_rest` means that all workers have left.
@@ -220,38 +220,42 @@ def check_shards(run: Run, at_rest: bool) -> None:
         follower = server.follower
         assert follower is not None
         ledger = server.shard.ledger
-        assert server.values.contents() == follower.values.contents(), run.say(f"follower {shard}: values differ")
-        assert ledger.state() == follower.ledger.state(), run.say(f"follower {shard}: ledger differs")
-        assert not server._replica_payloads and not server._outbox, run.say(f"server {shard}: leaked payloads")
-        assert not (at_rest and server._frames), run.say(f"server {shard}: leaked frames: {list(server._frames)}")
+        assert server.values.contents() == follower.values.contents(), run.describe(f"follower {shard}: values differ")
+        assert ledger.state() == follower.ledger.state(), run.describe(f"follower {shard}: ledger differs")
+        assert not server._replica_payloads and not server._outbox, run.describe(f"server {shard}: leaked payloads")
+        assert not (at_rest and server._frames), run.describe(f"server {shard}: leaked frames: {list(server._frames)}")
         bases: dict[int, int] = {}
         for buffer in server.values.base.values():
             bases[id(buffer)] = bases.get(id(buffer), 0) + 1
         for index, buffer in enumerate(server.values.current):
             held = buffer.holders - 1 - bases.get(id(buffer), 0)
-            held -= sum(retained is buffer for retained in server.values.kept[index].values())
-            assert held == 0, run.say(f"server {shard}, slice {index}: {held} leaked buffer references")
+            held -= sum(retained is buffer for retained in server.values.retained[index].values())
+            assert held == 0, run.describe(f"server {shard}, slice {index}: {held} leaked buffer references")
 
 
-def _check_ends(run: Run, fails: bool) -> None:
+def _check_ends(run: SimulationResult, fails: bool) -> None:
     for address, script in run.sim.scripts.items():
         if script.error is not None and not fails:
-            raise AssertionError(run.say(f"{address}: {type(script.error).__name__}: {script.error}")) from script.error
-        assert script.is_over, run.say(f"{address} is still blocked at {run.sim.now:.3f} s")
+            raise AssertionError(
+                run.describe(f"{address}: {type(script.error).__name__}: {script.error}")
+            ) from script.error
+        assert script.is_over, run.describe(f"{address} is still blocked at {run.sim.now:.3f} s")
 
 
-def same_bytes(run: Run, got: Mapping[str, Array], expected: Mapping[str, Array], label: str) -> None:
+def assert_bitwise_equal(
+    run: SimulationResult, got: Mapping[str, Array], expected: Mapping[str, Array], label: str
+) -> None:
     """Assert that two sets of named arrays are bitwise identical, and report where they differ."""
-    assert sorted(got) == sorted(expected), run.say(f"{label}: names {sorted(got)}")
+    assert sorted(got) == sorted(expected), run.describe(f"{label}: names {sorted(got)}")
     for name, want in expected.items():
         actual = got[name]
-        kind = run.say(f"{label}: {name}: expected {want.dtype} {want.shape}, got {actual.dtype} {actual.shape}")
+        kind = run.describe(f"{label}: {name}: expected {want.dtype} {want.shape}, got {actual.dtype} {actual.shape}")
         assert (actual.dtype, actual.shape) == (want.dtype, want.shape), kind
         if actual.tobytes() != want.tobytes():
             mismatches = np.flatnonzero(actual.reshape(-1) != want.reshape(-1))
             worst = float(np.abs(actual.astype(np.float64) - want.astype(np.float64)).max(initial=0.0))
             summary = f"{len(mismatches)} of {actual.size} elements differ, by up to {worst:g}, at {mismatches[:5]}"
-            raise AssertionError(run.say(f"{label}: {name}: {summary}"))
+            raise AssertionError(run.describe(f"{label}: {name}: {summary}"))
 
 
 def record_key(record: Record) -> tuple[Any, ...]:
@@ -266,7 +270,7 @@ def _by_value(value: Any) -> Any:
     return value.tobytes() if isinstance(value, np.ndarray) else value
 
 
-def relative(got: Array, expected: Array) -> float:
+def relative_error(got: Array, expected: Array) -> float:
     """Return the relative L2 error of `got` against `expected`."""
     a, b = got.astype(np.float64).reshape(-1), expected.astype(np.float64).reshape(-1)
     return float(np.linalg.norm(a - b)) / max(float(np.linalg.norm(b)), 1e-300)

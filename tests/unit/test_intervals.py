@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.intervals import Span, Spans, united, without
+from ps.intervals import Span, Spans, difference, union
 
 SPANS = st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30)), max_size=8)
 
@@ -21,10 +21,10 @@ def is_minimal(spans: Spans) -> bool:
 
 @given(SPANS)
 def test_union_is_correct_and_minimal(spans: list[Span]) -> None:
-    assert numbers(united(spans)) == numbers(spans) and is_minimal(united(spans))
+    assert numbers(union(spans)) == numbers(spans) and is_minimal(union(spans))
 
 
 @given(SPANS, SPANS)
 def test_difference_is_correct_and_minimal(spans: list[Span], removed: list[Span]) -> None:
-    remaining = without(united(spans), united(removed))
+    remaining = difference(union(spans), union(removed))
     assert numbers(remaining) == numbers(spans) - numbers(removed) and is_minimal(remaining)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ps.errors import ConfigError
 from ps.keyspace import (
     BUNDLE_MEMBER_BYTES_MAX,
-    MASTER,
+    MASTER_DTYPE,
     SLICE_ELEMENTS_MAX,
     Keyspace,
     Options,
@@ -23,10 +23,10 @@ from ps.keyspace import (
     Slice,
     empty_map,
     numpy_dtype,
-    place,
+    place_slices,
 )
 
-DTYPES = sorted(MASTER)
+DTYPES = sorted(MASTER_DTYPE)
 KINDS = (Options(), Options(lr_scale=2.0), Options(frozen=True))
 
 sizes = st.sampled_from([0, 1, 3, 1000, 4096, 50_000, SLICE_ELEMENTS_MAX - 1, SLICE_ELEMENTS_MAX + 1, 3_000_000])
@@ -189,7 +189,7 @@ def test_describe_returns_readable_slice_names() -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_parameter_from_array_of_each_supported_dtype(dtype: str) -> None:
-    parameter = Parameter.of("w", np.zeros((2, 3), numpy_dtype(dtype)))
+    parameter = Parameter.from_array("w", np.zeros((2, 3), numpy_dtype(dtype)))
     assert (parameter.name, parameter.shape, parameter.dtype) == ("w", (2, 3), dtype)
     assert parameter.master == {"float16": "float32", "bfloat16": "float32"}.get(dtype, dtype)
     assert parameter.trainable == ("float" in dtype)
@@ -236,25 +236,25 @@ byte_sizes = st.lists(st.integers(0, 4096), min_size=1, max_size=60)
 @given(byte_sizes, st.integers(1, 9))
 def test_first_registration_is_balanced(kilobytes: list[int], shards: int) -> None:
     slices = slices_of_bytes(*kilobytes)
-    placed = place(slices, empty_map(shards))
+    placed = place_slices(slices, empty_map(shards))
     assert (placed.epoch, placed.shards, len(placed.shard_S)) == (1, shards, len(slices))
     assert placed.shard_S.min() >= 0 and placed.shard_S.max() < shards
     size = np.array([max(s.nbytes, 1) for s in slices])
     load = np.bincount(placed.shard_S, weights=size, minlength=shards)
     assert load.max() <= size.sum() / shards + size.max()
-    assert np.array_equal(place(slices, empty_map(shards)).shard_S, placed.shard_S)
+    assert np.array_equal(place_slices(slices, empty_map(shards)).shard_S, placed.shard_S)
 
 
 def test_adjacent_equal_slices_go_to_different_shards() -> None:
     """All workers send adjacent gradients at the same time, so contiguous placement would load one server at a time."""
-    assert place(slices_of_bytes(*[4] * 7), empty_map(3)).shard_S.tolist() == [0, 1, 2, 0, 1, 2, 0]
+    assert place_slices(slices_of_bytes(*[4] * 7), empty_map(3)).shard_S.tolist() == [0, 1, 2, 0, 1, 2, 0]
 
 
 @given(byte_sizes, byte_sizes, st.integers(1, 9))
 def test_new_slices_go_to_least_loaded_shard_without_moving_others(first: list[int], more: list[int], n: int) -> None:
     slices = slices_of_bytes(*first, *more)
-    before = place(slices[: len(first)], empty_map(n))
-    after = place(slices, before)
+    before = place_slices(slices[: len(first)], empty_map(n))
+    after = place_slices(slices, before)
     assert after.epoch == before.epoch + 1
     assert np.array_equal(after.shard_S[: len(first)], before.shard_S)
     load = np.bincount(before.shard_S, weights=[max(s.nbytes, 1) for s in slices[: len(first)]], minlength=n)
@@ -268,13 +268,13 @@ def test_slicing_is_independent_of_shard_count(drawn: BatchDraw, shards: int) ->
     keyspace, placed = Keyspace(), empty_map(shards)
     for batch in make_parameters(drawn):
         keyspace.extend(batch)
-        placed = place(keyspace.slices, placed)
+        placed = place_slices(keyspace.slices, placed)
     assert keyspace.slices == make_keyspace(make_parameters(drawn)).slices
     assert placed.epoch == len(drawn)
-    placed_ids = np.concatenate([placed.of_shard(shard) for shard in range(shards)])
+    placed_ids = np.concatenate([placed.slices_on(shard) for shard in range(shards)])
     assert sorted(placed_ids.tolist()) == list(range(len(keyspace.slices)))
 
 
 def test_more_shards_than_slices_leaves_some_empty() -> None:
-    placed = place(slices_of_bytes(1, 1), empty_map(5))
-    assert [len(placed.of_shard(s)) for s in range(5)] == [1, 1, 0, 0, 0]
+    placed = place_slices(slices_of_bytes(1, 1), empty_map(5))
+    assert [len(placed.slices_on(s)) for s in range(5)] == [1, 1, 0, 0, 0]

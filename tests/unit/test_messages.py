@@ -78,7 +78,7 @@ def test_every_message_class_has_unique_code() -> None:
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
         messages.RecordedSpec,
-        messages.Code,
+        messages.PushStatus,
         messages.Term,
     }
     assert exported == set(MESSAGES)
@@ -110,7 +110,7 @@ def test_message_codes_are_stable() -> None:
 
 def test_spec_round_trips_parameter() -> None:
     parameter = Parameter("w1", (3, 4), "bfloat16", Options(0.5, 0.01, "topk:ratio=0.1", "int8", True))
-    assert Spec.of(parameter).parameter() == parameter
+    assert Spec.from_parameter(parameter).to_parameter() == parameter
 
 
 @pytest.mark.parametrize(
@@ -141,4 +141,4 @@ def test_spec_round_trips_parameter() -> None:
 def test_invalid_spec_raises_descriptive_error(spec: Spec, text: str) -> None:
     (received,) = wire.decode(wire.encode(JOB, messages.Register(WorkerId(0), 1, 0, (spec,))), JOB)
     with pytest.raises(ConfigError, match=re.escape(text)):
-        received.specs[0].parameter()
+        received.specs[0].to_parameter()

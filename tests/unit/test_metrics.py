@@ -15,7 +15,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ps.errors import FrameError
-from ps.metrics import FRESH_MAX, METRICS, Histogram, Label, Metrics, Snapshot, Span, bucket_of, merge, series, value_of
+from ps.metrics import (
+    METRICS,
+    PENDING_VALUES_MAX,
+    Histogram,
+    Label,
+    Metrics,
+    Snapshot,
+    Span,
+    bucket_of,
+    merge,
+    series,
+    value_of,
+)
 from ps.types import Array
 
 LABELS: st.SearchStrategy[Label] = st.integers(0, 3) | st.sampled_from(["a", "b"])
@@ -152,11 +164,15 @@ def test_snapshot_during_observer_updates_loses_nothing() -> None:
     thread = Thread(target=lambda: read.extend(metrics.snapshot() for _ in range(3_000)))
     thread.start()
     for _ in range(3_000):
-        observe([1] * FRESH_MAX)
+        observe([1] * PENDING_VALUES_MAX)
     thread.join()
     assert len(read) == 3_000
     histogram = metrics.snapshot().histograms[series("staleness")]
-    assert (histogram.n, histogram.sum, repr(histogram.max)) == (3_000 * FRESH_MAX, 3_000 * FRESH_MAX, "1.0")
+    assert (histogram.n, histogram.sum, repr(histogram.max)) == (
+        3_000 * PENDING_VALUES_MAX,
+        3_000 * PENDING_VALUES_MAX,
+        "1.0",
+    )
 
 
 def test_labels_beyond_the_bound_fold_into_other() -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pydantic import Field
 
 from ps.errors import ConfigError
-from ps.plugins import build, own_class, parse_spec, split_chain
+from ps.plugins import build, import_class, parse_spec, split_chain
 
 
 @dataclass(frozen=True)
@@ -87,8 +87,8 @@ def test_options_are_converted_to_annotated_types() -> None:
 
 def test_custom_class_needs_no_registration() -> None:
     plugin = build_plugin(f"{MODULE}:Decay:lr=2")
-    assert type(plugin).__name__ == "Decay" and plugin == own_class(f"{MODULE}:Decay")(lr=2.0)  # type: ignore[misc]
-    assert own_class("decay") is None
+    assert type(plugin).__name__ == "Decay" and plugin == import_class(f"{MODULE}:Decay")(lr=2.0)  # type: ignore[misc]
+    assert import_class("decay") is None
 
 
 # ---- errors ---------------------------------------------------------------------------------------------------------

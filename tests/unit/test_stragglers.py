@@ -10,7 +10,7 @@ import pytest
 import ps
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.launch.options import checked_config
+from ps.launch.options import validate_config
 from ps.stragglers import slowdowns
 
 COMPUTE_S = 0.25
@@ -102,7 +102,7 @@ def test_model_that_only_slows_needs_no_compute_s(spec: str) -> None:
 
 def test_unrelated_error_is_not_blamed_on_stragglers() -> None:
     with pytest.raises(ConfigError, match=r"^--consistency: "):
-        checked_config({"stragglers": "pareto", "compute_s": 0.1, "consistency": "spp"})
+        validate_config({"stragglers": "pareto", "compute_s": 0.1, "consistency": "spp"})
 
 
 def measure_steps(consistency: str, clocks: int, **options: Any) -> list[tuple[float, float]]:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ps.config import RunConfig
-from ps.launch.job.sink_fanout import Journal
-from ps.launch.sinks import sinks_of
+from ps.launch.job.sink_fanout import SinkFanout
+from ps.launch.sinks import create_sinks
 from ps.launch.sinks.base import Started
 from ps.strict_json import json_text
 
@@ -32,7 +32,7 @@ def test_nonfinite_numbers_round_trip_as_strings() -> None:
 def test_config_round_trips_through_run_log(tmp_path: Path) -> None:
     config = RunConfig(workers=3)
     assert math.isinf(config.lease_s)
-    journal = Journal(sinks_of("jsonl"), lambda text: None)
+    journal = SinkFanout(create_sinks("jsonl"), lambda text: None)
     journal.start(Started("now-abc", tmp_path, "train.py", (), config.model_dump(mode="json"), 0.0))
     journal.end(reason="", seconds=math.inf)
     first, last = map(parse_strict, (tmp_path / "run.jsonl").read_text().splitlines())

@@ -19,7 +19,20 @@ from hypothesis import strategies as st
 
 from ps import wire, wire_fields
 from ps.errors import FrameError
-from ps.messages import BarrierOpen, Gap, Join, Log, Pull, Push, Rate, Register, Spec, Stop, Values, Verdicts
+from ps.messages import (
+    BarrierOpen,
+    Gap,
+    Join,
+    LogMetrics,
+    LrChange,
+    Pull,
+    PullReply,
+    Push,
+    PushResults,
+    Register,
+    Spec,
+    Stop,
+)
 from ps.types import Clock, WorkerId
 
 JOB = bytes(range(16))
@@ -246,12 +259,12 @@ def test_invalid_header_raises_descriptive_error(header: bytes, text: str) -> No
             "Spec.name: expected text",
         ),
         (
-            Log(WorkerId(0), 1, Clock(0), 0.5, ("a",), (1.0,)),
+            LogMetrics(WorkerId(0), 1, Clock(0), 0.5, ("a",), (1.0,)),
             "names",
             ["a"] * 257,
             "Log.names: expected a list of at most 256",
         ),
-        (Rate(1, 0.1, Clock(0)), "lr", None, "Rate.lr: expected a finite float, got None"),
+        (LrChange(1, 0.1, Clock(0)), "lr", None, "Rate.lr: expected a finite float, got None"),
     ],
 )
 def test_invalid_field_is_named_in_error(message: Any, field: str, value: Any, text: str) -> None:
@@ -293,8 +306,8 @@ VALID = [
         JOIN,
         PUSH,
         Pull(WorkerId(0), 1, 2, 2, Clock(3), False, ids(1, 2, 3), ids(0, 0, 4)),
-        Verdicts(1, ids(5), ids(6), [2], ids(7)),
-        Values(4, ids(1), ids(2), ids(3), 0.1, 0.5),
+        PushResults(1, ids(5), ids(6), [2], ids(7)),
+        PullReply(4, ids(1), ids(2), ids(3), 0.1, 0.5),
         Register(WorkerId(0), 1, 0, (SPEC, SPEC)),
         Stop("reason", True),
     )
@@ -355,14 +368,14 @@ def test_long_header_without_job_id_is_not_parsed() -> None:
             == "job id: expected this job's id at the start of the header, got 1048581 bytes without it"
         )
         assert decode_error(nested).startswith("job id: expected this job's id at the start of the header")
-        assert wire.claimed_job(many) == bytes(16)
+        assert wire.peek_job_id(many) == bytes(16)
 
 
 def test_job_id_is_found_for_every_tuple_length_encoding() -> None:
     for messages in (0, 1, 14, 20, 70_000):
         header = msgpack.packb([wire.WIRE_VERSION, OTHER_JOB[:15] + b"x", *[[]] * messages])
-        assert wire.claimed_job(header) == OTHER_JOB[:15] + b"x"
-        assert wire.claimed_job(header[:15]) == bytes(16)
+        assert wire.peek_job_id(header) == OTHER_JOB[:15] + b"x"
+        assert wire.peek_job_id(header[:15]) == bytes(16)
 
 
 def test_nested_forged_lengths_allocate_no_memory() -> None:

@@ -9,7 +9,7 @@ from ps.types import PeerId
 
 
 @dataclass(frozen=True, slots=True)
-class Send:
+class ControlSend:
     """An instruction to send a message to a peer."""
 
     to: PeerId

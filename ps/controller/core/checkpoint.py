@@ -9,45 +9,45 @@ from typing import Protocol
 import numpy as np
 
 from ps.checkpoint.series import shard_file, worker_file
-from ps.config.every import Every
+from ps.config.every import CheckpointInterval
 from ps.intervals import Spans
-from ps.messages import Cut, KeepState, Written
+from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten
 from ps.types import Clock, PeerId, server_peer, worker_peer
 
-LAST_S = 300.0  # maximum time that a finished job waits for its final checkpoint
+FINAL_CHECKPOINT_TIMEOUT_S = 300.0  # maximum time that a finished job waits for its final checkpoint
 RETRY_S = 1.0  # retry delay if a checkpoint cannot start yet
 
 
 @dataclass
-class Made:
+class CheckpointAttempt:
     """A checkpoint that is in progress or finished."""
 
     cut: int  # id of this attempt; a retry keeps the checkpoint number but gets a new id
     number: int
     clock: int  # clock of the cut, or 0 if each worker has its own (see `clocks`)
-    began: float
+    started_at: float
     leased: Mapping[str, Spans]  # completed ranges per dataset at the start, including those of departed workers
     clocks: dict[int, int] = field(default_factory=dict)  # rank -> clock of its saved state
-    parts: dict[str, Written] = field(default_factory=dict)
+    files: dict[str, CheckpointFileWritten] = field(default_factory=dict)
     seconds: float = 0.0
-    why: str = ""  # empty unless the checkpoint failed
+    error: str = ""  # empty unless the checkpoint failed
 
     @property
     def nbytes(self) -> int:
         """The total size of the files written so far."""
-        return sum(file.nbytes for file in self.parts.values())
+        return sum(file.nbytes for file in self.files.values())
 
 
-class Run(Protocol):
+class CheckpointedJob(Protocol):
     """The job state and messaging that checkpoint coordination needs from the controller."""
 
     def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
-    def holders(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
-    def leased(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
+    def nonempty_shards(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
+    def completed_ranges(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
     def post(self, to: PeerId, body: object) -> None: ...
 
 
-class Checkpoints:
+class CheckpointCoordinator:
     """The state machine that takes one checkpoint at a time while training continues.
 
     It chooses a cut ahead of all workers and retries with a later one if a worker or shard has already passed it.
@@ -65,12 +65,12 @@ class Checkpoints:
 
     def __init__(
         self,
-        job: Run,
-        every: Every,
+        job: CheckpointedJob,
+        every: CheckpointInterval,
         exact: bool,
         exchange_period: int,
         number: int,
-        finish: Callable[[Made], None],
+        finish: Callable[[CheckpointAttempt], None],
         stages: int = 1,
     ) -> None:
         self._job, self._every, self._exact, self._exchange_period, self._stages = (
@@ -81,10 +81,10 @@ class Checkpoints:
             stages,
         )
         self.every_s = every.seconds  # 0 if the interval is measured in clocks
-        self.began_from = 0  # number of the checkpoint that the job resumed from
+        self.resumed_from = 0  # number of the checkpoint that the job resumed from
         self.number, self._finish = number, finish  # `number` is 0 while the previous checkpoint is finalized
         self._cut = 0
-        self._attempt: Made | None = None  # the checkpoint in progress
+        self._attempt: CheckpointAttempt | None = None  # the checkpoint in progress
         self._awaited: set[int] = set()  # workers that have not reported the clock of their saved state
         self._requested_clocks: dict[int, int] = {}  # by rank; 0 means any clock
         self._missing_files: set[str] = set()
@@ -92,22 +92,22 @@ class Checkpoints:
         self._due_at = float("inf")
         self._due_clock = every.clocks
         self._now = 0.0
-        self.last: Made | None = None  # the latest complete checkpoint
-        self.failed = ""  # why the latest attempt failed, if it did
+        self.last: CheckpointAttempt | None = None  # the latest complete checkpoint
+        self.error = ""  # why the latest attempt failed, if it did
         self._is_finalizing = False
         self._workers_done_at = float("inf")
 
     # Scheduling
 
-    def begin(self, now: float) -> None:
+    def start_interval(self, now: float) -> None:
         """Start a time-based interval. Called when the job completes its first clock."""
         if not self._every.clocks:
             self._due_at = min(self._due_at, now + self._every.seconds)
 
-    def begin_again(self, now: float) -> None:
+    def restart_interval(self, now: float) -> None:
         """Restart the interval after controller recovery, with attempt ids that no server or worker has seen."""
         self._cut = int(now * 1e6)
-        self.begin(now)
+        self.start_interval(now)
 
     def schedule_after(self, clock: int) -> None:
         """If the interval is measured in clocks, schedule the next checkpoint for its first multiple after `clock`."""
@@ -122,7 +122,7 @@ class Checkpoints:
         """Start a checkpoint if one is due."""
         self._now = now
         if now >= self._due_at:
-            self.make()
+            self.start()
 
     def on_clock(self, now: float) -> None:
         """Check a clock-based interval after a progress report.
@@ -133,29 +133,29 @@ class Checkpoints:
         if not self._every.clocks or self._attempt is not None:
             return
         if self._exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
-            self.make()
+            self.start()
 
-    def hurry(self, now: float) -> None:
+    def request_final(self, now: float) -> None:
         """Take a final checkpoint at the earliest possible clock, because the job is about to end."""
-        self._now, self._every, self._lead_clocks = now, Every(seconds=float("inf")), 1
-        if self._attempt is None or not self._attempt.parts:  # a checkpoint that is being written finishes sooner
-            self.make()
+        self._now, self._every, self._lead_clocks = now, CheckpointInterval(seconds=float("inf")), 1
+        if self._attempt is None or not self._attempt.files:  # a checkpoint that is being written finishes sooner
+            self.start()
 
-    def make(self, min_clock: int = 0) -> None:
+    def start(self, min_clock: int = 0) -> None:
         """Start a checkpoint at `min_clock` or later, abandoning any attempt in progress."""
-        clocks, holders = self._job.clocks(), self._job.holders()
+        clocks, holders = self._job.clocks(), self._job.nonempty_shards()
         self._attempt, self._due_at = None, float("inf")
         if not clocks or not holders or not self.number:
             self._due_at = self._now + RETRY_S
             return
         clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
         self._cut += 1
-        self._attempt = Made(self._cut, self.number, clock, self._now, self._job.leased())
+        self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, self._job.completed_ranges())
         self._awaited, self._requested_clocks = set(clocks), self._choose_worker_clocks(clocks, clock)
         self._missing_files = {worker_file(self.number, rank) for rank in clocks}
         self._missing_files |= {shard_file(self.number, shard) for shard in holders}
         for rank in sorted(clocks):
-            self._job.post(worker_peer(rank), KeepState(self._cut, self.number, Clock(self._requested_clocks[rank])))
+            self._job.post(worker_peer(rank), CaptureState(self._cut, self.number, Clock(self._requested_clocks[rank])))
         if self._exact:
             self._announce_cut([clock])
 
@@ -179,65 +179,65 @@ class Checkpoints:
         return _round_up(_round_up(previous_exchange + 1, self._every.clocks or 1), self._exchange_period)
 
     def _announce_cut(self, clock_W: list[int]) -> None:
-        for shard in self._job.holders():
-            self._job.post(server_peer(shard), Cut(self._cut, self.number, np.array(clock_W)))
+        for shard in self._job.nonempty_shards():
+            self._job.post(server_peer(shard), CheckpointCut(self._cut, self.number, np.array(clock_W)))
 
     # Events
 
-    def kept(self, rank: int, cut: int, clock: int, now: float) -> None:
+    def on_state_saved(self, rank: int, cut: int, clock: int, now: float) -> None:
         """Record the clock at which a worker saved its state. Retry further ahead if it missed the requested clock."""
         self._now, attempt = now, self._attempt
         if attempt is None or cut != attempt.cut:
             return
         if (requested := self._requested_clocks[rank]) and clock != requested:
             self._lead_clocks = 2 * self._lead_clocks + clock - requested
-            self.make(clock + self._lead_clocks)
+            self.start(clock + self._lead_clocks)
             return
         attempt.clocks[rank] = clock
         self._awaited.discard(rank)
         if not self._awaited and not self._exact:  # all worker clocks are known, so shards can cut
             self._announce_cut([attempt.clocks.get(other, 0) for other in range(max(attempt.clocks) + 1)])
 
-    def passed(self, cut: int, now: float) -> None:
+    def on_cut_missed(self, cut: int, now: float) -> None:
         """Retry further ahead, because a shard has already passed the cut or has received new slices."""
         self._now = now
         if self._attempt is not None and cut == self._attempt.cut:
             self._lead_clocks *= 2
-            self.make()
+            self.start()
 
-    def again(self) -> None:
+    def restart(self) -> None:
         """Replace the checkpoint in progress, if any, with a new attempt."""
         if self._attempt is not None:
-            self.make()
+            self.start()
 
-    def met(self) -> None:
+    def on_barrier(self) -> None:
         """Restart an attempt that would otherwise mix worker states from before and after a barrier."""
         if self._awaited and not self._exact:
-            self.again()
+            self.restart()
 
-    def outlasts(self, now: float) -> bool:
+    def delays_shutdown(self, now: float) -> bool:
         """Return whether a job whose workers have all finished should still wait for a checkpoint to complete."""
         self._workers_done_at = min(self._workers_done_at, now)
         in_progress = self._attempt is not None or self._is_finalizing
-        return in_progress and now < self._workers_done_at + LAST_S
+        return in_progress and now < self._workers_done_at + FINAL_CHECKPOINT_TIMEOUT_S
 
-    def gone(self, rank: int) -> None:
+    def on_worker_exit(self, rank: int) -> None:
         """Restart the checkpoint without a finished or lost worker, unless its file has already been written."""
-        if self._attempt is not None and worker_file(self._attempt.number, rank) not in self._attempt.parts:
-            self.make()
+        if self._attempt is not None and worker_file(self._attempt.number, rank) not in self._attempt.files:
+            self.start()
 
-    def written(self, file: Written, now: float) -> None:
+    def on_file_written(self, file: CheckpointFileWritten, now: float) -> None:
         """Record that a checkpoint file was written or failed, and end the attempt after the last file or a failure."""
         self._now, attempt = now, self._attempt
         if attempt is None or file.cut != attempt.cut:
             return
-        if file.why:
-            self._end_attempt(attempt, f"checkpoint {attempt.number}: {file.name}: {file.why}")
+        if file.error:
+            self._end_attempt(attempt, f"checkpoint {attempt.number}: {file.name}: {file.error}")
             return
-        attempt.parts[file.name] = file
+        attempt.files[file.name] = file
         self._missing_files.discard(file.name)
         if not self._missing_files:
-            attempt.seconds = self._now - attempt.began
+            attempt.seconds = self._now - attempt.started_at
             self._end_attempt(attempt)
 
     def on_finalized(self, next_number: int, error: str) -> None:
@@ -247,12 +247,12 @@ class Checkpoints:
             next_number: Number of the next checkpoint, or 0 if no more can be written.
             error: What went wrong, or empty on success.
         """
-        self.failed, self._is_finalizing = error, False
+        self.error, self._is_finalizing = error, False
         self.number = next_number  # set last, because it allows the next checkpoint to start
 
-    def _end_attempt(self, attempt: Made, error: str = "") -> None:
+    def _end_attempt(self, attempt: CheckpointAttempt, error: str = "") -> None:
         """Hand a complete or failed checkpoint to the `finish` callback and schedule the next one."""
-        self._attempt, self.number, attempt.why = None, 0, error
+        self._attempt, self.number, attempt.error = None, 0, error
         self._lead_clocks = max(self._lead_clocks // 2, 1)  # steps may take longer now
         self._is_finalizing = True
         self._finish(attempt)

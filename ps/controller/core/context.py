@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from ps.controller.core.actions import Send
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.members import Members
-from ps.messages import TEXT_MAX, Lost, Rest, Stop, Waiting
+from ps.messages import TEXT_MAX, Stop, Waiting, WorkerIdle, WorkerLost
 from ps.types import PeerId, WorkerId, server_peer, worker_peer
 
 
@@ -16,7 +16,7 @@ class ShardCommand(NamedTuple):
     """A command that was broadcast to all shards and awaits their confirmation."""
 
     missing: set[int]  # shards that have not confirmed it
-    follow_up: list[Send]  # sent once every shard has confirmed it
+    follow_up: list[ControlSend]  # sent once every shard has confirmed it
     body: Any
 
 
@@ -34,16 +34,16 @@ class ControllerContext:
         self.readers: list[PeerId] = []
         self.stopped: Stop | None = None
         self.culprit: PeerId | None = None  # the worker or server whose failure stopped the job
-        self.outgoing: list[Send] = []
+        self.outgoing: list[ControlSend] = []
         self._last_command = 0
         self._unconfirmed: dict[int, ShardCommand] = {}  # by command number
-        self._idle_notices: dict[int, Rest] = {}  # the latest one per rank
+        self._idle_notices: dict[int, WorkerIdle] = {}  # the latest one per rank
 
     def post(self, to: PeerId, body: Any) -> None:
         """Add a message to the actions of the current event."""
-        self.outgoing.append(Send(to, body))
+        self.outgoing.append(ControlSend(to, body))
 
-    def take_outgoing(self) -> list[Send]:
+    def take_outgoing(self) -> list[ControlSend]:
         """Return and clear the messages posted so far."""
         sends, self.outgoing = self.outgoing, []
         return sends
@@ -51,24 +51,24 @@ class ControllerContext:
     def waiting_for(self, rank: int, number: int) -> Waiting:
         """Build the notice that barrier, registration or request `number` is waiting for worker `rank`."""
         member = self.members[rank]
-        silent_s = self.now - member.heard if member.incarnation else -1.0
+        silent_s = self.now - member.last_seen if member.incarnation else -1.0
         return Waiting(number, -1, WorkerId(rank), member.clock, silent_s)
 
-    def set_idle(self, ranks: list[int], idle: bool, follow_up: list[Send] | None = None) -> None:
+    def set_idle(self, ranks: list[int], idle: bool, follow_up: list[ControlSend] | None = None) -> None:
         """Tell the shards that workers are blocked or active again, and send `follow_up` once all shards confirm."""
         if not self._reports_idle:
             self.outgoing += follow_up or []
             return
         for rank in ranks:
-            notice = partial(Rest, worker=WorkerId(rank), resting=idle)
+            notice = partial(WorkerIdle, worker=WorkerId(rank), is_idle=idle)
             self.command_shards(notice, (follow_up or []) if rank == ranks[-1] else [])
 
-    def command_shards(self, build: Callable[[int], Any], follow_up: list[Send]) -> None:
+    def command_shards(self, build: Callable[[int], Any], follow_up: list[ControlSend]) -> None:
         """Broadcast `build(command_number)` to the shards, and send `follow_up` once all of them confirm it."""
         self._last_command += 1
         body = build(self._last_command)
         self._unconfirmed[self._last_command] = ShardCommand(set(range(self.shards)), follow_up, body)
-        if isinstance(body, Rest):
+        if isinstance(body, WorkerIdle):
             self._idle_notices[int(body.worker)] = body
         for shard in range(self.shards):
             self.post(server_peer(shard), body)
@@ -84,12 +84,12 @@ class ControllerContext:
     def commands_to_resend(self, shard: int) -> list[Any]:
         """Return the commands that a shard's new primary needs: each worker's idle state, then unconfirmed commands."""
         pending = [command.body for command in self._unconfirmed.values() if shard in command.missing]
-        return [*self._idle_notices.values(), *(body for body in pending if not isinstance(body, Rest))]
+        return [*self._idle_notices.values(), *(body for body in pending if not isinstance(body, WorkerIdle))]
 
     def announce_loss(self, rank: int, wait: bool) -> None:
         """Tell every shard that a worker is lost, and whether to wait for its replacement."""
         for shard in range(self.shards):
-            self.post(server_peer(shard), Lost(WorkerId(rank), self.members[rank].incarnation, wait))
+            self.post(server_peer(shard), WorkerLost(WorkerId(rank), self.members[rank].incarnation, wait))
 
     def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
         """Stop the job and notify its workers and readers. Only the first call has an effect."""
@@ -102,6 +102,6 @@ class ControllerContext:
                 self.post(worker_peer(rank), self.stopped)
             elif member.state == "lost":
                 self.announce_loss(rank, wait=False)  # it will not be restarted now
-        self.members.give_up_places()
+        self.members.release_reserved()
         for reader in self.readers:
             self.post(reader, self.stopped)

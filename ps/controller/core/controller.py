@@ -13,61 +13,61 @@ from typing import Any, Literal
 
 import numpy as np
 
-from ps.controller.core.actions import Send
-from ps.controller.core.checkpoint import Checkpoints
+from ps.controller.core.actions import ControlSend
+from ps.controller.core.checkpoint import CheckpointCoordinator
 from ps.controller.core.context import ControllerContext
-from ps.controller.core.data_leases import Leases
-from ps.controller.core.deadlock import Knots
-from ps.controller.core.lbfgs.coordinator import Minimiser
-from ps.controller.core.members import Member, Members
-from ps.controller.core.pipeline import Parts
-from ps.controller.core.registration import Batches, Settle
-from ps.controller.core.replica_roles import Seats
+from ps.controller.core.data_leases import LeaseManager
+from ps.controller.core.deadlock import DeadlockDetector
+from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
+from ps.controller.core.members import Members, WorkerRecord
+from ps.controller.core.pipeline import PipelineGroups
+from ps.controller.core.registration import CodecChooser, ParameterRegistry
+from ps.controller.core.replica_roles import ReplicaRoles
 from ps.intervals import Spans
 from ps.messages import (
+    AssignFollower,
     Barrier,
     BarrierOpen,
-    BatchAsked,
-    BatchReady,
     Blocked,
     BlockedOnReceive,
-    Combined,
+    CheckpointFileWritten,
+    CommandAck,
     Committed,
     CommittedByAll,
-    Confirmed,
-    Copied,
+    CutMissed,
     Done,
+    DotProducts,
     Enroll,
-    Enrolled,
+    EnrollReply,
     EpochDone,
     EpochEnd,
-    Followed,
-    Lease,
-    Led,
-    Log,
-    Lost,
+    ExamplesSkipped,
+    FollowerStatus,
+    LeaseDeferred,
+    LeaseRequest,
+    LogMetrics,
+    LrChange,
     LrSet,
-    Missed,
-    Passed,
-    Placed,
-    Progress,
-    Rate,
+    PeerStatusRequest,
+    PrimaryChanged,
+    ProgressReport,
     Register,
+    RegistrationPoll,
+    RegistrationReady,
     Rejected,
-    Seek,
     SetLr,
-    Skipped,
-    StateKept,
+    SlicesPlaced,
+    StateCaptured,
     Stop,
-    Summed,
     Waiting,
-    Withheld,
-    Written,
+    WorkerLost,
+    WorkRequest,
+    WorkResult,
 )
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
-TELL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
-ASLEEP_S = 1.0  # a timer that fires this late indicates that the controller was suspended
+FINALIZE_POLL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
+SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the controller was suspended
 
 
 class Controller:
@@ -99,49 +99,49 @@ class Controller:
         epoch_share: float = 1.0,
         lease_s: float = float("inf"),
         restart_s: float = 60.0,
-        tells_rest: bool = False,
-        settle: Settle | None = None,
+        reports_idle: bool = False,
+        choose_codecs: CodecChooser | None = None,
         check_optimizer: Callable[[str], object] = str,
         workers_max: int = 0,
-        parts: int = 1,
-        all_meet: bool = False,
+        stages: int = 1,
+        all_to_all: bool = False,
     ) -> None:
         self.size, self.config = workers, config
         self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
         self.workers_max = workers_max or maxsize
         min_workers = workers if workers_max else 0
         self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", min_workers)
-        self.parts = Parts(self.members, parts, all_meet)
-        self.context = ControllerContext(self.members, shards, tells_rest)
+        self.pipelines = PipelineGroups(self.members, stages, all_to_all)
+        self.context = ControllerContext(self.members, shards, reports_idle)
         self.readers = self.context.readers
-        self.batches = Batches(self.context, parts, settle, check_optimizer)
+        self.registry = ParameterRegistry(self.context, stages, choose_codecs, check_optimizer)
         self.committed: dict[int, int] = {}  # shard -> clock
         self.committed_by_all = 0
-        self.leases = Leases()
-        self.minimiser = Minimiser(self.context)
+        self.leases = LeaseManager()
+        self.lbfgs = LbfgsCoordinator(self.context)
         self.idle: set[int] = set()  # ranks that push nothing until they get a data lease
-        self.knots = Knots()
+        self.deadlocks = DeadlockDetector()
         self.barrier_opened = 0
         self._awaited = 0  # the rank last found missing at the next barrier
         self.epoch_ended = -1
         self.skipped: dict[int, int] = {}  # data epoch -> number of skipped examples
-        self.began_at: float | None = None  # when the first worker completed a clock
-        self.checkpoints: Checkpoints | None = None
-        self.places: dict[int, str] = {}  # shard -> address of its current primary, after a failover
-        self.seats = Seats()
+        self.first_clock_at: float | None = None  # when the first worker completed a clock
+        self.checkpoints: CheckpointCoordinator | None = None
+        self.primary_addresses: dict[int, str] = {}  # shard -> address of its current primary, after a failover
+        self.replicas = ReplicaRoles()
 
     # Events
 
-    def handle(self, sender: PeerId, message: Any, now: float) -> list[Send]:
+    def handle(self, sender: PeerId, message: Any, now: float) -> list[ControlSend]:
         """Process one message from a worker, reader or server."""
         self.context.now = now
         rank = getattr(message, "worker", None) if hasattr(message, "incarnation") else None
         if rank is None:
             self._handle_peer_message(sender, message)
         elif rank in self.members and message.incarnation == self.members[rank].incarnation:
-            self.members[rank].heard = now
-            if self.members[rank].is_kept:
-                self.members.move(rank, "running")  # it was slow, not dead
+            self.members[rank].last_seen = now
+            if self.members[rank].is_reserved:
+                self.members.set_state(rank, "running")  # it was slow, not dead
                 self._restart_checkpoint()
             if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # ignore a dropped worker
                 self._handle_worker_message(self.members[rank], message)
@@ -150,18 +150,19 @@ class Controller:
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
         return self.context.take_outgoing()
 
-    def on_timer(self, now: float) -> list[Send]:
+    def on_timer(self, now: float) -> list[ControlSend]:
         """Start due checkpoints, expire worker leases, and fail the job if a lost worker was not replaced in time."""
         self.context.now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
         if self.checkpoints is not None and self.stopped is None:
             self.checkpoints.on_timer(now)
             self._stop_if_done()
-        if now - self.members.next_due() > ASLEEP_S:  # this host was suspended, and perhaps the workers too
-            self.members.excuse(now)
+        # this host was suspended, and perhaps the workers too
+        if now - self.members.next_deadline() > SUSPEND_THRESHOLD_S:
+            self.members.reset_deadlines(now)
         for rank, member in self.members.items():
-            if member.state == "running" and now - member.heard > lease_s:
-                self._mark_lost(rank, f"no progress for {now - member.heard:.1f} s, last at clock {member.clock}")
-            elif member.is_kept and now - member.heard > restart_s:
+            if member.state == "running" and now - member.last_seen > lease_s:
+                self._mark_lost(rank, f"no progress for {now - member.last_seen:.1f} s, last at clock {member.clock}")
+            elif member.is_reserved and now - member.last_seen > restart_s:
                 reason = f"worker {rank} was lost at clock {member.clock} and was not replaced within {restart_s:g} s"
                 self.context.stop(reason, True, worker_peer(rank))
         return self.context.take_outgoing()
@@ -172,32 +173,32 @@ class Controller:
         if failed:
             return float("inf")
         if self.checkpoints is None or self.stopped is not None:
-            return self.members.next_due()
+            return self.members.next_deadline()
         # Checkpoints are finalized in the background, so a finished job polls for completion.
-        poll_at = self.context.now + TELL_S if self._all_workers_done else float("inf")
-        return min(self.members.next_due(), self.checkpoints.next_timer(), poll_at)
+        poll_at = self.context.now + FINALIZE_POLL_S if self._all_workers_done else float("inf")
+        return min(self.members.next_deadline(), self.checkpoints.next_timer(), poll_at)
 
-    def worker_lost(self, rank: int, reason: str, now: float) -> list[Send]:
+    def worker_lost(self, rank: int, reason: str, now: float) -> list[ControlSend]:
         """Handle a worker whose process, thread or connection ended unexpectedly."""
         self.context.now = now
         self._mark_lost(rank, reason)
         return self.context.take_outgoing()
 
-    def follow(self, shard: int, now: float) -> tuple[int, list[Send]]:
+    def add_follower(self, shard: int, now: float) -> tuple[int, list[ControlSend]]:
         """Add a follower to a shard. Return its replica id and the messages to send."""
         self.context.now = now
-        replica_id = self.seats.follow(shard)
-        self.post(server_peer(shard), Followed(shard, replica_id))
+        replica_id = self.replicas.add_follower(shard)
+        self.post(server_peer(shard), AssignFollower(shard, replica_id))
         return replica_id, self.context.take_outgoing()
 
-    def follower_lost(self, shard: int, now: float) -> list[Send]:
+    def follower_lost(self, shard: int, now: float) -> list[ControlSend]:
         """Make a shard's follower ineligible for promotion, then tell the primary to stop waiting for it."""
         self.context.now = now
-        self.seats.leave(shard)
-        self.post(server_peer(shard), Followed(shard, 0))
+        self.replicas.remove_follower(shard)
+        self.post(server_peer(shard), AssignFollower(shard, 0))
         return self.context.take_outgoing()
 
-    def lead(self, shard: int, now: float, address: str = "") -> tuple[list[Any], list[Send]]:
+    def promote_follower(self, shard: int, now: float, address: str = "") -> tuple[list[Any], list[ControlSend]]:
         """Promote a shard's follower to primary.
 
         Returns:
@@ -205,24 +206,24 @@ class Controller:
                 notifications for the other peers.
         """
         self.context.now = now
-        replica_id = self.seats.lead(shard)
-        catch_up: list[Any] = [registration.place for registration in self.batches.all]
+        replica_id = self.replicas.promote(shard)
+        catch_up: list[Any] = [registration.placement for registration in self.registry.registrations]
         lost = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
-        catch_up += [Lost(WorkerId(rank), member.incarnation, member.is_kept) for rank, member in lost]
+        catch_up += [WorkerLost(WorkerId(rank), member.incarnation, member.is_reserved) for rank, member in lost]
         catch_up += self.context.commands_to_resend(shard)
         if self.committed_by_all:
             catch_up.append(CommittedByAll(self.committed_by_all))
         for peer in [*map(worker_peer, sorted(self.members)), *self.readers]:
-            self.post(peer, Led(shard, replica_id, address))
-        self.places[shard] = address
+            self.post(peer, PrimaryChanged(shard, replica_id, address))
+        self.primary_addresses[shard] = address
         self._restart_checkpoint()
         return catch_up, self.context.take_outgoing()
 
-    def server_lost(self, shard: int, reason: str, now: float) -> list[Send]:
+    def server_lost(self, shard: int, reason: str, now: float) -> list[ControlSend]:
         """Fail the job, because a server was lost with the only copy of its slices."""
         self.context.now = now
-        ids = self.batches.map.of_shard(shard)
-        names = ", ".join(self.batches.keyspace.describe(int(i)) for i in ids[:3])
+        ids = self.registry.map.slices_on(shard)
+        names = ", ".join(self.registry.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
         consequence = f"with the only copy of {names}{more}" if names else "before it held any parameters"
         self.context.stop(
@@ -230,12 +231,12 @@ class Controller:
         )
         return self.context.take_outgoing()
 
-    def hurry(self, now: float) -> list[Send]:
+    def request_checkpoint(self, now: float) -> list[ControlSend]:
         """Request a final checkpoint, if checkpointing is enabled, because the job is about to end."""
         self.context.now = now
-        self.minimiser.hurry()  # an L-BFGS call is a single clock that may take hours
+        self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
         if self.checkpoints is not None:
-            self.checkpoints.hurry(now)
+            self.checkpoints.request_final(now)
         return self.context.take_outgoing()
 
     @property
@@ -254,25 +255,25 @@ class Controller:
         match message:
             case Enroll():
                 self._enroll(sender, message)
-            case Placed(shard, epoch):
-                self.batches.placed(shard, epoch)
-            case Written():
+            case SlicesPlaced(shard, epoch):
+                self.registry.on_placed(shard, epoch)
+            case CheckpointFileWritten():
                 if self.checkpoints is not None:  # None during write-ahead log replay
-                    self.checkpoints.written(message, self.context.now)
+                    self.checkpoints.on_file_written(message, self.context.now)
                     self._stop_if_done()
-            case Passed(_, cut):
+            case CutMissed(_, cut):
                 if self.checkpoints is not None:
-                    self.checkpoints.passed(cut, self.context.now)
+                    self.checkpoints.on_cut_missed(cut, self.context.now)
             case Committed(shard, clock):
                 self._on_committed(shard, clock)
-            case Combined():
-                self.minimiser.combined(message)
-            case Copied(shard, replica_id, whole=True):
-                self.seats.has(shard, replica_id)
-            case Copied(shard, replica_id):
-                if self.seats.following.get(shard) == replica_id:
+            case DotProducts():
+                self.lbfgs.on_shard_result(message)
+            case FollowerStatus(shard, replica_id, in_sync=True):
+                self.replicas.mark_synced(shard, replica_id)
+            case FollowerStatus(shard, replica_id):
+                if self.replicas.followers.get(shard) == replica_id:
                     self.context.outgoing += self.follower_lost(shard, self.context.now)
-            case Confirmed(shard, command_id):
+            case CommandAck(shard, command_id):
                 self.context.on_confirmed(shard, command_id)
             case Rejected():
                 pass  # replying to a rejection could start an endless exchange
@@ -283,34 +284,34 @@ class Controller:
                     sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False)
                 )
 
-    def _handle_worker_message(self, member: Member, message: Any) -> None:
+    def _handle_worker_message(self, member: WorkerRecord, message: Any) -> None:
         match message:
             case Register():
-                known = len(self.batches.all)
-                self.batches.register(message)
-                if len(self.batches.all) > known:
+                known = len(self.registry.registrations)
+                self.registry.register(message)
+                if len(self.registry.registrations) > known:
                     self._restart_checkpoint()
-            case BatchReady(rank, _, number):
-                self.batches.ready(number, int(rank))
-            case BatchAsked(rank, _, number):
-                self.batches.ask(number, int(rank))
-            case Progress(_, _, clock):
+            case RegistrationReady(rank, _, number):
+                self.registry.on_initialized(number, int(rank))
+            case RegistrationPoll(rank, _, number):
+                self.registry.on_wait_query(number, int(rank))
+            case ProgressReport(_, _, clock):
                 member.clock = clock
-                if clock and self.began_at is None:
-                    self.began_at = self.context.now
+                if clock and self.first_clock_at is None:
+                    self.first_clock_at = self.context.now
                     if self.checkpoints is not None:
-                        self.checkpoints.begin(self.context.now)
+                        self.checkpoints.start_interval(self.context.now)
                 if self.checkpoints is not None:
                     self.checkpoints.on_clock(self.context.now)
-            case StateKept(rank, _, cut, clock) if self.checkpoints is not None:
-                self.checkpoints.kept(int(rank), cut, int(clock), self.context.now)
-            case Log():
+            case StateCaptured(rank, _, cut, clock) if self.checkpoints is not None:
+                self.checkpoints.on_state_saved(int(rank), cut, int(clock), self.context.now)
+            case LogMetrics():
                 member.logged.update(zip(message.names, message.values, strict=False))
                 member.logged_clock = message.clock
             case Barrier(rank, _, number, begun):
                 is_repeat, member.barrier = number == member.barrier, number
                 if not begun and member.incarnation == 1:
-                    member.opening = number - member.first_barrier
+                    member.startup_barriers = number - member.first_barrier
                 if number <= self.barrier_opened:  # a new or restarted worker reached a past barrier
                     self.post(worker_peer(rank), BarrierOpen(number))
                 elif is_repeat:
@@ -319,45 +320,46 @@ class Controller:
                     self.context.set_idle([rank], True)
                 self._open_barriers()
             case EpochDone(rank, _, epoch):
-                self.members.been_through(int(rank), epoch)
+                self.members.finish_epoch(int(rank), epoch)
                 self._end_epochs()
             case SetLr(rank, _, number, lr, at_clock):
                 self.context.command_shards(
-                    lambda command_id: Rate(command_id, lr, at_clock), [Send(worker_peer(rank), LrSet(number))]
+                    lambda command_id: LrChange(command_id, lr, at_clock),
+                    [ControlSend(worker_peer(rank), LrSet(number))],
                 )
-            case Skipped(_, _, epoch, examples):
+            case ExamplesSkipped(_, _, epoch, examples):
                 self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
-            case Lease():
+            case LeaseRequest():
                 self._on_lease_request(member, message)
-            case Seek():
-                self.minimiser.seek(message)
-            case Summed():
-                self.minimiser.summed(message)
+            case WorkRequest():
+                self.lbfgs.on_work_request(message)
+            case WorkResult():
+                self.lbfgs.on_item_done(message)
             case Blocked(rank, _, blocked_on, reason) | BlockedOnReceive(rank, _, blocked_on, reason):
                 if blocked_on < 0:
-                    self.knots.go_on(int(rank), self.context.now)
+                    self.deadlocks.clear_wait(int(rank), self.context.now)
                 else:
-                    self.knots.wait(
+                    self.deadlocks.record_wait(
                         int(rank), int(blocked_on), reason, self.context.now, isinstance(message, BlockedOnReceive)
                     )
                     self._check_deadlock()
-            case Missed(rank, _, blocked_on):
-                awaited = self.parts.awaited(int(rank), int(blocked_on))
+            case PeerStatusRequest(rank, _, blocked_on):
+                awaited = self.pipelines.awaited_rank(int(rank), int(blocked_on))
                 self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
             case Done(rank, _, _, leaves=True):
                 if len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
                     self._on_worker_done(int(rank), member, "")
                 else:
-                    self._mark_lost(int(rank), self.parts.whys.get(int(rank), "it was asked to leave"))
+                    self._mark_lost(int(rank), self.pipelines.shutdown_reasons.get(int(rank), "it was asked to leave"))
             case Done(rank, _, error):
                 self._on_worker_done(int(rank), member, error)
 
     def _enroll(self, sender: PeerId, enroll: Enroll) -> None:
         if enroll.reader:  # readers may also join after the job has stopped
             self.readers.append(sender)
-            for registration in self.batches.all:
-                self.post(sender, registration.place)
-            self.post(sender, Enrolled(WorkerId(-1), 0, enroll.nonce, self.size, self.config))
+            for registration in self.registry.registrations:
+                self.post(sender, registration.placement)
+            self.post(sender, EnrollReply(WorkerId(-1), 0, enroll.nonce, self.size, self.config))
             self._send_failovers(sender)
             if self.stopped is not None:
                 self.post(sender, self.stopped)
@@ -369,39 +371,39 @@ class Controller:
                 reason = f"rank: expected less than {members.highest + JOIN_AHEAD_MAX + 1}, got {rank}; check PS_RANK"
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return
-            rank = rank if rank >= 0 else members.free()
-            if members.states["running"] >= self.workers_max and not (rank in members and members[rank].is_kept):
+            rank = rank if rank >= 0 else members.next_free_rank()
+            if members.states["running"] >= self.workers_max and not (rank in members and members[rank].is_reserved):
                 reason = f"workers: The job already has its maximum of {self.workers_max}. Widen the --workers range."
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return
-            if reason := self.parts.is_refused(rank, enroll.place):
+            if reason := self.pipelines.join_error(rank, enroll.address):
                 self.post(sender, Rejected(0, reason, fenced=False))
                 return
             self._fence_previous_process(rank, sender)
-            member = members.move(rank, "running")
+            member = members.set_state(rank, "running")
             member.incarnation += 1
-            member.peer, member.heard, member.barrier = sender, self.context.now, 0
+            member.peer, member.last_seen, member.barrier = sender, self.context.now, 0
             if member.incarnation == 1:
                 member.first_barrier = self.barrier_opened
-            passed = min(member.opening, self.barrier_opened - member.first_barrier)
+            passed = min(member.startup_barriers, self.barrier_opened - member.first_barrier)
             size = max(self.size, len(members) - members.states["done"])
             identity = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
-            self.post(worker_peer(rank), Enrolled(*identity, self.barrier_opened, self.epoch_ended + 1, passed))
+            self.post(worker_peer(rank), EnrollReply(*identity, self.barrier_opened, self.epoch_ended + 1, passed))
             self._send_failovers(worker_peer(rank))
-            self.context.outgoing += self.parts.begin(rank, enroll.place)
-            self.batches.forget(rank)
+            self.context.outgoing += self.pipelines.on_join(rank, enroll.address)
+            self.registry.remove_worker(rank)
             self._reclaim_work(rank)
             self._restart_checkpoint()
 
     def _restart_checkpoint(self) -> None:
         """Restart the checkpoint in progress, which would miss a new worker, primary or slice."""
         if self.checkpoints is not None:
-            self.checkpoints.again()
+            self.checkpoints.restart()
 
     def _send_failovers(self, peer: PeerId) -> None:
         """Tell a newly enrolled peer about all failovers, since some may have happened after its handshake."""
-        for shard, replica_id in sorted(self.seats.leading.items()):
-            self.post(peer, Led(shard, replica_id, self.places[shard]))
+        for shard, replica_id in sorted(self.replicas.primaries.items()):
+            self.post(peer, PrimaryChanged(shard, replica_id, self.primary_addresses[shard]))
 
     def _fence_previous_process(self, rank: int, sender: PeerId) -> None:
         """Tell a running worker that another process has taken its rank, so that it exits without a timeout."""
@@ -415,7 +417,7 @@ class Controller:
 
     def _on_committed(self, shard: int, clock: int) -> None:
         self.committed[shard] = max(clock, self.committed.get(shard, 0))
-        holders = {int(s) for s in np.unique(self.batches.map.shard_S)}
+        holders = {int(s) for s in np.unique(self.registry.map.shard_S)}
         min_clock = min((self.committed.get(s, 0) for s in holders), default=0)
         if min_clock > self.committed_by_all:
             self.committed_by_all = min_clock
@@ -423,80 +425,83 @@ class Controller:
                 self.post(server_peer(s), CommittedByAll(min_clock))
 
     def _open_barriers(self) -> None:
-        self._awaited = self.members.behind(self._awaited, lambda member: member.barrier <= self.barrier_opened)
+        self._awaited = self.members.find_lagging(self._awaited, lambda member: member.barrier <= self.barrier_opened)
         if self._awaited < 0 and self.live:
             live = list(self.live)
             self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
-            self.context.set_idle(live, False, [Send(worker_peer(rank), BarrierOpen(reached)) for rank in live])
+            self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
             if self.checkpoints is not None:
-                self.checkpoints.met()
+                self.checkpoints.on_barrier()
 
     def _barrier_wait_notice(self, barrier: int) -> Waiting:
         return self.context.waiting_for(
-            self.members.behind(self._awaited, lambda member: member.barrier < barrier), barrier
+            self.members.find_lagging(self._awaited, lambda member: member.barrier < barrier), barrier
         )
 
     def _end_epochs(self) -> None:
         """End a data epoch once `epoch_share` of the live workers have finished it (Project Adam, OSDI 2014)."""
         needed = max(math.ceil(self.epoch_share * len(self.live)), 1)
-        if (epoch := self.members.epoch_of(needed)) > self.epoch_ended:
+        if (epoch := self.members.epoch_finished_by(needed)) > self.epoch_ended:
             self.epoch_ended = epoch
             for rank in self.live:
                 self.post(worker_peer(rank), EpochEnd(self.epoch_ended))
 
-    def _on_lease_request(self, member: Member, message: Lease) -> None:
+    def _on_lease_request(self, member: WorkerRecord, message: LeaseRequest) -> None:
         rank, prefix = int(message.worker), f"dataset {message.data!r}: "
         if member.state != "running":  # a lease granted to a dropped worker would never be reclaimed
             reason = f"worker {rank}: {prefix}This worker was declared lost at clock {member.clock} and dropped."
             self.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=True))
-        elif error := self.leases.check(message, member.clock):
+        elif error := self.leases.validate(message, member.clock):
             self.post(worker_peer(rank), Rejected(message.incarnation, f"worker {rank}: {prefix}{error}", fenced=False))
         else:
-            self.leases.ask(message)
+            self.leases.on_request(message)
             self._grant_leases()
-            if rank in self.leases.sets[message.data].open:
+            if rank in self.leases.datasets[message.data].pending:
                 self._defer_lease(rank, message)
 
-    def _defer_lease(self, rank: int, message: Lease) -> None:
+    def _defer_lease(self, rank: int, message: LeaseRequest) -> None:
         """Tell a worker that others hold all remaining data, and mark it idle if it blocks until some is free."""
         if not message.waits:
             self.idle.discard(rank)
-            self.leases.sets[message.data].let(rank, message.clock + 1)
+            self.leases.datasets[message.data].allow_clock(rank, message.clock + 1)
         elif rank not in self.idle:
             self.idle.add(rank)
             self.context.set_idle([rank], True)
         holder = WorkerId(self.leases.holder(message.data))
         notice = self.context.waiting_for(holder, message.id)
         self.post(
-            worker_peer(rank), Withheld(message.data, message.id, message.clock, holder, notice.clock, notice.silent_s)
+            worker_peer(rank),
+            LeaseDeferred(message.data, message.id, message.clock, holder, notice.clock, notice.silent_s),
         )
 
     def _grant_leases(self) -> None:
-        for rank, grant in self.leases.answers():
+        for rank, grant in self.leases.grant_pending():
             if rank in self.idle:
                 self.idle.discard(rank)
-                self.context.set_idle([rank], False, [Send(worker_peer(rank), grant)])
+                self.context.set_idle([rank], False, [ControlSend(worker_peer(rank), grant)])
             else:
                 self.post(worker_peer(rank), grant)
 
     def _check_deadlock(self) -> None:
         """If the workers are deadlocked, fail each one's pending call with a description of the deadlock."""
-        if deadlock := self.knots.tied(self.live):
+        if deadlock := self.deadlocks.detect(self.live):
             for rank in self.live:
                 self.post(worker_peer(rank), Rejected(self.members[rank].incarnation, deadlock, fenced=False))
 
     def _reclaim_work(self, rank: int) -> None:
         self.idle.discard(rank)
-        self.knots.go_on(rank, self.context.now)
-        self.leases.give_back(rank)
+        self.deadlocks.clear_wait(rank, self.context.now)
+        self.leases.release(rank)
         self._grant_leases()
-        self.minimiser.give_back(rank)
+        self.lbfgs.release(rank)
 
     # Worker exit and job completion
 
-    def _on_worker_done(self, rank: int, member: Member, error: str) -> None:
-        self.members.move(rank, "done")
-        self.context.outgoing += self.parts.end(rank, f"it finished training at clock {member.clock}", is_lost=False)
+    def _on_worker_done(self, rank: int, member: WorkerRecord, error: str) -> None:
+        self.members.set_state(rank, "done")
+        self.context.outgoing += self.pipelines.on_exit(
+            rank, f"it finished training at clock {member.clock}", is_lost=False
+        )
         if error:
             self.context.announce_loss(rank, wait=False)
             self.context.stop(
@@ -509,7 +514,7 @@ class Controller:
         """Stop the job once all workers are done and any checkpoint in progress is complete."""
         if not self._all_workers_done or self.stopped is not None:
             return
-        if self.checkpoints is None or not self.checkpoints.outlasts(self.context.now):
+        if self.checkpoints is None or not self.checkpoints.delays_shutdown(self.context.now):
             self.context.stop("all workers are done", failed=False)
 
     @property
@@ -520,11 +525,11 @@ class Controller:
         member = self.members.get(rank)
         if member is None or member.state not in ("running", "expected"):
             return
-        member.heard = self.context.now
-        self.members.move(rank, "lost")
-        self.context.announce_loss(rank, wait=member.is_kept)
-        if not member.is_kept:
-            self.context.outgoing += self.parts.end(rank, reason, is_lost=True)
+        member.last_seen = self.context.now
+        self.members.set_state(rank, "lost")
+        self.context.announce_loss(rank, wait=member.is_reserved)
+        if not member.is_reserved:
+            self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
         if not self.live:
             self.context.stop(
                 f"worker {rank} was lost ({reason}), and no workers remain", failed=True, culprit=worker_peer(rank)
@@ -532,9 +537,9 @@ class Controller:
         self._on_worker_exit(rank)
 
     def _on_worker_exit(self, rank: int) -> None:
-        self.batches.forget(rank)
+        self.registry.remove_worker(rank)
         if self.checkpoints is not None:
-            self.checkpoints.gone(rank)
+            self.checkpoints.on_worker_exit(rank)
         self._open_barriers()
         self._end_epochs()
         self._reclaim_work(rank)
@@ -548,13 +553,15 @@ class Controller:
         running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
         return {rank: member.clock for rank, member in running} if self.stopped is None else {}
 
-    def holders(self) -> list[int]:
+    def nonempty_shards(self) -> list[int]:
         """Return the shards that hold slices, or an empty list until all parameters are initialized."""
-        return sorted(set(self.batches.map.shard_S.tolist())) if all(b.ready for b in self.batches.all) else []
+        return (
+            sorted(set(self.registry.map.shard_S.tolist())) if all(b.ready for b in self.registry.registrations) else []
+        )
 
-    def leased(self) -> dict[str, Spans]:
+    def completed_ranges(self) -> dict[str, Spans]:
         """Return the ranges of each leased dataset that workers have reported as completed."""
-        return {data.name: data.done for data in self.leases.sets.values()}
+        return {data.name: data.done for data in self.leases.datasets.values()}
 
     def clock(self) -> Clock:
         """Return the lowest reported clock among the running workers."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ps.intervals import Spans, united, without
-from ps.messages import RATE_MAX, Lease, Leased
+from ps.intervals import Spans, difference, union
+from ps.messages import RATE_MAX, LeaseGranted, LeaseRequest
 from ps.wire_fields import COUNT_MAX
 
-AHEAD_MAX = 1 << 20  # clocks that a request may be ahead of the worker's last progress report (sent every 0.1 s)
+CLOCK_LEAD_MAX = 1 << 20  # clocks that a request may be ahead of the worker's last progress report (sent every 0.1 s)
 
 
 @dataclass(slots=True)
-class DataSet:
+class LeasedDataset:
     """The lease state of one dataset. Positions that are neither free nor held are done."""
 
     name: str
@@ -24,21 +24,21 @@ class DataSet:
     epochs: int
     free: Spans
     held: dict[int, Spans] = field(default_factory=dict)  # by rank
-    open: dict[int, Lease] = field(default_factory=dict)  # unanswered requests, by rank
-    answers: dict[int, Leased] = field(default_factory=dict)  # latest reply, by rank
-    reach: dict[int, int] = field(default_factory=dict)  # the highest clock that each rank may have reached
-    until: int = 0  # once all positions are done, the clock at which every worker stops
+    pending: dict[int, LeaseRequest] = field(default_factory=dict)  # unanswered requests, by rank
+    last_replies: dict[int, LeaseGranted] = field(default_factory=dict)  # latest reply, by rank
+    max_clocks: dict[int, int] = field(default_factory=dict)  # the highest clock that each rank may have reached
+    final_clock: int = 0  # once all positions are done, the clock at which every worker stops
     rates: dict[int, float] = field(default_factory=dict)  # reported positions per second, by rank
 
     @property
-    def is_over(self) -> bool:
+    def is_complete(self) -> bool:
         return not self.free and not any(self.held.values())
 
     @property
     def done(self) -> Spans:
         """The ranges that have been completed by any worker."""
-        remaining = united([*self.free, *(span for spans in self.held.values() for span in spans)])
-        return without([(0, self.examples * self.epochs)], remaining)
+        remaining = union([*self.free, *(span for spans in self.held.values() for span in spans)])
+        return difference([(0, self.examples * self.epochs)], remaining)
 
     @property
     def floor(self) -> int:
@@ -46,29 +46,29 @@ class DataSet:
         starts = [spans[0][0] for spans in (self.free, *self.held.values()) if spans]
         return min(starts, default=self.examples * self.epochs)
 
-    def take_done(self, rank: int, done: Spans) -> None:
+    def mark_done(self, rank: int, done: Spans) -> None:
         """Record ranges that a rank has completed. Ranges since leased to another rank stay open until it reports."""
-        self.held[rank] = without(self.held.get(rank, []), done)
-        self.free = without(self.free, done)
+        self.held[rank] = difference(self.held.get(rank, []), done)
+        self.free = difference(self.free, done)
 
-    def let(self, rank: int, clock: int) -> None:
+    def allow_clock(self, rank: int, clock: int) -> None:
         """Record that a rank has reached `clock`, or may reach it without contacting the controller."""
-        self.reach[rank] = max(self.reach.get(rank, 0), clock)
+        self.max_clocks[rank] = max(self.max_clocks.get(rank, 0), clock)
 
-    def answer(self, rank: int) -> Leased | None:
+    def reply_to(self, rank: int) -> LeaseGranted | None:
         """Answer a rank's pending request, or return None while all remaining positions are held.
 
         A repeated request gets the same reply.
         """
-        request, last = self.open[rank], self.answers.get(rank)
+        request, last = self.pending[rank], self.last_replies.get(rank)
         if last is None or last.id < request.id:
-            if not (self.free or self.is_over):
+            if not (self.free or self.is_complete):
                 return None
-            last = self.answers[rank] = self._grant(rank, request)
-        del self.open[rank]
+            last = self.last_replies[rank] = self._grant(rank, request)
+        del self.pending[rank]
         return last
 
-    def _grant(self, rank: int, request: Lease) -> Leased:
+    def _grant(self, rank: int, request: LeaseRequest) -> LeaseGranted:
         """Lease up to `request.size` of the first free positions within one epoch, or an empty range if all are
         done.
         """
@@ -76,11 +76,13 @@ class DataSet:
         if self.free:
             start, end = self.free[0]
             stop = min(start + request.size, end, (start // self.examples + 1) * self.examples)
-            self.free = without(self.free, [(start, stop)])
-            self.held[rank] = united([*self.held.get(rank, []), (start, stop)])
+            self.free = difference(self.free, [(start, stop)])
+            self.held[rank] = union([*self.held.get(rank, []), (start, stop)])
         else:
-            self.until = self.until or max(self.reach.values())
-        return Leased(self.name, request.id, start, stop, self.floor, *self._relative_speed(rank), self.until)
+            self.final_clock = self.final_clock or max(self.max_clocks.values())
+        return LeaseGranted(
+            self.name, request.id, start, stop, self.floor, *self._relative_speed(rank), self.final_clock
+        )
 
     def _relative_speed(self, rank: int) -> tuple[float, float]:
         """Return a rank's throughput relative to the mean and relative to the fastest worker."""
@@ -90,14 +92,14 @@ class DataSet:
         return rate * len(rates) / sum(rates), rate / max(rates)
 
 
-class Leases:
+class LeaseManager:
     """The lease state of all datasets in a job."""
 
     def __init__(self) -> None:
-        self.sets: dict[str, DataSet] = {}
+        self.datasets: dict[str, LeasedDataset] = {}
         self.done: dict[str, Spans] = {}  # ranges completed before the resumed checkpoint, by dataset
 
-    def check(self, message: Lease, clock: int) -> str:
+    def validate(self, message: LeaseRequest, clock: int) -> str:
         """Return why a lease request is invalid or inconsistent with other workers' requests, or an empty string.
 
         Args:
@@ -108,9 +110,9 @@ class Leases:
             return f"expected 1 to 2^62 examples over all epochs, got {size[0]} x {size[1]}"
         if not 0 <= message.rate <= RATE_MAX:
             return f"rate: expected 0 to {RATE_MAX:g} positions per second, got {message.rate!r}"
-        if message.clock > clock + AHEAD_MAX:
-            return f"clock: expected at most {clock + AHEAD_MAX} (last reported: {clock}), got {message.clock}"
-        known = self.sets.get(message.data)
+        if message.clock > clock + CLOCK_LEAD_MAX:
+            return f"clock: expected at most {clock + CLOCK_LEAD_MAX} (last reported: {clock}), got {message.clock}"
+        known = self.datasets.get(message.data)
         if known is not None and size != (known.examples, known.epochs):
             expected = f"{known.examples} examples, {known.epochs} epochs"
             return (
@@ -119,39 +121,43 @@ class Leases:
             )
         return ""
 
-    def ask(self, message: Lease) -> None:
+    def on_request(self, message: LeaseRequest) -> None:
         """Record the completed ranges in a message, and queue its request for more data unless it is outdated."""
         rank = int(message.worker)
-        if message.data not in self.sets:
-            free = without([(0, message.examples * message.epochs)], self.done.get(message.data, []))
-            self.sets[message.data] = DataSet(message.data, message.examples, message.epochs, free)
-        dataset = self.sets[message.data]
-        dataset.let(rank, message.clock)
-        dataset.take_done(rank, united(zip(message.start_P.tolist(), message.stop_P.tolist(), strict=True)))
+        if message.data not in self.datasets:
+            free = difference([(0, message.examples * message.epochs)], self.done.get(message.data, []))
+            self.datasets[message.data] = LeasedDataset(message.data, message.examples, message.epochs, free)
+        dataset = self.datasets[message.data]
+        dataset.allow_clock(rank, message.clock)
+        dataset.mark_done(rank, union(zip(message.start_P.tolist(), message.stop_P.tolist(), strict=True)))
         newest = max(
-            (previous.id for previous in (dataset.answers.get(rank), dataset.open.get(rank)) if previous is not None),
+            (
+                previous.id
+                for previous in (dataset.last_replies.get(rank), dataset.pending.get(rank))
+                if previous is not None
+            ),
             default=0,
         )
         if message.rate > 0:
             dataset.rates[rank] = message.rate
         if message.size and message.id >= newest:
-            dataset.open[rank] = message
+            dataset.pending[rank] = message
 
-    def give_back(self, rank: int) -> None:
+    def release(self, rank: int) -> None:
         """Free the unfinished ranges of a rank that has left or restarted."""
-        for dataset in self.sets.values():
-            dataset.free = united([*dataset.free, *dataset.held.pop(rank, [])])
-            dataset.open.pop(rank, None)
-            dataset.answers.pop(rank, None)
+        for dataset in self.datasets.values():
+            dataset.free = union([*dataset.free, *dataset.held.pop(rank, [])])
+            dataset.pending.pop(rank, None)
+            dataset.last_replies.pop(rank, None)
             dataset.rates.pop(rank, None)
-            dataset.reach.pop(rank, None)
+            dataset.max_clocks.pop(rank, None)
 
-    def answers(self) -> list[tuple[int, Leased]]:
+    def grant_pending(self) -> list[tuple[int, LeaseGranted]]:
         """Answer all pending requests that can be answered now, and return them as (rank, reply) pairs."""
-        pending = [(dataset, rank) for dataset in self.sets.values() for rank in sorted(dataset.open)]
-        return [(rank, answer) for dataset, rank in pending if (answer := dataset.answer(rank)) is not None]
+        pending = [(dataset, rank) for dataset in self.datasets.values() for rank in sorted(dataset.pending)]
+        return [(rank, answer) for dataset, rank in pending if (answer := dataset.reply_to(rank)) is not None]
 
     def holder(self, name: str) -> int:
         """Return the rank that holds the lowest leased position of a dataset."""
-        held = self.sets[name].held
+        held = self.datasets[name].held
         return min((rank for rank, spans in held.items() if spans), key=lambda rank: held[rank])

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 SETTLE_S = 3.0  # time allowed for in-flight messages to unblock a worker
-NAMED = 4  # maximum number of workers listed in the error
+WORKERS_LISTED_MAX = 4  # maximum number of workers listed in the error
 
 REMEDY = (
     "Every worker must call tick() and barrier() the same number of times. Distribute batches with ps.data.leased or "
     "ps.data.shard, or remove the barrier."
 )
-MAIL_REMEDY = (
+P2P_REMEDY = (
     "Every receive() needs a matching send() from another pipeline stage, in the same clock and to the same mailbox. "
     "All stages must make the same Pipeline calls."
 )
 
 
-class Knots:
+class DeadlockDetector:
     """A wait-for graph of the workers. The cost of a report does not depend on the number of workers."""
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class Knots:
         self._changed_at = 0.0  # when a worker last became blocked or unblocked
         self._confirmed: set[int] = set()  # ranks that were still blocked at least SETTLE_S after that
 
-    def wait(self, rank: int, blocked_on: int, description: str, now: float, in_receive: bool = False) -> None:
+    def record_wait(self, rank: int, blocked_on: int, description: str, now: float, in_receive: bool = False) -> None:
         """Record that worker `rank` is waiting for worker `blocked_on`."""
         if rank not in self._waits:
             self._changed_at = now
@@ -34,17 +34,17 @@ class Knots:
             self._confirmed.add(rank)
         self._waits[rank] = blocked_on, description, in_receive
 
-    def go_on(self, rank: int, now: float) -> None:
+    def clear_wait(self, rank: int, now: float) -> None:
         """Record that a worker is not blocked."""
         if self._waits.pop(rank, None) is not None:
             self._changed_at = now
             self._confirmed.clear()
 
-    def whom(self, rank: int) -> int:
+    def blocked_on(self, rank: int) -> int:
         """Return the rank that a worker is waiting for, or -1 if it has reported none."""
         return self._waits.get(rank, (-1, ""))[0]
 
-    def tied(self, live: Sequence[int]) -> str:
+    def detect(self, live: Sequence[int]) -> str:
         """Return an error message if all live workers are deadlocked, else an empty string.
 
         Each deadlock is reported once.
@@ -53,9 +53,9 @@ class Knots:
             return ""
         if not {self._waits[rank][0] for rank in live} <= set(live):
             return ""  # a server has not yet learned that the awaited worker has left
-        waits = [f"worker {rank}: {self._waits[rank][1]}" for rank in live[:NAMED]]
-        more = f"; and {len(live) - NAMED} more" if len(live) > NAMED else ""
-        remedy = MAIL_REMEDY if any(self._waits[rank][2] for rank in live) else REMEDY
+        waits = [f"worker {rank}: {self._waits[rank][1]}" for rank in live[:WORKERS_LISTED_MAX]]
+        more = f"; and {len(live) - WORKERS_LISTED_MAX} more" if len(live) > WORKERS_LISTED_MAX else ""
+        remedy = P2P_REMEDY if any(self._waits[rank][2] for rank in live) else REMEDY
         self._waits.clear()
         self._confirmed.clear()
         return f"Deadlock: all workers are blocked: {'; '.join(waits)}{more}. {remedy}"

@@ -18,25 +18,25 @@ State = Literal["expected", "running", "lost", "done"]
 
 
 @dataclass(slots=True)
-class Member:
+class WorkerRecord:
     """The controller's record of one worker rank."""
 
     incarnation: int = 0
     state: State = "expected"
-    is_kept: bool = False  # the worker is lost and its rank is reserved for a replacement
+    is_reserved: bool = False  # the worker is lost and its rank is reserved for a replacement
     peer: PeerId | None = None  # the connection of its current incarnation
-    heard: float = 0.0
+    last_seen: float = 0.0
     clock: int = 0
     epoch: int = -1  # last data epoch that it has finished
     registered: bool = False  # has made the first registration; always true for ranks added later
     barrier: int = 0  # last barrier reached
     first_barrier: int = 0  # last barrier that opened before the rank first joined
-    opening: int = 0  # number of barriers that its script reaches before its first clock
+    startup_barriers: int = 0  # number of barriers that its script reaches before its first clock
     logged: dict[str, float] = field(default_factory=dict)
     logged_clock: int = 0
 
 
-class Members(dict[int, Member]):
+class Members(dict[int, WorkerRecord]):
     """The job's workers by rank. `live` lists, in ascending order, the ranks that others may have to wait for.
 
     Args:
@@ -49,9 +49,9 @@ class Members(dict[int, Member]):
     def __init__(
         self, workers: int, lease_s: float, restart_s: float, reserves_ranks: bool, min_workers: int = 0
     ) -> None:
-        super().__init__((rank, Member()) for rank in range(workers))
-        self.lease_s, self.restart_s, self.keeps_places = lease_s, restart_s, reserves_ranks
-        self.least = min_workers
+        super().__init__((rank, WorkerRecord()) for rank in range(workers))
+        self.lease_s, self.restart_s, self.reserves_ranks = lease_s, restart_s, reserves_ranks
+        self.min_workers = min_workers
         self.live = list(range(workers))
         self.highest = workers - 1  # highest rank so far
         self.states: Counter[State] = Counter({"expected": workers})
@@ -59,17 +59,19 @@ class Members(dict[int, Member]):
         self._epochs: Counter[int] = Counter({-1: workers})  # last finished data epoch -> number of live workers
         self._free = 0  # no lower rank is in state "expected"
 
-    def move(self, rank: int, state: State) -> Member:
+    def set_state(self, rank: int, state: State) -> WorkerRecord:
         """Set a rank's state and return its record, creating the record if needed."""
         member = self.get(rank)
         if member is None:
-            member = self[rank] = Member(registered=True)
+            member = self[rank] = WorkerRecord(registered=True)
             self.highest = max(self.highest, rank)
         else:
             self.states[member.state] -= 1
             self._remove_from_live(rank, member)
         member.state = state
-        member.is_kept = state == "lost" and (self.keeps_places or len(self.live) + self.states["done"] < self.least)
+        member.is_reserved = state == "lost" and (
+            self.reserves_ranks or len(self.live) + self.states["done"] < self.min_workers
+        )
         self.states[state] += 1
         if self._is_live(member):
             insort(self.live, rank)
@@ -78,16 +80,16 @@ class Members(dict[int, Member]):
             heappush(self._deadlines, (due, rank))
         return member
 
-    def give_up_places(self) -> None:
+    def release_reserved(self) -> None:
         """Stop waiting for lost workers to be replaced."""
-        self.keeps_places, self.least = False, 0
-        for rank in [rank for rank in self.live if self[rank].is_kept]:
+        self.reserves_ranks, self.min_workers = False, 0
+        for rank in [rank for rank in self.live if self[rank].is_reserved]:
             self._remove_from_live(rank, self[rank])
-            self[rank].is_kept = False
+            self[rank].is_reserved = False
 
-    def free(self) -> int:
+    def next_free_rank(self) -> int:
         """Choose a rank for a joining worker: first a reserved rank, then one that has not joined, then a new one."""
-        if self.states["lost"] and (reserved := next((rank for rank in self.live if self[rank].is_kept), -1)) >= 0:
+        if self.states["lost"] and (reserved := next((rank for rank in self.live if self[rank].is_reserved), -1)) >= 0:
             return reserved
         if self.states["expected"]:
             self._free = next(rank for rank in _cycle_from(self.live, self._free) if self[rank].state == "expected")
@@ -96,14 +98,14 @@ class Members(dict[int, Member]):
 
     # Progress
 
-    def behind(self, start: int, is_behind: Callable[[Member], bool]) -> int:
+    def find_lagging(self, start: int, is_behind: Callable[[WorkerRecord], bool]) -> int:
         """Return a live rank that satisfies `is_behind`, or -1, searching cyclically from rank `start`.
 
         Pass the previous result as `start` to visit each rank only once until all have caught up.
         """
         return next((rank for rank in _cycle_from(self.live, start) if is_behind(self[rank])), -1)
 
-    def been_through(self, rank: int, epoch: int) -> None:
+    def finish_epoch(self, rank: int, epoch: int) -> None:
         """Record that a worker has finished its share of a data epoch."""
         member = self[rank]
         if self._is_live(member):
@@ -111,7 +113,7 @@ class Members(dict[int, Member]):
             self._epochs[epoch] += 1
         member.epoch = epoch
 
-    def epoch_of(self, count: int) -> int:
+    def epoch_finished_by(self, count: int) -> int:
         """Return the latest data epoch that at least `count` live workers have finished, or -1."""
         self._epochs = +self._epochs
         for epoch in sorted(self._epochs, reverse=True):
@@ -122,7 +124,7 @@ class Members(dict[int, Member]):
 
     # Deadlines
 
-    def next_due(self) -> float:
+    def next_deadline(self) -> float:
         """Return the earliest time at which a worker's lease or restart deadline expires."""
         while self._deadlines:
             recorded, rank = self._deadlines[0]
@@ -135,20 +137,20 @@ class Members(dict[int, Member]):
                 heapreplace(self._deadlines, (due, rank))
         return float("inf")
 
-    def excuse(self, now: float) -> None:
+    def reset_deadlines(self, now: float) -> None:
         """Restart all deadlines after a period in which the controller could not receive messages."""
         for member in self.values():
-            member.heard = now
+            member.last_seen = now
 
-    def _deadline(self, member: Member) -> float:
+    def _deadline(self, member: WorkerRecord) -> float:
         if member.state == "running":
-            return member.heard + self.lease_s
-        return member.heard + self.restart_s if member.is_kept else float("inf")
+            return member.last_seen + self.lease_s
+        return member.last_seen + self.restart_s if member.is_reserved else float("inf")
 
-    def _is_live(self, member: Member) -> bool:
-        return member.state in ("expected", "running") or member.is_kept
+    def _is_live(self, member: WorkerRecord) -> bool:
+        return member.state in ("expected", "running") or member.is_reserved
 
-    def _remove_from_live(self, rank: int, member: Member) -> None:
+    def _remove_from_live(self, rank: int, member: WorkerRecord) -> None:
         index = bisect_left(self.live, rank)
         if index < len(self.live) and self.live[index] == rank:
             del self.live[index]

@@ -5,40 +5,40 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from ps.config.auto import Decision
-from ps.controller.core.actions import Send
+from ps.config.auto_compression import Decision
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.context import ControllerContext
-from ps.controller.core.registration_conflicts import Claim, Claims
+from ps.controller.core.registration_conflicts import RegistrationVotes, RequestedParameters
 from ps.errors import ConfigError
-from ps.keyspace import Keyspace, Parameter, empty_map, place
-from ps.messages import Place, Register, Registered, Rejected, Spec
-from ps.tables.initializers import first
+from ps.keyspace import Keyspace, Parameter, empty_map, place_slices
+from ps.messages import PlaceSlices, Register, RegisterReply, Rejected, Spec
+from ps.tables.initializers import build_initializer
 from ps.types import server_peer, worker_peer
 
-Settle = Callable[[list[Parameter], float], tuple[Decision, list[Parameter]]]  # second argument: bytes/s
+CodecChooser = Callable[[list[Parameter], float], tuple[Decision, list[Parameter]]]  # second argument: bytes/s
 
 
 @dataclass(slots=True)
-class Batch:
+class RegistrationState:
     """The parameters of one `register` call, and the workers that wait for their placement and initialization."""
 
-    claims: Claims  # each worker's request; placement follows the first
-    place: Place
+    votes: RegistrationVotes  # each worker's request; placement follows the first
+    placement: PlaceSlices
     decision: Decision
     unconfirmed: set[int]  # shards that have not confirmed the placement
-    initialiser: int = -1  # the rank chosen to send the initial values
+    initializer_rank: int = -1  # the rank chosen to send the initial values
     ready: bool = False  # the shards have the initial values
     is_resumed: bool = False  # restored from a checkpoint, so a majority of workers cannot override it
     waiting: set[int] = field(default_factory=set)  # worker ranks
-    without: set[int] = field(default_factory=set)  # ranks whose pipeline stage does not own these parameters
+    non_owners: set[int] = field(default_factory=set)  # ranks whose pipeline stage does not own these parameters
 
     @property
-    def heard(self) -> set[int]:
+    def arrived(self) -> set[int]:
         """The ranks that have made this registration, whether or not their requests agree."""
-        return self.claims.heard | self.without
+        return self.votes.voters | self.non_owners
 
 
-class Batches:
+class ParameterRegistry:
     """All parameter registrations of a job, and the resulting placement of slices.
 
     Args:
@@ -50,22 +50,22 @@ class Batches:
         self,
         context: ControllerContext,
         stages: int,
-        choose_codecs: Settle | None,
+        choose_codecs: CodecChooser | None,
         check_optimizer: Callable[[str], object],
     ) -> None:
         self._context, self._shards, self._stages = context, context.shards, stages
         self._choose_codecs, self._check_optimizer = choose_codecs, check_optimizer
         self.keyspace = Keyspace()
         self.map = empty_map(self._shards)
-        self.all: list[Batch] = []
+        self.registrations: list[RegistrationState] = []
         self.optimizer = ""  # the optimizer requested by the script, if any
         self._confirmed = [0] * self._shards  # number of registrations that each shard has confirmed
-        self.like = ""  # phrase that names the resumed checkpoint in mismatch errors
+        self.checkpoint_reference = ""  # phrase that names the resumed checkpoint in mismatch errors
         self._pending: set[int] = set()  # registrations that a worker is waiting for
         self._early: dict[int, set[int]] = {}  # registration -> ranks of other stages that arrived before its owner
         self._absent = 0  # the rank last found not to have made the first registration
 
-    def resume(self, saved: Sequence[tuple[Claim, tuple[Spec, ...], Decision]], reference: str) -> None:
+    def resume(self, saved: Sequence[tuple[RequestedParameters, tuple[Spec, ...], Decision]], reference: str) -> None:
         """Restore a checkpoint's registrations before any worker registers.
 
         The shards load the values before they confirm the placement.
@@ -74,15 +74,15 @@ class Batches:
             saved: For each registration, the original request, the final specs and the compression decision.
             reference: Phrase that names the checkpoint in mismatch errors.
         """
-        self.like = reference
+        self.checkpoint_reference = reference
         for request, resolved, decision in saved:
-            self._place(request, [spec.parameter() for spec in resolved], resolved, decision)
-            self.all[-1].ready = self.all[-1].is_resumed = True
+            self._place(request, [spec.to_parameter() for spec in resolved], resolved, decision)
+            self.registrations[-1].ready = self.registrations[-1].is_resumed = True
 
-    def ready(self, number: int, rank: int) -> None:
+    def on_initialized(self, number: int, rank: int) -> None:
         """Record that the initial values of a registration have reached the shards."""
-        if number < len(self.all):
-            self.all[number].ready = True
+        if number < len(self.registrations):
+            self.registrations[number].ready = True
             self._wait_for(number, rank)
 
     def register(self, register: Register) -> None:
@@ -93,40 +93,42 @@ class Batches:
             self._notify_other_stages(number)
             return
         try:
-            if number > len(self.all):
-                raise ConfigError(f"register: expected registration number {len(self.all)}, got {number}")
-            if number == len(self.all):
+            if number > len(self.registrations):
+                raise ConfigError(f"register: expected registration number {len(self.registrations)}, got {number}")
+            if number == len(self.registrations):
                 self._add(register)
         except ConfigError as error:
             self._context.post(worker_peer(rank), Rejected(register.incarnation, str(error), fenced=False))
             return
-        votes = self.all[number].claims
-        if self.all[number].is_resumed and (
-            reason := votes.wrong(Claim(register.specs, register.optimizer), self.like)
+        votes = self.registrations[number].votes
+        if self.registrations[number].is_resumed and (
+            reason := votes.checkpoint_mismatch(
+                RequestedParameters(register.specs, register.optimizer), self.checkpoint_reference
+            )
         ):
             self._context.post(worker_peer(rank), Rejected(register.incarnation, reason, fenced=False))
             return
-        if votes.take(rank, Claim(register.specs, register.optimizer)):
+        if votes.add(rank, RequestedParameters(register.specs, register.optimizer)):
             self._context.members[rank].registered = True
             self._wait_for(number, rank)
-        if votes.differ:
+        if votes.has_conflict:
             self._pending.add(number)
             self._resolve_conflict(number)
 
     def _notify_other_stages(self, number: int) -> None:
         """Send the placement to the workers of other pipeline stages, which then wait for initialization too."""
-        if number >= len(self.all):
+        if number >= len(self.registrations):
             return
-        registration = self.all[number]
+        registration = self.registrations[number]
         for rank in sorted(self._early.pop(number, ())):
-            registration.without.add(rank)
+            registration.non_owners.add(rank)
             self._context.members[rank].registered = True
-            self._context.post(worker_peer(rank), registration.place)
+            self._context.post(worker_peer(rank), registration.placement)
             self._wait_for(number, rank)
 
     def _add(self, register: Register) -> None:
         if register.optimizer != self.optimizer:
-            if self.all:
+            if self.registrations:
                 expected, got = self.optimizer or "none", register.optimizer or "none"
                 raise ConfigError(f"register: optimizer: expected {expected} as in the first call, got {got}")
             self._check_optimizer(register.optimizer)
@@ -137,51 +139,59 @@ class Batches:
                 f"register: parameter {duplicate!r} is already registered by another pipeline stage. Register only "
                 "this stage's parameters (see ps.torch.Pipeline), or run without --pipeline-stages."
             )
-        parameters: list[Parameter] = [spec.parameter() for spec in specs]
+        parameters: list[Parameter] = [spec.to_parameter() for spec in specs]
         for table in [parameter for parameter in parameters if parameter.buckets]:
-            first(table.first)  # reject an invalid initializer here, before it fails on the servers
+            build_initializer(table.first)  # reject an invalid initializer here, before it fails on the servers
         decision = Decision("", "")
         if self._choose_codecs is not None:
             if not bandwidth > 0:
                 raise ConfigError(f"register: link: expected bytes per second > 0, got {bandwidth!r}")
             decision, parameters = self._choose_codecs(parameters, bandwidth)
-        resolved = specs if self._choose_codecs is None else tuple(Spec.of(parameter) for parameter in parameters)
-        self._place(Claim(specs, register.optimizer), parameters, resolved, decision)
+        resolved = (
+            specs if self._choose_codecs is None else tuple(Spec.from_parameter(parameter) for parameter in parameters)
+        )
+        self._place(RequestedParameters(specs, register.optimizer), parameters, resolved, decision)
 
     def _place(
-        self, request: Claim, parameters: list[Parameter], resolved: tuple[Spec, ...], decision: Decision
+        self, request: RequestedParameters, parameters: list[Parameter], resolved: tuple[Spec, ...], decision: Decision
     ) -> None:
         ids = self.keyspace.extend(parameters)
-        self.map = place(self.keyspace.slices, self.map)
-        number = len(self.all)
+        self.map = place_slices(self.keyspace.slices, self.map)
+        number = len(self.registrations)
         self.optimizer = request.optimizer
         placement = (self.map.epoch, self.map.shard_S[ids.start :])
-        placed = Place(number, resolved, *placement, self.optimizer)
-        self.all.append(Batch(Claims(request), placed, decision, set(range(self._shards))))
+        placed = PlaceSlices(number, resolved, *placement, self.optimizer)
+        self.registrations.append(
+            RegistrationState(RegistrationVotes(request), placed, decision, set(range(self._shards)))
+        )
         for shard in range(self._shards):
             self._context.post(server_peer(shard), placed)
         for reader in self._context.readers:
             self._context.post(reader, placed)
         self._notify_other_stages(number)
 
-    def placed(self, shard: int, epoch: int) -> None:
+    def on_placed(self, shard: int, epoch: int) -> None:
         """Record that a shard has confirmed all registrations up to this placement epoch."""
-        while (number := self._confirmed[shard]) < len(self.all) and self.all[number].place.epoch <= epoch:
+        while (number := self._confirmed[shard]) < len(self.registrations) and self.registrations[
+            number
+        ].placement.epoch <= epoch:
             self._confirmed[shard] += 1
-            self.all[number].unconfirmed.discard(shard)
+            self.registrations[number].unconfirmed.discard(shard)
             self._advance(number)
 
     # Waiting workers
 
-    def ask(self, number: int, rank: int) -> None:
+    def on_wait_query(self, number: int, rank: int) -> None:
         """Tell a worker that is blocked in `register` which worker it is waiting for."""
         if rank in self._early.get(number, ()):
             self._report_awaited_stage(number, rank)
-        if number >= len(self.all) or self.all[number].unconfirmed:
+        if number >= len(self.registrations) or self.registrations[number].unconfirmed:
             return
-        if rank in self.all[number].waiting:
+        if rank in self.registrations[number].waiting:
             self._report_awaited(number, rank)
-        elif (arrived := self.all[number].heard) and self.all[number].claims.differ:  # conflict still undecided
+        elif (arrived := self.registrations[number].arrived) and self.registrations[
+            number
+        ].votes.has_conflict:  # conflict still undecided
             absent = next((other for other in self._context.members.live if other not in arrived), rank)
             self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
 
@@ -206,7 +216,7 @@ class Batches:
 
     def _wait_for(self, number: int, rank: int) -> None:
         """Mark a worker as blocked until the registration is initialized."""
-        registration = self.all[number]
+        registration = self.registrations[number]
         registration.waiting.add(rank)
         self._pending.add(number)
         self._context.set_idle([rank], True)
@@ -219,33 +229,37 @@ class Batches:
 
         The first registration also waits for all initial workers, so that they start clock 0 together.
         """
-        registration = self.all[number]
+        registration = self.registrations[number]
         if registration.unconfirmed:
             return
         if not registration.ready:
             first = self._lowest_owner(registration)
-            if registration.initialiser < 0 and first in registration.waiting:
-                registration.initialiser = first
+            if registration.initializer_rank < 0 and first in registration.waiting:
+                registration.initializer_rank = first
                 self._reply(number, first)
             elif first < 0 and self._context.members.live:
                 self._fail_uninitialized(number)
         elif self._awaited(number) < 0:
             for rank in sorted(registration.waiting):
                 self._reply(number, rank)
-            if not registration.claims.differ:
+            if not registration.votes.has_conflict:
                 self._pending.discard(number)
 
-    def _lowest_owner(self, registration: Batch) -> int:
+    def _lowest_owner(self, registration: RegistrationState) -> int:
         """Return the lowest live rank that owns these parameters, or -1."""
-        return next((rank for rank in self._context.members.live if rank not in registration.without), -1)
+        return next((rank for rank in self._context.members.live if rank not in registration.non_owners), -1)
 
     def _awaited(self, number: int) -> int:
         """Return the rank that is holding up a registration, or -1."""
-        registration, context = self.all[number], self._context
+        registration, context = self.registrations[number], self._context
         if not registration.ready:
-            return registration.initialiser if registration.initialiser >= 0 else self._lowest_owner(registration)
+            return (
+                registration.initializer_rank
+                if registration.initializer_rank >= 0
+                else self._lowest_owner(registration)
+            )
         if not number:
-            self._absent = context.members.behind(self._absent, lambda member: not member.registered)
+            self._absent = context.members.find_lagging(self._absent, lambda member: not member.registered)
             return self._absent
         return -1
 
@@ -254,43 +268,43 @@ class Batches:
             self._context.post(worker_peer(rank), self._context.waiting_for(awaited, number))
 
     def _reply(self, number: int, rank: int) -> None:
-        registration = self.all[number]
+        registration = self.registrations[number]
         registration.waiting.discard(rank)
         placement = (
-            registration.place.epoch,
-            registration.place.shard_E,
+            registration.placement.epoch,
+            registration.placement.shard_E,
             *registration.decision,
-            registration.claims.order_of(rank),
+            registration.votes.order_of(rank),
         )
         self._context.set_idle(
-            [rank], False, [Send(worker_peer(rank), Registered(number, not registration.ready, *placement))]
+            [rank], False, [ControlSend(worker_peer(rank), RegisterReply(number, not registration.ready, *placement))]
         )
 
-    def forget(self, rank: int) -> None:
+    def remove_worker(self, rank: int) -> None:
         """Stop waiting for a worker that has left or restarted. The lowest live rank takes over its initialization."""
         for ranks in self._early.values():
             ranks.discard(rank)
         for number in sorted(self._pending):
-            registration = self.all[number]
+            registration = self.registrations[number]
             registration.waiting.discard(rank)
-            if registration.initialiser == rank:
-                registration.initialiser = -1
+            if registration.initializer_rank == rank:
+                registration.initializer_rank = -1
             self._advance(number)
-            if registration.claims.differ:
+            if registration.votes.has_conflict:
                 self._resolve_conflict(number)
 
     def _resolve_conflict(self, number: int) -> None:
         """Reject the minority's requests once a majority is known. Fail the job if a minority request was placed."""
-        context, votes = self._context, self.all[number].claims
-        arrived = self.all[number].heard
+        context, votes = self._context, self.registrations[number].votes
+        arrived = self.registrations[number].arrived
         winner = votes.winner(all(rank in arrived for rank in context.members.live))
         if winner < 0:
             return
         losers = sorted(set().union(*votes.ranks[:winner], *votes.ranks[winner + 1 :]) - votes.ranks[winner])
-        reasons = {rank: votes.against(rank, winner) for rank in losers}
+        reasons = {rank: votes.rejection_reason(rank, winner) for rank in losers}
         for rank, reason in reasons.items():
             incarnation = context.members[rank].incarnation
             context.post(worker_peer(rank), Rejected(incarnation, reason, fenced=False))
-        votes.drop_others()
+        votes.drop_rejected()
         if winner:
             context.stop(reasons[losers[0]], failed=True)

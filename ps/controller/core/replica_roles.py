@@ -7,35 +7,35 @@ message about one replica is never attributed to another.
 from __future__ import annotations
 
 
-class Seats:
+class ReplicaRoles:
     """The replica ids of each shard's primary and follower."""
 
     def __init__(self) -> None:
-        self.leading: dict[int, int] = {}  # only shards that have failed over
-        self.following: dict[int, int] = {}
-        self.whole: set[int] = set()  # shards whose follower is synced and can be promoted
+        self.primaries: dict[int, int] = {}  # only shards that have failed over
+        self.followers: dict[int, int] = {}
+        self.synced: set[int] = set()  # shards whose follower is synced and can be promoted
         self._last_id = 0
 
-    def follow(self, shard: int) -> int:
+    def add_follower(self, shard: int) -> int:
         """Add an unsynced follower to a shard and return its replica id."""
         self._last_id += 1
-        self.whole.discard(shard)
-        self.following[shard] = self._last_id
+        self.synced.discard(shard)
+        self.followers[shard] = self._last_id
         return self._last_id
 
-    def has(self, shard: int, replica_id: int) -> None:
+    def mark_synced(self, shard: int, replica_id: int) -> None:
         """Record that a replica has finished its initial sync, if it is still the shard's follower."""
-        if self.following.get(shard) == replica_id:
-            self.whole.add(shard)
+        if self.followers.get(shard) == replica_id:
+            self.synced.add(shard)
 
-    def leave(self, shard: int) -> None:
+    def remove_follower(self, shard: int) -> None:
         """Remove a shard's follower."""
-        self.whole.discard(shard)
-        self.following.pop(shard, None)
+        self.synced.discard(shard)
+        self.followers.pop(shard, None)
 
-    def lead(self, shard: int) -> int:
+    def promote(self, shard: int) -> int:
         """Promote a shard's follower to primary and return its replica id."""
-        assert shard in self.whole, f"shard {shard}: cannot promote a follower that is not synced"
-        self.leading[shard] = replica_id = self.following[shard]
-        self.leave(shard)
+        assert shard in self.synced, f"shard {shard}: cannot promote a follower that is not synced"
+        self.primaries[shard] = replica_id = self.followers[shard]
+        self.remove_follower(shard)
         return replica_id

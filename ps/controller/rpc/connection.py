@@ -6,13 +6,13 @@ import asyncio
 from typing import Any, Literal
 
 from ps.control.handshake import Hello
-from ps.control.outbox import Outbox
-from ps.control.resend_buffer import Kept
+from ps.control.outbox import FrameQueue
+from ps.control.resend_buffer import ResendBuffer
 from ps.messages import Enroll
 from ps.types import PeerId, server_peer, worker_peer
 
 
-class Line:
+class ControlConnection:
     """One peer's gRPC stream. The router updates its fields, and the service writes its outbox to the stream."""
 
     def __init__(self, number: int) -> None:
@@ -21,25 +21,34 @@ class Line:
         self.state: Literal["new", "waiting", "joined", "over"] = "new"
         self.hello: Hello | None = None
         self.shard = -1
-        self.follows = False  # the peer is a follower server
-        self.seat = 0  # see `ps.controller.core.replica_roles`
-        self.heard_at = 0.0  # time of its last frame
-        self.got = 0  # sequence number of its last message
-        self.kept = Kept()  # unacknowledged messages, kept only if the controller can restart
-        self.leaves_by = 0.0  # for a server that was asked to stop, the deadline for a replacement; else 0
-        self.is_away = False  # restored from the write-ahead log and not yet reconnected
+        self.is_follower = False  # the peer is a follower server
+        self.replica_id = 0  # see `ps.controller.core.replica_roles`
+        self.last_seen = 0.0  # time of its last frame
+        self.last_received = 0  # sequence number of its last message
+        self.resend_buffer = ResendBuffer()  # unacknowledged messages, kept only if the controller can restart
+        self.drain_deadline = 0.0  # for a server that was asked to stop, the deadline for a replacement; else 0
+        self.awaits_reconnect = False  # restored from the write-ahead log and not yet reconnected
         self.was_slow = False  # it sent a frame after being evicted as unresponsive
         self.rank = -1  # assigned at enrollment
-        self.outbox = Outbox()
-        self.why = "its connection ended"  # the reason to report if the peer is lost
-        self.cut = asyncio.Event()  # set to close the stream without waiting for the peer
-        self.late: asyncio.TimerHandle | None = None
+        self.outbox = FrameQueue()
+        self.loss_reason = "its connection ended"  # the reason to report if the peer is lost
+        self.abort = asyncio.Event()  # set to close the stream without waiting for the peer
+        self.deadline_timer: asyncio.TimerHandle | None = None
 
-    def go_on(self, previous: Line) -> None:
+    def take_over(self, previous: ControlConnection) -> None:
         """Take over the identity and message state of the same peer's previous connection."""
         self.number, self.name, self.state, self.hello = previous.number, previous.name, previous.state, previous.hello
-        self.shard, self.follows, self.seat, self.rank = previous.shard, previous.follows, previous.seat, previous.rank
-        self.got, self.kept, self.leaves_by = previous.got, previous.kept, previous.leaves_by
+        self.shard, self.is_follower, self.replica_id, self.rank = (
+            previous.shard,
+            previous.is_follower,
+            previous.replica_id,
+            previous.rank,
+        )
+        self.last_received, self.resend_buffer, self.drain_deadline = (
+            previous.last_received,
+            previous.resend_buffer,
+            previous.drain_deadline,
+        )
 
     @property
     def role(self) -> str:
@@ -56,25 +65,25 @@ class Line:
         """The free memory in bytes that the peer reported in its Hello, or 0 if unknown."""
         return self.hello.memory_available if self.hello is not None else 0
 
-    def is_of_worker(self, rank: int) -> bool:
+    def is_worker(self, rank: int) -> bool:
         """Return whether the peer has enrolled as worker `rank`."""
         return self.role == "worker" and self.rank == rank >= 0
 
     @property
-    def title(self) -> PeerId:
+    def display_name(self) -> PeerId:
         """The peer id to show in the status, such as "worker:0"."""
         if self.rank >= 0:
             return worker_peer(self.rank)
         return server_peer(self.shard) if self.shard >= 0 else self.name
 
-    def set_late(self, timer: asyncio.TimerHandle | None) -> None:
+    def set_deadline(self, timer: asyncio.TimerHandle | None) -> None:
         """Replace the connection's deadline timer, canceling the previous one."""
-        if self.late is not None:
-            self.late.cancel()
-        self.late = timer
+        if self.deadline_timer is not None:
+            self.deadline_timer.cancel()
+        self.deadline_timer = timer
 
 
-def misplaced(connection: Line, body: Any) -> str | None:
+def check_sender(connection: ControlConnection, body: Any) -> str | None:
     """Return why the peer is not allowed to send this message, or None if it is."""
     shard = getattr(body, "shard", None)
     if shard is not None and shard != connection.shard:
@@ -84,7 +93,7 @@ def misplaced(connection: Line, body: Any) -> str | None:
             return f"Enroll.reader: expected {connection.role == 'reader'} from a {connection.role}, got {body.reader}"
         if connection.rank >= 0:
             return f"Enroll: This connection is already enrolled as worker {connection.rank}. Open a new connection."
-    elif hasattr(body, "incarnation") and hasattr(body, "worker") and not connection.is_of_worker(body.worker):
+    elif hasattr(body, "incarnation") and hasattr(body, "worker") and not connection.is_worker(body.worker):
         sender = f"worker {connection.rank}" if connection.role == "worker" else f"a {connection.role}"
         return f"{type(body).__name__}.worker: expected the sender, {sender}, got {body.worker}; enroll first"
     return None

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from ps import wire
-from ps.control.frames import Body, FromController, from_controller
+from ps.control.frames import FromController, MessageFrame, encode_controller_frame
 from ps.control.handshake import Goodbye, Refusal
-from ps.controller.core.actions import Send
-from ps.controller.rpc.connection import Line
-from ps.controller.rpc.recovery import Lasting
-from ps.messages import Cut, KeepState
+from ps.controller.core.actions import ControlSend
+from ps.controller.rpc.connection import ControlConnection
+from ps.controller.rpc.recovery import Recovery
+from ps.messages import CaptureState, CheckpointCut
 from ps.types import PeerId, server_peer
 
 FLUSH_S = 2.0  # time for a peer to read its final frame
@@ -20,29 +20,30 @@ FLUSH_S = 2.0  # time for a peer to read its final frame
 class ConnectionTable:
     """All open connections of one job, indexed by connection number and by peer id."""
 
-    def __init__(self, job: bytes, shards: int, recovery: Lasting) -> None:
+    def __init__(self, job: bytes, shards: int, recovery: Recovery) -> None:
         self.job, self._recovery = job, recovery
-        self.by_number: dict[int, Line] = {}
-        self.routes: dict[PeerId, Line] = {}  # a connection has a route for its own name and one for its rank or shard
+        self.by_number: dict[int, ControlConnection] = {}
+        # a connection has a route for its own name and one for its rank or shard
+        self.routes: dict[PeerId, ControlConnection] = {}
         self.refused = 0  # number of peers that were not admitted
         self._last_number = 0
         # Messages for servers that have not connected yet, since a worker can be lost before they start.
-        self._backlog: dict[PeerId, list[Body]] = {server_peer(shard): [] for shard in range(shards)}
+        self._backlog: dict[PeerId, list[MessageFrame]] = {server_peer(shard): [] for shard in range(shards)}
 
-    def all(self) -> list[Line]:
+    def all(self) -> list[ControlConnection]:
         """Return a snapshot of the open connections."""
         return list(self.by_number.values())
 
-    def add(self, number: int = 0) -> Line:
+    def add(self, number: int = 0) -> ControlConnection:
         """Create a connection with the given number, or with the next unused number by default."""
-        connection = Line(number or self._last_number + 1)
+        connection = ControlConnection(number or self._last_number + 1)
         self._last_number = max(self._last_number, connection.number)
         self.by_number[connection.number] = self.routes[connection.name] = connection
         return connection
 
-    def remove(self, connection: Line) -> list[PeerId]:
+    def remove(self, connection: ControlConnection) -> list[PeerId]:
         """Remove a connection and return the peer ids that were routed to it."""
-        connection.set_late(None)
+        connection.set_deadline(None)
         if self.by_number.get(connection.number) is connection:
             del self.by_number[connection.number]
         peers = [peer for peer, routed in self.routes.items() if routed is connection]
@@ -50,55 +51,55 @@ class ConnectionTable:
             del self.routes[peer]
         return peers
 
-    def supersede(self, previous: Line, connection: Line) -> None:
+    def supersede(self, previous: ControlConnection, connection: ControlConnection) -> None:
         """Move a peer's identity and routes to its new connection, and abort the previous one."""
         self.remove(connection)
-        connection.go_on(previous)
+        connection.take_over(previous)
         self.by_number[connection.number] = connection
         self.routes.update({peer: connection for peer, routed in self.routes.items() if routed is previous})
         previous.state = "over"
-        previous.cut.set()
+        previous.abort.set()
 
-    def route(self, sends: Iterable[Send]) -> None:
+    def route(self, sends: Iterable[ControlSend]) -> None:
         """Send each message to its recipient's connection. Messages for departed peers are dropped."""
         for send in sends:
-            connection, frame = self.routes.get(send.to), Body(wire.encode(self.job, send.body))
+            connection, frame = self.routes.get(send.to), MessageFrame(wire.encode(self.job, send.body))
             if connection is not None:  # a restarted controller starts a new checkpoint instead of resending requests
-                self.send(connection, frame, resendable=not isinstance(send.body, KeepState | Cut))
+                self.send(connection, frame, resendable=not isinstance(send.body, CaptureState | CheckpointCut))
             elif send.to in self._backlog:
                 self._backlog[send.to].append(frame)
 
-    def send_backlog(self, connection: Line) -> None:
+    def send_backlog(self, connection: ControlConnection) -> None:
         """Send a primary server the messages that were addressed to its shard before it connected."""
         for frame in self._backlog.pop(server_peer(connection.shard), ()):
             self.send(connection, frame)
 
-    def send(self, connection: Line, frame: FromController, resendable: bool = True) -> None:
+    def send(self, connection: ControlConnection, frame: FromController, resendable: bool = True) -> None:
         """Queue a frame. With a write-ahead log, resendable messages are numbered and buffered until acknowledged."""
         if connection.state == "over":
             return
-        if isinstance(frame, Body) and resendable and self._recovery.log is not None:
-            frame = replace(frame, number=self._recovery.number())
-            raw = from_controller(frame)
-            connection.kept.add(frame.number, raw)
+        if isinstance(frame, MessageFrame) and resendable and self._recovery.log is not None:
+            frame = replace(frame, number=self._recovery.next_sequence_number())
+            raw = encode_controller_frame(frame)
+            connection.resend_buffer.add(frame.number, raw)
         else:
-            raw = from_controller(frame)
-        if connection.is_away:
+            raw = encode_controller_frame(frame)
+        if connection.awaits_reconnect:
             return
-        if connection.outbox.takes(len(raw)):
+        if connection.outbox.has_room(len(raw)):
             connection.outbox.put(raw)
         else:
-            connection.why = "it stopped reading control messages"
-            connection.cut.set()  # control messages must not be dropped, so drop the stalled peer instead
+            connection.loss_reason = "it stopped reading control messages"
+            connection.abort.set()  # control messages must not be dropped, so drop the stalled peer instead
 
-    def refuse(self, connection: Line, refusal: Refusal) -> None:
+    def refuse(self, connection: ControlConnection, refusal: Refusal) -> None:
         """Reject a peer's handshake and close its connection."""
         self.refused += 1
         self.close(connection, refusal)
 
-    def close(self, connection: Line, final_frame: Refusal | Goodbye) -> None:
+    def close(self, connection: ControlConnection, final_frame: Refusal | Goodbye) -> None:
         """Send a final frame and end the stream, aborting it if the peer does not read the frame in time."""
         self.send(connection, final_frame)
         connection.state = "over"
         connection.outbox.end()
-        connection.set_late(self._recovery.call_later(FLUSH_S, connection.cut.set))
+        connection.set_deadline(self._recovery.call_later(FLUSH_S, connection.abort.set))

@@ -7,18 +7,18 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ps import wire
-from ps.control.frames import Body
+from ps.control.frames import MessageFrame
 from ps.control.handshake import Goodbye, Hello, Refusal
-from ps.controller.core.actions import Send
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
-from ps.controller.rpc.connection import Line
+from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
-from ps.controller.rpc.recovery import Lasting
-from ps.controller.rpc.servers import LOOK_S, Servers
-from ps.messages import Lead
+from ps.controller.rpc.recovery import Recovery
+from ps.controller.rpc.servers import HEARTBEAT_CHECK_S, ServerTable
+from ps.messages import Promote
 from ps.types import server_peer
 
-TOGETHER_S = 0.5  # when a scheduler signals a whole job, a server may get its signal this long before the launcher
+SIGNAL_SKEW_S = 0.5  # when a scheduler signals a whole job, a server may get its signal this long before the launcher
 
 
 class JobControl(Protocol):
@@ -27,22 +27,22 @@ class JobControl(Protocol):
     core: Controller
     outcome: tuple[str, bool] | None
 
-    def dispatch(self, event: Callable[[float], list[Send]]) -> None: ...
+    def dispatch(self, event: Callable[[float], list[ControlSend]]) -> None: ...
     def server_lost(self, shard: int, reason: str) -> None: ...
 
 
 class Failover:
     """The router component that handles servers joining, leaving and failing."""
 
-    def __init__(self, job: JobControl, connections: ConnectionTable, servers: Servers, recovery: Lasting) -> None:
+    def __init__(self, job: JobControl, connections: ConnectionTable, servers: ServerTable, recovery: Recovery) -> None:
         self._job, self._core, self._config = job, job.core, servers.config
         self._connections, self._servers, self._recovery = connections, servers, recovery
         self.events: list[str] = []  # one description per failover that this process has performed
         self._monitoring = False
 
-    def admit(self, connection: Line, hello: Hello) -> bool:
+    def admit(self, connection: ControlConnection, hello: Hello) -> bool:
         """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
-        assignment = self._servers.place(connection, hello)
+        assignment = self._servers.assign(connection, hello)
         if assignment is None:
             reason = "the job has enough servers; this one is on standby until it is needed"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
@@ -50,78 +50,80 @@ class Failover:
         if isinstance(assignment, Refusal):
             self._connections.refuse(connection, assignment)
             return False
-        connection.shard, connection.follows = assignment
-        if connection.follows:
+        connection.shard, connection.is_follower = assignment
+        if connection.is_follower:
             self._add_follower(connection)
         else:
             self._set_primary(connection)
         return True
 
-    def _add_follower(self, connection: Line) -> None:
-        def follow(now: float) -> list[Send]:
-            connection.seat, sends = self._core.follow(connection.shard, now)
+    def _add_follower(self, connection: ControlConnection) -> None:
+        def follow(now: float) -> list[ControlSend]:
+            connection.replica_id, sends = self._core.add_follower(connection.shard, now)
             return sends
 
-        self._servers.following[connection.shard] = connection
+        self._servers.followers[connection.shard] = connection
         self._job.dispatch(follow)
 
-    def _set_primary(self, connection: Line) -> None:
+    def _set_primary(self, connection: ControlConnection) -> None:
         assert connection.hello is not None
-        connection.follows = False
+        connection.is_follower = False
         self._servers.addresses[connection.shard] = connection.hello.data_address
         self._connections.routes[server_peer(connection.shard)] = connection
 
-    def on_leaving(self, connection: Line, hold: bool) -> None:
+    def on_leaving(self, connection: ControlConnection, hold: bool) -> None:
         """Start draining a server that was asked to stop. `hold` is true if the launcher wants to save the weights."""
-        connection.leaves_by = time.monotonic() + self._config.timeout_s
+        connection.drain_deadline = time.monotonic() + self._config.timeout_s
         if hold or self._config.replicas > 1 or self._config.server_machines:
-            self._recovery.call_later(TOGETHER_S, self.drain, connection)
+            self._recovery.call_later(SIGNAL_SKEW_S, self.drain, connection)
         else:
             self.drain(connection)
 
-    def drain(self, connection: Line) -> None:
+    def drain(self, connection: ControlConnection) -> None:
         """Dismiss a leaving server as soon as another server can replace it.
 
         If no replacement is ready by the deadline, stop the job while the server can still answer its workers.
         """
         if connection.state != "joined" or not (self._core.stopped is None or self._core.stopped.failed):
             return
-        may_move = self._config.server_machines or connection.shard in self._servers.following
-        if connection.follows or connection.shard in self._core.seats.whole:
-            self.evict(connection, connection.why)
-        elif may_move and time.monotonic() < connection.leaves_by:
-            self._recovery.call_later(TOGETHER_S, self.drain, connection)
+        may_move = self._config.server_machines or connection.shard in self._servers.followers
+        if connection.is_follower or connection.shard in self._core.replicas.synced:
+            self.evict(connection, connection.loss_reason)
+        elif may_move and time.monotonic() < connection.drain_deadline:
+            self._recovery.call_later(SIGNAL_SKEW_S, self.drain, connection)
         else:
-            self._job.server_lost(connection.shard, connection.why)
+            self._job.server_lost(connection.shard, connection.loss_reason)
 
-    def on_server_lost(self, connection: Line) -> None:
+    def on_server_lost(self, connection: ControlConnection) -> None:
         """Remove a lost follower, or fail over from a lost primary. Without a synced follower, the job fails."""
         shard, failed = connection.shard, self._core.stopped is not None and self._core.stopped.failed
-        if connection.follows:
-            if self._servers.following.get(shard) is connection:
-                del self._servers.following[shard]
+        if connection.is_follower:
+            if self._servers.followers.get(shard) is connection:
+                del self._servers.followers[shard]
                 self._job.dispatch(lambda now: self._core.follower_lost(shard, now))
-        elif shard in self._core.seats.whole and not failed:
-            self._promote(self._servers.following.pop(shard))
+        elif shard in self._core.replicas.synced and not failed:
+            self._promote(self._servers.followers.pop(shard))
             if not self._config.server_machines:
                 self.events.append(
-                    f"server {shard} was lost ({connection.why}); failed over to its follower without data loss"
+                    f"server {shard} was lost ({connection.loss_reason}); failed over to its follower without data loss"
                 )
         else:
-            self._job.server_lost(shard, connection.why)
+            self._job.server_lost(shard, connection.loss_reason)
 
-    def _promote(self, follower: Line) -> None:
-        def promote(now: float) -> list[Send]:
-            catch_up, sends = self._core.lead(follower.shard, now, self._servers.addresses[follower.shard])
-            self._connections.send(follower, Body(wire.encode(self._connections.job, Lead(follower.shard), *catch_up)))
+    def _promote(self, follower: ControlConnection) -> None:
+        def promote(now: float) -> list[ControlSend]:
+            catch_up, sends = self._core.promote_follower(follower.shard, now, self._servers.addresses[follower.shard])
+            self._connections.send(
+                follower, MessageFrame(wire.encode(self._connections.job, Promote(follower.shard), *catch_up))
+            )
             return sends
 
         self._set_primary(follower)
         self._job.dispatch(promote)
 
-    def evict(self, connection: Line, reason: str) -> None:
+    def evict(self, connection: ControlConnection, reason: str) -> None:
         """Remove a server from the job. If its process is still alive, it may rejoin as a new server."""
-        connection.why = reason
+        connection.loss_reason = reason
         with self._recovery.event("gave up", connection.number, reason):
             self.on_server_lost(connection)
             text = f"server {connection.shard} was replaced by another server ({reason})"
@@ -131,16 +133,16 @@ class Failover:
         """Evict followers that their primary has reported as broken, and complete shard migrations that are synced."""
         if self._core.stopped is not None:
             return
-        for shard, follower in list(self._servers.following.items()):
-            if follower.seat and self._core.seats.following.get(shard) != follower.seat:
+        for shard, follower in list(self._servers.followers.items()):
+            if follower.replica_id and self._core.replicas.followers.get(shard) != follower.replica_id:
                 self.evict(follower, "it missed replicated updates or stopped acknowledging them")
-            elif self._config.server_machines and shard in self._core.seats.whole:
+            elif self._config.server_machines and shard in self._core.replicas.synced:
                 primary = self._connections.routes[server_peer(shard)]
                 self.evict(primary, f"its shard moves to {follower.machine.partition('/')[0]}")
 
     def monitor_heartbeats(self) -> None:
         """Start evicting servers that miss their heartbeats, if the job is replicated. Repeated calls do nothing."""
-        if self._config.replicas > 1 and not self._monitoring and not self._recovery.repeats:
+        if self._config.replicas > 1 and not self._monitoring and not self._recovery.replaying:
             self._monitoring = True
             self._check_heartbeats()
 
@@ -148,6 +150,6 @@ class Failover:
         if self._job.outcome is not None:
             return
         now = time.monotonic()
-        for connection in self._servers.silent(now):
-            self.evict(connection, f"silent for {now - connection.heard_at:.1f} s")
-        self._recovery.call_later(LOOK_S, self._check_heartbeats)
+        for connection in self._servers.check_heartbeats(now):
+            self.evict(connection, f"silent for {now - connection.last_seen:.1f} s")
+        self._recovery.call_later(HEARTBEAT_CHECK_S, self._check_heartbeats)

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from ps.control import control_pb2 as pb
 from ps.control.handshake import TEXT_BYTES_MAX, Refusal
-from ps.control.outbox import Outbox
+from ps.control.outbox import FrameQueue
 from ps.controller.rpc.connection_table import FLUSH_S
-from ps.controller.rpc.router import Hub
+from ps.controller.rpc.router import Router
 from ps.version import __version__
 from ps.wire import WIRE_VERSION
 
@@ -26,7 +26,7 @@ Write = Callable[[bytes], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerEnd:
+class AgentWorkerExit:
     """The outcome of a worker that was assigned to an agent."""
 
     rank: int
@@ -34,56 +34,56 @@ class WorkerEnd:
     lost: bool = False  # the agent disconnected without reporting an exit
     refused: str = ""  # why the agent could not start the script
     code: int = 0  # exit code, or the negated signal number
-    asked: bool = False  # the agent terminated the process
+    terminated: bool = False  # the agent terminated the process
     cpu_s: float = 0.0
     tail: tuple[str, ...] = ()
 
 
-class Agent:
+class AgentConnection:
     """The controller's state for one agent connection."""
 
     def __init__(self) -> None:
         self.hello = pb.AgentHello()
-        self.outbox = Outbox()
+        self.outbox = FrameQueue()
         self.rank = -1  # the rank assigned to it, if any
-        self.exited = self.over = False
+        self.exited = self.is_closed = False
 
     @property
-    def title(self) -> str:
+    def display_name(self) -> str:
         return f"{self.hello.host}, pid {self.hello.pid}"
 
     @property
     def state(self) -> str:
         return "waiting" if self.rank < 0 else "ended" if self.exited else "running"
 
-    def put(self, frame: pb.ToAgent, last: bool = False) -> None:
-        if not self.over:
+    def send(self, frame: pb.ToAgent, last: bool = False) -> None:
+        if not self.is_closed:
             self.outbox.put(frame.SerializeToString())
-        if last and not self.over:
-            self.over = True
+        if last and not self.is_closed:
+            self.is_closed = True
             self.outbox.end()
 
 
-class Jobs:
+class JobScheduler:
     """The scheduler that matches a submitted job to agents and streams its progress to the submitter.
 
     Args:
         accepts_jobs: False if the launcher starts the workers itself. Agents and submissions are then refused.
     """
 
-    def __init__(self, router: Hub, accepts_jobs: bool) -> None:
+    def __init__(self, router: Router, accepts_jobs: bool) -> None:
         self._router, self._accepts_jobs = router, accepts_jobs
         self.submitted: pb.SubmitRequest | None = None
         self._submitted_at = 0.0
         self._unfilled_ranks: list[int] | None = None  # ranks that need an agent; None until the job starts
-        self._agents: list[Agent] = []
-        self._subscribers: list[Outbox] = []
-        self._exits: list[WorkerEnd] = []
+        self._agents: list[AgentConnection] = []
+        self._subscribers: list[FrameQueue] = []
+        self._exits: list[AgentWorkerExit] = []
         self._has_ended = False
 
     # Launcher interface
 
-    def look(self) -> list[WorkerEnd]:
+    def poll(self) -> list[AgentWorkerExit]:
         """Return the worker exits since the last call.
 
         Also starts the job once all servers and agents have connected, or rejects it if they do not connect in time.
@@ -97,24 +97,26 @@ class Jobs:
         ):
             remedy = "start them (psctl worker --controller ...), then submit again"
             self._withdraw(
-                Refusal("agents", f"{self._router.config.workers}", f"{self.missing()} after {wait_s:g} s", remedy)
+                Refusal(
+                    "agents", f"{self._router.config.workers}", f"{self.describe_missing()} after {wait_s:g} s", remedy
+                )
             )
         exits, self._exits = self._exits, []
         return exits
 
-    def reopen(self, rank: int) -> None:
+    def requeue_rank(self, rank: int) -> None:
         """Queue a lost worker's rank for the next idle agent."""
         if self._unfilled_ranks is not None and rank not in self._unfilled_ranks:
             self._unfilled_ranks.append(rank)
 
-    def tell(self, text: str, progress: bool) -> None:
+    def notify_submitter(self, text: str, progress: bool) -> None:
         """Send a progress line or a notice to the submitter."""
         if self._has_ended:
             return
         frame = pb.SubmitReply(progress=text) if progress else pb.SubmitReply(note=text)
         raw = frame.SerializeToString()
         for subscriber in self._subscribers:
-            if subscriber.takes(len(raw)):
+            if subscriber.has_room(len(raw)):
                 subscriber.put(raw)
 
     def end(self, end: pb.JobEnd, failed: bool) -> None:
@@ -134,7 +136,7 @@ class Jobs:
             subscriber.put(pb.SubmitReply(ended=end).SerializeToString())
             subscriber.end()
         for agent in list(self._agents):
-            agent.put(pb.ToAgent(goodbye=pb.Goodbye(reason=end.reason, failed=failed)), last=True)
+            agent.send(pb.ToAgent(goodbye=pb.Goodbye(reason=end.reason, failed=failed)), last=True)
 
     @property
     def is_running(self) -> bool:
@@ -158,15 +160,15 @@ class Jobs:
             "agents": agents,
             "submitted": None
             if job is None
-            else {"script": job.script, "args": list(job.args), "by": by(job), "begun": self.is_running},
+            else {"script": job.script, "args": list(job.args), "by": format_submitter(job), "begun": self.is_running},
         }
 
-    def missing(self) -> str:
+    def describe_missing(self) -> str:
         """Describe the servers and agents that the job is waiting for, or return an empty string if there are none."""
         config, idle = self._router.config, [agent for agent in self._agents if agent.rank < 0]
-        names = [f"server {shard}" for shard in self._router.missing()]
+        names = [f"server {shard}" for shard in self._router.missing_shards()]
         if len(idle) < config.workers:
-            listing = f" ({'; '.join(agent.title for agent in idle)})" if idle else ""
+            listing = f" ({'; '.join(agent.display_name for agent in idle)})" if idle else ""
             absent = ", ".join(f"worker {rank}" for rank in range(len(idle), config.workers))
             names.append(f"{len(idle)} of {config.workers} agents{listing}, none for {absent}")
         elif names:
@@ -177,14 +179,14 @@ class Jobs:
 
     async def serve_agent(self, frames: AsyncIterator[bytes], write: Write) -> None:
         """Serve one agent's stream until it closes."""
-        agent = Agent()
+        agent = AgentConnection()
         tasks = [
             asyncio.create_task(self._read(agent, frames)),
             asyncio.create_task(_write(agent.outbox, write)),
         ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            if agent.over:  # flush its final frame
+            if agent.is_closed:  # flush its final frame
                 await asyncio.wait(tasks[1:], timeout=FLUSH_S)
         finally:
             self._on_disconnect(agent)
@@ -194,7 +196,7 @@ class Jobs:
 
     async def serve_submit(self, raw: bytes, write: Write) -> None:
         """Serve a submission until the job ends, the submitter disconnects or the job is refused."""
-        subscriber = Outbox()
+        subscriber = FrameQueue()
         try:
             request = pb.SubmitRequest.FromString(raw)
             refusal = self._check(request)
@@ -205,7 +207,7 @@ class Jobs:
             return
         self.submitted, self._submitted_at = request, time.monotonic()
         self._subscribers.append(subscriber)
-        accepted = pb.Accepted(job=self._router.job, waits_for=self.missing())
+        accepted = pb.Accepted(job=self._router.job, waits_for=self.describe_missing())
         subscriber.put(pb.SubmitReply(accepted=accepted).SerializeToString())
         try:
             await _write(subscriber, write)
@@ -213,7 +215,7 @@ class Jobs:
             if subscriber in self._subscribers:
                 self._subscribers.remove(subscriber)
 
-    async def _read(self, agent: Agent, frames: AsyncIterator[bytes]) -> None:
+    async def _read(self, agent: AgentConnection, frames: AsyncIterator[bytes]) -> None:
         try:
             async with asyncio.timeout(self._router.hello_s):
                 first = await anext(aiter(frames))
@@ -222,11 +224,11 @@ class Jobs:
         refusal = self._admit(agent, first)
         if refusal is not None:
             self._router.connections.refused += 1
-            agent.put(pb.ToAgent(refusal=_encode_refusal(refusal)), last=True)
+            agent.send(pb.ToAgent(refusal=_encode_refusal(refusal)), last=True)
         async for raw in frames:  # drain refused streams too, or they outlive the event loop
             self._on_frame(agent, raw)
 
-    def _admit(self, agent: Agent, raw: bytes) -> Refusal | None:
+    def _admit(self, agent: AgentConnection, raw: bytes) -> Refusal | None:
         try:
             frame = pb.FromAgent.FromString(raw)
         except DecodeError:
@@ -252,35 +254,35 @@ class Jobs:
         agent.hello = hello
         if self._has_ended or self._router.core.stopped is not None:
             reason = "" if self._router.core.stopped is None else self._router.core.stopped.reason
-            agent.put(pb.ToAgent(goodbye=pb.Goodbye(reason=reason)), last=True)
+            agent.send(pb.ToAgent(goodbye=pb.Goodbye(reason=reason)), last=True)
             return None
         self._agents.append(agent)
-        agent.put(pb.ToAgent(admitted=pb.Admitted(job=self._router.job)))
+        agent.send(pb.ToAgent(admitted=pb.Admitted(job=self._router.job)))
         self._assign_ranks()
         return None
 
-    def _on_frame(self, agent: Agent, raw: bytes) -> None:
+    def _on_frame(self, agent: AgentConnection, raw: bytes) -> None:
         try:
             frame = pb.FromAgent.FromString(raw)
         except DecodeError:
             frame = pb.FromAgent()
-        if agent.over:  # frames that were in flight at close are not errors
+        if agent.is_closed:  # frames that were in flight at close are not errors
             return
         if not frame.HasField("exited") or agent.rank < 0 or agent.exited:
             self._router.rejected += 1
             return
         agent.exited, end = True, frame.exited
-        worker_exit = WorkerEnd(
-            agent.rank, agent.title, False, end.refused, end.code, end.asked, end.cpu_s, tuple(end.tail)
+        worker_exit = AgentWorkerExit(
+            agent.rank, agent.display_name, False, end.refused, end.code, end.asked, end.cpu_s, tuple(end.tail)
         )
         self._exits.append(worker_exit)
 
-    def _on_disconnect(self, agent: Agent) -> None:
+    def _on_disconnect(self, agent: AgentConnection) -> None:
         if agent in self._agents:
             self._agents.remove(agent)
             if agent.rank >= 0 and not agent.exited:
-                self._exits.append(WorkerEnd(agent.rank, agent.title, lost=True))
-        agent.over = True
+                self._exits.append(AgentWorkerExit(agent.rank, agent.display_name, lost=True))
+        agent.is_closed = True
 
     # Scheduling
 
@@ -308,7 +310,7 @@ class Jobs:
         if self.submitted is not None:
             first = self.submitted
             age_s = time.monotonic() - self._submitted_at
-            got = f"one running {words(first)!r}, submitted {age_s:.0f} s ago by {by(first)}"
+            got = f"one running {format_command(first)!r}, submitted {age_s:.0f} s ago by {format_submitter(first)}"
             return Refusal("job", "an idle cluster", got, "wait for that job to finish or run `psctl stop`")
         if self._router.core.stopped is not None:
             got = f"one whose job has ended ({self._router.core.stopped.reason.partition(chr(10))[0]})"
@@ -324,7 +326,7 @@ class Jobs:
         if self.submitted is None or self._has_ended or self._router.core.stopped is not None:
             return
         if self._unfilled_ranks is None:
-            if self.missing():
+            if self.describe_missing():
                 return
             self._unfilled_ranks = list(range(self._router.config.workers))
         idle = [agent for agent in self._agents if agent.rank < 0]
@@ -345,7 +347,7 @@ class Jobs:
                 local_rank=len(lower_local),
                 local_size=max(hosts[agent.hello.host], len(lower_local) + 1),
             )
-            agent.put(pb.ToAgent(start=start))
+            agent.send(pb.ToAgent(start=start))
 
     def _withdraw(self, refusal: Refusal) -> None:
         """Reject a job that never started, so that another one can be submitted."""
@@ -356,13 +358,13 @@ class Jobs:
             subscriber.end()
 
 
-def words(job: pb.SubmitRequest) -> str:
+def format_command(job: pb.SubmitRequest) -> str:
     """Format a job as a shell command, truncated to 200 characters."""
     text = shlex.join([job.script, *job.args])
     return text if len(text) <= 200 else f"{text[:200]} ..."
 
 
-def by(job: pb.SubmitRequest) -> str:
+def format_submitter(job: pb.SubmitRequest) -> str:
     """Return the host and pid of a job's submitter."""
     return f"{job.host}, pid {job.pid}"
 
@@ -375,6 +377,6 @@ def _refusal_reply(refusal: Refusal) -> bytes:
     return pb.SubmitReply(refusal=_encode_refusal(refusal)).SerializeToString()  # type: ignore[no-any-return]
 
 
-async def _write(outbox: Outbox, write: Write) -> None:
-    while (frame := await outbox.take()) is not None:
+async def _write(outbox: FrameQueue, write: Write) -> None:
+    while (frame := await outbox.get()) is not None:
         await write(frame)

@@ -7,27 +7,31 @@ from typing import Any
 
 from ps.config import RunConfig
 from ps.controller.core.controller import Controller
-from ps.controller.memory_estimate import Bill, bill_of
-from ps.controller.rpc.connection import Line
+from ps.controller.memory_estimate import MemoryEstimate, estimate_memory
+from ps.controller.rpc.connection import ControlConnection
 from ps.units import format_memory
 
 
-class Rooms:
+class MemoryCheck:
     """The job's running memory estimate, compared per machine with the free memory that peers reported."""
 
     def __init__(self, config: RunConfig) -> None:
         self._config = config
         self._slices = 0  # number of slices included in the estimate
         self._running = 0  # number of running workers at the last check
-        self.bill: Bill | None = None
+        self.estimate: MemoryEstimate | None = None
 
-    def look(self, core: Controller, connections: Iterable[Line]) -> str:
+    def check(self, core: Controller, connections: Iterable[ControlConnection]) -> str:
         """Return an error if a machine has too little memory, else an empty string. Call it after each registration."""
-        registry = core.batches
-        if not registry.all or not (self._add_new_slices(core) or self._needs_recheck(core)) or registry.all[-1].ready:
+        registry = core.registry
+        if (
+            not registry.registrations
+            or not (self._add_new_slices(core) or self._needs_recheck(core))
+            or registry.registrations[-1].ready
+        ):
             return ""  # a worker that joins after initialization replaces one that had enough memory
         self._running = core.members.states["running"]
-        by_machine: dict[str, list[Line]] = {}
+        by_machine: dict[str, list[ControlConnection]] = {}
         for connection in connections:
             if connection.memory_available:
                 by_machine.setdefault(connection.machine, []).append(connection)
@@ -39,13 +43,13 @@ class Rooms:
 
     def _add_new_slices(self, core: Controller) -> bool:
         """Add newly registered slices to the estimate and return whether there were any."""
-        registry, known = core.batches, self._slices
+        registry, known = core.registry, self._slices
         self._slices = len(registry.keyspace.slices)
         if known == self._slices:
             return False
         config = self._config.with_optimizer(registry.optimizer) if registry.optimizer else self._config
-        new = bill_of(config, registry.keyspace.slices[known:], registry.map.shard_S[known:].tolist())
-        self.bill = new if self.bill is None else self.bill + new
+        new = estimate_memory(config, registry.keyspace.slices[known:], registry.map.shard_S[known:].tolist())
+        self.estimate = new if self.estimate is None else self.estimate + new
         return True
 
     def _needs_recheck(self, core: Controller) -> bool:
@@ -55,30 +59,32 @@ class Rooms:
 
     def status(self) -> dict[str, Any] | None:
         """Return the `memory` status field: byte counts plus a summary in `words`. None before any registration."""
-        if self.bill is None:
+        if self.estimate is None:
             return None
-        estimate = self.bill
+        estimate = self.estimate
         per_shard = {"servers": list(estimate.servers), "tables": list(estimate.tables)}
         return {"values": estimate.values, **per_shard, "worker": estimate.worker, "words": str(estimate)}
 
-    def _machine_bytes(self, peers: list[Line]) -> int:
+    def _machine_bytes(self, peers: list[ControlConnection]) -> int:
         """Return the bytes that the peers on one machine need together."""
-        assert self.bill is not None
+        assert self.estimate is not None
         workers, shards = (
             sum(connection.rank >= 0 for connection in peers),
             [connection.shard for connection in peers if connection.shard >= 0],
         )
-        return sum(map(self._process_bytes, peers)) - workers * sum(self.bill.frames[shard] for shard in shards)
+        return sum(map(self._process_bytes, peers)) - workers * sum(self.estimate.frames[shard] for shard in shards)
 
-    def _process_bytes(self, connection: Line) -> int:
-        assert self.bill is not None
+    def _process_bytes(self, connection: ControlConnection) -> int:
+        assert self.estimate is not None
         if connection.shard >= 0:
-            return self.bill.servers[connection.shard]
-        return self.bill.worker if connection.rank >= 0 else 0
+            return self.estimate.servers[connection.shard]
+        return self.estimate.worker if connection.rank >= 0 else 0
 
 
-def _shortage_message(connections: list[Line], needed: int, free: int) -> str:
-    names = sorted(connection.title for connection in connections if connection.shard >= 0 or connection.rank >= 0)
+def _shortage_message(connections: list[ControlConnection], needed: int, free: int) -> str:
+    names = sorted(
+        connection.display_name for connection in connections if connection.shard >= 0 or connection.rank >= 0
+    )
     more = f" and {len(names) - 4} more" if len(names) > 4 else ""
     processes = ", ".join(str(name).replace(":", " ") for name in names[:4]) + more
     host = connections[0].machine.partition("/")[0]

@@ -9,7 +9,7 @@ from typing import NamedTuple
 LOGS_MAX = 1 << 16  # entries: a few minutes of logs from a thousand workers
 
 
-class Logged(NamedTuple):
+class LoggedMetrics(NamedTuple):
     """The values of one `client.log` call."""
 
     at: float  # when it was logged, by time.monotonic() of the controller's process
@@ -18,21 +18,21 @@ class Logged(NamedTuple):
     values: Mapping[str, float]
 
 
-class Logs:
+class MetricQueue:
     """A bounded queue of logged metrics that drops, and counts, its oldest entries when full."""
 
     def __init__(self) -> None:
         self.dropped = 0
-        self._queue: deque[Logged] = deque()
+        self._queue: deque[LoggedMetrics] = deque()
 
-    def put(self, entry: Logged) -> None:
+    def put(self, entry: LoggedMetrics) -> None:
         """Append an entry without blocking."""
         if len(self._queue) >= LOGS_MAX:
             self._queue.popleft()
             self.dropped += 1
         self._queue.append(entry)
 
-    def take(self) -> list[Logged]:
+    def drain(self) -> list[LoggedMetrics]:
         """Remove and return all entries in arrival order."""
         entries = list(self._queue)
         self._queue.clear()

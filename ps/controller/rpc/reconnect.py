@@ -7,12 +7,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ps.control.handshake import Goodbye, Hello, Refusal
-from ps.controller.rpc.connection import Line
+from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
-from ps.controller.rpc.recovery import Lasting
-from ps.controller.rpc.servers import Servers
+from ps.controller.rpc.recovery import Recovery
+from ps.controller.rpc.servers import ServerTable
 
-BACK_S = 3.0  # time for a replaceable server to reconnect to a restarted controller
+RECONNECT_S = 3.0  # time for a replaceable server to reconnect to a restarted controller
 
 
 class Reconnect:
@@ -23,7 +23,11 @@ class Reconnect:
     """
 
     def __init__(
-        self, connections: ConnectionTable, servers: Servers, recovery: Lasting, on_closed: Callable[[Line], None]
+        self,
+        connections: ConnectionTable,
+        servers: ServerTable,
+        recovery: Recovery,
+        on_closed: Callable[[ControlConnection], None],
     ) -> None:
         self._connections, self._servers, self._recovery = connections, servers, recovery
         self._config, self._on_closed = servers.config, on_closed
@@ -32,33 +36,35 @@ class Reconnect:
         """After log replay, give every admitted peer a deadline to reconnect."""
         for connection in self._connections.all():
             if connection.state == "joined":
-                connection.is_away = True
-                self._recovery.call_later(BACK_S, self._expire, connection, time.monotonic() + self._config.timeout_s)
+                connection.awaits_reconnect = True
+                self._recovery.call_later(
+                    RECONNECT_S, self._expire, connection, time.monotonic() + self._config.timeout_s
+                )
             else:  # it was never admitted, so it will repeat its handshake
                 self._on_closed(connection)
 
     def shorten_deadlines(self) -> None:
         """After the job has ended, wait only briefly for disconnected peers to reconnect and learn the outcome."""
         for connection in self._connections.all():
-            if connection.is_away:
-                self._recovery.call_later(BACK_S, self._expire, connection)
+            if connection.awaits_reconnect:
+                self._recovery.call_later(RECONNECT_S, self._expire, connection)
 
-    def _expire(self, connection: Line, deadline: float = 0.0) -> None:
+    def _expire(self, connection: ControlConnection, deadline: float = 0.0) -> None:
         """Declare a peer lost if it has not reconnected. A peer that cannot be replaced has until `deadline`."""
-        if not connection.is_away or self._connections.by_number.get(connection.number) is not connection:
+        if not connection.awaits_reconnect or self._connections.by_number.get(connection.number) is not connection:
             return
         if time.monotonic() < deadline and not self._is_replaceable(connection):
-            self._recovery.call_later(BACK_S, self._expire, connection, deadline)
+            self._recovery.call_later(RECONNECT_S, self._expire, connection, deadline)
             return
-        connection.why = "it did not reconnect after the controller restarted"
+        connection.loss_reason = "it did not reconnect after the controller restarted"
         self._on_closed(connection)
 
-    def _is_replaceable(self, connection: Line) -> bool:
+    def _is_replaceable(self, connection: ControlConnection) -> bool:
         """Return whether the peer is a server whose shard has another complete, connected replica."""
         shard = connection.shard
-        other = self._servers.leading(shard) if connection.follows else self._servers.following.get(shard)
-        is_synced = connection.follows or shard in self._servers.seats.whole
-        return shard >= 0 and is_synced and other is not None and not other.is_away
+        other = self._servers.primary(shard) if connection.is_follower else self._servers.followers.get(shard)
+        is_synced = connection.is_follower or shard in self._servers.roles.synced
+        return shard >= 0 and is_synced and other is not None and not other.awaits_reconnect
 
     def match_repeated_hello(self, hello: Hello) -> Hello:
         """Turn a server's repeated first Hello into a reconnection request; return any other Hello unchanged.
@@ -67,11 +73,15 @@ class Reconnect:
         """
         if hello.role == "server" and not hello.line:
             for connection in self._connections.all():
-                if connection.is_away and connection.hello and connection.hello.data_address == hello.data_address:
+                if (
+                    connection.awaits_reconnect
+                    and connection.hello
+                    and connection.hello.data_address == hello.data_address
+                ):
                     return replace(hello, job=self._connections.job, line=connection.number)
         return hello
 
-    def resume(self, connection: Line, hello: Hello, outcome: tuple[str, bool] | None) -> bool:
+    def resume(self, connection: ControlConnection, hello: Hello, outcome: tuple[str, bool] | None) -> bool:
         """Let a reconnecting peer continue its previous connection.
 
         Args:
@@ -90,16 +100,21 @@ class Reconnect:
             self._on_closed(previous)
             previous = None
         is_same_job = hello.job == self._connections.job
-        if previous is None or previous.state != "joined" or not is_same_job or not self._recovery.knows(hello.got):
+        if (
+            previous is None
+            or previous.state != "joined"
+            or not is_same_job
+            or not self._recovery.may_have_sent(hello.got)
+        ):
             self._reject(connection, hello)
             return False
         self._connections.supersede(previous, connection)
-        if self._servers.following.get(connection.shard) is previous:
-            self._servers.following[connection.shard] = connection
-        connection.kept.got(hello.got)
+        if self._servers.followers.get(connection.shard) is previous:
+            self._servers.followers[connection.shard] = connection
+        connection.resend_buffer.acknowledge(hello.got)
         return True
 
-    def _reject(self, connection: Line, hello: Hello) -> None:
+    def _reject(self, connection: ControlConnection, hello: Hello) -> None:
         connection.hello = hello
         if hello.role == "server" and hello.job == self._connections.job and self._config.replicas > 1:
             reason = "this server was evicted after it lost its connection"

@@ -12,36 +12,36 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ps.controller.rpc.wal import EventLog
+from ps.controller.rpc.wal import WriteAheadLog
 
-AGAIN = "again"  # name of the event that marks a controller restart
+RESTART_EVENT = "again"  # name of the event that marks a controller restart
 SENT_BITS = 20  # low bits of a sequence number, which count the messages of one event
 TIMER_S_MAX = 3600.0
 
 
-class Lasting:
+class Recovery:
     """Event logging, replay, and a clock and message numbering that continue across controller restarts.
 
     Args:
         log: The write-ahead log, or None if the job ends with its controller.
     """
 
-    def __init__(self, log: EventLog | None) -> None:
+    def __init__(self, log: WriteAheadLog | None) -> None:
         self.log = log
-        self.shift = 0.0  # job time minus this process's monotonic time
-        self.repeats = False
-        self.failed = ""  # why logging was disabled, if it was
+        self.clock_offset = 0.0  # job time minus this process's monotonic time
+        self.replaying = False
+        self.error = ""  # why logging was disabled, if it was
         self._event_time: float | None = None  # the clock is frozen at this time while an event is handled
         self._events = self._sent = self._depth = 0
 
     def now(self) -> float:
         """Return the job's monotonic time in seconds, which continues across restarts."""
-        return time.monotonic() + self.shift if self._event_time is None else self._event_time
+        return time.monotonic() + self.clock_offset if self._event_time is None else self._event_time
 
     def call_later(self, seconds: float, callback: Callable[..., None], *args: Any) -> asyncio.TimerHandle:
         """Schedule a callback. During replay the timer never fires, because its effects are already in the log."""
         timer = asyncio.get_running_loop().call_later(min(seconds, TIMER_S_MAX), callback, *args)
-        if self.repeats:
+        if self.replaying:
             timer.cancel()
         return timer
 
@@ -53,7 +53,7 @@ class Lasting:
         """
         if not self._depth and self.log is not None:
             self._events, self._sent = self._events + 1, 0
-            if not self.repeats:
+            if not self.replaying:
                 self._event_time = self.now()
                 self._write(name, *args)
         self._depth += 1
@@ -61,7 +61,7 @@ class Lasting:
             yield
         finally:
             self._depth -= 1
-            if not self._depth and not self.repeats:
+            if not self._depth and not self.replaying:
                 self._event_time = None
 
     def _write(self, name: str, *args: Any) -> None:
@@ -70,34 +70,34 @@ class Lasting:
         try:
             self.log.write(self.now(), name, *args)
         except OSError as error:
-            self.failed = (
+            self.error = (
                 f"Cannot write {self.log.path}: {error.strerror or error}. "
                 "The job continues but can no longer survive a controller restart."
             )
             self.log.remove()
             self.log = None
 
-    def knows(self, number: int) -> bool:
+    def may_have_sent(self, number: int) -> bool:
         """Return whether a message with this sequence number may have been sent. False indicates an outdated log."""
         return number >> SENT_BITS <= self._events
 
-    def number(self) -> int:
+    def next_sequence_number(self) -> int:
         """Return the sequence number for the next outgoing message."""
         self._sent += 1
         return self._events << SENT_BITS | self._sent
 
-    def repeat(self, apply: Callable[..., None]) -> None:
+    def replay(self, apply: Callable[..., None]) -> None:
         """Call `apply(name, *args)` for each logged event, then continue the clock from the last event's time."""
         assert self.log is not None
-        self.repeats = True
+        self.replaying = True
         timestamp = 0.0
         for timestamp, name, *args in self.log.entries:
             self._event_time = timestamp
-            if name == AGAIN:
+            if name == RESTART_EVENT:
                 self._events, self._sent = self._events + 1, 0
             else:
                 apply(name, *args)
-        self.repeats, self._event_time, self.shift = False, None, timestamp - time.monotonic()
+        self.replaying, self._event_time, self.clock_offset = False, None, timestamp - time.monotonic()
         self.log.entries.clear()
-        with self.event(AGAIN):  # new messages must not reuse the previous process's sequence numbers
+        with self.event(RESTART_EVENT):  # new messages must not reuse the previous process's sequence numbers
             pass

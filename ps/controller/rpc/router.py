@@ -13,40 +13,45 @@ from ps import wire
 from ps.config import RunConfig
 from ps.control.frames import (
     METRICS_BYTES_MAX,
-    Alive,
-    Body,
-    Got,
+    AckFrame,
+    HeartbeatFrame,
     Leaving,
+    MessageFrame,
     MetricsJson,
-    read_to_controller,
-    to_controller,
+    decode_peer_frame,
+    encode_peer_frame,
 )
-from ps.control.handshake import Goodbye, Hello, Refusal, Welcome, check
-from ps.control.resend_buffer import GOT_EVERY
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello
+from ps.control.resend_buffer import ACK_EVERY
 from ps.controller.build import build_controller
 from ps.controller.checkpoint_io import BackgroundFinalizer
-from ps.controller.core.actions import Send
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
-from ps.controller.rpc.connection import Line, misplaced
+from ps.controller.rpc.connection import ControlConnection, check_sender
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.failover import Failover
-from ps.controller.rpc.memory_check import Rooms
-from ps.controller.rpc.metric_queue import Logged, Logs
-from ps.controller.rpc.reconnect import BACK_S, Reconnect
-from ps.controller.rpc.recovery import Lasting
-from ps.controller.rpc.servers import Servers
-from ps.controller.rpc.wal import EventLog
-from ps.controller.status import of_job
+from ps.controller.rpc.memory_check import MemoryCheck
+from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
+from ps.controller.rpc.reconnect import RECONNECT_S, Reconnect
+from ps.controller.rpc.recovery import Recovery
+from ps.controller.rpc.servers import ServerTable
+from ps.controller.rpc.wal import WriteAheadLog
+from ps.controller.status import job_status
 from ps.errors import FrameError
-from ps.messages import Committed, Enroll, Enrolled, Log, Progress, Register, Rejected, Stop
+from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressReport, Register, Rejected, Stop
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
-PASSING = (Progress, Log, Committed)  # periodic messages that supersede each other and are not logged
-LEAVE_S = 2.0  # after a failure, time for the remaining peers to report their errors
+# periodic messages that supersede each other and are not logged
+UNLOGGED_MESSAGES = (
+    ProgressReport,
+    LogMetrics,
+    Committed,
+)
+SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
-class Hub:
+class Router:
     """The handler of handshakes, message delivery and shutdown for all control connections of a job.
 
     It delegates server roles to `Failover` and returning peers to `Reconnect`.
@@ -66,38 +71,38 @@ class Hub:
         hello_s: float,
         on_finished: Callable[[], None],
         hold: bool = False,
-        log: EventLog | None = None,
+        log: WriteAheadLog | None = None,
     ) -> None:
         self.config, self.job, self.hello_s, self._on_finished = config, job, hello_s, on_finished
         self.core: Controller = build_controller(config, BackgroundFinalizer())
         self.outcome: tuple[str, bool] | None = None  # (reason, failed) once the job has ended
         self.rejected = 0  # number of malformed or disallowed frames
-        self.logs = Logs()
-        self._memory_check = Rooms(config)
+        self.logs = MetricQueue()
+        self._memory_check = MemoryCheck(config)
         self._hold = hold
         self._reader_count = 0
-        self._recovery = Lasting(log)
+        self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
-        self._servers = Servers(config, self.core.seats, self.connections.routes, config.server_lease_s)
+        self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
         self._failover = Failover(self, self.connections, self._servers, self._recovery)
-        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.closed)
+        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.on_closed)
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._shutdown_timer: asyncio.TimerHandle | None = None
 
     # Streams
 
-    def open(self) -> Line:
+    def open(self) -> ControlConnection:
         """Register a new stream, which must send its Hello within `hello_s`."""
         connection = self.connections.add()
-        connection.set_late(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
+        connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
         return connection
 
-    def receive(self, connection: Line, raw: bytes) -> None:
+    def receive(self, connection: ControlConnection, raw: bytes) -> None:
         """Process one frame from a peer. Invalid frames are counted and ignored."""
-        connection.heard_at = time.monotonic()
+        connection.last_seen = time.monotonic()
         try:
-            frame = read_to_controller(raw)
+            frame = decode_peer_frame(raw)
         except FrameError as error:
             if connection.state == "new":
                 self.connections.refuse(
@@ -109,11 +114,11 @@ class Hub:
         match frame:
             case Hello() if connection.state == "new":
                 self._on_hello(connection, frame)
-            case Alive():
+            case HeartbeatFrame():
                 pass
-            case Got(number):
-                connection.kept.got(number)
-            case Body(encoded, number) if connection.state == "joined":
+            case AckFrame(number):
+                connection.resend_buffer.acknowledge(number)
+            case MessageFrame(encoded, number) if connection.state == "joined":
                 self._on_messages(connection, encoded, number)
             case MetricsJson(text) if connection.state == "joined":
                 self._store_metrics(connection, text)
@@ -127,30 +132,30 @@ class Hub:
             case _ if connection.state != "over":  # frames that were in flight at close are not errors
                 self.rejected += 1
         if connection.state == "over":
-            self._servers.heard_late(connection)
+            self._servers.on_late_frame(connection)
 
-    def closed(self, connection: Line) -> None:
+    def on_closed(self, connection: ControlConnection) -> None:
         """Handle a stream that either side has closed."""
         peer_ids = self.connections.remove(connection)
         had_joined, connection.state = connection.state == "joined", "over"
         if self.outcome is None and had_joined:
-            with self._recovery.event("closed", connection.number, connection.why):
+            with self._recovery.event("closed", connection.number, connection.loss_reason):
                 self._on_peer_lost(connection, peer_ids)
         if self.outcome is not None and not self.connections.by_number:
             self._on_finished()
 
-    def _on_leaving(self, connection: Line, reason: str) -> None:
+    def _on_leaving(self, connection: ControlConnection, reason: str) -> None:
         with self._recovery.event("leaves", connection.number, reason):
-            connection.why = reason
+            connection.loss_reason = reason
             if connection.shard >= 0:
                 self._failover.on_leaving(connection, self._hold)
 
-    def _on_peer_lost(self, connection: Line, peer_ids: list[PeerId]) -> None:
+    def _on_peer_lost(self, connection: ControlConnection, peer_ids: list[PeerId]) -> None:
         if connection.shard >= 0:
-            if connection.follows or server_peer(connection.shard) in peer_ids:  # otherwise already replaced
+            if connection.is_follower or server_peer(connection.shard) in peer_ids:  # otherwise already replaced
                 self._failover.on_server_lost(connection)
         elif connection.rank >= 0 and worker_peer(connection.rank) in peer_ids:  # otherwise already replaced
-            self.worker_lost(connection.rank, connection.why)
+            self.worker_lost(connection.rank, connection.loss_reason)
         elif connection.name in self.core.readers:
             self.core.readers.remove(connection.name)
 
@@ -186,10 +191,10 @@ class Hub:
                     self._shutdown_timer = None
             self.stop(reason, False)
 
-    def hurry(self) -> None:
+    def request_checkpoint(self) -> None:
         """Request a final checkpoint. Its completion shows in `status`."""
         with self._recovery.event("hurry"):
-            self.dispatch(self.core.hurry)
+            self.dispatch(self.core.request_checkpoint)
 
     def release(self) -> None:
         """Stop holding the weights, so that servers and readers exit as soon as the job has ended."""
@@ -218,27 +223,27 @@ class Hub:
     def status(self) -> dict[str, Any]:
         """Return the router's fields of `ControlServer.status`."""
         now, core = self._recovery.now(), self.core
-        job = of_job(core)
+        job = job_status(core)
         for worker in job["workers"]:
             member = core.members[worker["rank"]]
-            worker["silent_s"] = now - member.heard if member.incarnation else -1.0
-            worker["waits_for"] = core.knots.whom(worker["rank"])
+            worker["silent_s"] = now - member.last_seen if member.incarnation else -1.0
+            worker["waits_for"] = core.deadlocks.blocked_on(worker["rank"])
             connection = self.connections.routes.get(worker_peer(worker["rank"]))
             worker["host"] = "" if connection is None or connection.hello is None else connection.hello.host
         return job | {
             "servers": self._servers.status(self.outcome is not None),
             "given_up": [
                 (connection.hello.host, connection.hello.pid)
-                for connection in self._servers.given_up
+                for connection in self._servers.evicted
                 if connection.hello
             ],
-            "given_up_names": [connection.hello.process for connection in self._servers.given_up if connection.hello],
-            "events": [*self._failover.events, *filter(None, [self._recovery.failed])],
+            "given_up_names": [connection.hello.process for connection in self._servers.evicted if connection.hello],
+            "events": [*self._failover.events, *filter(None, [self._recovery.error])],
             "failovers": len(self._failover.events),
             "failed": core.stopped is not None and core.stopped.failed,
             "culprit": core.context.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
-            "began_at": None if core.began_at is None else core.began_at - self._recovery.shift,
-            "minimises": core.minimiser.is_at_work,
+            "began_at": None if core.first_clock_at is None else core.first_clock_at - self._recovery.clock_offset,
+            "minimises": core.lbfgs.is_running,
             "metrics": dict(self._metrics),
             "memory": self._memory_check.status(),
             "refused": self.connections.refused,
@@ -251,20 +256,20 @@ class Hub:
 
     # Handshake
 
-    def _on_hello(self, connection: Line, hello: Hello) -> None:
-        if not self.core.batches.all and not self._recovery.repeats:
+    def _on_hello(self, connection: ControlConnection, hello: Hello) -> None:
+        if not self.core.registry.registrations and not self._recovery.replaying:
             hello = self._reconnect.match_repeated_hello(hello)
         if not hello.line:
-            with self._recovery.event("hello", connection.number, to_controller(hello)):
+            with self._recovery.event("hello", connection.number, encode_peer_frame(hello)):
                 self._admit(connection, hello)
         elif self._reconnect.resume(connection, hello, self.outcome):
             self.connections.send(connection, self._build_welcome(connection))
-            for raw in connection.kept.left():
+            for raw in connection.resend_buffer.unacknowledged():
                 connection.outbox.put(raw)
 
-    def _admit(self, connection: Line, hello: Hello) -> None:
+    def _admit(self, connection: ControlConnection, hello: Hello) -> None:
         connection.hello = hello
-        if (refusal := check(hello, self.job)) is not None:
+        if (refusal := check_hello(hello, self.job)) is not None:
             self.connections.refuse(connection, refusal)
         elif self.core.stopped is not None and (
             self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
@@ -274,27 +279,27 @@ class Hub:
             self._admit_server(connection, hello)
         else:
             connection.state = "waiting"
-            connection.set_late(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
+            connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
             self._welcome_waiting()
 
-    def _admit_server(self, connection: Line, hello: Hello) -> None:
+    def _admit_server(self, connection: ControlConnection, hello: Hello) -> None:
         if self._failover.admit(connection, hello):
             self._welcome(connection)
-            if not connection.follows:
+            if not connection.is_follower:
                 self.connections.send_backlog(connection)
             self._failover.monitor_heartbeats()
             self._welcome_waiting()
 
     def _welcome_waiting(self) -> None:
-        if not self.missing():
+        if not self.missing_shards():
             waiting = [
                 connection for connection in self.connections.by_number.values() if connection.state == "waiting"
             ]
             for connection in waiting:
                 self._welcome(connection)
 
-    def _welcome(self, connection: Line) -> None:
-        connection.set_late(None)
+    def _welcome(self, connection: ControlConnection) -> None:
+        connection.set_deadline(None)
         connection.state = "joined"
         if connection.role == "reader":
             self.connections.routes[PeerId(f"reader:{self._reader_count}")] = connection
@@ -303,20 +308,25 @@ class Hub:
             self._reader_count += 1
         self.connections.send(connection, self._build_welcome(connection))
 
-    def _build_welcome(self, connection: Line) -> Welcome:
-        assignment = (connection.shard, self._servers.there(), connection.seat)
-        return Welcome(
-            self.job, self.config, *assignment, connection.number, self._recovery.log is not None, connection.got
+    def _build_welcome(self, connection: ControlConnection) -> ControlWelcome:
+        assignment = (connection.shard, self._servers.primary_addresses(), connection.replica_id)
+        return ControlWelcome(
+            self.job,
+            self.config,
+            *assignment,
+            connection.number,
+            self._recovery.log is not None,
+            connection.last_received,
         )
 
-    def _on_handshake_timeout(self, connection: Line) -> None:
+    def _on_handshake_timeout(self, connection: ControlConnection) -> None:
         """Refuse a peer that has not sent its Hello in time or has waited too long for the servers."""
         if connection.state == "waiting":
-            required, missing, followers = self.config.servers, len(self._servers.absent()), ""
+            required, missing, followers = self.config.servers, len(self._servers.shards_without_primary()), ""
             if self.config.replicas > 1 and not self._had_workers():
                 required, missing, followers = (
                     2 * required,
-                    missing + len(self._servers.alone()),
+                    missing + len(self._servers.shards_without_follower()),
                     " including followers",
                 )
             got = f"{required - missing} after {self.hello_s:g} s, {missing} missing"
@@ -326,11 +336,11 @@ class Hub:
             expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
             self.connections.refuse(connection, Refusal("hello", expected, got, "send Hello right after connecting"))
 
-    def missing(self) -> list[int]:
+    def missing_shards(self) -> list[int]:
         """Return the shards that lack a primary or, before the first worker has joined, a follower."""
-        missing = self._servers.absent()
+        missing = self._servers.shards_without_primary()
         if not self._had_workers():
-            missing += [shard for shard in self._servers.alone() if shard not in missing]
+            missing += [shard for shard in self._servers.shards_without_follower() if shard not in missing]
         return missing
 
     def _had_workers(self) -> bool:
@@ -338,18 +348,18 @@ class Hub:
 
     # Messages
 
-    def _on_messages(self, connection: Line, encoded: bytes, number: int) -> None:
-        connection.got = number
-        if number and number % GOT_EVERY == 0:
-            self.connections.send(connection, Got(number))
+    def _on_messages(self, connection: ControlConnection, encoded: bytes, number: int) -> None:
+        connection.last_received = number
+        if number and number % ACK_EVERY == 0:
+            self.connections.send(connection, AckFrame(number))
         try:
             bodies = wire.decode(encoded, self.job)
         except FrameError:
             self.rejected += 1
             return
         member = self.core.members.get(connection.rank)
-        is_reserved = member is not None and member.is_kept  # any message revives it, so it must be logged
-        if all(isinstance(body, PASSING) for body in bodies) and not is_reserved:
+        is_reserved = member is not None and member.is_reserved  # any message revives it, so it must be logged
+        if all(isinstance(body, UNLOGGED_MESSAGES) for body in bodies) and not is_reserved:
             for body in bodies:
                 self._deliver(connection, body)
         else:
@@ -357,42 +367,44 @@ class Hub:
                 for body in bodies:
                     self._deliver(connection, body)
 
-    def _deliver(self, connection: Line, body: Any) -> None:
-        if (reason := misplaced(connection, body)) is not None:
+    def _deliver(self, connection: ControlConnection, body: Any) -> None:
+        if (reason := check_sender(connection, body)) is not None:
             self.rejected += 1
-            self.connections.route([Send(connection.name, Rejected(0, reason, fenced=False))])
+            self.connections.route([ControlSend(connection.name, Rejected(0, reason, fenced=False))])
         elif isinstance(body, Enroll):
             self.dispatch(lambda now: self._bind_rank(connection, body, self.core.handle(connection.name, body, now)))
         else:
-            if isinstance(body, Log) and body.incarnation == self.core.members[connection.rank].incarnation:
+            if isinstance(body, LogMetrics) and body.incarnation == self.core.members[connection.rank].incarnation:
                 values = dict(zip(body.names, body.values, strict=False))
-                self.logs.put(Logged(time.monotonic() - max(body.ago, 0.0), connection.rank, int(body.clock), values))
+                self.logs.put(
+                    LoggedMetrics(time.monotonic() - max(body.ago, 0.0), connection.rank, int(body.clock), values)
+                )
             self.dispatch(lambda now: self.core.handle(connection.name, body, now))
             if isinstance(body, Register):
                 self.dispatch(self._check_memory)
 
-    def _check_memory(self, now: float) -> list[Send]:
-        reason = self._memory_check.look(self.core, self.connections.by_number.values())
+    def _check_memory(self, now: float) -> list[ControlSend]:
+        reason = self._memory_check.check(self.core, self.connections.by_number.values())
         return self.core.handle(CONTROLLER, Stop(reason, True), now) if reason else []
 
-    def _bind_rank(self, connection: Line, enroll: Enroll, sends: list[Send]) -> list[Send]:
+    def _bind_rank(self, connection: ControlConnection, enroll: Enroll, sends: list[ControlSend]) -> list[ControlSend]:
         """Route a newly assigned rank to the enrolling connection, replacing any older route for that rank."""
         for send in sends:
             match send.body:
-                case Enrolled(worker, _, nonce) if worker >= 0 and nonce == enroll.nonce:
+                case EnrollReply(worker, _, nonce) if worker >= 0 and nonce == enroll.nonce:
                     connection.rank = int(worker)
                     self.connections.routes[worker_peer(connection.rank)] = connection
         return sends
 
-    def _store_metrics(self, connection: Line, text: str) -> None:
+    def _store_metrics(self, connection: ControlConnection, text: str) -> None:
         try:
             if len(text.encode()) > METRICS_BYTES_MAX:
                 raise ValueError
-            self._metrics[connection.title] = json.loads(text)
+            self._metrics[connection.display_name] = json.loads(text)
         except (ValueError, RecursionError):
             self.rejected += 1
 
-    def dispatch(self, event: Callable[[float], list[Send]]) -> None:
+    def dispatch(self, event: Callable[[float], list[ControlSend]]) -> None:
         """Run an event on the core and send its messages, then reset the timer and check whether the job has ended."""
         if self.outcome is not None:
             return
@@ -431,7 +443,7 @@ class Hub:
     def _may_be_interrupted(self) -> bool:
         """Whether the workers may have been killed by a job-wide signal that the launcher has yet to report."""
         lost = any(member.state == "lost" for member in self.core.members.values())
-        return lost and self._hold and not self.missing()
+        return lost and self._hold and not self.missing_shards()
 
     def _dismiss_workers(self) -> None:
         assert self.core.stopped is not None
@@ -445,33 +457,33 @@ class Hub:
         The event logs each worker's last contact time, because progress messages are not logged.
         """
         members = self.core.members
-        last_seen = [(rank, member.heard) for rank, member in members.items()] if last_seen is None else last_seen
+        last_seen = [(rank, member.last_seen) for rank, member in members.items()] if last_seen is None else last_seen
         with self._recovery.event("timer", last_seen):
             for rank, seen_at in last_seen:
-                members[rank].heard = seen_at
+                members[rank].last_seen = seen_at
             self.dispatch(self.core.on_timer)
 
     def _start_shutdown_timer(self) -> None:
         if self._shutdown_timer is None:
-            self._shutdown_timer = self._recovery.call_later(LEAVE_S, self.finish)
+            self._shutdown_timer = self._recovery.call_later(SHUTDOWN_GRACE_S, self.finish)
 
     # ---- crash recovery ---------------------------------------------------------------------------------------------
 
     def recover(self) -> None:
         """Rebuild the job's state from the write-ahead log, then wait for its peers to reconnect."""
         checkpoints, self.core.checkpoints = self.core.checkpoints, None  # an interrupted checkpoint starts over
-        self._recovery.repeat(self._replay_event)
+        self._recovery.replay(self._replay_event)
         self._failover.events.clear()
         self._reconnect.await_peers()
         for connection in self.connections.all():
-            if connection.leaves_by:
-                self._recovery.call_later(BACK_S, self._failover.drain, connection)
+            if connection.drain_deadline:
+                self._recovery.call_later(RECONNECT_S, self._failover.drain, connection)
         now, self._shutdown_timer = self._recovery.now(), None
-        self.core.members.excuse(now)
+        self.core.members.reset_deadlines(now)
         if checkpoints is not None:
-            checkpoints.begin_again(now)
+            checkpoints.restart_interval(now)
             self.core.checkpoints = checkpoints
-        if self._servers.following:
+        if self._servers.followers:
             self._failover.monitor_heartbeats()
         self.dispatch(lambda now: [])
 
@@ -490,7 +502,7 @@ class Hub:
             "worker_lost": self.worker_lost,
             "server_lost": self.server_lost,
             "interrupt": self.interrupt,
-            "hurry": self.hurry,
+            "hurry": self.request_checkpoint,
         }
         connection_events: dict[str, Callable[..., None]] = {
             "heard": self._on_messages,
@@ -504,11 +516,11 @@ class Hub:
             connection_events[name](connection, *args[1:])
 
     def _replay_hello(self, number: int, raw: bytes) -> None:
-        hello, connection = read_to_controller(raw), self.connections.add(number)
+        hello, connection = decode_peer_frame(raw), self.connections.add(number)
         assert isinstance(hello, Hello)
-        connection.is_away = True
+        connection.awaits_reconnect = True
         self._on_hello(connection, hello)
 
-    def _replay_closed(self, connection: Line, reason: str) -> None:
-        connection.why = reason
-        self.closed(connection)
+    def _replay_closed(self, connection: ControlConnection, reason: str) -> None:
+        connection.loss_reason = reason
+        self.on_closed(connection)

@@ -7,18 +7,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ps.config import RunConfig
-from ps.control.handshake import Hello, Refusal, seat
-from ps.controller.core.replica_roles import Seats
-from ps.controller.rpc.connection import Line
+from ps.control.handshake import Hello, Refusal, assign_shard
+from ps.controller.core.replica_roles import ReplicaRoles
+from ps.controller.rpc.connection import ControlConnection
 from ps.types import PeerId, server_peer
 
-LOOK_S = 0.25  # interval between heartbeat checks
+HEARTBEAT_CHECK_S = 0.25  # interval between heartbeat checks
 LEASE_S_MAX = 10.0
-ASLEEP_S = 1.0  # a check that runs this late indicates that this host, and perhaps all hosts, were suspended
+SUSPEND_THRESHOLD_S = 1.0  # a check that runs this late indicates that this host, and perhaps all hosts, were suspended
 
 
 @dataclass
-class Servers:
+class ServerTable:
     """The primary and follower connection of each shard.
 
     Attributes:
@@ -28,40 +28,40 @@ class Servers:
     """
 
     config: RunConfig
-    seats: Seats
-    routes: Mapping[PeerId, Line]
+    roles: ReplicaRoles
+    routes: Mapping[PeerId, ControlConnection]
     lease_s: float
-    following: dict[int, Line] = field(default_factory=dict)  # by shard
+    followers: dict[int, ControlConnection] = field(default_factory=dict)  # by shard
     addresses: dict[int, str] = field(default_factory=dict)  # shard -> last known data-plane address
-    given_up: list[Line] = field(default_factory=list)  # servers evicted as unresponsive, alive or not
+    evicted: list[ControlConnection] = field(default_factory=list)  # servers evicted as unresponsive, alive or not
     _checked_at: float = float("inf")
 
-    def leading(self, shard: int) -> Line | None:
+    def primary(self, shard: int) -> ControlConnection | None:
         """Return the connection of a shard's primary, or None."""
         return self.routes.get(server_peer(shard))
 
-    def there(self) -> dict[int, str]:
+    def primary_addresses(self) -> dict[int, str]:
         """Return the data-plane address of each connected primary, by shard."""
-        return {shard: address for shard, address in self.addresses.items() if self.leading(shard) is not None}
+        return {shard: address for shard, address in self.addresses.items() if self.primary(shard) is not None}
 
-    def absent(self) -> list[int]:
+    def shards_without_primary(self) -> list[int]:
         """Return the shards that have no primary."""
-        return [shard for shard in range(self.config.servers) if self.leading(shard) is None]
+        return [shard for shard in range(self.config.servers) if self.primary(shard) is None]
 
-    def alone(self) -> list[int]:
+    def shards_without_follower(self) -> list[int]:
         """Return the shards that need a follower."""
         if self.config.replicas == 1:
             return []
-        return [shard for shard in range(self.config.servers) if shard not in self.following]
+        return [shard for shard in range(self.config.servers) if shard not in self.followers]
 
-    def place(self, connection: Line, hello: Hello) -> tuple[int, bool] | Refusal | None:
+    def assign(self, connection: ControlConnection, hello: Hello) -> tuple[int, bool] | Refusal | None:
         """Choose a role for a joining server.
 
         Returns:
             `(shard, is_follower)`, a refusal, or None if the server is a spare that is not needed yet.
         """
-        if not self.absent():
-            if unreplicated := self.alone():  # prefer a shard whose primary is on another machine
+        if not self.shards_without_primary():
+            if unreplicated := self.shards_without_follower():  # prefer a shard whose primary is on another machine
                 return min(
                     unreplicated, key=lambda shard: self.routes[server_peer(shard)].machine == connection.machine
                 ), True
@@ -69,7 +69,7 @@ class Servers:
                 return loaded, True
             if self.config.replicas > 1 or self.config.server_machines:
                 return None
-        shard = seat(hello, self.there(), self.config.servers)
+        shard = assign_shard(hello, self.primary_addresses(), self.config.servers)
         return shard if isinstance(shard, Refusal) else (shard, False)
 
     def _shard_to_migrate(self, machine: str) -> int | None:
@@ -80,10 +80,10 @@ class Servers:
         staying = {
             shard: connection
             for shard, connection in primaries.items()
-            if shard not in self.following and not connection.leaves_by
+            if shard not in self.followers and not connection.drain_deadline
         }
-        leaving = [s for s, connection in primaries.items() if s not in self.following and connection.leaves_by]
-        count = Counter(connection.machine for connection in [*staying.values(), *self.following.values()])
+        leaving = [s for s, connection in primaries.items() if s not in self.followers and connection.drain_deadline]
+        count = Counter(connection.machine for connection in [*staying.values(), *self.followers.values()])
         if leaving:
             return leaving[0]
         busiest = max(staying, key=lambda shard: count[staying[shard].machine], default=None)
@@ -91,32 +91,34 @@ class Servers:
 
     # Heartbeats
 
-    def silent(self, now: float) -> list[Line]:
+    def check_heartbeats(self, now: float) -> list[ControlConnection]:
         """Return the unresponsive servers to evict.
 
         A primary with the only complete copy of its shard is never evicted.
         """
-        was_suspended, self._checked_at = now - self._checked_at > LOOK_S + ASLEEP_S, now
-        servers = [connection for connection in map(self.leading, range(self.config.servers)) if connection is not None]
-        servers += self.following.values()
+        was_suspended, self._checked_at = now - self._checked_at > HEARTBEAT_CHECK_S + SUSPEND_THRESHOLD_S, now
+        servers = [connection for connection in map(self.primary, range(self.config.servers)) if connection is not None]
+        servers += self.followers.values()
         if was_suspended:
             for connection in servers:
-                connection.heard_at = now
+                connection.last_seen = now
         overdue = [
-            connection for connection in servers if now - connection.heard_at > self.lease_s and not connection.is_away
+            connection
+            for connection in servers
+            if now - connection.last_seen > self.lease_s and not connection.awaits_reconnect
         ]
-        to_evict = [connection for connection in overdue if connection.follows]
+        to_evict = [connection for connection in overdue if connection.is_follower]
         to_evict += [
             connection
             for connection in overdue
-            if connection.shard in self.seats.whole and self.following[connection.shard] not in overdue
+            if connection.shard in self.roles.synced and self.followers[connection.shard] not in overdue
         ]
-        self.given_up += to_evict
+        self.evicted += to_evict
         return to_evict
 
-    def heard_late(self, connection: Line) -> None:
+    def on_late_frame(self, connection: ControlConnection) -> None:
         """Double the heartbeat timeout if a server that was evicted as unresponsive sends a frame after all."""
-        if connection in self.given_up and not connection.was_slow:
+        if connection in self.evicted and not connection.was_slow:
             connection.was_slow, self.lease_s = True, min(2 * self.lease_s, LEASE_S_MAX)
 
     # Status
@@ -135,10 +137,10 @@ class Servers:
             return "expected"
         if has_ended:
             return "done"
-        return "running" if self.leading(shard) is not None else "lost"
+        return "running" if self.primary(shard) is not None else "lost"
 
     def _process(self, shard: int) -> dict[str, object]:
-        connection = self.leading(shard)
+        connection = self.primary(shard)
         hello = None if connection is None else connection.hello
         return {"host": "", "pid": 0} if hello is None else {"host": hello.host, "pid": hello.pid}
 
@@ -146,5 +148,5 @@ class Servers:
         """Return the follower's state in a replicated job. The shard survives losing its primary only when "ready"."""
         if self.config.replicas == 1:
             return {}
-        state = "ready" if shard in self.seats.whole else "filling" if shard in self.following else "expected"
+        state = "ready" if shard in self.roles.synced else "filling" if shard in self.followers else "expected"
         return {"follower": state}

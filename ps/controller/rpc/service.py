@@ -15,12 +15,12 @@ from ps.control import control_pb2 as pb
 from ps.control import loop as loops
 from ps.control.handshake import HELLO_S
 from ps.control.rpc import SERVICE, add_port, aio, grpc, options
-from ps.controller.rpc.connection import Line
+from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import FLUSH_S
-from ps.controller.rpc.jobs import Jobs, WorkerEnd
-from ps.controller.rpc.metric_queue import Logged
-from ps.controller.rpc.router import Hub
-from ps.controller.rpc.wal import EventLog
+from ps.controller.rpc.jobs import AgentWorkerExit, JobScheduler
+from ps.controller.rpc.metric_queue import LoggedMetrics
+from ps.controller.rpc.router import Router
+from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.keyspace import Parameter
 from ps.messages import TEXT_MAX
@@ -58,9 +58,9 @@ class ControlServer:
         job: bytes | None = None,
         hello_s: float = HELLO_S,
         hold: bool = False,
-        takes_jobs: bool = False,
+        accepts_jobs: bool = False,
         key: Key | None = None,
-        log: EventLog | None = None,
+        log: WriteAheadLog | None = None,
         http: str = "",
     ) -> None:
         self.http = http
@@ -72,8 +72,8 @@ class ControlServer:
         self._address = ""
         self._finished = threading.Event()
         self._log = log
-        self._router = Hub(config, self.job, hello_s, self._finished.set, hold, log)
-        self._jobs = Jobs(self._router, takes_jobs)
+        self._router = Router(config, self.job, hello_s, self._finished.set, hold, log)
+        self._jobs = JobScheduler(self._router, accepts_jobs)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._server: aio.Server | None = None
         self._lock = threading.Lock()  # guards `start` and `close`
@@ -89,11 +89,11 @@ class ControlServer:
         """
         with self._lock:
             assert self._loop is None, "started twice"
-            loop = loops.enter()
+            loop = loops.acquire()
             try:
                 loops.call(loop, self._listen(), CALL_S, f"binding {self._host}:{self._port}")
             except BaseException:
-                loops.leave()
+                loops.release()
                 raise
             self._loop = loop
         return self._address
@@ -140,11 +140,11 @@ class ControlServer:
 
     def parameters(self) -> list[Parameter]:
         """Return all parameters registered so far."""
-        return self._in_loop(lambda: list(self._router.core.batches.keyspace.parameters))
+        return self._in_loop(lambda: list(self._router.core.registry.keyspace.parameters))
 
     def script_optimizer(self) -> str:
         """Return the spec string of the server optimizer that the script has set, or an empty string."""
-        return self._in_loop(lambda: self._router.core.batches.optimizer)
+        return self._in_loop(lambda: self._router.core.registry.optimizer)
 
     def stop(self, reason: str, failed: bool = False) -> None:
         """Stop the job: workers finish their current clock, then all peers disconnect. Repeated calls do nothing."""
@@ -157,17 +157,17 @@ class ControlServer:
         """
         self._in_loop(lambda: self._router.interrupt(reason))
 
-    def hurry(self) -> None:
+    def request_checkpoint(self) -> None:
         """Request a final checkpoint before the job ends. Its completion shows in `status`."""
-        self._in_loop(self._router.hurry)
+        self._in_loop(self._router.request_checkpoint)
 
     def release(self) -> None:
         """Cancel `hold`, so that servers and readers exit as soon as the job has ended."""
         self._in_loop(self._router.release)
 
-    def take_logs(self) -> list[Logged]:
+    def take_logs(self) -> list[LoggedMetrics]:
         """Return the metrics that workers have logged since the last call, in arrival order."""
-        return self._in_loop(self._router.logs.take)
+        return self._in_loop(self._router.logs.drain)
 
     def worker_lost(self, rank: int, reason: str) -> None:
         """Report that a worker's process has died. This is ignored if it had already finished."""
@@ -177,17 +177,17 @@ class ControlServer:
         """Report that a server's process has died, which fails the job."""
         self._in_loop(lambda: self._router.server_lost(shard, reason))
 
-    def look_at_job(self) -> list[WorkerEnd]:
+    def poll_job(self) -> list[AgentWorkerExit]:
         """Start the submitted job once all servers and agents have connected, and return new worker exits."""
-        return self._in_loop(self._jobs.look)
+        return self._in_loop(self._jobs.poll)
 
-    def reopen(self, rank: int) -> None:
+    def requeue_rank(self, rank: int) -> None:
         """Queue a lost worker's rank for the next idle agent."""
-        self._in_loop(lambda: self._jobs.reopen(rank))
+        self._in_loop(lambda: self._jobs.requeue_rank(rank))
 
-    def tell_followers(self, text: str, progress: bool = False) -> None:
+    def notify_submitter(self, text: str, progress: bool = False) -> None:
         """Send a progress line or a notice to the job's submitter."""
-        self._in_loop(lambda: self._jobs.tell(text, progress))
+        self._in_loop(lambda: self._jobs.notify_submitter(text, progress))
 
     def end_job(self, reason: str, failed: bool, exit_code: int, seconds: float, last_words: list[str]) -> None:
         """Report the submitted job's outcome to the submitter and the agents."""
@@ -207,7 +207,7 @@ class ControlServer:
             try:
                 loops.call(loop, self._shut_down(), FLUSH_S + CALL_S, f"closing the controller at {self._address}")
             finally:
-                loops.leave()
+                loops.release()
 
     def _in_loop(self, function: Callable[[], T]) -> T:
         """Call `function` on the event loop thread and return its result.
@@ -227,7 +227,7 @@ class ControlServer:
             raise ConfigError("The controller is not running; call start() first.")
         return loops.call(loop, invoke(), CALL_S, f"waiting for the controller at {self._address}")
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Shut down without ending the job, so that another controller can take over from the write-ahead log."""
         assert self._log is not None
         self._flush_on_close = False
@@ -255,7 +255,7 @@ class ControlServer:
         self._server, self._address = server, f"{self._host}:{port}"
         if self._log is not None:
             if self._log.is_new:
-                self._log.begin(self._router.config, self.job, self._address)
+                self._log.write_header(self._router.config, self.job, self._address)
             else:
                 self._router.recover()
         await server.start()
@@ -275,7 +275,7 @@ class ControlServer:
         connection = self._router.open()
         tasks = [
             asyncio.create_task(work)
-            for work in (self._read(connection, frames), self._write(connection, context), connection.cut.wait())
+            for work in (self._read(connection, frames), self._write(connection, context), connection.abort.wait())
         ]
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -284,15 +284,15 @@ class ControlServer:
         finally:
             for task in tasks:
                 task.cancel()
-            self._router.closed(connection)
+            self._router.on_closed(connection)
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _read(self, connection: Line, frames: AsyncIterator[bytes]) -> None:
+    async def _read(self, connection: ControlConnection, frames: AsyncIterator[bytes]) -> None:
         async for raw in frames:
             self._router.receive(connection, raw)
 
-    async def _write(self, connection: Line, context: aio.ServicerContext[bytes, bytes]) -> None:
-        while (frame := await connection.outbox.take()) is not None:
+    async def _write(self, connection: ControlConnection, context: aio.ServicerContext[bytes, bytes]) -> None:
+        while (frame := await connection.outbox.get()) is not None:
             await context.write(frame)
 
     async def _agent(self, frames: AsyncIterator[bytes], context: aio.ServicerContext[bytes, bytes]) -> None:

@@ -25,7 +25,7 @@ ENTRY_BYTES_MAX = 80 << 20  # the largest message plus its framing
 Entry = list[Any]  # [time in seconds, event name, *arguments]
 
 
-class EventLog:
+class WriteAheadLog:
     """One job's write-ahead log file, which is locked while open and deleted when the job ends.
 
     Args:
@@ -68,7 +68,7 @@ class EventLog:
         """Whether the log is empty, so that there is no job to recover."""
         return self._file.tell() == 0
 
-    def begin(self, config: RunConfig, job: bytes, address: str) -> None:
+    def write_header(self, config: RunConfig, job: bytes, address: str) -> None:
         """Write the header of a new job. A restarted controller listens at the same `address`."""
         header = [FORMAT, job, address, self._requested.model_dump_json(), config.model_dump_json()]
         self._file.write(msgpack.packb(header))

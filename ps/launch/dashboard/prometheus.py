@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from ps.launch.dashboard.state import Board
-from ps.web.exposition import measured
+from ps.launch.dashboard.state import DashboardState
+from ps.web.exposition import metric_families
 
-WORKERS = ("expected", "running", "lost", "done")
-SERVERS = WORKERS
-FOLLOWERS = ("expected", "filling", "ready")
+WORKER_STATES = ("expected", "running", "lost", "done")
+SERVER_STATES = WORKER_STATES
+FOLLOWER_STATES = ("expected", "filling", "ready")
 
 
-def families(dashboard: Board) -> Iterator[Metric]:
+def collect_metrics(dashboard: DashboardState) -> Iterator[Metric]:
     """Yield all metric families for one scrape."""
     status = dashboard.status
     if not status:
@@ -26,8 +26,12 @@ def families(dashboard: Board) -> Iterator[Metric]:
     yield _gauge("ps_run_seconds", "Seconds since the start of the run.", dashboard.seconds)
     yield _gauge("ps_ended", "1 if the job has ended.", status["stopped"] is not None)
     yield _gauge("ps_failed", "1 if the run has failed.", dashboard.has_failed)
-    yield _state_gauge("ps_workers", "Workers by state.", [worker["state"] for worker in status["workers"]], WORKERS)
-    yield _state_gauge("ps_servers", "Servers by state.", [server["state"] for server in status["servers"]], SERVERS)
+    yield _state_gauge(
+        "ps_workers", "Workers by state.", [worker["state"] for worker in status["workers"]], WORKER_STATES
+    )
+    yield _state_gauge(
+        "ps_servers", "Servers by state.", [server["state"] for server in status["servers"]], SERVER_STATES
+    )
     yield from _follower_metrics(dashboard)
     yield from _worker_metrics(dashboard)
     yield from _checkpoint_metrics(dashboard)
@@ -35,15 +39,15 @@ def families(dashboard: Board) -> Iterator[Metric]:
     yield _counter("ps_refused_peers", "Processes that could not join.", status["refused"])
     yield _counter("ps_rejected_frames", "Invalid messages rejected by the controller.", status["rejected"])
     yield _counter("ps_dropped_logs", "client.log calls dropped because the queue was full.", status["dropped_logs"])
-    yield from measured(dashboard.seen())
+    yield from metric_families(dashboard.peer_metrics())
 
 
-def _follower_metrics(dashboard: Board) -> Iterator[Metric]:
+def _follower_metrics(dashboard: DashboardState) -> Iterator[Metric]:
     """Yield the replication metrics, if replication is enabled."""
     states = {str(entry["shard"]): entry["follower"] for entry in dashboard.status["servers"] if "follower" in entry}
     if states:
         description = "Followers by state; only ready ones can take over."
-        yield _state_gauge("ps_followers", description, list(states.values()), FOLLOWERS)
+        yield _state_gauge("ps_followers", description, list(states.values()), FOLLOWER_STATES)
         ready = GaugeMetricFamily(
             "ps_server_copied", "1 if the server has a fully synchronized follower.", labels=["server"]
         )
@@ -52,7 +56,7 @@ def _follower_metrics(dashboard: Board) -> Iterator[Metric]:
         yield ready
 
 
-def _worker_metrics(dashboard: Board) -> Iterator[Metric]:
+def _worker_metrics(dashboard: DashboardState) -> Iterator[Metric]:
     clocks = GaugeMetricFamily(
         "ps_worker_clock", "Completed clocks, as last reported to the controller.", labels=["worker"]
     )
@@ -72,7 +76,7 @@ def _worker_metrics(dashboard: Board) -> Iterator[Metric]:
     yield from (clocks, silent, lost, logged)
 
 
-def _checkpoint_metrics(dashboard: Board) -> Iterator[Metric]:
+def _checkpoint_metrics(dashboard: DashboardState) -> Iterator[Metric]:
     """Yield the checkpoint metrics, if checkpointing is enabled."""
     status, checkpoint = dashboard.status, dashboard.status["checkpoint"]
     if status["checkpoint_every_s"] is None:

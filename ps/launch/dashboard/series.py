@@ -6,11 +6,11 @@ import math
 from dataclasses import dataclass, field
 
 POINTS_MAX = 400
-SPAN_S = 0.25  # initial bucket width
+INITIAL_BUCKET_S = 0.25  # initial bucket width
 
 
 @dataclass(slots=True)
-class Point:
+class TimeBucket:
     """Aggregate of the values that all workers logged for one metric in one time bucket."""
 
     start: float  # seconds since the start of the run
@@ -20,22 +20,22 @@ class Point:
     min: float
     max: float
 
-    def add(self, other: Point) -> None:
+    def add(self, other: TimeBucket) -> None:
         self.clock = max(self.clock, other.clock)
         self.n, self.sum = self.n + other.n, self.sum + other.sum
         self.min, self.max = min(self.min, other.min), max(self.max, other.max)
 
 
 @dataclass(slots=True)
-class Course:
+class TimeSeries:
     """The time series of one metric. When it is full, the bucket width doubles and adjacent buckets merge."""
 
-    span_s: float = SPAN_S
-    points: list[Point] = field(default_factory=list)
+    span_s: float = INITIAL_BUCKET_S
+    points: list[TimeBucket] = field(default_factory=list)
 
     def add(self, seconds: float, clock: int, value: float) -> None:
         """Add a value to the series. A value that arrives out of order is counted in the newest bucket."""
-        new = Point(self._bucket_start(seconds), clock, 1, value, value, value)
+        new = TimeBucket(self._bucket_start(seconds), clock, 1, value, value, value)
         if self.points and new.start <= self.points[-1].start:
             self.points[-1].add(new)
             return

@@ -10,25 +10,33 @@ from contextlib import suppress
 from typing import Any
 
 from ps.errors import FrameError
-from ps.launch.dashboard.series import Course
-from ps.launch.job.terminal import View
+from ps.launch.dashboard.series import TimeSeries
+from ps.launch.job.terminal import RunView
 from ps.launch.sinks import Sink, Started
-from ps.launch.stop_rules import Report
+from ps.launch.stop_rules import MetricReport
 from ps.metrics import Snapshot, moved_bytes, series
 from ps.types import server_peer, worker_peer
 
-LOOKS_S = 2.0  # a browser that polled this recently counts as connected; it polls every second
-SEEN_S = 0.7  # lifetime of the parsed metrics cache
+BROWSER_TIMEOUT_S = 2.0  # a browser that polled this recently counts as connected; it polls every second
+CACHE_TTL_S = 0.7  # lifetime of the parsed metrics cache
 EVENTS_MAX = 500
-NAMES_MAX = 100  # metrics beyond this number are not charted
-SHOWN = ("consistency", "optimizer", "compression", "push_compression", "pull_compression", "replicas", "stragglers")
+CHARTS_MAX = 100  # metrics beyond this number are not charted
+HEADER_OPTIONS = (
+    "consistency",
+    "optimizer",
+    "compression",
+    "push_compression",
+    "pull_compression",
+    "replicas",
+    "stragglers",
+)
 # Cumulative system metrics that are charted as rates, with their chart titles.
-RATES = {"ps/pushed_mb": "MB/s pushed", "ps/pulled_mb": "MB/s pulled"}
-PLAIN = {"ps/clocks_per_s": "clocks/s", "ps/staleness_p95": "staleness p95", "ps/lr": "learning rate"}
-OURS = {*RATES.values(), *PLAIN.values()}
+RATE_CHARTS = {"ps/pushed_mb": "MB/s pushed", "ps/pulled_mb": "MB/s pulled"}
+GAUGE_CHARTS = {"ps/clocks_per_s": "clocks/s", "ps/staleness_p95": "staleness p95", "ps/lr": "learning rate"}
+SYSTEM_CHARTS = {*RATE_CHARTS.values(), *GAUGE_CHARTS.values()}
 
 
-class Board(Sink):
+class DashboardState(Sink):
     """Status, events and metric series of a run. Launcher threads write them, and the HTTP thread reads them."""
 
     def __init__(self) -> None:
@@ -39,7 +47,7 @@ class Board(Sink):
         self._share: float | None = None  # progress toward --stop-after
         self._updated_at = time.monotonic()
         self._events: deque[tuple[float, str]] = deque(maxlen=EVENTS_MAX)  # (Unix time, message)
-        self._series: dict[str, Course] = {}
+        self._series: dict[str, TimeSeries] = {}
         self._previous: dict[tuple[str, int], tuple[float, float]] = {}  # (name, rank) -> (seconds, total)
         self._browser_polled_at = float("-inf")
         self._outcome_fetched = threading.Event()
@@ -50,7 +58,7 @@ class Board(Sink):
     # ---- updates from the launcher ----------------------------------------------------------------------------------
 
     def start(self, run: Started) -> None:
-        config = {name: value for name in SHOWN if (value := run.config.get(name)) not in (None, 1)}
+        config = {name: value for name in HEADER_OPTIONS if (value := run.config.get(name)) not in (None, 1)}
         info = {"name": run.name, "script": run.script, "args": list(run.args), "config": config}
         with self._lock:
             self._run = info
@@ -62,18 +70,18 @@ class Board(Sink):
         with self._lock:
             self._run |= {"script": script, "args": list(args)}
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         with self._lock:
             rates: dict[tuple[str, float], tuple[int, float]] = {}
             for report in reports:
-                if report.name in RATES:
-                    key = RATES[report.name], report.seconds
+                if report.name in RATE_CHARTS:
+                    key = RATE_CHARTS[report.name], report.seconds
                     clock, rate = rates.get(key, (0, 0.0))
                     rates[key] = max(clock, report.clock), rate + self._rate(report)
                 elif not report.name.startswith("ps/"):
                     self._add(report.name, report.seconds, report.clock, report.value)
-                elif report.name in PLAIN:
-                    self._add(PLAIN[report.name], report.seconds, report.clock, report.value)
+                elif report.name in GAUGE_CHARTS:
+                    self._add(GAUGE_CHARTS[report.name], report.seconds, report.clock, report.value)
             for (name, seconds), (clock, rate) in rates.items():
                 self._add(name, seconds, clock, rate)
 
@@ -83,12 +91,12 @@ class Board(Sink):
             self._run |= {"outcome": outcome["reason"], "exit_code": outcome["exit_code"]}
             self._snapshots_expire_at = float("-inf")  # the next request must see the final metrics
 
-    def event(self, text: str) -> None:
+    def add_event(self, text: str) -> None:
         """Append a launcher message, such as a worker loss or failover, to the event list."""
         with self._lock:
             self._events.append((time.time(), text))
 
-    def look(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
+    def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
         """Store the latest controller status. The caller must not modify `status` afterward."""
         checkpoint = status.get("checkpoint")
         with self._lock:
@@ -97,15 +105,15 @@ class Board(Sink):
             if checkpoint is not None and (self._checkpoint is None or self._checkpoint[0] != checkpoint["number"]):
                 self._checkpoint = checkpoint["number"], time.monotonic()
 
-    def _rate(self, report: Report) -> float:
+    def _rate(self, report: MetricReport) -> float:
         key = report.name, report.rank
         seconds, value = self._previous.get(key, (report.seconds, report.value))
         self._previous[key] = report.seconds, report.value
         return max(report.value - value, 0.0) / (report.seconds - seconds) if report.seconds > seconds else 0.0
 
     def _add(self, name: str, seconds: float, clock: int, value: float) -> None:
-        if name in self._series or len(self._series) < NAMES_MAX:
-            self._series.setdefault(name, Course()).add(seconds, clock, value)
+        if name in self._series or len(self._series) < CHARTS_MAX:
+            self._series.setdefault(name, TimeSeries()).add(seconds, clock, value)
 
     # ---- queries from the HTTP thread -------------------------------------------------------------------------------
 
@@ -139,7 +147,7 @@ class Board(Sink):
         """Seconds since the latest checkpoint, or None if there is none."""
         return None if self._checkpoint is None else time.monotonic() - self._checkpoint[1]
 
-    def seen(self) -> dict[str, Snapshot]:
+    def peer_metrics(self) -> dict[str, Snapshot]:
         """Return the parsed metrics of each worker and server, skipping malformed reports.
 
         The result is cached briefly, because parsing takes about 0.1 s for 1,000 peers.
@@ -149,26 +157,26 @@ class Board(Sink):
             for peer, raw in self._status.get("metrics", {}).items():
                 with suppress(FrameError):
                     self._snapshots[peer] = Snapshot.from_dict(raw)
-            self._snapshots_expire_at = time.monotonic() + SEEN_S
+            self._snapshots_expire_at = time.monotonic() + CACHE_TTL_S
         return self._snapshots
 
-    def courses(self) -> dict[str, list[list[float]]]:
+    def chart_data(self) -> dict[str, list[list[float]]]:
         """Return the chart data by metric name, with script metrics before system metrics."""
         with self._lock:
-            names = sorted(self._series, key=OURS.__contains__)
+            names = sorted(self._series, key=SYSTEM_CHARTS.__contains__)
             return {name: self._series[name].rows() for name in names}
 
     @property
-    def is_over(self) -> bool:
+    def has_ended(self) -> bool:
         """Whether the run has ended. False if the controller is exiting only to be restarted."""
         return "outcome" in self._run
 
-    def let_end_be_seen(self) -> None:
+    def wait_for_browser(self) -> None:
         """Wait briefly for a connected browser to fetch the run's outcome before the process exits."""
-        if time.monotonic() - self._browser_polled_at < LOOKS_S:
-            self._outcome_fetched.wait(LOOKS_S)
+        if time.monotonic() - self._browser_polled_at < BROWSER_TIMEOUT_S:
+            self._outcome_fetched.wait(BROWSER_TIMEOUT_S)
 
-    def now(self) -> dict[str, Any]:
+    def snapshot(self) -> dict[str, Any]:
         """Return the dashboard's JSON payload: run info, workers, servers, wait times and events."""
         with self._lock:
             self._browser_polled_at = time.monotonic()
@@ -178,7 +186,7 @@ class Board(Sink):
             progress = {"seconds": self._seconds, "share": self._share}
         if not status:
             return run | progress | {"events": events, "workers": [], "servers": [], "waits": []}
-        snapshots = self.seen()
+        snapshots = self.peer_metrics()
         return run | progress | {
             "stopped": status["stopped"],
             "failed": self.has_failed,
@@ -222,25 +230,25 @@ def _wait_edges(snapshots: Mapping[str, Snapshot]) -> Iterator[list[float]]:
     return ([worker, blocker, seconds] for (worker, blocker), seconds in sums.items())
 
 
-class Shown:
+class DashboardView:
     """A view wrapper that also sends launcher messages and status updates to the dashboard."""
 
-    def __init__(self, view: View, state: Board) -> None:
+    def __init__(self, view: RunView, state: DashboardState) -> None:
         self._view, self._state = view, state
 
     def line(self, name: str, text: str) -> None:
         self._view.line(name, text)
 
     def note(self, text: str) -> None:
-        self._state.event(text)
+        self._state.add_event(text)
         self._view.note(text)
 
-    def news(self, text: str) -> None:
-        self._state.event(text)
-        self._view.news(text)
+    def info(self, text: str) -> None:
+        self._state.add_event(text)
+        self._view.info(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
-        self._state.look(status, seconds, share)
+        self._state.update(status, seconds, share)
         self._view.update(status, seconds, share)
 
     def close(self) -> None:

@@ -11,18 +11,19 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from ps.control.addresses import DIAL_S, split_address
+from ps.control.addresses import CONNECT_TIMEOUT_S, split_address
 from ps.errors import ConfigError
 
-THERE = (
+# assumes the same Python path on every host
+REMOTE_EXEC_COMMAND = (
     sys.executable,
     "-P",
     "-m",
     "ps.launch.engines.remote_exec",
-)  # assumes the same Python path on every host
+)
 
 
-class Asked(NamedTuple):
+class BackendRequest(NamedTuple):
     """The options that configure a launcher backend: `--hosts`, `--engine-args` and the worker count."""
 
     hosts: str | None
@@ -30,7 +31,7 @@ class Asked(NamedTuple):
     workers: int
 
 
-class Engine(Protocol):
+class LauncherBackend(Protocol):
     """A launcher backend: a list of hosts and a way to start a program on each."""
 
     @property
@@ -47,12 +48,12 @@ class Engine(Protocol):
         """Release the backend's resources after the run."""
 
 
-def host_of(engine: Engine, number: int) -> str:
+def assign_host(engine: LauncherBackend, number: int) -> str:
     """Return the host of a worker or server. Assignment is round-robin, so server i shares a host with worker i."""
     return engine.hosts[number % len(engine.hosts)]
 
 
-def listed(spec: str | None, default: str | None = None) -> list[str]:
+def parse_hosts(spec: str | None, default: str | None = None) -> list[str]:
     """Parse `--hosts` into a list with one entry per slot.
 
     Args:
@@ -88,7 +89,7 @@ def listed(spec: str | None, default: str | None = None) -> list[str]:
     return names
 
 
-def words(flags: str | None) -> list[str]:
+def split_engine_args(flags: str | None) -> list[str]:
     """Split `--engine-args` with shell quoting rules. Raise ConfigError if the quoting is invalid."""
     try:
         return shlex.split(flags or "")
@@ -96,16 +97,16 @@ def words(flags: str | None) -> list[str]:
         raise ConfigError(f"--engine-args: expected flags as in a shell, got {flags!r} ({error})") from None
 
 
-def check_reached(flag: str, address: str) -> None:
+def check_reachable(flag: str, address: str) -> None:
     """Raise ConfigError if `address` refuses connections. Ray and Spark would otherwise retry noisily for minutes."""
     host, port = split_address("--engine-args", address)
     try:
-        socket.create_connection((host, port), DIAL_S).close()
+        socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
     except OSError as error:
         raise ConfigError(f"{flag}: Cannot connect to the cluster at {address}: {error}") from None
 
 
-def flags_of(text: str | None, defaults: Mapping[str, Any]) -> dict[str, Any]:
+def parse_engine_args(text: str | None, defaults: Mapping[str, Any]) -> dict[str, Any]:
     """Parse `--engine-args` for a backend that defines its own flags.
 
     `defaults` maps each flag name to its default value; a list default makes the flag repeatable.
@@ -120,7 +121,7 @@ def flags_of(text: str | None, defaults: Mapping[str, Any]) -> dict[str, Any]:
         else:
             parser.add_argument(f"--{name}", type=type(default), default=default, dest=name)
     try:
-        parsed, rest = parser.parse_known_args(words(text))
+        parsed, rest = parser.parse_known_args(split_engine_args(text))
     except argparse.ArgumentError as error:
         raise ConfigError(f"--engine-args: {error}") from None
     if rest:

@@ -16,18 +16,18 @@ from dataclasses import dataclass
 from typing import Any
 
 from ps.errors import ConfigError
-from ps.launch.engines.base import Engine
+from ps.launch.engines.base import LauncherBackend
 from ps.version import __version__
 
-ANSWER_S = 60.0  # a busy scheduler can take many seconds to start a job step
-AT_ONCE = 32  # hosts probed concurrently
+PROBE_TIMEOUT_S = 60.0  # a busy scheduler can take many seconds to start a job step
+CONCURRENT_PROBES = 32  # hosts probed concurrently
 SIOCGIFADDR = 0x8915  # <linux/sockios.h>
 LOOPBACK = "127.0.0.1"
-WORD = 16  # length of the token that proves a host reached this machine and not another with the same address
+TOKEN_LENGTH = 16  # length of the token that proves a host reached this machine and not another with the same address
 
 
 @dataclass(frozen=True)
-class Host:
+class ProbedHost:
     """The probe result for one host. `address` is where the other hosts reach it."""
 
     name: str
@@ -35,7 +35,7 @@ class Host:
     cores: int
 
 
-def survey(flag: str, engine: Engine, files: Sequence[str]) -> tuple[str, dict[str, Host]]:
+def probe_hosts(flag: str, engine: LauncherBackend, files: Sequence[str]) -> tuple[str, dict[str, ProbedHost]]:
     """Probe all hosts of a backend in parallel.
 
     Returns:
@@ -45,8 +45,8 @@ def survey(flag: str, engine: Engine, files: Sequence[str]) -> tuple[str, dict[s
         ConfigError: A host does not respond, has another `ps` version, lacks one of `files` or cannot connect back.
     """
     names = list(dict.fromkeys(engine.hosts))
-    with _serve_token() as (port, token), ThreadPoolExecutor(AT_ONCE) as pool:
-        candidates = addresses()
+    with _serve_token() as (port, token), ThreadPoolExecutor(CONCURRENT_PROBES) as pool:
+        candidates = local_addresses()
         request = json.dumps({"addresses": candidates, "port": port, "word": token, "files": list(files)})
         answers = list(pool.map(lambda name: _probe_host(flag, name, engine.command(name), request), names))
     for name, answer in zip(names, answers, strict=True):
@@ -72,18 +72,25 @@ def survey(flag: str, engine: Engine, files: Sequence[str]) -> tuple[str, dict[s
             "Open this machine's ports to the hosts, or launch from one of them."
         )
     rows = zip(names, answers, strict=True)
-    return local_address, {name: Host(name, answer["reached"][local_address], answer["cores"]) for name, answer in rows}
+    return local_address, {
+        name: ProbedHost(name, answer["reached"][local_address], answer["cores"]) for name, answer in rows
+    }
 
 
 def _probe_host(flag: str, name: str, command: list[str], request: str) -> dict[str, Any]:
     """Send the probe request to one host and return its reply. Raise ConfigError if that fails."""
     try:
-        run_args: dict[str, Any] = {"capture_output": True, "text": True, "errors": "replace", "timeout": ANSWER_S}
+        run_args: dict[str, Any] = {
+            "capture_output": True,
+            "text": True,
+            "errors": "replace",
+            "timeout": PROBE_TIMEOUT_S,
+        }
         result = subprocess.run(command, input=f"{request}\n", **run_args)
     except FileNotFoundError:
         raise ConfigError(f"{flag}: Command {command[0]} not found. Install it on this machine.") from None
     except subprocess.TimeoutExpired:
-        raise ConfigError(f"{flag}: {name}: The host did not respond within {ANSWER_S:g} s.") from None
+        raise ConfigError(f"{flag}: {name}: The host did not respond within {PROBE_TIMEOUT_S:g} s.") from None
     with suppress(ValueError, IndexError):
         reply = json.loads(result.stdout.splitlines()[-1])
         if isinstance(reply, dict):
@@ -96,7 +103,7 @@ def _probe_host(flag: str, name: str, command: list[str], request: str) -> dict[
 @contextmanager
 def _serve_token() -> Iterator[tuple[int, str]]:
     """Listen on a free port, send a random token to every connection, and yield (port, token)."""
-    token = secrets.token_hex(WORD // 2)
+    token = secrets.token_hex(TOKEN_LENGTH // 2)
     with socket.create_server(("", 0)) as listener:
 
         def greet() -> None:
@@ -113,7 +120,7 @@ def _serve_token() -> Iterator[tuple[int, str]]:
                 listener.shutdown(socket.SHUT_RDWR)  # unblocks `accept`
 
 
-def addresses() -> list[str]:
+def local_addresses() -> list[str]:
     """Return the IPv4 addresses of this machine's network interfaces, with loopback last."""
     assigned = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

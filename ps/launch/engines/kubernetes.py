@@ -14,21 +14,23 @@ from typing import Any
 from uuid import uuid4
 
 from ps.errors import ConfigError
-from ps.launch.engines.base import Asked, flags_of
-from ps.launch.engines.tunnel_server import Slots
+from ps.launch.engines.base import BackendRequest, parse_engine_args
+from ps.launch.engines.tunnel_server import TunnelServer
 
 FLAG = "--on kubernetes"
 START_S = 300.0  # allows time to pull an image or add a node
-CALL_S = 30.0
-TELL_S = 10.0  # delay before reporting why pods are pending
+KUBECTL_TIMEOUT_S = 30.0
+PENDING_NOTICE_S = 10.0  # delay before reporting why pods are pending
 GRACE_S = 5  # short, because a pod's processes exit when its tunnel closes
-KEEP_S = 600  # TTL of a finished Job that the launcher did not delete
-NEVER = frozenset({"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "CreateContainerError", "RunContainerError"})
+JOB_TTL_S = 600  # TTL of a finished Job that the launcher did not delete
+FATAL_REASONS = frozenset(
+    {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "CreateContainerError", "RunContainerError"}
+)
 LABELS = {"app.kubernetes.io/name": "ps-run"}  # differs from deploy/kubernetes, whose policies must not apply
-FAILS = "CrashLoopBackOff"  # the container has crashed at least twice
+CRASH_LOOP = "CrashLoopBackOff"  # the container has crashed at least twice
 
 
-def planned(request: Asked) -> str:
+def describe_plan(request: BackendRequest) -> str:
     """Return the manifests that `--dry-run` prints. Raise ConfigError if `--engine-args` is invalid."""
     manifests = (
         _job_manifest("ps-run", request.workers, _parse_flags(request)),
@@ -37,7 +39,7 @@ def planned(request: Asked) -> str:
     return "\n---\n".join(json.dumps(manifest, indent=2) for manifest in manifests)  # JSON is valid YAML
 
 
-def _parse_flags(request: Asked) -> dict[str, Any]:
+def _parse_flags(request: BackendRequest) -> dict[str, Any]:
     defaults = {
         "image": "",
         "namespace": "",
@@ -47,7 +49,7 @@ def _parse_flags(request: Asked) -> dict[str, Any]:
         "user": 0,
         "node-selector": list[str](),
     }
-    flags = flags_of(request.args, defaults)
+    flags = parse_engine_args(request.args, defaults)
     if not flags["image"]:
         raise ConfigError("--engine-args: --image is required. Use an image that contains ps and your script.")
     return flags
@@ -81,7 +83,7 @@ def _job_manifest(name: str, workers: int, flags: dict[str, Any]) -> dict[str, A
             "completionMode": "Indexed",
             "completions": workers,
             "parallelism": workers,
-            "ttlSecondsAfterFinished": KEEP_S,
+            "ttlSecondsAfterFinished": JOB_TTL_S,
             "template": {"metadata": {"labels": LABELS}, "spec": pod},
         },
     }
@@ -98,10 +100,10 @@ def _pod_problem(pod: dict[str, Any]) -> tuple[str, bool]:
     """Return why a pod is not running ("" if nothing is wrong) and whether the problem is permanent."""
     for status in pod["status"].get("containerStatuses", ()):
         waiting = status["state"].get("waiting", {})
-        if (reason := waiting.get("reason")) == FAILS:
+        if (reason := waiting.get("reason")) == CRASH_LOOP:
             message = status.get("lastState", {}).get("terminated", {}).get("message", "").strip() or "container exited"
             return message.splitlines()[-1], True
-        if reason in NEVER:
+        if reason in FATAL_REASONS:
             return f"{reason}: {waiting.get('message', status['image'])}", True
     for condition in pod["status"].get("conditions", ()):
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
@@ -129,20 +131,20 @@ class Kubernetes:
     --cpu, --memory and --gpus.
     """
 
-    def __init__(self, request: Asked) -> None:
+    def __init__(self, request: BackendRequest) -> None:
         flags = _parse_flags(request)
         self._kubectl = ["kubectl", *([f"--namespace={flags['namespace']}"] if flags["namespace"] else [])]
         self._name = f"ps-{uuid4().hex[:8]}"
         self._workers = request.workers
         self._started_at, self._logged_reason = time.monotonic(), ""
-        self._tunnel = Slots()
+        self._tunnel = TunnelServer()
         with _exit_on_sigterm():
             try:
                 job = json.dumps(_job_manifest(self._name, request.workers, flags))
                 created = json.loads(self._run_kubectl("create", "-f", "-", "-o", "json", stdin=job))
-                secret = _secret_manifest(self._name, created["metadata"]["uid"], self._tunnel.told)
+                secret = _secret_manifest(self._name, created["metadata"]["uid"], self._tunnel.credentials)
                 self._run_kubectl("create", "-f", "-", stdin=json.dumps(secret))  # the pods cannot start without it
-                self.hosts = self._tunnel.wait(request.workers, FLAG, self._startup_error, START_S + CALL_S)
+                self.hosts = self._tunnel.wait(request.workers, FLAG, self._startup_error, START_S + KUBECTL_TIMEOUT_S)
             except BaseException:
                 self.close()
                 raise
@@ -159,7 +161,7 @@ class Kubernetes:
         reason, waited_s = " ".join(reason.split()), time.monotonic() - self._started_at
         if permanent or waited_s > START_S:
             return reason
-        if reason != self._logged_reason and waited_s > TELL_S:
+        if reason != self._logged_reason and waited_s > PENDING_NOTICE_S:
             self._logged_reason = reason
             print(f"ps: {FLAG}: Pods are pending: {reason}", file=sys.stderr, flush=True)
         return ""
@@ -180,12 +182,17 @@ class Kubernetes:
         """Run kubectl and return its stdout. Raise ConfigError if it fails."""
         try:
             result = subprocess.run(
-                [*self._kubectl, *args], input=stdin, capture_output=True, text=True, errors="replace", timeout=CALL_S
+                [*self._kubectl, *args],
+                input=stdin,
+                capture_output=True,
+                text=True,
+                errors="replace",
+                timeout=KUBECTL_TIMEOUT_S,
             )
         except FileNotFoundError:
             raise ConfigError(f"{FLAG}: Command kubectl not found. Install it on this machine.") from None
         except subprocess.TimeoutExpired:
-            raise ConfigError(f"{FLAG}: The cluster did not respond within {CALL_S:g} s.") from None
+            raise ConfigError(f"{FLAG}: The cluster did not respond within {KUBECTL_TIMEOUT_S:g} s.") from None
         if result.returncode:
             raise ConfigError(f"{FLAG}: {(result.stderr.strip().splitlines() or ['kubectl failed'])[-1]}")
         return result.stdout

@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 from ps.errors import ConfigError
-from ps.launch.engines.base import Asked, check_reached, flags_of
-from ps.launch.engines.tunnel_agent import stay
-from ps.launch.engines.tunnel_server import Slots
+from ps.launch.engines.base import BackendRequest, check_reachable, parse_engine_args
+from ps.launch.engines.tunnel_agent import run_tunnel_agent
+from ps.launch.engines.tunnel_server import TunnelServer
 
 FLAG = "--on ray"
-ROOM_S = 60.0  # allows time for other jobs to finish or nodes to be added
+RESERVE_TIMEOUT_S = 60.0  # allows time for other jobs to finish or nodes to be added
 
 
-def planned(request: Asked) -> str:
+def describe_plan(request: BackendRequest) -> str:
     """Describe the placement group for `--dry-run`. Raise ConfigError if `--engine-args` is invalid."""
     flags = _parse_flags(request)
     return (
@@ -22,8 +22,8 @@ def planned(request: Asked) -> str:
     )
 
 
-def _parse_flags(request: Asked) -> dict[str, Any]:
-    return flags_of(request.args, {"address": "auto", "num-cpus": 1.0, "num-gpus": 0.0})
+def _parse_flags(request: BackendRequest) -> dict[str, Any]:
+    return parse_engine_args(request.args, {"address": "auto", "num-cpus": 1.0, "num-gpus": 0.0})
 
 
 class Ray:
@@ -32,7 +32,7 @@ class Ray:
     Accepts these `--engine-args`: --address, and the per-worker resources --num-cpus and --num-gpus.
     """
 
-    def __init__(self, request: Asked) -> None:
+    def __init__(self, request: BackendRequest) -> None:
         flags = _parse_flags(request)
         try:
             import ray
@@ -41,7 +41,7 @@ class Ray:
         except ImportError:
             raise ConfigError(f"{FLAG}: Ray is not installed. Run: pip install ray") from None
         if ":" in flags["address"]:
-            check_reached(FLAG, flags["address"])
+            check_reachable(FLAG, flags["address"])
         try:
             ray.init(address=flags["address"], log_to_driver=False, logging_level="ERROR", namespace="ps")
         except (ConnectionError, ValueError, RuntimeError) as error:
@@ -50,20 +50,21 @@ class Ray:
         resources = {"CPU": flags["num-cpus"], **({"GPU": flags["num-gpus"]} if flags["num-gpus"] else {})}
         group = placement_group([resources] * request.workers, strategy="SPREAD")
         self._tunnel = None
-        if not group.wait(ROOM_S):
+        if not group.wait(RESERVE_TIMEOUT_S):
             free = {name: ray.available_resources().get(name, 0) for name in resources}
             self.close()
             raise ConfigError(
-                f"{FLAG}: Could not reserve {resources} for each of {request.workers} workers within {ROOM_S:g} s "
+                f"{FLAG}: Could not reserve {resources} for each of {request.workers} workers "
+                f"within {RESERVE_TIMEOUT_S:g} s "
                 f"(available: {free}). Request fewer resources or try again later."
             )
-        self._tunnel = Slots()
+        self._tunnel = TunnelServer()
         for number in range(request.workers):
             strategy = PlacementGroupSchedulingStrategy(group, number)
-            remote = ray.remote(stay).options(
+            remote = ray.remote(run_tunnel_agent).options(
                 num_cpus=flags["num-cpus"], num_gpus=flags["num-gpus"], scheduling_strategy=strategy, max_retries=-1
             )
-            remote.remote(self._tunnel.told, number)
+            remote.remote(self._tunnel.credentials, number)
         try:
             self.hosts = self._tunnel.wait(request.workers, FLAG)
         except ConfigError:

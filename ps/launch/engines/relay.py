@@ -19,26 +19,26 @@ from collections.abc import Collection
 from contextlib import suppress
 from types import FrameType
 
-MARK = "---"
+SEPARATOR = "---"
 # Markers that `remote_exec` writes to stderr. Other stderr output comes from the backend and is normally hidden.
-BEGUN, OVER = "ps: the program begins", "ps: the program is over"
-LOST = 255  # exit code of ssh after a connection failure
+START_MARKER, EXIT_MARKER = "ps: the program begins", "ps: the program is over"
+CONNECTION_LOST_CODE = 255  # exit code of ssh after a connection failure
 ATTEMPTS = 5
-ENDS = {
+FATAL_SIGNALS = {
     signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGILL, signal.SIGABRT, signal.SIGBUS, signal.SIGFPE,
     signal.SIGKILL, signal.SIGSEGV, signal.SIGPIPE, signal.SIGTERM,
 }  # fmt: skip
-LAST_LINES = 20  # lines of backend stderr to show if the remote process ends abnormally
+TAIL_LINES = 20  # lines of backend stderr to show if the remote process ends abnormally
 # Only environment variables with these prefixes are forwarded to the remote host.
-PREFIXES = ("PS_", "PYTHON", "OMP_", "MKL_", "OPENBLAS_", "TORCH", "HF_")
+FORWARDED_PREFIXES = ("PS_", "PYTHON", "OMP_", "MKL_", "OPENBLAS_", "TORCH", "HF_")
 KEY = "PS_KEY"
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCONT, signal.SIGUSR1, signal.SIGUSR2)
+FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCONT, signal.SIGUSR1, signal.SIGUSR2)
 
 
 def main(argv: list[str]) -> int:
     """Run the remote command, retrying failed connections, and return its exit code."""
-    separator = argv.index(MARK)
-    env, key = {name: value for name, value in os.environ.items() if name.startswith(PREFIXES)}, None
+    separator = argv.index(SEPARATOR)
+    env, key = {name: value for name, value in os.environ.items() if name.startswith(FORWARDED_PREFIXES)}, None
     if path := env.pop(KEY, None):
         with open(path) as file:
             key = file.read()
@@ -47,11 +47,11 @@ def main(argv: list[str]) -> int:
     )
     for attempt in range(ATTEMPTS):
         code, stderr_tail = run(argv[:separator], request)
-        if code != LOST or any(BEGUN in line for line in stderr_tail):
+        if code != CONNECTION_LOST_CODE or any(START_MARKER in line for line in stderr_tail):
             break
         time.sleep(random.uniform(0.5, 1.5) * 2**attempt)  # sshd drops connections during bursts
-    if not any(OVER in line for line in stderr_tail):
-        sys.stderr.writelines(line for line in stderr_tail if BEGUN not in line)
+    if not any(EXIT_MARKER in line for line in stderr_tail):
+        sys.stderr.writelines(line for line in stderr_tail if START_MARKER not in line)
     return code
 
 
@@ -71,15 +71,15 @@ def run(command: list[str], request: str) -> tuple[int, Collection[str]]:
     with suppress(OSError):  # the backend already exited; its stderr has the reason
         stdin.write(f"{request}\n")
         stdin.flush()
-    for number in SIGNALS:
+    for number in FORWARDED_SIGNALS:
         signal.signal(number, forward_signal)
-    stderr_tail = deque(engine.stderr, LAST_LINES)
+    stderr_tail = deque(engine.stderr, TAIL_LINES)
     return engine.wait(), stderr_tail
 
 
 if __name__ == "__main__":
     code = main(sys.argv[1:])
-    if code - 128 in ENDS:  # die from the same signal as the remote process
+    if code - 128 in FATAL_SIGNALS:  # die from the same signal as the remote process
         if code - 128 != signal.SIGKILL:
             signal.signal(code - 128, signal.SIG_DFL)
         os.kill(os.getpid(), code - 128)

@@ -15,19 +15,19 @@ import threading
 from contextlib import suppress
 from typing import Any
 
-from ps.launch.engines.relay import BEGUN, OVER
-from ps.launch.job.monitor import TICK_S
+from ps.launch.engines.relay import EXIT_MARKER, START_MARKER
+from ps.launch.job.monitor import POLL_S
 from ps.launch.process.supervisor import Supervisor
-from ps.transport.key import VARIABLE, hidden
+from ps.transport.key import KEY_ENV, hidden
 from ps.version import __version__
 
 CONNECT_S = 2.0  # per launcher address; some may be unreachable from this host
-NAME = "remote"
-OWN = frozenset({"PS_PARTITION"})  # PS_* variables inherited from the host; the launcher sets all others
+CHILD_NAME = "remote"
+HOST_VARIABLES = frozenset({"PS_PARTITION"})  # PS_* variables inherited from the host; the launcher sets all others
 DRAIN_S = 60.0  # flushing the final output can take long on a slow connection
 
 
-def look(request: dict[str, Any]) -> dict[str, Any]:
+def answer_probe(request: dict[str, Any]) -> dict[str, Any]:
     """Answer a probe with this host's `ps` version, core count, reachable launcher addresses and missing files."""
     reached = {}
     for address in request["addresses"]:
@@ -47,17 +47,19 @@ def run(request: dict[str, Any]) -> int:
     command = request["command"]
     if command[0] == request["python"]:  # this interpreter has `ps` installed, even if its path differs
         command[0] = sys.executable
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PS_") or name in OWN}
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith("PS_") or name in HOST_VARIABLES
+    }
     env = {**inherited, **request["env"]}
     if request["key"] is not None:
-        env[VARIABLE] = hidden(request["key"].encode())
-    print(BEGUN, file=sys.stderr, flush=True)
+        env[KEY_ENV] = hidden(request["key"].encode())
+    print(START_MARKER, file=sys.stderr, flush=True)
     with Supervisor(lambda _, line: print(line, flush=True), lambda text: None, None, drain_s=DRAIN_S) as supervisor:
-        supervisor.start(NAME, command, env)
+        supervisor.start(CHILD_NAME, command, env)
         threading.Thread(target=_forward_signals, args=(supervisor,), daemon=True).start()
         while True:
-            for exit in supervisor.wait(TICK_S):
-                print(OVER, file=sys.stderr, flush=True)
+            for exit in supervisor.wait(POLL_S):
+                print(EXIT_MARKER, file=sys.stderr, flush=True)
                 return exit.shell_code
             if supervisor.signals:  # from a scheduler, or a hangup
                 supervisor.terminate()
@@ -65,7 +67,7 @@ def run(request: dict[str, Any]) -> int:
 
 def _forward_signals(supervisor: Supervisor) -> None:
     for line in sys.stdin:
-        supervisor.signal(NAME, int(line))
+        supervisor.signal(CHILD_NAME, int(line))
     supervisor.kill()
 
 
@@ -74,7 +76,7 @@ def main() -> int:
     request = json.loads(sys.stdin.readline())
     sys.stdout.reconfigure(encoding="utf-8", errors="replace")  # type: ignore[union-attr]
     if "addresses" in request:
-        print(json.dumps(look(request)), flush=True)
+        print(json.dumps(answer_probe(request)), flush=True)
         return 0
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     return run(request)

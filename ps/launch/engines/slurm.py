@@ -18,13 +18,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from ps.errors import ConfigError
-from ps.launch.engines.base import THERE, Asked, words
+from ps.launch.engines.base import REMOTE_EXEC_COMMAND, BackendRequest, split_engine_args
 
-JOB = "SLURM_JOB_ID"  # set inside an allocation
-LOOK_S = 1.0  # interval for polling the job's state and output
-LAST_S = 120  # the final checkpoint starts this long before the time limit
-SIZES = ("-N", "--nodes", "-n", "--ntasks")
-OVER = {
+JOB_ID_VARIABLE = "SLURM_JOB_ID"  # set inside an allocation
+POLL_S = 1.0  # interval for polling the job's state and output
+CHECKPOINT_LEAD_S = 120  # the final checkpoint starts this long before the time limit
+SIZE_FLAGS = ("-N", "--nodes", "-n", "--ntasks")
+TERMINAL_STATES = {
     "BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT",
 }  # fmt: skip
 CANCEL_S = 60.0  # maximum wait for a canceled job to end
@@ -33,31 +33,33 @@ CANCEL_S = 60.0  # maximum wait for a canceled job to end
 class Slurm:
     """A backend that starts processes on the nodes of the current Slurm allocation. `--engine-args` go to sbatch."""
 
-    def __init__(self, request: Asked) -> None:
-        words(request.args)
+    def __init__(self, request: BackendRequest) -> None:
+        split_engine_args(request.args)
         nodes = os.environ.get("SLURM_JOB_NODELIST", "")
         self.hosts = _run_command("scontrol", "show", "hostnames", nodes).split()
 
     def command(self, host: str) -> list[str]:
         # --overlap lets job steps share CPUs. Without it, the second step would wait for the first to finish.
         step = ["srun", "--quiet", "--overlap", "--cpu-bind=none", "--no-kill", "--kill-on-bad-exit=0", "--unbuffered"]
-        return [*step, "--nodes=1", "--ntasks=1", f"--nodelist={host}", *THERE]
+        return [*step, "--nodes=1", "--ntasks=1", f"--nodelist={host}", *REMOTE_EXEC_COMMAND]
 
     def close(self) -> None:
         """Do nothing, since this backend holds no resources."""
 
 
-def script_of(command: Sequence[str], name: str, workers: int, args: str | None, log: str, resumes: bool) -> str:
+def build_batch_script(
+    command: Sequence[str], name: str, workers: int, args: str | None, log: str, resumes: bool
+) -> str:
     """Return the sbatch script that runs `psctl run` with the arguments in `command`.
 
     If `resumes` is true, the job is requeueable: shortly before its time limit it checkpoints and requeues itself.
     """
-    sbatch_args = words(args)
+    sbatch_args = split_engine_args(args)
     lines = [f"--job-name={shlex.quote(name)}", f"--output={shlex.quote(log)}", "--open-mode=append"]
-    if not any(arg.partition("=")[0] in SIZES or re.match(r"-[Nn]\d", arg) for arg in sbatch_args):
+    if not any(arg.partition("=")[0] in SIZE_FLAGS or re.match(r"-[Nn]\d", arg) for arg in sbatch_args):
         lines.append(f"--ntasks={workers}")
     if resumes:
-        lines += ["--requeue", f"--signal=B:USR1@{LAST_S}"]
+        lines += ["--requeue", f"--signal=B:USR1@{CHECKPOINT_LEAD_S}"]
     for arg in sbatch_args:
         if arg.startswith("-"):
             flag, equals, value = arg.partition("=")
@@ -105,8 +107,8 @@ def submit(script: str, log: str) -> int:
         _log(f"Canceling job {job}.")
         _run_command("scancel", job)
         deadline = time.monotonic() + CANCEL_S
-        while _query_job(job)[0] not in OVER and time.monotonic() < deadline:
-            time.sleep(LOOK_S)
+        while _query_job(job)[0] not in TERMINAL_STATES and time.monotonic() < deadline:
+            time.sleep(POLL_S)
         return 130
 
 
@@ -120,7 +122,7 @@ def _stream_output(job: str, output: Path) -> int:
             offset += len(text)
             sys.stdout.buffer.write(text)
             sys.stdout.buffer.flush()
-        if state in OVER:
+        if state in TERMINAL_STATES:
             code, _, number = exit.partition(":")
             if state not in ("COMPLETED", "FAILED"):
                 _log(f"Job {job}: {state.lower()}")
@@ -128,7 +130,7 @@ def _stream_output(job: str, output: Path) -> int:
         if state == "PENDING" and reason not in ("None", logged_reason):
             _log(f"Job {job} is pending: {reason}")
             logged_reason = reason
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
 
 
 def _query_job(job: str) -> tuple[str, str, str]:

@@ -12,28 +12,28 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from ps.errors import ConfigError
-from ps.launch.engines.base import Asked, check_reached, flags_of
-from ps.launch.engines.tunnel_agent import stay
-from ps.launch.engines.tunnel_server import Slots
+from ps.launch.engines.base import BackendRequest, check_reachable, parse_engine_args
+from ps.launch.engines.tunnel_agent import run_tunnel_agent
+from ps.launch.engines.tunnel_server import TunnelServer
 
 FLAG = "--on spark"
-SPARK = "spark://"
+URL_SCHEME = "spark://"
 # Fail quickly if there are too few cores. By default, Spark checks 40 times, 15 s apart.
-LOOKS = "spark.scheduler.barrier.maxConcurrentTasksCheck"
-SETTINGS = {f"{LOOKS}.interval": "1s", f"{LOOKS}.maxFailures": "20", "spark.ui.showConsoleProgress": "false"}
+SLOT_CHECK = "spark.scheduler.barrier.maxConcurrentTasksCheck"
+SETTINGS = {f"{SLOT_CHECK}.interval": "1s", f"{SLOT_CHECK}.maxFailures": "20", "spark.ui.showConsoleProgress": "false"}
 
 
-def planned(request: Asked) -> str:
+def describe_plan(request: BackendRequest) -> str:
     """Describe the barrier stage for `--dry-run`. Raise ConfigError if `--engine-args` is invalid."""
     flags = _parse_flags(request)
     return f"a barrier stage on {flags['master'] or 'the master of spark-defaults.conf'}: {request.workers} tasks"
 
 
-def _parse_flags(request: Asked) -> dict[str, Any]:
-    return flags_of(request.args, {"master": "", "conf": list[str]()})
+def _parse_flags(request: BackendRequest) -> dict[str, Any]:
+    return parse_engine_args(request.args, {"master": "", "conf": list[str]()})
 
 
-def task(credentials: str, batches: Iterable[Any]) -> Iterator[Any]:
+def run_task(credentials: str, batches: Iterable[Any]) -> Iterator[Any]:
     """Run one Spark task: write its Arrow `batches` to a file, then host a tunnel agent until the run ends."""
     from pyspark import BarrierTaskContext
 
@@ -46,7 +46,7 @@ def task(credentials: str, batches: Iterable[Any]) -> Iterator[Any]:
             with pa.OSFile(path, "wb") as file, pa.ipc.new_file(file, first.schema) as writer:
                 for batch in chain([first], batches):
                     writer.write_batch(batch)
-        stay(credentials, BarrierTaskContext.get().partitionId(), **env)
+        run_tunnel_agent(credentials, BarrierTaskContext.get().partitionId(), **env)
     return iter(())
 
 
@@ -57,15 +57,15 @@ class Spark:
     its rows are partitioned among the workers and the caller's Spark session is left running.
     """
 
-    def __init__(self, request: Asked, frame: Any = None) -> None:
+    def __init__(self, request: BackendRequest, frame: Any = None) -> None:
         self._frame = frame
         flags = _parse_flags(request)
         try:
             from pyspark.sql import SparkSession
         except ImportError:
             raise ConfigError(f"{FLAG}: PySpark is not installed. Run: pip install pyspark") from None
-        if flags["master"].startswith(SPARK) and "," not in flags["master"]:
-            check_reached(FLAG, flags["master"].removeprefix(SPARK))
+        if flags["master"].startswith(URL_SCHEME) and "," not in flags["master"]:
+            check_reachable(FLAG, flags["master"].removeprefix(URL_SCHEME))
         builder: Any = SparkSession.builder.appName("ps")
         for name, value in SETTINGS.items():
             builder = builder.config(name, value)
@@ -78,7 +78,7 @@ class Spark:
             raise ConfigError(f"{FLAG}: Cannot start a Spark session: {str(error).strip().splitlines()[0]}") from None
         if frame is None:
             self._session.sparkContext.setLogLevel("OFF")  # the launcher reports failures itself
-        self._tunnel = Slots()
+        self._tunnel = TunnelServer()
         self._error = ""
         self._thread = threading.Thread(target=self._run, args=(request.workers,), name="ps spark", daemon=True)
         self._thread.start()
@@ -89,15 +89,15 @@ class Spark:
             raise
 
     def _run(self, workers: int) -> None:
-        credentials = self._tunnel.told
+        credentials = self._tunnel.credentials
         try:
             if self._frame is None:
                 numbers = self._session.sparkContext.parallelize(range(workers), workers)
-                numbers.barrier().mapPartitions(lambda partition: task(credentials, [])).collect()
+                numbers.barrier().mapPartitions(lambda partition: run_task(credentials, [])).collect()
             else:  # each worker reads its task's partition from a file
                 partitioned = self._frame.repartition(workers)
                 partitioned.mapInArrow(
-                    lambda batches: task(credentials, batches), "nothing long", barrier=True
+                    lambda batches: run_task(credentials, batches), "nothing long", barrier=True
                 ).collect()
         except Exception as error:  # raised by the JVM, whose message is on the line that starts with ": "
             lines = str(error).splitlines()

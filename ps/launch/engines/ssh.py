@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-from ps.launch.engines.base import THERE, Asked, listed, words
+from ps.launch.engines.base import REMOTE_EXEC_COMMAND, BackendRequest, parse_hosts, split_engine_args
 
 # Never prompt, since there is no terminal, and detect a dead host within 20 s.
 OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5", "ServerAliveCountMax=4", "LogLevel=ERROR")
@@ -13,12 +13,12 @@ OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=5", "Serve
 class Ssh:
     """A backend that starts processes with `ssh`, passing `--engine-args` such as `-p 2222` through to it."""
 
-    def __init__(self, request: Asked) -> None:
-        self.hosts, self._args = listed(request.hosts), words(request.args)
+    def __init__(self, request: BackendRequest) -> None:
+        self.hosts, self._args = parse_hosts(request.hosts), split_engine_args(request.args)
 
     def command(self, host: str) -> list[str]:
         options = [arg for option in OPTIONS for arg in ("-o", option)]
-        return ["ssh", "-T", *options, *self._args, host, shlex.join(THERE)]
+        return ["ssh", "-T", *options, *self._args, host, shlex.join(REMOTE_EXEC_COMMAND)]
 
     def close(self) -> None:
         """Do nothing, since this backend holds no resources."""

@@ -22,20 +22,20 @@ from typing import Any
 
 from ps.errors import ConfigError
 from ps.launch.engines import tunnel_stdio
-from ps.launch.engines.host_probe import addresses
+from ps.launch.engines.host_probe import local_addresses
 from ps.transport.key import hidden_key, read_key
 
 START_S = 60.0  # the framework may have to start its own workers first
 OPEN_S = 30.0
-END_S = 5.0
-LOOK_S = 1.0
-ATTACH = (sys.executable, "-I", "-S", tunnel_stdio.__file__)
+CLOSE_TIMEOUT_S = 5.0
+POLL_S = 1.0
+STDIO_COMMAND = (sys.executable, "-I", "-S", tunnel_stdio.__file__)
 CHUNK_BYTES = 64 << 10
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Slots:
+class TunnelServer:
     """The tunnel server of one run. Each agent must receive `credentials` in its PS_SLOT variable."""
 
     def __init__(self) -> None:
@@ -53,8 +53,8 @@ class Slots:
         self._thread.start()
         port = asyncio.run_coroutine_threadsafe(self._listen(path), self._loop).result(START_S)
         certificate = read_key(path).certificate_pem.decode()
-        self.told = json.dumps(
-            {"addresses": addresses(), "port": port, "word": self._token, "certificate": certificate}
+        self.credentials = json.dumps(
+            {"addresses": local_addresses(), "port": port, "word": self._token, "certificate": certificate}
         )
 
     def wait(
@@ -68,7 +68,7 @@ class Slots:
         deadline, error = time.monotonic() + seconds, ""
         while len(self._slots) < count and time.monotonic() < deadline and not error:
             with self._changed:
-                self._changed.wait_for(lambda: len(self._slots) >= count, LOOK_S)
+                self._changed.wait_for(lambda: len(self._slots) >= count, POLL_S)
             error = failed()
         if len(self._slots) < count:
             detail = error or f"Timed out after {seconds:g} s. Check the framework's logs."
@@ -77,7 +77,7 @@ class Slots:
 
     def command(self, name: str) -> list[str]:
         """Return a local command that runs `remote_exec` in the named slot."""
-        return [*ATTACH, self._socket_path, name]
+        return [*STDIO_COMMAND, self._socket_path, name]
 
     def address(self, name: str) -> str:
         """Return a slot's current host address, which changes if the framework reschedules the slot."""
@@ -93,11 +93,11 @@ class Slots:
                 writer.close()
             others = asyncio.all_tasks() - {asyncio.current_task()}
             if others:
-                await asyncio.wait(others, timeout=END_S)
+                await asyncio.wait(others, timeout=CLOSE_TIMEOUT_S)
 
-        asyncio.run_coroutine_threadsafe(shut_down(), self._loop).result(2 * END_S)
+        asyncio.run_coroutine_threadsafe(shut_down(), self._loop).result(2 * CLOSE_TIMEOUT_S)
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(END_S)
+        self._thread.join(CLOSE_TIMEOUT_S)
         self._loop.close()
         self._folder.cleanup()
 
@@ -140,7 +140,9 @@ class Slots:
             self._slots[name].write(json.dumps({"program": program}).encode() + b"\n")
             remote = await asyncio.wait_for(opened, OPEN_S)
         except (KeyError, OSError, TimeoutError):
-            writer.write(tunnel_stdio.frame(tunnel_stdio.ERROR, f"Remote task {name} is not responding.\n".encode()))
+            writer.write(
+                tunnel_stdio.encode_frame(tunnel_stdio.ERROR, f"Remote task {name} is not responding.\n".encode())
+            )
             writer.close()
             return
         await asyncio.gather(_copy_stream(reader, remote[1]), _copy_stream(remote[0], writer))

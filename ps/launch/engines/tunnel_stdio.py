@@ -11,14 +11,14 @@ import struct
 import sys
 import threading
 
-HEAD = struct.Struct(">BI")  # frame type and payload length
+FRAME_HEADER = struct.Struct(">BI")  # frame type and payload length
 INPUT, OUTPUT, ERROR, EXIT = range(4)
-LOST = 255  # exit code after a lost connection, as in ssh
+CONNECTION_LOST_CODE = 255  # exit code after a lost connection, as in ssh
 
 
-def frame(kind: int, data: bytes) -> bytes:
+def encode_frame(kind: int, data: bytes) -> bytes:
     """Encode a tunnel frame."""
-    return HEAD.pack(kind, len(data)) + data
+    return FRAME_HEADER.pack(kind, len(data)) + data
 
 
 def main(socket_path: str, name: str) -> int:
@@ -31,18 +31,18 @@ def main(socket_path: str, name: str) -> int:
         data = b"first"
         while data:  # an empty frame signals end of input, because TLS connections cannot be half-closed
             data = os.read(0, 1 << 16)
-            connection.sendall(frame(INPUT, data))
+            connection.sendall(encode_frame(INPUT, data))
 
     threading.Thread(target=forward_input, daemon=True).start()
     with connection.makefile("rb") as stream:
-        while len(head := stream.read(HEAD.size)) == HEAD.size:
-            kind, size = HEAD.unpack(head)
+        while len(head := stream.read(FRAME_HEADER.size)) == FRAME_HEADER.size:
+            kind, size = FRAME_HEADER.unpack(head)
             data = stream.read(size)
             if kind == EXIT:
                 return data[0]
             os.write(kind, data)
     os.write(2, b"Lost the connection to the remote host.\n")
-    return LOST
+    return CONNECTION_LOST_CODE
 
 
 if __name__ == "__main__":

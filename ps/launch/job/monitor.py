@@ -8,66 +8,76 @@ from dataclasses import dataclass, field
 from difflib import get_close_matches
 from typing import Any, Protocol
 
-from ps.controller.rpc.metric_queue import Logged
-from ps.launch.job.exit_status import Outcome
-from ps.launch.job.sink_fanout import Journal
-from ps.launch.job.system_metrics import Figures, nonfinite
-from ps.launch.job.terminal import View
-from ps.launch.stop_rules import EPOCH, Patience, Progress, Report, Rule, StopAfter, StopWhen, progress, reports
+from ps.controller.rpc.metric_queue import LoggedMetrics
+from ps.launch.job.exit_status import JobOutcome
+from ps.launch.job.sink_fanout import SinkFanout
+from ps.launch.job.system_metrics import SystemMetrics, find_nonfinite
+from ps.launch.job.terminal import RunView
+from ps.launch.stop_rules import (
+    EPOCH_METRIC,
+    EarlyStopping,
+    MetricReport,
+    RunProgress,
+    StopAfter,
+    StopRule,
+    StopWhen,
+    flatten_logs,
+    progress_from_status,
+)
 
-TICK_S = 0.2  # controller polling interval
-BILL_BYTES_MIN = 1 << 20  # the memory estimate is not printed for smaller models
+POLL_S = 0.2  # controller polling interval
+MEMORY_NOTICE_BYTES_MIN = 1 << 20  # the memory estimate is not printed for smaller models
 EPOCH_HINT_CLOCKS = 10  # warn after this many clocks if --stop-after counts epochs but none was logged
 
 
-LOST = {  # status counter -> warning to print at the end if it is nonzero
+DROP_WARNINGS = {  # status counter -> warning to print at the end if it is nonzero
     "dropped_logs": "client.log calls were dropped because the queue was full. Log less often.",
     "rejected": "messages to the controller were invalid and ignored.",
 }
 
 
-class Watched(Protocol):
+class MonitoredController(Protocol):
     """The subset of `ControlServer` that `JobMonitor` uses."""
 
     def status(self) -> dict[str, Any]: ...
-    def take_logs(self) -> list[Logged]: ...
+    def take_logs(self) -> list[LoggedMetrics]: ...
     def stop(self, reason: str, failed: bool = False) -> None: ...
 
 
-LAST_S = 20.0  # time limit for the final checkpoint; schedulers often send SIGKILL 30 s after SIGTERM
+FINAL_CHECKPOINT_S = 20.0  # time limit for the final checkpoint; schedulers often send SIGKILL 30 s after SIGTERM
 
 
 @dataclass
-class Watch:
+class JobMonitor:
     """The monitor of one run: tracks its status, distributes its metrics and applies stop rules. Not thread-safe."""
 
-    control: Watched
-    rules: list[Rule]
-    view: View
-    journal: Journal
-    figures: Figures = field(default_factory=Figures)
+    control: MonitoredController
+    rules: list[StopRule]
+    view: RunView
+    sinks: SinkFanout
+    system_metrics: SystemMetrics = field(default_factory=SystemMetrics)
     now: Callable[[], float] = time.monotonic  # time source of log timestamps; virtual in the simulator
-    began: float = field(init=False)
+    started_at: float = field(init=False)
     status: dict[str, Any] = field(default_factory=dict)  # from the last poll
     latest: dict[int, dict[str, float]] = field(default_factory=dict)  # rank -> metric name -> latest value
-    hinted: bool = False
+    warned_about_epochs: bool = False
     interrupted: bool = False  # set by the launcher when a signal, not a failure, ended the run
-    billed: str = ""  # last memory estimate printed
-    kept: bool = False  # whether a checkpoint has been written
-    unkept: str = ""  # last checkpoint error printed
-    outlived: int = 0  # number of controller events printed
+    memory_notice: str = ""  # last memory estimate printed
+    has_checkpoint: bool = False  # whether a checkpoint has been written
+    checkpoint_error: str = ""  # last checkpoint error printed
+    events_reported: int = 0  # number of controller events printed
     diverged: set[str] = field(default_factory=set)  # metrics already reported as NaN or infinite
 
     def __post_init__(self) -> None:
-        self.began = self.now()
+        self.started_at = self.now()
 
     @property
     def seconds(self) -> float:
         """Seconds since the start of the run."""
-        return self.now() - self.began
+        return self.now() - self.started_at
 
     @property
-    def outcome(self) -> Outcome | None:
+    def outcome(self) -> JobOutcome | None:
         """The job's (stop reason, failed) pair at the last poll, or None.
 
         Peers may still be connected when it is set.
@@ -90,36 +100,36 @@ class Watch:
         """Whether there is progress worth checkpointing: a completed clock or a running `client.minimize`."""
         return self.status["began_at"] is not None or self.status["minimises"]
 
-    def look(self) -> Outcome | None:
+    def poll(self) -> JobOutcome | None:
         """Poll the controller, distribute new metrics, apply the stop rules and return `outcome`."""
         # Fetch the status first, so that the logs include everything from workers that it shows as done.
         self.status, logs = self.control.status(), self.control.take_logs()
         self.status["interrupted"] = self.interrupted
-        new_reports = reports(logs, self.began)
+        new_reports = flatten_logs(logs, self.started_at)
         for report in new_reports:
             self.latest.setdefault(report.rank, {})[report.name] = report.value
         for worker in self.workers:
             worker["logged"] = dict(self.latest.get(worker["rank"], {}))  # copied for the dashboard thread
         self._report_memory()
         self._report_checkpoints()
-        for event in self.status.get("events", ())[self.outlived :]:
-            self.outlived += 1
+        for event in self.status.get("events", ())[self.events_reported :]:
+            self.events_reported += 1
             self.view.note(event)
-        run_progress = progress(self.status, self.seconds)
-        system_reports = self.figures.reports(self.status, run_progress.seconds)
-        self.journal.logged(new_reports + system_reports)
+        run_progress = progress_from_status(self.status, self.seconds)
+        system_reports = self.system_metrics.collect(self.status, run_progress.seconds)
+        self.sinks.logged(new_reports + system_reports)
         if system_reports:
             self._warn_nonfinite()
         self._apply_stop_rules(run_progress, new_reports)
-        shares = [rule.share(run_progress) for rule in self.rules if isinstance(rule, StopAfter)]
+        shares = [rule.fraction_done(run_progress) for rule in self.rules if isinstance(rule, StopAfter)]
         self.view.update(self.status, run_progress.seconds, shares[0] if shares else None)
         return self.outcome
 
     def end(self, **outcome: Any) -> None:
         """Send the final system metrics and the outcome to the sinks, and print end-of-run warnings."""
-        self.journal.logged(self.figures.reports(self.status, self.seconds, now=True))
+        self.sinks.logged(self.system_metrics.collect(self.status, self.seconds, force=True))
         self._warn_unlogged_metrics()
-        for counter, message in LOST.items():
+        for counter, message in DROP_WARNINGS.items():
             if count := self.status.get(counter):
                 self.view.note(f"{count} {message}")
         if diverged := self._warn_nonfinite():
@@ -127,12 +137,12 @@ class Watch:
         if self.interrupted:
             outcome["interrupted"] = True
         began_at = self.status["began_at"]
-        began = None if began_at is None else round(began_at - self.began, 3)
-        self.journal.end(seconds=round(self.seconds, 3), began=began, clocks=self.clocks, **outcome)
+        began = None if began_at is None else round(began_at - self.started_at, 3)
+        self.sinks.end(seconds=round(self.seconds, 3), began=began, clocks=self.clocks, **outcome)
 
     def _warn_nonfinite(self) -> dict[str, list[int]]:
         """Warn once per metric that became NaN or infinite, and return the affected ranks by metric name."""
-        ranks_by_name = nonfinite(self.status)
+        ranks_by_name = find_nonfinite(self.status)
         for name in ranks_by_name.keys() - self.diverged:
             self.diverged.add(name)
             workers = f"worker {', '.join(map(str, ranks_by_name[name]))}"
@@ -142,27 +152,27 @@ class Watch:
     def _report_memory(self) -> None:
         """Print the memory estimate whenever it changes, unless the model is tiny."""
         estimate = self.status.get("memory")
-        if estimate is None or estimate["words"] == self.billed:
+        if estimate is None or estimate["words"] == self.memory_notice:
             return
-        if estimate["values"] + sum(estimate["tables"]) >= BILL_BYTES_MIN:
-            self.billed = estimate["words"]
-            self.view.news(f"memory: {self.billed}")
+        if estimate["values"] + sum(estimate["tables"]) >= MEMORY_NOTICE_BYTES_MIN:
+            self.memory_notice = estimate["words"]
+            self.view.info(f"memory: {self.memory_notice}")
 
     def _report_checkpoints(self) -> None:
         """Announce the first checkpoint and any new checkpoint error."""
         checkpoint, error = self.status.get("checkpoint"), self.status.get("checkpoint_error", "")
-        if checkpoint is not None and not self.kept:
-            self.view.note(in_words(checkpoint))
-        if error and error != self.unkept:
+        if checkpoint is not None and not self.has_checkpoint:
+            self.view.note(format_checkpoint(checkpoint))
+        if error and error != self.checkpoint_error:
             self.view.note(f"{error.rstrip('.')}. Training continues.")
-        self.kept, self.unkept = self.kept or checkpoint is not None, error
+        self.has_checkpoint, self.checkpoint_error = self.has_checkpoint or checkpoint is not None, error
 
-    def _apply_stop_rules(self, run_progress: Progress, new_reports: list[Report]) -> None:
+    def _apply_stop_rules(self, run_progress: RunProgress, new_reports: list[MetricReport]) -> None:
         for rule in self.rules:
             reason = rule.reason(run_progress, new_reports)
             self._warn_missing_epochs(rule, min(run_progress.clocks, default=0))
             if reason is not None and self.outcome is None:
-                self.view.news(reason)
+                self.view.info(reason)
                 self.control.stop(reason)
                 self.status["stopped"], self.status["failed"] = reason, False
 
@@ -170,55 +180,59 @@ class Watch:
         """Warn about stop rules that could never fire because no worker logged their metric."""
         logged = {name for values in self.latest.values() for name in values}
         for rule in self.rules:
-            if isinstance(rule, (StopWhen, Patience)) and rule.name not in logged and max(self.clocks, default=0) > 0:
+            if (
+                isinstance(rule, (StopWhen, EarlyStopping))
+                and rule.name not in logged
+                and max(self.clocks, default=0) > 0
+            ):
                 similar = get_close_matches(rule.name, logged, 1)
                 hint = f" Did you mean {similar[0]}?" if similar else ""
                 flag = "--stop-when" if isinstance(rule, StopWhen) else "--patience"
                 self.view.note(f"{flag}: No worker logged the metric {rule.name}.{hint}")
 
-    def _warn_missing_epochs(self, rule: Rule, clocks: int) -> None:
+    def _warn_missing_epochs(self, rule: StopRule, clocks: int) -> None:
         """Warn once if `--stop-after` counts epochs but some workers do not log them."""
         counts_epochs = isinstance(rule, StopAfter) and rule.unit == "epochs"
-        if not counts_epochs or clocks < EPOCH_HINT_CLOCKS or self.hinted:
+        if not counts_epochs or clocks < EPOCH_HINT_CLOCKS or self.warned_about_epochs:
             return
-        logged = {rank: values[EPOCH] for rank, values in self.latest.items() if EPOCH in values}
+        logged = {rank: values[EPOCH_METRIC] for rank, values in self.latest.items() if EPOCH_METRIC in values}
         silent = [
             worker["rank"] for worker in self.workers if worker["state"] == "running" and worker["rank"] not in logged
         ]
         if not logged:
-            self.hinted = True
+            self.warned_about_epochs = True
             self.view.note(
                 "--stop-after: No epoch has been logged yet. The script must call client.log(epoch=finished)."
             )
         elif silent and max(logged.values()) >= 2:  # after only one epoch, the others may just be slower
-            self.hinted = True
+            self.warned_about_epochs = True
             workers = f"worker {', '.join(map(str, silent))}"
             self.view.note(f"--stop-after: Every worker must call client.log(epoch=finished), but {workers} has not.")
 
 
-class Last:
+class FinalCheckpoint:
     """Tracker for the final checkpoint of an interrupted run. Create it just before requesting the checkpoint."""
 
-    def __init__(self, monitor: Watch) -> None:
+    def __init__(self, monitor: JobMonitor) -> None:
         self._monitor, self._previous = monitor, monitor.status["checkpoint"]
-        self._deadline = monitor.now() + LAST_S
+        self._deadline = monitor.now() + FINAL_CHECKPOINT_S
 
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Return whether to stop waiting: the checkpoint is written, the job has ended or the time limit has passed."""
         is_written = self._monitor.status["checkpoint"] != self._previous
         return is_written or self._monitor.outcome is not None or self._monitor.now() >= self._deadline
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """Return a message that states whether the final checkpoint was written."""
         checkpoint = self._monitor.status["checkpoint"]
         return (
-            in_words(checkpoint)
+            format_checkpoint(checkpoint)
             if checkpoint != self._previous
             else "No final checkpoint was written. Earlier checkpoints are unaffected."
         )
 
 
-def in_words(checkpoint: Mapping[str, Any]) -> str:
+def format_checkpoint(checkpoint: Mapping[str, Any]) -> str:
     """Format the log message for a completed checkpoint."""
     size = f"{checkpoint['bytes'] / 1e6:,.1f} MB in {checkpoint['seconds']:.1f} s"
     return f"Wrote checkpoint {checkpoint['number']}: clock {checkpoint['clock']}, {size}"

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ps.launch.sinks import Sink, Started
-from ps.launch.sinks.queued import Call, Queued
-from ps.launch.stop_rules import Report
+from ps.launch.sinks.queued import QueuedSink, SinkCall
+from ps.launch.stop_rules import MetricReport
 
 CLOSE_S = 5.0  # time limit for flushing the sinks at the end of a run
 
@@ -30,11 +30,11 @@ def make_log_dir(parent: str, name: str, warn: Callable[[str], None]) -> Path | 
     return path
 
 
-class Journal:
+class SinkFanout:
     """A dispatcher that feeds all sinks asynchronously. A failing or slow sink causes only a warning."""
 
     def __init__(self, sinks: Mapping[str, Sink], warn: Callable[[str], None]) -> None:
-        self._queues, self._warn = [Queued(name, sink) for name, sink in sinks.items()], warn
+        self._queues, self._warn = [QueuedSink(name, sink) for name, sink in sinks.items()], warn
 
     def start(self, run: Started) -> None:
         self._broadcast(lambda sink: sink.start(run))
@@ -42,7 +42,7 @@ class Journal:
     def submitted(self, script: str, args: Sequence[str], by: str) -> None:
         self._broadcast(lambda sink: sink.submitted(script, tuple(args), by))
 
-    def logged(self, reports: Sequence[Report]) -> None:
+    def logged(self, reports: Sequence[MetricReport]) -> None:
         if reports:
             self._broadcast(lambda sink: sink.logged(reports), len(reports))
         self._emit_warnings()
@@ -55,11 +55,11 @@ class Journal:
             queue.close(deadline)
         self._emit_warnings()
 
-    def _broadcast(self, call: Call, values: int = 0, last: bool = False) -> None:
+    def _broadcast(self, call: SinkCall, values: int = 0, last: bool = False) -> None:
         for queue in self._queues:
             queue.put(call, values, last)
 
     def _emit_warnings(self) -> None:
         for queue in self._queues:
-            for text in queue.warnings():
+            for text in queue.take_warnings():
                 self._warn(text)

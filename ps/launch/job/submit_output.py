@@ -6,22 +6,22 @@ import time
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from ps.launch.job.terminal import View, summary
+from ps.launch.job.terminal import RunView, format_progress
 
-FOLLOW_EVERY_S = 1.0  # interval between progress lines sent to `psctl submit`
+PROGRESS_EVERY_S = 1.0  # interval between progress lines sent to `psctl submit`
 MISSING_EVERY_S = 10.0  # interval between reminders about processes that have not joined
 
 
-class Followers(Protocol):
+class SubmitterChannel(Protocol):
     """The subset of `ControlServer` that sends messages to `psctl submit` clients."""
 
-    def tell_followers(self, text: str, progress: bool = False) -> None: ...
+    def notify_submitter(self, text: str, progress: bool = False) -> None: ...
 
 
-class Followed:
+class SubmitterView:
     """A view wrapper that also sends launcher messages and progress to the job's submitter."""
 
-    def __init__(self, submitters: Followers, view: View) -> None:
+    def __init__(self, submitters: SubmitterChannel, view: RunView) -> None:
         self._view = view
         self._submitters, self._sent_at, self._sent = submitters, 0.0, ""
 
@@ -29,36 +29,36 @@ class Followed:
         self._view.line(name, text)
 
     def note(self, text: str) -> None:
-        self.here(text)
-        self._submitters.tell_followers(text)
+        self.note_locally(text)
+        self._submitters.notify_submitter(text)
 
-    def news(self, text: str) -> None:
-        self._view.news(text)
-        self._submitters.tell_followers(text)
+    def info(self, text: str) -> None:
+        self._view.info(text)
+        self._submitters.notify_submitter(text)
 
-    def here(self, text: str) -> None:
+    def note_locally(self, text: str) -> None:
         """Print a message on the controller's terminal only."""
         self._view.note(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
         self._view.update(status, seconds, share)
-        if seconds - self._sent_at >= FOLLOW_EVERY_S:
+        if seconds - self._sent_at >= PROGRESS_EVERY_S:
             self._sent_at = seconds
-            self.progress(status, seconds, share)
+            self.send_progress(status, seconds, share)
 
     def close(self) -> None:
         self._view.close()
 
-    def progress(self, status: Mapping[str, Any], seconds: float, share: float | None = None) -> None:
+    def send_progress(self, status: Mapping[str, Any], seconds: float, share: float | None = None) -> None:
         """Send a progress line to the submitter if the clocks or metrics have changed."""
-        text = summary(status, seconds, share)
+        text = format_progress(status, seconds, share)
         content = text.partition(", ")[2]  # drop the elapsed time
         if content != self._sent and any(worker["state"] != "expected" for worker in status["workers"]):
             self._sent = content
-            self._submitters.tell_followers(text, progress=True)
+            self._submitters.notify_submitter(text, progress=True)
 
 
-class Missing:
+class MissingPeerReporter:
     """A reporter of servers and workers that have not joined yet. `hint` is appended to each reminder."""
 
     def __init__(self, hint: str = "") -> None:
@@ -66,7 +66,7 @@ class Missing:
         self._complete = False
         self._reported_missing = False
 
-    def tell(self, status: dict[str, Any], now: float, view: View) -> None:
+    def report(self, status: dict[str, Any], now: float, view: RunView) -> None:
         """Periodically list the missing processes, and announce once when all have joined."""
         stopped = status["stopped"] is not None
         if self._complete or (stopped and not self._reported_missing):

@@ -7,15 +7,15 @@ from collections.abc import Mapping
 from typing import Any
 
 from ps.errors import FrameError
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 from ps.metrics import Snapshot, merge, moved_bytes, series
 from ps.types import server_peer, worker_peer
 
-FIGURES_S = 5.0  # default reporting interval
+METRICS_INTERVAL_S = 5.0  # default reporting interval
 MB = 1e6
 
 
-class Figures:
+class SystemMetrics:
     """A periodic source of the built-in `ps/...` metrics.
 
     Per worker: cumulative MB pushed and pulled on the wire, cumulative seconds spent waiting, the learning rate at the
@@ -23,26 +23,26 @@ class Figures:
     slice, and mean, p95 and maximum staleness.
     """
 
-    def __init__(self, every_s: float = FIGURES_S) -> None:
+    def __init__(self, every_s: float = METRICS_INTERVAL_S) -> None:
         self._every_s, self._due = every_s, 0.0
         self._previous: dict[int, tuple[float, int]] = {}  # rank -> (seconds, clock) at the previous report
 
-    def reports(self, status: Mapping[str, Any], seconds: float, now: bool = False) -> list[Report]:
+    def collect(self, status: Mapping[str, Any], seconds: float, force: bool = False) -> list[MetricReport]:
         """Return the system metrics for a controller status if a report is due or forced, otherwise an empty list."""
-        if seconds < self._due and not now:
+        if seconds < self._due and not force:
             return []
         self._due = seconds + self._every_s
-        reports: list[Report] = []
+        reports: list[MetricReport] = []
         for worker in status["workers"]:
             rank, clock, is_running = worker["rank"], worker["clock"], worker["state"] == "running"
             speed = self._speed(rank, clock, is_running, seconds)
-            if now or is_running:
+            if force or is_running:
                 metrics = _worker_metrics(_snapshot(status, worker_peer(rank))) | speed
-                reports += [Report(seconds, rank, clock, f"ps/{name}", value) for name, value in metrics.items()]
+                reports += [MetricReport(seconds, rank, clock, f"ps/{name}", value) for name, value in metrics.items()]
         clock = min((worker["clock"] for worker in status["workers"]), default=0)
         servers = [_snapshot(status, server_peer(server["shard"])) for server in status["servers"]]
         metrics = _server_metrics(servers)
-        reports += [Report(seconds, RUN, clock, f"ps/{name}", value) for name, value in metrics.items()]
+        reports += [MetricReport(seconds, RUN_RANK, clock, f"ps/{name}", value) for name, value in metrics.items()]
         return [report for report in reports if math.isfinite(report.value)]
 
     def _speed(self, rank: int, clock: int, is_running: bool, seconds: float) -> dict[str, float]:
@@ -58,7 +58,7 @@ class Figures:
         return {"clocks_per_s": (clock - previous[1]) / (seconds - previous[0])}
 
 
-def nonfinite(status: Mapping[str, Any]) -> dict[str, list[int]]:
+def find_nonfinite(status: Mapping[str, Any]) -> dict[str, list[int]]:
     """Return the ranks whose latest logged value was NaN or infinite, by metric name."""
     ranks_by_name: dict[str, list[int]] = {}
     for worker in status["workers"]:

@@ -14,11 +14,11 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
 PLAIN_EVERY_S = 5.0  # interval between progress lines
-BAR = 30  # progress bar width in characters
-METRICS = 8  # maximum number of metrics displayed; run.jsonl has all of them
+BAR_WIDTH = 30  # progress bar width in characters
+METRICS_SHOWN = 8  # maximum number of metrics displayed; run.jsonl has all of them
 
 
-class View(Protocol):
+class RunView(Protocol):
     """A display for a run's output. It is called from both the main thread and the output reader thread."""
 
     def line(self, name: str, text: str) -> None:
@@ -27,7 +27,7 @@ class View(Protocol):
     def note(self, text: str) -> None:
         """Show a launcher message, even with `--quiet`."""
 
-    def news(self, text: str) -> None:
+    def info(self, text: str) -> None:
         """Show an informational launcher message, unless `--quiet` is set."""
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
@@ -37,7 +37,7 @@ class View(Protocol):
         """Restore the terminal."""
 
 
-class Plain:
+class PlainView:
     """A line-based view: child output goes to stdout, and launcher messages and periodic progress go to stderr."""
 
     def __init__(self, quiet: bool = False, every_s: float = PLAIN_EVERY_S) -> None:
@@ -51,24 +51,24 @@ class Plain:
     def note(self, text: str) -> None:
         self._write(sys.stderr, f"ps: {text}")
 
-    def news(self, text: str) -> None:
+    def info(self, text: str) -> None:
         if not self._quiet:
             self.note(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
         if not self._quiet and seconds - self._printed_at >= self._every_s:
             self._printed_at = seconds
-            self._write(sys.stderr, f"ps: {summary(status, seconds, share)}")
+            self._write(sys.stderr, f"ps: {format_progress(status, seconds, share)}")
 
     def close(self) -> None:
         pass
 
     def _write(self, file: Any, text: str) -> None:
         with self._lock:
-            write(file, text)
+            write_line(file, text)
 
 
-def write(file: Any, text: str) -> None:
+def write_line(file: Any, text: str) -> None:
     """Print a line, dropping it on I/O errors so that a closed pipe or full disk cannot end the run."""
     with suppress(OSError):
         try:
@@ -94,7 +94,7 @@ def _discard_buffer(file: Any) -> None:
         os.close(null_fd)
 
 
-class Live:
+class LiveView:
     """A view with a status table pinned below the scrolling output. Writes to a closed terminal are ignored."""
 
     def __init__(self, console: Console) -> None:
@@ -115,46 +115,46 @@ class Live:
         with suppress(OSError):
             self._console.print(f"ps: {text}", style="yellow", markup=False, highlight=False, soft_wrap=True)
 
-    def news(self, text: str) -> None:
+    def info(self, text: str) -> None:
         self.note(text)
 
     def update(self, status: Mapping[str, Any], seconds: float, share: float | None) -> None:
         with suppress(OSError):
-            self._live.update(table(status, seconds, share, rows=max(4, self._console.height - 8)), refresh=True)
+            self._live.update(render_table(status, seconds, share, rows=max(4, self._console.height - 8)), refresh=True)
 
     def close(self) -> None:
         with suppress(OSError):
             self._live.stop()
 
 
-def open_view(quiet: bool) -> View:
+def open_view(quiet: bool) -> RunView:
     """Return the live view if stdout is a capable terminal and `quiet` is false, otherwise the plain view."""
     if quiet or not sys.stdout.isatty() or os.environ.get("TERM", "dumb") in ("dumb", "unknown"):
-        return Plain(quiet)
+        return PlainView(quiet)
     from rich.console import Console  # imported lazily: takes 40 ms; honors NO_COLOR
 
-    return Live(Console(highlight=False))
+    return LiveView(Console(highlight=False))
 
 
-def summary(status: Mapping[str, Any], seconds: float, share: float | None) -> str:
+def format_progress(status: Mapping[str, Any], seconds: float, share: float | None) -> str:
     """Format a progress line such as `12 s, clocks 40 to 44, loss=0.31`, with metrics averaged over workers."""
     clocks = [worker["clock"] for worker in status["workers"] if worker["state"] != "lost"] or [0]
     span = f"clock {clocks[0]}" if min(clocks) == max(clocks) else f"clocks {min(clocks)} to {max(clocks)}"
     lost = [str(worker["rank"]) for worker in status["workers"] if worker["state"] == "lost"]
     fields = [f"{seconds:.0f} s", span]
     fields += [f"{share:.0%} done"] if share is not None else []
-    fields += metrics(means(status))
+    fields += format_metrics(mean_metrics(status))
     fields += [f"lost: worker {', '.join(lost)}"] if lost else []
     return ", ".join(fields)
 
 
-def metrics(values: Mapping[str, float]) -> list[str]:
+def format_metrics(values: Mapping[str, float]) -> list[str]:
     """Format the first few metrics as `name=value`, followed by a count of any omitted ones."""
-    texts = [f"{name}={value:.4g}" for name, value in islice(values.items(), METRICS)]
-    return texts + ([f"{len(values) - METRICS} more"] if len(values) > METRICS else [])
+    texts = [f"{name}={value:.4g}" for name, value in islice(values.items(), METRICS_SHOWN)]
+    return texts + ([f"{len(values) - METRICS_SHOWN} more"] if len(values) > METRICS_SHOWN else [])
 
 
-def means(status: Mapping[str, Any]) -> dict[str, float]:
+def mean_metrics(status: Mapping[str, Any]) -> dict[str, float]:
     """Average the latest value of each metric over the workers that logged it."""
     values: dict[str, list[float]] = {}
     for worker in status["workers"]:
@@ -163,7 +163,7 @@ def means(status: Mapping[str, Any]) -> dict[str, float]:
     return {name: sum(samples) / len(samples) for name, samples in values.items()}
 
 
-def table(status: Mapping[str, Any], seconds: float, share: float | None, rows: int) -> RenderableType:
+def render_table(status: Mapping[str, Any], seconds: float, share: float | None, rows: int) -> RenderableType:
     """Render the live status table. If there are more than `rows` workers, show only the slowest."""
     from rich.console import Group
     from rich.table import Table
@@ -171,7 +171,7 @@ def table(status: Mapping[str, Any], seconds: float, share: float | None, rows: 
 
     title = f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
     if share is not None:
-        title += f"  {'━' * round(BAR * share)}{'╌' * (BAR - round(BAR * share))} {share:.0%}"
+        title += f"  {'━' * round(BAR_WIDTH * share)}{'╌' * (BAR_WIDTH - round(BAR_WIDTH * share))} {share:.0%}"
     if status["stopped"]:
         title += f"  {str(status['stopped']).partition(chr(10))[0]}"
     grid = Table("", "", "", "", box=None, show_header=False, pad_edge=False, padding=(0, 2, 0, 0))
@@ -179,7 +179,7 @@ def table(status: Mapping[str, Any], seconds: float, share: float | None, rows: 
     if len(workers) > rows:
         workers = sorted(workers, key=lambda worker: int(worker["clock"]))[:rows]
     for worker in workers:
-        logged = "  ".join(metrics(worker["logged"]))
+        logged = "  ".join(format_metrics(worker["logged"]))
         grid.add_row(f"worker {worker['rank']}", worker["state"], f"clock {worker['clock']}", logged)
     if len(workers) < len(status["workers"]):
         grid.add_row("...", "", "", f"{len(status['workers']) - len(workers)} more (slowest shown)")

@@ -12,8 +12,8 @@ from pathlib import Path
 
 LINE_BYTES = 64 * 1024  # longer lines are split
 CHUNK_BYTES = 64 * 1024  # pipe capacity
-SO_FAR_S = 5.0  # interval for showing an unterminated line, such as a progress bar
-SO_FAR_BYTES = 1024  # longer unterminated lines are assumed to be text still being written
+PARTIAL_LINE_S = 5.0  # interval for showing an unterminated line, such as a progress bar
+PARTIAL_LINE_BYTES = 1024  # longer unterminated lines are assumed to be text still being written
 TAIL_LINES = 200  # kept in memory per child, so that failure reports work without log files
 
 _TRACEBACK = "Traceback (most recent call last):"
@@ -50,7 +50,7 @@ class LogFile:
         self._warn(f"Cannot write {self.path}: {error.strerror or error}. The run continues without this log.")
 
 
-class Stream:
+class ChildOutput:
     """The output of one child process, split into lines."""
 
     def __init__(self, name: str, fd: int, log: LogFile | None) -> None:
@@ -60,7 +60,7 @@ class Stream:
         self._partial = b""
         self._started_at = self._shown_at = float("-inf")  # both refer to the unterminated line
 
-    def lines(self, data: bytes) -> list[str]:
+    def feed(self, data: bytes) -> list[str]:
         """Consume `data` and return the completed lines. Empty `data` means end of file and flushes the remainder."""
         *complete, self._partial = (self._partial + data).split(b"\n")
         if (not data and self._partial) or len(self._partial) > LINE_BYTES:
@@ -77,7 +77,7 @@ class Stream:
             self._partial = b"\r" + last + b"\r" * self._partial.endswith(b"\r")
         return decoded
 
-    def so_far(self, now: float) -> str | None:
+    def partial_line(self, now: float) -> str | None:
         """Return the unterminated line if it is due for display, or None. A new progress bar is due immediately."""
         if not self._partial:
             self._started_at = float("-inf")
@@ -86,19 +86,19 @@ class Stream:
             self._started_at = now
         since = self._shown_at if self._partial.startswith(b"\r") else max(self._shown_at, self._started_at)
         text = self._partial.strip(b"\r").decode(errors="replace")
-        if now - since < SO_FAR_S or len(self._partial) > SO_FAR_BYTES or not text.strip():
+        if now - since < PARTIAL_LINE_S or len(self._partial) > PARTIAL_LINE_BYTES or not text.strip():
             return None
         self._shown_at = now
         return text
 
 
-class Output:
+class OutputReader:
     """A background thread that drains all children's pipes, so that no child blocks on its output."""
 
     def __init__(self, show: Callable[[str, str], None]) -> None:
         """Start the reader thread, which calls `show(name, line)` for every line."""
         self._show = show
-        self._new: deque[Stream] = deque()
+        self._new: deque[ChildOutput] = deque()
         self._closing = False
         self._wake_r, self._wake_w = os.pipe()
         self._selector = selectors.DefaultSelector()
@@ -106,9 +106,9 @@ class Output:
         self._thread = threading.Thread(target=self._run, name="ps output", daemon=True)
         self._thread.start()
 
-    def add(self, name: str, fd: int, log: LogFile | None) -> Stream:
+    def add(self, name: str, fd: int, log: LogFile | None) -> ChildOutput:
         """Start reading a child's pipe. Takes ownership of `fd` and `log` and closes them at end of file."""
-        stream = Stream(name, fd, log)
+        stream = ChildOutput(name, fd, log)
         self._new.append(stream)
         os.write(self._wake_w, b".")
         return stream
@@ -137,18 +137,18 @@ class Output:
             if key.data is not None:
                 self._close_stream(key.data)
 
-    def _read(self, stream: Stream) -> None:
+    def _read(self, stream: ChildOutput) -> None:
         data = os.read(stream.fd, CHUNK_BYTES)
         if data and stream.log is not None:
             stream.log.write(data)
-        for line in stream.lines(data):
+        for line in stream.feed(data):
             self._show(stream.name, line)
-        if (partial_line := stream.so_far(time.monotonic())) is not None:
+        if (partial_line := stream.partial_line(time.monotonic())) is not None:
             self._show(stream.name, partial_line)
         if not data:
             self._close_stream(stream)
 
-    def _close_stream(self, stream: Stream) -> None:
+    def _close_stream(self, stream: ChildOutput) -> None:
         self._selector.unregister(stream.fd)
         os.close(stream.fd)
         if stream.log is not None:
@@ -156,7 +156,7 @@ class Output:
         stream.ended.set()
 
 
-def last_words(tail: list[str], lines: int = 20) -> list[str]:
+def error_tail(tail: list[str], lines: int = 20) -> list[str]:
     """Return the output from the last traceback onward, including chained exceptions, or else the last `lines`
     lines.
     """

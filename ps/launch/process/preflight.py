@@ -14,7 +14,7 @@ WAIT_S = 60.0  # default time that the first worker waits for the last
 PROCESS_BYTES = 40 << 20  # private memory per process, excluding parameters
 
 
-def check_room(config: RunConfig) -> None:
+def check_capacity(config: RunConfig) -> None:
     """Raise ConfigError if the run's processes cannot start within the timeout or fit in memory."""
     count, cores, free = config.workers + config.servers, len(os.sched_getaffinity(0)), available_bytes()
     seconds = max(config.timeout_s, WAIT_S)

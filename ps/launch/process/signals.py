@@ -11,10 +11,10 @@ from pathlib import Path
 from types import FrameType, TracebackType
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
-LOOK_S = 0.5  # interval at which the watcher thread checks whether to exit
+POLL_S = 0.5  # interval at which the watcher thread checks whether to exit
 
 
-class Asked:
+class SignalWatcher:
     """A context manager that records the first SIGTERM or SIGINT and its sender, to allow a graceful shutdown.
 
     Enter it in the main thread before other threads start. A signal calls `wake`, possibly from another thread. The
@@ -22,16 +22,16 @@ class Asked:
     explanation. After `restore_handlers`, a second signal has its usual effect.
     """
 
-    def __init__(self, obeys: int = -1) -> None:
-        self._launcher_pid = obeys
-        self.by = ""  # such as "SIGTERM from pid 7 (bash) on host4"; empty until a signal arrives
+    def __init__(self, launcher_pid: int = -1) -> None:
+        self._launcher_pid = launcher_pid
+        self.received = ""  # such as "SIGTERM from pid 7 (bash) on host4"; empty until a signal arrives
         self.number = 0
         self.is_failing = False  # if true, ignore signals to preserve the failure's exit code
         self.wake: Callable[[], None] | None = None
         self._exited = threading.Event()
         self._previous_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
 
-    def __enter__(self) -> Asked:
+    def __enter__(self) -> SignalWatcher:
         # Block the signals here and in all future threads, so that only the watcher receives them and learns the
         # sender. A library thread that already exists may still receive one; the handler then records it without a
         # sender.
@@ -43,9 +43,9 @@ class Asked:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         self._exited.set()
         if not self.is_failing:
-            self.give_back()
+            self.restore_handlers()
 
-    def give_back(self) -> None:
+    def restore_handlers(self) -> None:
         """Restore the previous signal handlers and unblock the signals."""
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
@@ -56,23 +56,23 @@ class Asked:
         self._record_signal(number, "")
 
     def _watch(self) -> None:
-        while not self._exited.is_set() and not self.by:
-            info = signal.sigtimedwait(SIGNALS, LOOK_S)
+        while not self._exited.is_set() and not self.received:
+            info = signal.sigtimedwait(SIGNALS, POLL_S)
             if info is not None and info.si_signo in SIGNALS:  # attaching a debugger can yield a garbage result
                 if info.si_pid == self._launcher_pid and not self.is_failing:
                     os._exit(128 + info.si_signo)
-                self._record_signal(info.si_signo, f" from {sender(info.si_pid)}")
+                self._record_signal(info.si_signo, f" from {describe_sender(info.si_pid)}")
 
     def _record_signal(self, number: int, origin: str) -> None:
-        if not self.by and not self.is_failing:
+        if not self.received and not self.is_failing:
             self.number = int(number)
-            self.by = f"{signal.Signals(number).name}{origin} on {socket.gethostname()}"
+            self.received = f"{signal.Signals(number).name}{origin} on {socket.gethostname()}"
             if self.wake is None:
                 os._exit(128 + self.number)
             self.wake()
 
 
-def sender(pid: int) -> str:
+def describe_sender(pid: int) -> str:
     """Describe the sender of a signal, as in `pid 7 (bash)`."""
     if pid == 0:
         return "the kernel (a terminal's Ctrl-C) or outside of this container"

@@ -21,29 +21,29 @@ from types import FrameType
 
 from ps.launch.process import orphans as guard
 from ps.launch.process.exit_fd import exit_fd
-from ps.launch.process.output import LogFile, Output, Stream
+from ps.launch.process.output import ChildOutput, LogFile, OutputReader
 
 GRACE_S = 5.0  # delay between SIGTERM and SIGKILL
 CLOSE_S = 10.0  # maximum wait after SIGKILL; only a process stuck in the kernel takes longer
 DRAIN_S = 1.0  # maximum wait for an exited child's output; a process that left its group may hold the pipe open
-CATCH = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that stop the run
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)  # signals that stop the run
 
 _GUARD = (sys.executable, "-I", "-S", guard.__file__)
 
 
 @dataclass(frozen=True)
-class Exit:
+class ProcessExit:
     """The exit status, resource usage and last output of a child process."""
 
     name: str
     code: int  # negative: killed by that signal
-    asked: bool  # whether the supervisor requested the exit
+    requested: bool  # whether the supervisor requested the exit
     cpu_s: float  # user + system time, including reaped descendants
     tail: list[str]  # last lines of output
     peak_mb: float = 0.0  # peak resident memory in 10^6 bytes; 0 if unknown
 
     @property
-    def words(self) -> str:
+    def description(self) -> str:
         """A description such as `exit code 1` or `killed by SIGKILL`."""
         if self.code >= 0:
             return f"exit code {self.code}"
@@ -64,9 +64,9 @@ class Child:
 
     name: str
     process: subprocess.Popen[bytes]
-    ended: int  # descriptor that becomes readable on exit
-    stream: Stream
-    asked: bool = False
+    exit_fd: int  # descriptor that becomes readable on exit
+    stream: ChildOutput
+    exit_requested: bool = False
     kill_at: float = float("inf")
 
     def signal(self, number: int) -> None:
@@ -96,10 +96,10 @@ class Supervisor:
             drain_s: Maximum wait for the remaining output of an exited child.
         """
         self.signals: list[int] = []  # caught so far
-        self.ended: list[Exit] = []  # in order of exit
+        self.exits: list[ProcessExit] = []  # in order of exit
         self._warn, self._log_dir, self._grace_s, self._drain_s = warn, log_dir, grace_s, drain_s
         self._children: dict[str, Child] = {}
-        self._output = Output(show)
+        self._output = OutputReader(show)
         self._selector = selectors.DefaultSelector()
         self._previous_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
         self._wake_r = self._wake_w = self._previous_wakeup_fd = -1
@@ -141,10 +141,10 @@ class Supervisor:
         log = None if self._log_dir is None else LogFile(self._log_dir / f"{name.replace(' ', '-')}.log", self._warn)
         child = Child(name, process, exit_fd(process.pid), self._output.add(name, read, log))
         self._children[name] = child
-        self._selector.register(child.ended, selectors.EVENT_READ, child)
+        self._selector.register(child.exit_fd, selectors.EVENT_READ, child)
         return process.pid
 
-    def wait(self, timeout: float) -> list[Exit]:
+    def wait(self, timeout: float) -> list[ProcessExit]:
         """Wait until a child exits and return the new exits. Return an empty list on timeout or a caught signal."""
         deadline = time.monotonic() + timeout
         while True:
@@ -165,15 +165,15 @@ class Supervisor:
     def terminate(self, names: Collection[str] | None = None) -> None:
         """Send SIGTERM to the named children (default: all). `wait` sends SIGKILL after the grace period."""
         for child in self._select_children(names):
-            if not child.asked:
-                child.asked, child.kill_at = True, time.monotonic() + self._grace_s
+            if not child.exit_requested:
+                child.exit_requested, child.kill_at = True, time.monotonic() + self._grace_s
                 child.signal(signal.SIGTERM)
                 child.signal(signal.SIGCONT)  # a stopped process cannot handle SIGTERM
 
     def kill(self, names: Collection[str] | None = None) -> None:
         """Send SIGKILL to the named children (default: all)."""
         for child in self._select_children(names):
-            child.asked = True
+            child.exit_requested = True
             child.signal(signal.SIGKILL)
 
     def signal(self, name: str, number: int) -> None:
@@ -206,19 +206,21 @@ class Supervisor:
     def _select_children(self, names: Collection[str] | None) -> list[Child]:
         return [child for name, child in self._children.items() if names is None or name in names]
 
-    def _reap(self, child: Child) -> Exit:
+    def _reap(self, child: Child) -> ProcessExit:
         """Kill the rest of an exited child's process group, then reap it. This order prevents reuse of the group id."""
         child.signal(signal.SIGKILL)
         self._notify_guard(f"-{child.process.pid}\n")
         _, status, usage = os.wait4(child.process.pid, 0)
         code = os.waitstatus_to_exitcode(status)
         child.process.returncode = code  # prevents Popen's ResourceWarning
-        self._selector.unregister(child.ended)
-        os.close(child.ended)
+        self._selector.unregister(child.exit_fd)
+        os.close(child.exit_fd)
         del self._children[child.name]
         child.stream.ended.wait(self._drain_s)
         cpu_s, peak_mb = usage.ru_utime + usage.ru_stime, usage.ru_maxrss * 1024 / 1e6
-        self.ended.append(exit := Exit(child.name, code, child.asked, cpu_s, list(child.stream.tail), peak_mb))
+        self.exits.append(
+            exit := ProcessExit(child.name, code, child.exit_requested, cpu_s, list(child.stream.tail), peak_mb)
+        )
         return exit
 
     def _notify_guard(self, line: str) -> None:
@@ -238,7 +240,7 @@ class Supervisor:
         os.set_blocking(self._wake_w, False)
         self._previous_wakeup_fd = signal.set_wakeup_fd(self._wake_w, warn_on_full_buffer=False)
         self._selector.register(self._wake_r, selectors.EVENT_READ, None)
-        for number in CATCH:
+        for number in STOP_SIGNALS:
             if number == signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
                 continue  # respect nohup
             self._previous_handlers[number] = signal.signal(number, lambda number, _: self.signals.append(number))

@@ -7,38 +7,40 @@ from contextlib import suppress
 from functools import partial
 
 from ps import wire
-from ps.cluster.processes import ClusterPort
-from ps.control.handshake import Welcome
+from ps.cluster.processes import ClusterDriver
+from ps.control.handshake import ControlWelcome
 from ps.errors import FrameError, OutboxFull
-from ps.launch.process.signals import Asked
-from ps.messages import Fed, Follow, Had, Lead, Probe
+from ps.launch.process.signals import SignalWatcher
+from ps.messages import Probe, Promote, ReplicationAck, ReplicationEntry, SyncRequest
 from ps.server.build import build_follower, build_server
-from ps.server.replication.stream import Receiving
+from ps.server.replication.stream import ReplicationReceiver
 from ps.server.runtime import Server
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, PeerId, server_peer
-from ps.web.probes import Own
+from ps.web.probes import ProcessProbes
 
-ASK_S = 0.2  # retry interval for the initial sync request
+SYNC_RETRY_S = 0.2  # retry interval for the initial sync request
 IDLE_S = 0.5
 
 
-def follow(port: ClusterPort, welcome: Welcome, signals: Asked | None, probes: Own) -> Server | None:
+def run_follower(
+    port: ClusterDriver, welcome: ControlWelcome, signals: SignalWatcher | None, probes: ProcessProbes
+) -> Server | None:
     """Replicate the primary until failover and return the promoted server, or None if this process must stop first."""
     shard, config = welcome.shard, welcome.config
     primary, requested_at = server_peer(shard), 0.0
-    receiver = Receiving(shard, welcome.seat, partial(build_follower, config, port.empty))
-    port.is_known_as(PeerId(f"follower:{welcome.seat}"))
-    port.follows(shard, welcome.servers[shard])
+    receiver = ReplicationReceiver(shard, welcome.seat, partial(build_follower, config, port.empty))
+    port.set_address(PeerId(f"follower:{welcome.seat}"))
+    port.follow_primary(shard, welcome.servers[shard])
     not_ready = partial(_not_ready_reason, receiver)
-    probes.joined(f"follower of server {shard}", lacks=not_ready, idle_s=lambda: port.link.idle_s)
+    probes.mark_joined(f"follower of server {shard}", unready_reason=not_ready, idle_s=lambda: port.link.idle_s)
     early: list[tuple[PeerId, Message]] = []  # from workers that learned of the failover before this server
-    while not (signals is not None and signals.by) and not _should_exit(port, primary, config.timeout_s):
-        port.link.is_at_work()
-        if receiver.follower is None and time.monotonic() - requested_at > ASK_S:
+    while not (signals is not None and signals.received) and not _should_exit(port, primary, config.timeout_s):
+        port.link.mark_alive()
+        if receiver.follower is None and time.monotonic() - requested_at > SYNC_RETRY_S:
             requested_at = time.monotonic()
-            _send_to_primary(port, shard, receiver.asks())
-        item = port.transport.recv(ASK_S if receiver.follower is None else IDLE_S)
+            _send_to_primary(port, shard, receiver.sync_request())
+        item = port.transport.recv(SYNC_RETRY_S if receiver.follower is None else IDLE_S)
         if item is None:
             continue
         sender, message = item
@@ -50,41 +52,41 @@ def follow(port: ClusterPort, welcome: Welcome, signals: Asked | None, probes: O
         if sender not in (CONTROLLER, primary):
             early.append(item)
             continue
-        if isinstance(first, Lead):
+        if isinstance(first, Promote):
             assert receiver.follower is not None, "promoted before the initial sync"
-            port.leads(shard)
-            server = build_server(config, shard, welcome.job, port.send_nowait, led=receiver.follower)
+            port.become_primary(shard)
+            server = build_server(config, shard, welcome.job, port.send_nowait, promoted=receiver.follower)
             for peer, pending in [(CONTROLLER, Message(wire.encode(welcome.job, *rest))), *early]:
                 server.receive(peer, pending, time.monotonic())
             return server
-        if isinstance(first, Fed):
-            _send_to_primary(port, shard, receiver.take(first, message.buffers))
+        if isinstance(first, ReplicationEntry):
+            _send_to_primary(port, shard, receiver.receive(first, message.buffers))
         message.release()
     return None
 
 
-def _not_ready_reason(receiver: Receiving) -> str:
-    return "" if receiver.is_whole else "initial sync is not complete"
+def _not_ready_reason(receiver: ReplicationReceiver) -> str:
+    return "" if receiver.is_synced else "initial sync is not complete"
 
 
-def _should_exit(port: ClusterPort, primary: PeerId, timeout_s: float) -> bool:
+def _should_exit(port: ClusterDriver, primary: PeerId, timeout_s: float) -> bool:
     """Return whether the follower should exit.
 
     After losing the controller, it exits once the primary is unreachable too. If the controller may restart, it first
     waits `timeout_s`.
     """
-    if port.end is None or not port.end.gone:
+    if port.end is None or not port.end.lost:
         return port.end is not None
     try:
         port.send_nowait(primary, Message(wire.encode(port.transport.job, Probe(0))))  # connectivity check
     except Unreachable:
-        return not port.end.stays or time.monotonic() - port.ended_at > timeout_s
+        return not port.end.may_reconnect or time.monotonic() - port.ended_at > timeout_s
     except OutboxFull:
         pass
     return False
 
 
-def _send_to_primary(port: ClusterPort, shard: int, body: Follow | Had) -> None:
+def _send_to_primary(port: ClusterDriver, shard: int, body: SyncRequest | ReplicationAck) -> None:
     """Send a message to the primary, ignoring failures. A lost message is detected later as a sequence gap."""
     with suppress(Unreachable, OutboxFull):
         port.send_nowait(server_peer(shard), Message(wire.encode(port.transport.job, body)))

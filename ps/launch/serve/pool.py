@@ -6,27 +6,29 @@ import os
 import sys
 from contextlib import suppress
 
-from ps.launch.job.terminal import write
+from ps.launch.job.terminal import write_line
 from ps.launch.process.supervisor import Supervisor
 
-LOOK_S = 1.0
-MOVE_S = 60.0  # time allowed for shards to migrate to other machines after a signal
+POLL_S = 1.0
+MIGRATION_S = 60.0  # time allowed for shards to migrate to other machines after a signal
 
 
-def serve_many(count: int, host: str, flags: list[str]) -> int:
+def run_server_pool(count: int, host: str, flags: list[str]) -> int:
     """Run `count` servers until the job ends, restarting killed ones, and return the exit code.
 
     The first signal lets their shards migrate to other machines. A second signal kills the servers.
     """
     command = [sys.executable, "-P", "-m", "ps.cli.main", "server", "--listen", f"{host}:0", *flags]
     codes = [0]
-    with Supervisor(_show, lambda text: write(sys.stderr, f"psctl server: {text}"), None, MOVE_S) as supervisor:
+    with Supervisor(
+        _show, lambda text: write_line(sys.stderr, f"psctl server: {text}"), None, MIGRATION_S
+    ) as supervisor:
         for number in range(count):
             supervisor.start(f"process {number}", command, os.environ)
         while supervisor.running:
-            for exit in supervisor.wait(LOOK_S):
+            for exit in supervisor.wait(POLL_S):
                 if exit.code < 0 and not supervisor.signals:
-                    write(sys.stderr, f"psctl server: {exit.name} was {exit.words}. Starting a replacement.")
+                    write_line(sys.stderr, f"psctl server: {exit.name} was {exit.description}. Starting a replacement.")
                     supervisor.start(exit.name, command, os.environ)
                 codes.append(exit.code)
             if supervisor.signals:
@@ -36,4 +38,4 @@ def serve_many(count: int, host: str, flags: list[str]) -> int:
 
 def _show(name: str, line: str) -> None:
     with suppress(OSError):
-        write(sys.stderr, f"[{name}] {line}")
+        write_line(sys.stderr, f"[{name}] {line}")

@@ -11,66 +11,71 @@ from pathlib import Path
 from typing import NoReturn
 
 from ps import wire
-from ps.cluster.processes import JOIN_S, ClusterPort, figures_s, named, number
+from ps.cluster.processes import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
 from ps.config import RunConfig
 from ps.control.handshake import Hello, LinkEnd
-from ps.control.link import NotNeeded, Over
+from ps.control.link import JobEndedError, ServerNotNeededError
 from ps.errors import DeadlineError, Error, OutboxFull, StoppedError
-from ps.launch.process.signals import Asked
-from ps.launch.serve.follower import follow
+from ps.launch.process.signals import SignalWatcher
+from ps.launch.serve.follower import run_follower
 from ps.messages import Probe
 from ps.server.build import build_server
 from ps.server.runtime import Server
 from ps.transport.base import Message, Unreachable
 from ps.transport.key import key_of_environment
 from ps.types import PeerId, server_peer, worker_peer
-from ps.web.probes import Own, own_of_process
+from ps.web.probes import ProcessProbes, process_probes
 
-SPARE_S = 1.0  # interval at which a standby server tries to join again
-SPARE_JOIN_S = 20.0  # a standby server exits if the controller is unreachable for this long
+STANDBY_RETRY_S = 1.0  # interval at which a standby server tries to join again
+STANDBY_JOIN_S = 20.0  # a standby server exits if the controller is unreachable for this long
 IDLE_S = 0.5  # interval at which an idle server checks whether to exit
 RETRY_S = 0.005  # retry interval for messages blocked by a slow receiver
 METRICS_S = 1.0  # interval for reporting metrics to the controller, unless PS_FIGURES_S is shorter
 
 
-def serve_shard(listen: str, advertise: str, signals: Asked | None, record: Path | None) -> LinkEnd | None:
+def serve_shard(listen: str, advertise: str, signals: SignalWatcher | None, record: Path | None) -> LinkEnd | None:
     """Serve until the job ends, rejoining after being replaced and retrying while on standby.
 
     See `ps.launch.server.serve` for the arguments, which the caller must have validated.
     """
-    probes, logged_reason = own_of_process(key_of_environment(), insecure=True), ""
+    probes, logged_reason = process_probes(key_of_environment(), insecure=True), ""
     while True:
         if signals is not None:
             signals.wake = None
-        probes.left()
+        probes.mark_left()
         try:
-            end = _serve_once(listen, advertise, signals, record, probes, SPARE_JOIN_S if logged_reason else JOIN_S)
-            if end is None or not end.again or (signals is not None and signals.by):
+            end = _serve_once(listen, advertise, signals, record, probes, STANDBY_JOIN_S if logged_reason else JOIN_S)
+            if end is None or not end.may_rejoin or (signals is not None and signals.received):
                 return end
             reason = f"{end.reason.rstrip('.')}. Rejoining as a new server."
-        except NotNeeded as error:
+        except ServerNotNeededError as error:
             reason = str(error)
-            time.sleep(SPARE_S)
+            time.sleep(STANDBY_RETRY_S)
         except (StoppedError, DeadlineError) as error:
             if not logged_reason:
                 raise
-            failed = isinstance(error, Over) and error.failed
-            return LinkEnd(str(error), failed, gone=isinstance(error, DeadlineError))
+            failed = isinstance(error, JobEndedError) and error.failed
+            return LinkEnd(str(error), failed, lost=isinstance(error, DeadlineError))
         if reason != logged_reason:
             print(f"ps server: {reason}", file=sys.stderr, flush=True)
         logged_reason = reason
 
 
 def _serve_once(
-    listen: str, advertise: str, signals: Asked | None, record: Path | None, probes: Own, join_s: float
+    listen: str,
+    advertise: str,
+    signals: SignalWatcher | None,
+    record: Path | None,
+    probes: ProcessProbes,
+    join_s: float,
 ) -> LinkEnd | None:
-    port = ClusterPort(PeerId("server"), key_of_environment())
+    port = ClusterDriver(PeerId("server"), key_of_environment())
     try:
         endpoint = port.transport.listen(listen if "://" in listen else f"tcp://{listen}")
         if advertise:
             endpoint = f"tcp://{advertise}:{endpoint.rpartition(':')[2]}"
-        hello = Hello("server", data_address=endpoint, shard=number("PS_SHARD", -1))
-        address, hello, _ = named(hello)
+        hello = Hello("server", data_address=endpoint, shard=int_from_env("PS_SHARD", -1))
+        address, hello, _ = join_args_from_env(hello)
         welcome = port.join(address, hello, join_s)
     except BaseException:
         port.transport.close()
@@ -80,12 +85,12 @@ def _serve_once(
         if signals is not None:
             signals.wake = port.transport.wake
         if welcome.servers.get(welcome.shard, endpoint) != endpoint:  # the shard already has a primary
-            server = follow(port, welcome, signals, probes)
+            server = run_follower(port, welcome, signals, probes)
         else:
             job, send = welcome.job, port.send_nowait
             server = build_server(config, welcome.shard, job, send, record=record, empty=port.empty)
         if server is not None:
-            probes.joined(
+            probes.mark_joined(
                 server_peer(welcome.shard),
                 server.metrics,
                 partial(_not_ready_reason, server, config),
@@ -104,22 +109,22 @@ def _serve_once(
 
 def _not_ready_reason(server: Server, config: RunConfig) -> str:
     """Return why the readiness probe fails (replication is on, but no follower is in sync), or "" if ready."""
-    return "no follower is in sync yet" if config.replicas > 1 and server.is_alone else ""
+    return "no follower is in sync yet" if config.replicas > 1 and server.is_only_replica else ""
 
 
-def _serve_loop(port: ClusterPort, server: Server, config: RunConfig, signals: Asked | None) -> None:
-    metrics_s, reported_at = figures_s(METRICS_S), 0.0
+def _serve_loop(port: ClusterDriver, server: Server, config: RunConfig, signals: SignalWatcher | None) -> None:
+    metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
     active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = float("inf")
     while not _should_exit(port.end, server, time.monotonic() - active_at > config.timeout_s):
-        if signals is not None and signals.by and leave_at == float("inf"):
+        if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
             _announce_shutdown(port, signals)
         if time.monotonic() >= leave_at or (leave_at < float("inf") and port.end is not None):
             return
         item = port.transport.recv(RETRY_S if server.has_unsent else min(IDLE_S, metrics_s))
         now = time.monotonic()
-        port.link.is_at_work()
+        port.link.mark_alive()
         is_activity = item is not None and not item[0].startswith("follower:")  # followers' probes are not activity
         if is_activity or port.end is None or (now - active_at > config.timeout_s and _has_workers(port, server)):
             active_at = now
@@ -133,7 +138,7 @@ def _serve_loop(port: ClusterPort, server: Server, config: RunConfig, signals: A
             port.send_metrics(server.snapshot_metrics())
 
 
-def _has_workers(port: ClusterPort, server: Server) -> bool:
+def _has_workers(port: ClusterDriver, server: Server) -> bool:
     """Return whether any live worker is still connected. A worker may be silent for a long time while computing."""
     for rank in [rank for rank, is_live in enumerate(server.shard.ledger.live_W) if is_live]:
         try:
@@ -147,7 +152,7 @@ def _has_workers(port: ClusterPort, server: Server) -> bool:
     return False
 
 
-def _fail(port: ClusterPort, error: Exception) -> NoReturn:
+def _fail(port: ClusterDriver, error: Exception) -> NoReturn:
     """Print a fatal error, report it to the controller and raise SystemExit.
 
     Printing comes first, because the report causes all processes to be terminated.
@@ -157,18 +162,18 @@ def _fail(port: ClusterPort, error: Exception) -> NoReturn:
     else:
         traceback.print_exc()
     with suppress(Unreachable, OutboxFull):
-        port.link.leaving(f"{type(error).__name__}: {error}")
+        port.link.announce_leaving(f"{type(error).__name__}: {error}")
     raise SystemExit(1) from None
 
 
-def _announce_shutdown(port: ClusterPort, signals: Asked) -> None:
+def _announce_shutdown(port: ClusterDriver, signals: SignalWatcher) -> None:
     """Notify the controller that this server received a termination signal.
 
     The controller fails over or ends the job. If it was signaled too, it saves the parameters first.
     """
-    signals.give_back()  # a second signal terminates the process immediately
+    signals.restore_handlers()  # a second signal terminates the process immediately
     with suppress(Unreachable, OutboxFull):
-        port.link.leaving(f"it was asked to stop by {signals.by}")
+        port.link.announce_leaving(f"it was asked to stop by {signals.received}")
 
 
 def _should_exit(end: LinkEnd | None, server: Server, silent: bool) -> bool:
@@ -177,4 +182,4 @@ def _should_exit(end: LinkEnd | None, server: Server, silent: bool) -> bool:
     After losing the controller, it exits when the workers have timed out or left. If the controller may restart, it
     always waits for the timeout, because the parameters may still have to be saved.
     """
-    return end is not None and (not end.gone or silent or not (end.stays or any(server.shard.ledger.live_W)))
+    return end is not None and (not end.lost or silent or not (end.may_reconnect or any(server.shard.ledger.live_W)))

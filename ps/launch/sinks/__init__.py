@@ -12,10 +12,10 @@ from ps.launch.sinks.tensorboard import TensorBoard
 from ps.launch.sinks.wandb import WandB
 
 SINKS: dict[str, type[Sink]] = {"jsonl": JsonLines, "tensorboard": TensorBoard, "wandb": WandB, "mlflow": MLflow}
-LOG_TO = "jsonl"  # default for --log-to
+DEFAULT_SINKS = "jsonl"  # default for --log-to
 
 
-def sinks_of(text: str) -> dict[str, Sink]:
+def create_sinks(text: str) -> dict[str, Sink]:
     """Create the sinks in a comma-separated list. Raise ConfigError if one is unknown, repeated or not installed."""
     sinks: dict[str, Sink] = {}
     for name in (item.strip() for item in text.split(",")):
@@ -39,4 +39,4 @@ def _is_installed(package: str) -> bool:
     return spec is not None and spec.origin is not None
 
 
-__all__ = ["LOG_TO", "SINKS", "Sink", "Started", "sinks_of"]
+__all__ = ["DEFAULT_SINKS", "SINKS", "Sink", "Started", "create_sinks"]

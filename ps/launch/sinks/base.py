@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,7 @@ class Sink(ABC):
         """
 
     @abstractmethod
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         """Write a batch of new metric values.
 
         Args:
@@ -67,6 +67,6 @@ class Sink(ABC):
         """
 
 
-def by_worker(report: Report) -> str:
+def by_worker(report: MetricReport) -> str:
     """Return a metric name that includes the rank, such as `loss/worker_0`. Run-level names are unchanged."""
-    return report.name if report.rank == RUN else f"{report.name}/worker_{report.rank}"
+    return report.name if report.rank == RUN_RANK else f"{report.name}/worker_{report.rank}"

@@ -9,7 +9,7 @@ from io import FileIO
 from typing import Any
 
 from ps.launch.sinks.base import Sink, Started
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 from ps.strict_json import json_text
 
 
@@ -34,9 +34,9 @@ class JsonLines(Sink):
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._write({"event": "submitted", "script": script, "args": list(args), "by": by})
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         for seconds, rank, clock, name, value in reports:
-            worker = None if rank == RUN else rank
+            worker = None if rank == RUN_RANK else rank
             self._write({"time": round(seconds, 3), "rank": worker, "clock": clock, "name": name, "value": value})
 
     def end(self, outcome: Mapping[str, Any]) -> None:

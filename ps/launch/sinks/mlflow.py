@@ -12,7 +12,7 @@ from hashlib import sha256
 from typing import Any
 
 from ps.launch.sinks.base import Sink, Started, by_worker
-from ps.launch.stop_rules import Report
+from ps.launch.stop_rules import MetricReport
 
 EXPERIMENT = "ps"  # default for MLFLOW_EXPERIMENT_NAME
 METRICS_MAX = 1000  # per request
@@ -42,7 +42,7 @@ class MLflow(Sink):
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._client.set_tag(self._id, "submitted", f"{script} by {by}")
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         metrics = [
             self._metric(
                 _sanitize_name(by_worker(report)), report.value, self._milliseconds(report.seconds), report.clock

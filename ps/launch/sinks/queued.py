@@ -10,10 +10,10 @@ from collections.abc import Callable
 from ps.launch.sinks.base import Sink
 
 VALUES_MAX = 1 << 17  # queue capacity; twice what the controller buffers between polls
-Call = Callable[[Sink], None]
+SinkCall = Callable[[Sink], None]
 
 
-class Queued:
+class QueuedSink:
     """A sink behind a bounded queue. All methods must be called from one thread.
 
     If more than `values_max` values are pending, new ones are dropped and counted.
@@ -22,7 +22,7 @@ class Queued:
     def __init__(self, name: str, sink: Sink, values_max: int = VALUES_MAX) -> None:
         self.name, self.dropped = name, 0
         self._values_max = values_max
-        self._calls: deque[tuple[Call, int]] = deque()
+        self._calls: deque[tuple[SinkCall, int]] = deque()
         self._waiting = 0  # values in unfinished calls
         self._changed = threading.Condition()
         self._is_ending = False
@@ -31,7 +31,7 @@ class Queued:
         self._thread = threading.Thread(target=self._drain, args=(sink,), name=f"ps log to {name}", daemon=True)
         self._thread.start()
 
-    def put(self, call: Call, values: int = 0, last: bool = False) -> None:
+    def put(self, call: SinkCall, values: int = 0, last: bool = False) -> None:
         """Enqueue a sink call that carries `values` metric values, without blocking. `last` marks the final call."""
         with self._changed:
             self._is_ending = last
@@ -46,7 +46,7 @@ class Queued:
             self._calls.append((call, values))
             self._changed.notify()
 
-    def warnings(self) -> list[str]:
+    def take_warnings(self) -> list[str]:
         """Return and clear the pending warnings. The sink's thread never prints them itself."""
         with self._changed:
             pending, self._warnings = self._warnings, []

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ps.launch.sinks.base import Sink, Started
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 from ps.strict_json import json_text
 
 
@@ -28,7 +28,7 @@ class TensorBoard(Sink):
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._add_text("submitted", {"script": script, "args": args, "by": by}, 0.0)
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         for seconds, rank, clock, name, value in reports:
             self._add(rank, clock, seconds, tag=name, simple_value=value)
         for writer in self._writers.values():
@@ -45,8 +45,8 @@ class TensorBoard(Sink):
 
         markdown = "\n".join(f"    {line}" for line in json_text(dict(content), indent=1).splitlines())
         tensor = TensorProto(dtype="DT_STRING", string_val=[markdown.encode()])
-        self._add(RUN, 0, seconds, tag=tag, metadata=create_summary_metadata(tag, ""), tensor=tensor)
-        self._writers[RUN].flush()
+        self._add(RUN_RANK, 0, seconds, tag=tag, metadata=create_summary_metadata(tag, ""), tensor=tensor)
+        self._writers[RUN_RANK].flush()
 
     def _add(self, rank: int, clock: int, seconds: float, **value: Any) -> None:
         from tensorboard.compat.proto.event_pb2 import Event
@@ -54,6 +54,6 @@ class TensorBoard(Sink):
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
         if rank not in self._writers:
-            self._writers[rank] = EventFileWriter(str(self._folder / ("run" if rank == RUN else f"worker_{rank}")))
+            self._writers[rank] = EventFileWriter(str(self._folder / ("run" if rank == RUN_RANK else f"worker_{rank}")))
         summary = Summary(value=[Summary.Value(**value)])
         self._writers[rank].add_event(Event(wall_time=self._started_at + seconds, step=clock, summary=summary))

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from ps.launch.sinks.base import Sink, Started, by_worker
-from ps.launch.stop_rules import Report
+from ps.launch.stop_rules import MetricReport
 
 
 class WandB(Sink):
@@ -40,7 +40,7 @@ class WandB(Sink):
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._run.config.update({"script": script, "args": list(args)}, allow_val_change=True)
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         for report in reports:
             self._run.log({by_worker(report): report.value, "clock": report.clock})
 

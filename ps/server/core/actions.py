@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-from ps.server.core.log_records import Commit, Record, Stays
+from ps.server.core.log_records import Commit, PendingPushes, Record
 from ps.types import PeerId, frozen
 
 
 @frozen
-class Send:
+class ShardSend:
     """An action that sends a message without payload."""
 
     to: PeerId
@@ -20,27 +20,27 @@ class Send:
 
 
 @frozen
-class Keep:
+class RetainFrames:
     """An action that retains frames of the current push until they are committed or released.
 
     Frames are keyed by (worker, slice, sequence number).
     """
 
     worker: int
-    place_E: list[int]  # positions in the message
+    position_E: list[int]  # positions in the message
     slice_E: list[int]
     seq_E: list[int]
 
 
 @frozen
-class Drop:
+class ReleaseFrames:
     """An action that releases retained push frames, identified by (worker, slice, sequence number)."""
 
     keys: list[tuple[int, int, int]]
 
 
 @frozen
-class DropUnfinished:
+class ReleaseUnfinished:
     """An action that releases a worker's retained frames with sequence numbers above `kept_S` (one limit per slice)."""
 
     worker: int
@@ -48,14 +48,14 @@ class DropUnfinished:
 
 
 @frozen
-class Apply:
+class ApplyCommits:
     """An action that applies commits to the parameters. The runtime calls `Shard.on_applied` when it is done."""
 
     commits: list[Commit]
 
 
 @frozen
-class Answer:
+class AnswerPull:
     """An action that answers a pull with exact versions of slices, either current or retained.
 
     `slices` are local indices. `clock` is the requesting worker's clock and `mark_E` the view versions it holds. A
@@ -66,37 +66,37 @@ class Answer:
     id: int
     clock: int
     slices: list[int]
-    mark_E: list[int]
+    view_version_E: list[int]
     version_E: list[int]
     min_clock_E: list[int]
     lr: float
-    rate: float
+    lr_multiplier: float
 
 
 @frozen
-class Store:
+class StoreInitialValues:
     """An action that stores the current message's buffers, at the given positions, as initial slice values."""
 
-    place_E: list[int]
+    position_E: list[int]
     slice_E: list[int]
 
 
 @frozen
-class Entrust:
+class ReplicatePending:
     """An action that sends a worker's uncommitted pushes and their frames to the follower."""
 
-    stays: Stays
+    pending: PendingPushes
 
 
 @frozen
-class Forget:
+class PruneVersions:
     """An action that frees the retained versions below `version_S` (one limit per slice), which no worker needs."""
 
     version_S: list[int]
 
 
 @frozen
-class Take:
+class CaptureSlices:
     """An action that adds the current state of slices to a checkpoint. `is_last` marks the shard's final slices."""
 
     cut: int
@@ -106,7 +106,7 @@ class Take:
 
 
 @frozen
-class Waited:
+class ReportPullWait:
     """An action that reports how long a pull by `worker` was blocked, and which worker (`waited_for`) unblocked it."""
 
     worker: int
@@ -115,5 +115,16 @@ class Waited:
 
 
 Action: TypeAlias = (
-    Send | Keep | Drop | DropUnfinished | Entrust | Apply | Answer | Store | Forget | Take | Waited | Record
+    ShardSend
+    | RetainFrames
+    | ReleaseFrames
+    | ReleaseUnfinished
+    | ReplicatePending
+    | ApplyCommits
+    | AnswerPull
+    | StoreInitialValues
+    | PruneVersions
+    | CaptureSlices
+    | ReportPullWait
+    | Record
 )

@@ -13,22 +13,22 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from ps.messages import Code
+from ps.messages import PushStatus
 from ps.server.core.log_records import (
-    Added,
+    ClockFinished,
     Commit,
-    Finished,
-    Initialised,
-    Joined,
-    Left,
     LrChanged,
+    PushRefused,
     Record,
-    Refused,
-    Resumed,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesRestored,
+    WorkerJoined,
+    WorkerLeft,
 )
 from ps.types import Array
 
-VERDICTS_KEPT = 64  # per worker and slice; more than a worker can have in flight for one slice
+RESULTS_RETAINED = 64  # per worker and slice; more than a worker can have in flight for one slice
 
 
 class Ledger:
@@ -38,60 +38,60 @@ class Ledger:
         self.ids_S: list[int] = []
         self.version_S: list[int] = []
         self.changed_S: list[int] = []  # last version whose commit contained a push
-        self.number_S: list[int] = []  # optimizer steps taken
+        self.steps_S: list[int] = []  # optimizer steps taken
         self.ready_S: list[bool] = []
-        self.unready = 0  # number of slices without initial values
+        self.uninitialized = 0  # number of slices without initial values
         self.clock_WS: list[list[int]] = [[] for _ in range(workers)]
-        self.last_WS: list[list[int]] = [[] for _ in range(workers)]  # last sequence number with a final result
+        self.last_seq_WS: list[list[int]] = [[] for _ in range(workers)]  # last sequence number with a final result
         # per worker: a ring buffer of push results for each slice
-        self.verdict_WSK = [array("q") for _ in range(workers)]
+        self.result_WSK = [array("q") for _ in range(workers)]
         # (worker, slice) -> clocks of applied pushes whose clock the worker has not finished
         self.ahead: dict[tuple[int, int], list[int]] = {}
         self.live_W = [True] * workers
         self.done_W = [False] * workers
         self.joined_W = [False] * workers  # whether the last Join added a member, as opposed to restarting one
         self.incarnation_W = [0] * workers
-        self.planned = workers
+        self.planned_workers = workers
         self.rates: list[LrChanged] = []
         # Per slice: the cached minimum clock of the live workers, and how many are at it (0 invalidates the cache).
         self._min_clock_S: list[int] = []
         self._at_min_S: list[int] = []
-        self.has_moved = True  # a minimum clock may have changed since the shard last cleared this flag
+        self.min_clock_changed = True  # a minimum clock may have changed since the shard last cleared this flag
         self._recount_workers()
 
     def apply(self, record: Record) -> None:
         """Update the ledger with one log record."""
         if isinstance(record, Commit):
             self._commit(record)
-        elif isinstance(record, Finished):
+        elif isinstance(record, ClockFinished):
             self._finish(record.worker, record.slices, record.clock)
         else:
             self._apply_rare(record)
 
     def _apply_rare(self, record: Record) -> None:
         match record:
-            case Refused(worker, index, seq, version):
+            case PushRefused(worker, index, seq, version):
                 self._store_result(worker, index, seq, -version - 1)
-            case Joined(worker, incarnation, clock_S):
-                self.make_room(worker)
+            case WorkerJoined(worker, incarnation, clock_S):
+                self.ensure_rank(worker)
                 self.joined_W[worker] = not self.live_W[worker]
                 self.live_W[worker], self.done_W[worker] = True, False
                 self.incarnation_W[worker] = incarnation
                 self.clock_WS[worker] = clock_S.copy()
                 self._recount_workers()
-            case Left(worker, incarnation, done):
-                self.make_room(worker)
+            case WorkerLeft(worker, incarnation, done):
+                self.ensure_rank(worker)
                 self.live_W[worker], self.done_W[worker] = False, done
                 self.incarnation_W[worker] = incarnation
                 self._recount_workers()
-            case Added():
+            case SlicesAdded():
                 self._add(record)
-            case Initialised(slices):
+            case SlicesInitialized(slices):
                 self._mark_ready(slices)
-            case Resumed(slices, number_E, ahead):
+            case SlicesRestored(slices, number_E, ahead):
                 self._mark_ready(slices)
                 for index, number in zip(slices, number_E, strict=True):
-                    self.number_S[index] = number
+                    self.steps_S[index] = number
                 for worker, index, clock in ahead:
                     self.ahead.setdefault((worker, index), []).append(clock)
             case LrChanged():
@@ -101,10 +101,10 @@ class Ledger:
             case _:
                 pass  # the remaining records affect only the parameter store
 
-    def verdict(self, worker: int, index: int, seq: int) -> tuple[Code, int]:
+    def push_result(self, worker: int, index: int, seq: int) -> tuple[PushStatus, int]:
         """Return the stored (code, version) of a push that already has a final result."""
-        stored = self.verdict_WSK[worker][index * VERDICTS_KEPT + seq % VERDICTS_KEPT]
-        return (Code.APPLIED, stored) if stored >= 0 else (Code.LATE, -stored - 1)
+        stored = self.result_WSK[worker][index * RESULTS_RETAINED + seq % RESULTS_RETAINED]
+        return (PushStatus.APPLIED, stored) if stored >= 0 else (PushStatus.LATE, -stored - 1)
 
     def _recount_workers(self) -> None:
         """Recompute the worker counts after a membership change.
@@ -115,7 +115,7 @@ class Ledger:
         """
         self.live = sum(self.live_W)
         self.first_live = self.live_W.index(True) if self.live else 0
-        self.sharing = max(self.live, min(self.live + sum(self.done_W), self.planned), 1)
+        self.effective_workers = max(self.live, min(self.live + sum(self.done_W), self.planned_workers), 1)
         self._live_rows: list[list[int]] = []  # rows of `clock_WS`, collected lazily
         self._at_min_S = [0] * len(self.ids_S)
 
@@ -148,7 +148,7 @@ class Ledger:
                 return change.lr
         return scheduled
 
-    def make_room(self, worker: int) -> None:
+    def ensure_rank(self, worker: int) -> None:
         """Extend the per-worker state up to this rank. Added workers are not live."""
         missing, slices = worker + 1 - len(self.live_W), len(self.ids_S)
         for _ in range(missing):
@@ -157,18 +157,18 @@ class Ledger:
             self.joined_W.append(False)
             self.incarnation_W.append(0)
             self.clock_WS.append([0] * slices)
-            self.last_WS.append([0] * slices)
-            self.verdict_WSK.append(_zeros(slices * VERDICTS_KEPT))
+            self.last_seq_WS.append([0] * slices)
+            self.result_WSK.append(_zeros(slices * RESULTS_RETAINED))
 
     # ---- serialization ----
 
     def arrays(self) -> list[Array]:
         """Export the ledger as arrays for `restore`, except for `rates` and `ahead`."""
-        rows = (self.ids_S, self.version_S, self.number_S, self.ready_S)
+        rows = (self.ids_S, self.version_S, self.steps_S, self.ready_S)
         members = (self.live_W, self.done_W, self.joined_W, self.incarnation_W)
         workers, slices = len(self.live_W), len(self.ids_S)
-        matrices = [np.array(field, np.int64).reshape(workers, slices) for field in (self.clock_WS, self.last_WS)]
-        results = np.frombuffer(b"".join(self.verdict_WSK), np.int64).reshape(workers, slices * VERDICTS_KEPT)
+        matrices = [np.array(field, np.int64).reshape(workers, slices) for field in (self.clock_WS, self.last_seq_WS)]
+        results = np.frombuffer(b"".join(self.result_WSK), np.int64).reshape(workers, slices * RESULTS_RETAINED)
         return [*(np.array(field, np.int64) for field in (*rows, *members)), *matrices, results]
 
     def restore(
@@ -180,14 +180,14 @@ class Ledger:
     ) -> None:
         """Replace this ledger's contents with those exported by another ledger."""
         ids, version, number, ready, live, done, joined, incarnation, clock, last, results = arrays
-        self.ids_S, self.version_S, self.number_S = ids.tolist(), version.tolist(), number.tolist()
+        self.ids_S, self.version_S, self.steps_S = ids.tolist(), version.tolist(), number.tolist()
         self.ready_S, self.live_W = (ready > 0).tolist(), (live > 0).tolist()
         self.done_W, self.joined_W = (done > 0).tolist(), (joined > 0).tolist()
-        self.incarnation_W, self.clock_WS, self.last_WS = incarnation.tolist(), clock.tolist(), last.tolist()
-        self.verdict_WSK = [array("q", row.tobytes()) for row in results]
-        self.planned, self.rates, self.ahead = planned, rates, ahead
+        self.incarnation_W, self.clock_WS, self.last_seq_WS = incarnation.tolist(), clock.tolist(), last.tolist()
+        self.result_WSK = [array("q", row.tobytes()) for row in results]
+        self.planned_workers, self.rates, self.ahead = planned, rates, ahead
         self.changed_S = self.version_S.copy()  # an upper bound
-        self.unready = self.ready_S.count(False)
+        self.uninitialized = self.ready_S.count(False)
         self._min_clock_S = [0] * len(self.ids_S)
         self._recount_workers()
 
@@ -201,14 +201,14 @@ class Ledger:
 
     def _commit(self, commit: Commit) -> None:
         index, version, clock = commit.slice, commit.version, commit.clock
-        self.version_S[index], self.number_S[index] = version, commit.number
+        self.version_S[index], self.steps_S[index] = version, commit.number
         if commit.contributions:
             self.changed_S[index] = version
         # synchronous commits advance the clocks below instead
-        track_ahead, offset = not commit.finished, index * VERDICTS_KEPT
+        track_ahead, offset = not commit.finished, index * RESULTS_RETAINED
         for push in commit.contributions:
-            worker, seq, last_S = push.worker, push.seq, self.last_WS[push.worker]
-            self.verdict_WSK[worker][offset + seq % VERDICTS_KEPT] = version
+            worker, seq, last_S = push.worker, push.seq, self.last_seq_WS[push.worker]
+            self.result_WSK[worker][offset + seq % RESULTS_RETAINED] = version
             if seq > last_S[index]:
                 last_S[index] = seq
             # overrides (weight 0) are safe to repeat, so they are not tracked
@@ -225,8 +225,8 @@ class Ledger:
             self._at_min_S[index] = 0
 
     def _store_result(self, worker: int, index: int, seq: int, stored: int) -> None:
-        self.verdict_WSK[worker][index * VERDICTS_KEPT + seq % VERDICTS_KEPT] = stored
-        last_S = self.last_WS[worker]
+        self.result_WSK[worker][index * RESULTS_RETAINED + seq % RESULTS_RETAINED] = stored
+        last_S = self.last_seq_WS[worker]
         if seq > last_S[index]:
             last_S[index] = seq
 
@@ -238,7 +238,7 @@ class Ledger:
                 clock_S[index] = clock
                 if is_live and at_min_S[index] and before == min_clock_S[index]:
                     at_min_S[index] -= 1
-                self.has_moved |= not at_min_S[index]
+                self.min_clock_changed |= not at_min_S[index]
         if self.ahead:
             self._forget_ahead(worker, slices)
 
@@ -252,21 +252,21 @@ class Ledger:
     def _mark_ready(self, slices: list[int]) -> None:
         for index in slices:
             self.ready_S[index] = True
-        self.unready = self.ready_S.count(False)
+        self.uninitialized = self.ready_S.count(False)
 
-    def _add(self, added: Added) -> None:
+    def _add(self, added: SlicesAdded) -> None:
         count = len(added.ids)
         self.ids_S += added.ids
         self.version_S += added.version_E
         self.changed_S += added.version_E
-        self.number_S += [0] * count
+        self.steps_S += [0] * count
         self.ready_S += [False] * count
-        self.unready += count
+        self.uninitialized += count
         for clock_S, clock_E in zip(self.clock_WS, added.clock_WE[: len(self.clock_WS)], strict=True):
             clock_S += clock_E
-        for last_S, result_SK in zip(self.last_WS, self.verdict_WSK, strict=True):
+        for last_S, result_SK in zip(self.last_seq_WS, self.result_WSK, strict=True):
             last_S += [0] * count
-            result_SK.extend(_zeros(count * VERDICTS_KEPT))
+            result_SK.extend(_zeros(count * RESULTS_RETAINED))
         self._min_clock_S += [0] * count
         self._at_min_S += [0] * count
 

@@ -6,7 +6,7 @@ from typing import Annotated, TypeAlias
 
 from ps.messages import Counts, Flag, Ids, Number, Real, Text
 from ps.types import frozen
-from ps.wire_fields import COUNT, COUNTS_E, INT64, listing, tuple_of
+from ps.wire_fields import COUNT, COUNTS_E, INT64, list_of, tuple_of
 
 PUSHES_MAX = 1 << 31  # in one commit
 
@@ -39,14 +39,14 @@ class Commit:
     number: Number
     staleness: Annotated[int, INT64]
     base: Number
-    contributions: Annotated[tuple[Contribution, ...], listing(Contribution, PUSHES_MAX)]
+    contributions: Annotated[tuple[Contribution, ...], list_of(Contribution, PUSHES_MAX)]
     finished: Annotated[tuple[int, ...], tuple_of(COUNT, PUSHES_MAX)] = ()
     clock: Number = 0
     late: Annotated[tuple[tuple[int, int], ...], tuple_of(tuple_of(COUNT, 2), PUSHES_MAX)] = ()  # (worker, seq)
 
 
 @frozen
-class Refused:
+class PushRefused:
     """A record of a push that was refused because its round was already committed."""
 
     worker: Number
@@ -56,7 +56,7 @@ class Refused:
 
 
 @frozen
-class Finished:
+class ClockFinished:
     """A record that a worker finished a clock on some slices. Synchronous models use `Commit.finished` instead."""
 
     worker: Number
@@ -65,7 +65,7 @@ class Finished:
 
 
 @frozen
-class Joined:
+class WorkerJoined:
     """A record that a worker joined with this incarnation. `clock_S` is its clock on each slice."""
 
     worker: Number
@@ -74,7 +74,7 @@ class Joined:
 
 
 @frozen
-class Left:
+class WorkerLeft:
     """A record that a worker finished (`done`) or was lost. Messages up to this incarnation are refused afterward."""
 
     worker: Number
@@ -83,7 +83,7 @@ class Left:
 
 
 @frozen
-class Added:
+class SlicesAdded:
     """A record of slices added to the shard, with their initial versions and each worker's clock on them."""
 
     ids: Ids
@@ -92,21 +92,21 @@ class Added:
 
 
 @frozen
-class Adopted:
+class OptimizerAdopted:
     """A record that the training script's optimizer replaces the configured one. It precedes the first slice."""
 
     optimizer: Text
 
 
 @frozen
-class Initialised:
+class SlicesInitialized:
     """A record that slices received their initial values, which accompany the record as payload."""
 
     slices: Ids
 
 
 @frozen
-class Resumed:
+class SlicesRestored:
     """A record that slices were restored from a checkpoint. Their state accompanies the record as payload.
 
     `number_E` counts each slice's optimizer steps. `ahead` lists applied pushes of unfinished clocks as (worker, slice,
@@ -127,7 +127,7 @@ class LrChanged:
 
 
 @frozen
-class Sent:
+class SlicesSent:
     """A record that a worker was sent these slices. Delay compensation uses them as the base of its next push."""
 
     worker: Number
@@ -135,14 +135,24 @@ class Sent:
 
 
 Record: TypeAlias = (
-    Commit | Refused | Finished | Joined | Left | Adopted | Added | Initialised | Resumed | LrChanged | Sent
+    Commit
+    | PushRefused
+    | ClockFinished
+    | WorkerJoined
+    | WorkerLeft
+    | OptimizerAdopted
+    | SlicesAdded
+    | SlicesInitialized
+    | SlicesRestored
+    | LrChanged
+    | SlicesSent
 )
 # Records that need no work from the runtime except forwarding to followers and recordings.
-NUMBERS_ONLY = frozenset({Commit, Finished, Initialised, Joined, LrChanged, Refused})
+LEDGER_ONLY_RECORDS = frozenset({Commit, ClockFinished, SlicesInitialized, WorkerJoined, LrChanged, PushRefused})
 
 
 @frozen
-class Stays:
+class PendingPushes:
     """A worker's admitted but uncommitted pushes, which it cannot resend if it has left, been lost or restarted.
 
     This is not a log record. The follower keeps it, with the frames, in case it is promoted.

@@ -5,22 +5,22 @@ from __future__ import annotations
 from typing import Any
 
 from ps.errors import PeerError
-from ps.messages import Join, Leave, LeaveDone, Lost, Rejected, Welcome
-from ps.server.core.actions import DropUnfinished, Entrust
-from ps.server.core.context import Desk
-from ps.server.core.log_records import Joined, Left, Stays
-from ps.server.core.sync_commit import Rounds
-from ps.server.core.worker_state import Member
+from ps.messages import Join, JoinReply, Leave, LeaveDone, Rejected, WorkerLost
+from ps.server.core.actions import ReleaseUnfinished, ReplicatePending
+from ps.server.core.context import ShardContext
+from ps.server.core.log_records import PendingPushes, WorkerJoined, WorkerLeft
+from ps.server.core.sync_commit import SyncCommitter
+from ps.server.core.worker_state import ShardWorkerState
 from ps.types import JOIN_AHEAD_MAX, Clock
 
 
 class Membership:
     """The component that admits, removes and fences the workers of one shard."""
 
-    def __init__(self, context: Desk) -> None:
-        self.desk = context
+    def __init__(self, context: ShardContext) -> None:
+        self.context = context
 
-    def is_welcome(self, message: Any) -> bool:
+    def admit(self, message: Any) -> bool:
         """Return whether to process a worker's message, and record the time it was received.
 
         Messages from stale or fenced incarnations are answered with a rejection.
@@ -28,18 +28,18 @@ class Membership:
         Raises:
             PeerError: The sender's rank is unknown.
         """
-        worker, incarnation, members = message.worker, message.incarnation, self.desk.members
+        worker, incarnation, members = message.worker, message.incarnation, self.context.members
         if not 0 <= worker < len(members):
             self._admit_new_rank(message)
-        current, member = self.desk.ledger.incarnation_W[worker], members[worker]
+        current, member = self.context.ledger.incarnation_W[worker], members[worker]
         if incarnation < current or (incarnation == current and member.fenced):
             reason = f"Worker {worker} was declared lost or restarted"
             reason += f" (expected incarnation >= {current + member.fenced}, got {incarnation})."
-            self.desk.send(worker, Rejected(incarnation, reason, fenced=True))
+            self.context.send(worker, Rejected(incarnation, reason, fenced=True))
             return False
         if incarnation > current and not isinstance(message, Join):
             return False  # the message overtook its Join and will be resent
-        member.heard = self.desk.now
+        member.last_seen = self.context.now
         return True
 
     def _admit_new_rank(self, message: Any) -> None:
@@ -47,116 +47,115 @@ class Membership:
 
         Raises PeerError for any other message or invalid rank.
         """
-        worker, worker_count = message.worker, len(self.desk.members)
+        worker, worker_count = message.worker, len(self.context.members)
         if worker < 0 or not isinstance(message, Join):
             raise PeerError(f"Worker {worker} must join first: only ranks below {worker_count} are known.")
         if worker >= worker_count + JOIN_AHEAD_MAX:
             raise PeerError(f"worker {worker}: expected a rank below {worker_count + JOIN_AHEAD_MAX}")
-        self.make_room(worker)
+        self.ensure_rank(worker)
 
     def join(self, join: Join) -> None:
         """Admit a new or restarted worker and reply with its clocks and push sequence numbers."""
-        worker, member = join.worker, self.desk.members[join.worker]
-        ledger, committer = self.desk.ledger, self.desk.engine
+        worker, member = join.worker, self.context.members[join.worker]
+        ledger, committer = self.context.ledger, self.context.committer
         if join.incarnation > ledger.incarnation_W[worker]:
             self._discard(worker)
             member.joined = not ledger.live_W[worker]
             member.fenced = False
-            member.oldest = 0
+            member.oldest_pull = 0
             if member.joined:
                 clock_S = list(map(max, committer.joining_clock_S(), ledger.clock_WS[worker]))
-                self.desk.record(Joined(worker, join.incarnation, clock_S))
+                self.context.record(WorkerJoined(worker, join.incarnation, clock_S))
                 committer.join(worker)
-                live = [m.clock for w, m in enumerate(self.desk.members) if ledger.live_W[w] and w != worker]
-                resume_S = committer.standing_S(
-                    worker
-                )  # its first tick must close the clock of the slice furthest behind
+                live = [m.clock for w, m in enumerate(self.context.members) if ledger.live_W[w] and w != worker]
+                # its first tick must close the clock of the slice furthest behind
+                resume_S = committer.resume_clock_S(worker)
                 if resume_S and not self.by_version:
                     member.clock = min(resume_S)
                 else:
                     member.clock = max([min(live, default=member.clock), *clock_S])
             else:
-                self.desk.record(Joined(worker, join.incarnation, ledger.clock_WS[worker].copy()))
+                self.context.record(WorkerJoined(worker, join.incarnation, ledger.clock_WS[worker].copy()))
                 if not self.by_version:
-                    member.clock = min([member.clock, *committer.standing_S(worker)])
+                    member.clock = min([member.clock, *committer.resume_clock_S(worker)])
         ids, seq_S, clock_S = ledger.ids_S.copy(), committer.admitted_WS[worker].copy(), self._clock_S(worker).copy()
         ahead = committer.ahead(worker)
         ahead_P = [ids[index] for index, _ in ahead], [clock for _, clock in ahead]
-        self.desk.send(
-            worker, Welcome(join.incarnation, member.joined, Clock(member.clock), ids, seq_S, clock_S, *ahead_P)
+        self.context.send(
+            worker, JoinReply(join.incarnation, member.joined, Clock(member.clock), ids, seq_S, clock_S, *ahead_P)
         )
 
     @property
     def by_version(self) -> bool:
         """Whether rounds are defined by parameter version instead of by worker clock."""
-        return isinstance(self.desk.engine, Rounds) and not self.desk.engine.by_clock
+        return isinstance(self.context.committer, SyncCommitter) and not self.context.committer.by_clock
 
     def _clock_S(self, worker: int) -> list[int]:
         """Return the worker's finished clocks per slice, or its tick count if rounds are defined by version."""
         if self.by_version:
-            return [self.desk.members[worker].clock] * len(self.desk.ledger.ids_S)
-        return self.desk.engine.clock_S(worker)
+            return [self.context.members[worker].clock] * len(self.context.ledger.ids_S)
+        return self.context.committer.clock_S(worker)
 
     def leave(self, leave: Leave) -> None:
         """Remove a worker that has finished its work, and acknowledge its departure."""
         worker = leave.worker
-        if self.desk.ledger.live_W[worker]:
+        if self.context.ledger.live_W[worker]:
             self._discard(worker)
-            self.desk.record(Left(worker, leave.incarnation, done=True))
-            self.desk.engine.leave(worker)
-        self.desk.send(worker, LeaveDone(leave.incarnation))
+            self.context.record(WorkerLeft(worker, leave.incarnation, done=True))
+            self.context.committer.leave(worker)
+        self.context.send(worker, LeaveDone(leave.incarnation))
 
-    def lost(self, lost: Lost) -> None:
+    def on_lost(self, lost: WorkerLost) -> None:
         """Remove and fence a worker that the controller reports as lost, unless the run waits for its restart."""
         worker = lost.worker
         if lost.wait:
             return
-        self.make_room(worker)  # its Join may arrive after this notice and must then be refused
-        current, live = self.desk.ledger.incarnation_W[worker], self.desk.ledger.live_W[worker]
+        self.ensure_rank(worker)  # its Join may arrive after this notice and must then be refused
+        current, live = self.context.ledger.incarnation_W[worker], self.context.ledger.live_W[worker]
         if lost.incarnation < current:
             return
         if live:
             self._discard(worker)
         if live or lost.incarnation > current:
-            self.desk.record(Left(worker, lost.incarnation, done=False))
+            self.context.record(WorkerLeft(worker, lost.incarnation, done=False))
         if live:
-            self.desk.engine.leave(worker)
-        self.desk.members[worker].fenced = True
+            self.context.committer.leave(worker)
+        self.context.members[worker].fenced = True
 
     def _discard(self, worker: int) -> None:
         """Drop the worker's unfinished work: queued pushes, open rounds, open ticks and parked pulls."""
-        self.desk.actions.append(DropUnfinished(worker, self.desk.engine.discard(worker)))
-        member = self.desk.members[worker]
+        self.context.actions.append(ReleaseUnfinished(worker, self.context.committer.discard(worker)))
+        member = self.context.members[worker]
         member.clock = self._closed_clock(member)  # the worker repeats the clocks that were still open
         member.ticks.clear()
         member.pulls.clear()
         self._replicate_pending(worker, member)
 
-    def _replicate_pending(self, worker: int, member: Member) -> None:
+    def _replicate_pending(self, worker: int, member: ShardWorkerState) -> None:
         """Send the follower the worker's uncommitted pushes, which the worker can no longer resend."""
-        committer = self.desk.engine
-        if not isinstance(committer, Rounds) and not committer.kept_of(worker):
+        committer = self.context.committer
+        if not isinstance(committer, SyncCommitter) and not committer.uncommitted_pushes(worker):
             return
-        if len(self.desk.ledger.ids_S) and not self.by_version:  # include ticks that an earlier primary received
+        if len(self.context.ledger.ids_S) and not self.by_version:  # include ticks that an earlier primary received
             member.clock = max([member.clock, *committer.clock_S(worker)])
-        self.desk.actions.append(Entrust(self.stays(worker)))
+        self.context.actions.append(ReplicatePending(self.pending_pushes(worker)))
 
     @staticmethod
-    def _closed_clock(member: Member) -> int:
+    def _closed_clock(member: ShardWorkerState) -> int:
         """Return the worker's clock, not counting ticks that are still waiting for pushes."""
         return min([member.clock, *(tick.clock for tick in member.ticks)])
 
-    def stays(self, worker: int) -> Stays:
+    def pending_pushes(self, worker: int) -> PendingPushes:
         """Return the worker's uncommitted pushes together with its progress."""
-        committer, clock = self.desk.engine, self._closed_clock(self.desk.members[worker])
-        done_S = committer.done_WS[worker].copy() if isinstance(committer, Rounds) else []
-        if len(self.desk.ledger.ids_S) and not self.by_version:
-            clock = min([clock, *committer.standing_S(worker)])
-        return Stays(worker, committer.kept_of(worker), done_S, clock)
+        committer, clock = self.context.committer, self._closed_clock(self.context.members[worker])
+        done_S = committer.done_WS[worker].copy() if isinstance(committer, SyncCommitter) else []
+        if len(self.context.ledger.ids_S) and not self.by_version:
+            clock = min([clock, *committer.resume_clock_S(worker)])
+        return PendingPushes(worker, committer.uncommitted_pushes(worker), done_S, clock)
 
-    def make_room(self, worker: int) -> None:
+    def ensure_rank(self, worker: int) -> None:
         """Extend the ledger, committer and worker states up to this rank."""
-        self.desk.ledger.make_room(worker)
-        self.desk.engine.make_room(worker)
-        while len(self.desk.members) <= worker:
-            self.desk.members.append(Member())
+        self.context.ledger.ensure_rank(worker)
+        self.context.committer.ensure_rank(worker)
+        while len(self.context.members) <= worker:
+            self.context.members.append(ShardWorkerState())

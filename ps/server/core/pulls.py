@@ -6,85 +6,84 @@ from collections.abc import Iterable
 from itertools import compress
 
 from ps.messages import Pull, Read
-from ps.server.core.actions import Answer, Waited
-from ps.server.core.context import Desk
-from ps.server.core.gate import Gate
-from ps.server.core.log_records import Sent
-from ps.server.core.slices import Slices
-from ps.server.core.worker_state import Parked
+from ps.server.core.actions import AnswerPull, ReportPullWait
+from ps.server.core.context import ShardContext
+from ps.server.core.gate import PullGate
+from ps.server.core.log_records import SlicesSent
+from ps.server.core.slices import OwnedSlices
+from ps.server.core.worker_state import ParkedPull
 from ps.types import PeerId, worker_peer
-from ps.wire import PART_BYTES
+from ps.wire import CHUNK_BYTES
 
-NO_NEWS: frozenset[int] = frozenset()
-NO_MARKS: dict[int, int] = {}
+NO_SLICES: frozenset[int] = frozenset()
+NO_VIEW_VERSIONS: dict[int, int] = {}
 
 
-class Pulls:
+class PullQueue:
     """The component that parks and answers one shard's pulls from workers and read-only clients."""
 
-    def __init__(self, context: Desk, slices: Slices, gate: Gate) -> None:
-        self.desk, self.slices, self.gate = context, slices, gate
+    def __init__(self, context: ShardContext, slices: OwnedSlices, gate: PullGate) -> None:
+        self.context, self.slices, self.gate = context, slices, gate
         self.parked: set[int] = set()  # workers with parked pulls; some may have left since
         self._dirty_workers: set[int] = set()  # parked workers whose pulls need rechecking
-        self._dirty_slices: frozenset[int] | None = (
-            NO_NEWS  # slices to recheck for all parked workers; None means all slices
-        )
+        # slices to recheck for all parked workers; None means all slices
+        self._dirty_slices: frozenset[int] | None = NO_SLICES
 
     def park(self, pull: Pull) -> None:
         """Park a pull until its slices are readable. A retransmitted pull also gets a report of what blocks it."""
-        context, worker = self.desk, pull.worker
+        context, worker = self.context, pull.worker
         if not context.ledger.live_W[worker]:
             return  # a duplicate that arrived after the worker left
-        member, index_E = context.members[worker], self.slices.local(pull.slice_E)
-        if pull.oldest > member.oldest:
-            member.oldest = pull.oldest
+        member, index_E = context.members[worker], self.slices.local_indices(pull.slice_E)
+        if pull.oldest > member.oldest_pull:
+            member.oldest_pull = pull.oldest
             for stale in [i for i in member.pulls if i < pull.oldest]:
                 del member.pulls[stale]
-        if pull.id < member.oldest:
+        if pull.id < member.oldest_pull:
             return  # a late duplicate of an answered pull
         parked = member.pulls.get(pull.id)
         since = context.now if parked is None else parked.since
-        view_versions = dict(zip(index_E, pull.mark_K, strict=True)) if pull.mark_K else NO_MARKS
-        member.pulls[pull.id] = Parked(pull, dict(zip(index_E, pull.seq_E, strict=True)), view_versions, since)
+        view_versions = dict(zip(index_E, pull.mark_K, strict=True)) if pull.mark_K else NO_VIEW_VERSIONS
+        member.pulls[pull.id] = ParkedPull(pull, dict(zip(index_E, pull.seq_E, strict=True)), view_versions, since)
         self.parked.add(worker)
         self._dirty_workers.add(worker)
         if parked is not None:
-            self.answer_open(worker, None)
+            self.answer_worker(worker, None)
             if pull.id in member.pulls:
-                context.send(worker, self.gate.why_waiting(pull, index_E, context.now))
+                context.send(worker, self.gate.find_blocker(pull, index_E, context.now))
 
-    def stir(self, worker: int, slices: Iterable[int] | None = None) -> None:
+    def mark_dirty(self, worker: int, slices: Iterable[int] | None = None) -> None:
         """Schedule a recheck of one worker's parked pulls on these slices (None means all)."""
         if worker in self.parked:
             self._dirty_workers.add(worker)
-            for parked in self.desk.members[worker].pulls.values():
-                parked.news = None if slices is None or parked.news is None else parked.news.union(slices)
+            for parked in self.context.members[worker].pulls.values():
+                parked.dirty = None if slices is None or parked.dirty is None else parked.dirty.union(slices)
 
-    def stir_all(self, slices: Iterable[int] | None = None) -> None:
+    def mark_all_dirty(self, slices: Iterable[int] | None = None) -> None:
         """Schedule a recheck of every worker's parked pulls on these slices (None means all)."""
         if self.parked:
             self._dirty_slices = (
                 None if slices is None or self._dirty_slices is None else self._dirty_slices.union(slices)
             )
 
-    def answer(self) -> None:
+    def answer_ready(self) -> None:
         """Recheck the pulls marked dirty and answer those that have become readable."""
         dirty, workers = self._dirty_slices, self._dirty_workers
         if dirty is None or dirty:
-            self._dirty_slices, workers = NO_NEWS, self.parked
+            self._dirty_slices, workers = NO_SLICES, self.parked
         for worker in sorted(workers):
-            self.answer_open(worker, dirty)
+            self.answer_worker(worker, dirty)
         self._dirty_workers.clear()
 
-    def answer_open(self, worker: int, dirty_for_all: frozenset[int] | None) -> None:
+    def answer_worker(self, worker: int, dirty_for_all: frozenset[int] | None) -> None:
         """Answer a worker's parked pulls where readable. A partial reply is sent only if it fills a message chunk."""
-        context, member = self.desk, self.desk.members[worker]
+        context, member = self.context, self.context.members[worker]
         pulls = member.pulls
         for parked in list(pulls.values()):
-            pull, pending = parked.pull, parked.waits
-            dirty = None if dirty_for_all is None or parked.news is None else parked.news | dirty_for_all
+            pull, pending = parked.pull, parked.pending
+            dirty = None if dirty_for_all is None or parked.dirty is None else parked.dirty | dirty_for_all
             if pull.clock > member.clock or (dirty is not None and not dirty):
-                parked.news = dirty
+                parked.dirty = dirty
                 continue
             if dirty is None or len(dirty) >= len(pending):
                 index_E, seq_E = list(pending), list(pending.values())
@@ -97,37 +96,37 @@ class Pulls:
             if len(index_E) == len(pending):
                 del pulls[pull.id]
                 if context.now > parked.since:
-                    context.actions.append(Waited(worker, context.cause, context.now - parked.since))
-            elif sum([self.slices.nbytes_S[index] for index in index_E]) < PART_BYTES:
-                parked.news = frozenset(index_E)  # too small to send now; recheck them with the next slices
+                    context.actions.append(ReportPullWait(worker, context.current_worker, context.now - parked.since))
+            elif sum([self.slices.nbytes_S[index] for index in index_E]) < CHUNK_BYTES:
+                parked.dirty = frozenset(index_E)  # too small to send now; recheck them with the next slices
                 continue
             else:
-                parked.news = NO_NEWS
+                parked.dirty = NO_SLICES
                 for index in index_E:
                     del pending[index]
-            mark_E = [parked.mark_of[index] for index in index_E] if parked.mark_of else [0] * len(index_E)
+            mark_E = [parked.view_versions[index] for index in index_E] if parked.view_versions else [0] * len(index_E)
             if (version_E := self.gate.version_E(index_E, pull.clock)) is not None:
                 self._answer(worker_peer(worker), pull.id, pull.clock, index_E, version_E, mark_E)
             if context.optimizer.needs_base:
-                context.record(Sent(worker, index_E))
+                context.record(SlicesSent(worker, index_E))
         if not pulls:
             self.parked.discard(worker)
 
     def _answer(
         self, to: PeerId, id: int, clock: int, index_E: list[int], version_E: list[int], mark_E: list[int]
     ) -> None:
-        ledger = self.desk.ledger
+        ledger = self.context.ledger
         min_clock_E = ledger.min_clock_E(index_E)
-        lr = self.desk.lr(min(min_clock_E)) if index_E else 0.0
+        lr = self.context.lr(min(min_clock_E)) if index_E else 0.0
         columns = (index_E, mark_E, version_E, min_clock_E)
-        self.desk.actions.append(Answer(to, id, clock, *columns, lr, self.desk.rate()))
+        self.context.actions.append(AnswerPull(to, id, clock, *columns, lr, self.context.lr_multiplier()))
 
     def read(self, to: PeerId, read: Read) -> None:
         """Answer a read-only client with the current values.
 
         The request is ignored while any slice is uninitialized.
         """
-        index_E, ledger = self.slices.local(read.slice_E), self.desk.ledger
+        index_E, ledger = self.slices.local_indices(read.slice_E), self.context.ledger
         if all(ledger.ready_S[index] for index in index_E):
             changed_E = [ledger.changed_S[index] for index in index_E]
             self._answer(to, read.id, -1, index_E, changed_E, read.mark_K or [0] * len(index_E))

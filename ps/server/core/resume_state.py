@@ -8,7 +8,7 @@ from ps.server.core.log_records import LrChanged
 
 
 @dataclass
-class Stand:
+class ResumeState:
     """A checkpoint's bookkeeping state, keyed by slice id.
 
     W: workers of the resumed run, whose number may differ from that of the run that wrote the checkpoint.
@@ -16,12 +16,12 @@ class Stand:
 
     clock_W: list[int]  # clock at which each worker resumes
     epoch: int  # first placement epoch that includes every checkpointed slice
-    row_of: dict[int, tuple[int, int]] = field(default_factory=dict)  # (version, optimizer steps)
-    clocks_of: dict[int, list[int]] = field(default_factory=dict)  # clocks each worker has finished on the slice
+    version_and_steps: dict[int, tuple[int, int]] = field(default_factory=dict)  # (version, optimizer steps)
+    slice_clocks: dict[int, list[int]] = field(default_factory=dict)  # clocks each worker has finished on the slice
     # (slice, worker, clock) of pushes that are already applied although their clock was unfinished
     ahead: list[tuple[int, int, int]] = field(default_factory=list)
-    rates: list[LrChanged] = field(default_factory=list)
+    lr_changes: list[LrChanged] = field(default_factory=list)
 
-    def ahead_of(self, slice_ids: set[int]) -> list[tuple[int, int, int]]:
+    def pushes_ahead(self, slice_ids: set[int]) -> list[tuple[int, int, int]]:
         """Return the entries of `ahead` that belong to the given slices."""
         return [push for push in self.ahead if push[0] in slice_ids]

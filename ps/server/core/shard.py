@@ -13,46 +13,46 @@ from ps.consistency import Consistency
 from ps.errors import PeerError
 from ps.keyspace import Keyspace
 from ps.messages import (
-    Ask,
-    Code,
+    CheckpointCut,
+    CommandAck,
     Committed,
     CommittedByAll,
-    Confirmed,
-    Cut,
     Gap,
     InitDone,
     Join,
     Leave,
     LeaveDone,
-    Lost,
-    Place,
+    LrChange,
+    PlaceSlices,
     Pull,
     Push,
-    Rate,
+    PushStatus,
+    PushStatusRequest,
     Read,
     Rejected,
-    Rest,
     Tick,
-    Ticked,
+    TickAck,
+    WorkerIdle,
+    WorkerLost,
 )
-from ps.messages.codec_ids import NOTES
+from ps.messages.codec_ids import OVERRIDE_IDS
 from ps.optim.base import Optimizer
 from ps.optim.schedules import Schedule
-from ps.server.core.actions import Action, Drop, Forget, Keep, Send, Store
-from ps.server.core.checkpoint_cut import Cuts
-from ps.server.core.context import Desk, Settled
-from ps.server.core.gate import Gate
-from ps.server.core.ledger import VERDICTS_KEPT, Ledger
-from ps.server.core.log_records import Commit, Initialised, LrChanged, Refused, Stays
+from ps.server.core.actions import Action, PruneVersions, ReleaseFrames, RetainFrames, ShardSend, StoreInitialValues
+from ps.server.core.checkpoint_cut import CheckpointTracker
+from ps.server.core.context import ResultsByWorker, ShardContext
+from ps.server.core.gate import PullGate
+from ps.server.core.ledger import RESULTS_RETAINED, Ledger
+from ps.server.core.log_records import Commit, LrChanged, PendingPushes, PushRefused, SlicesInitialized
 from ps.server.core.membership import Membership
-from ps.server.core.pulls import Pulls
-from ps.server.core.resume_state import Stand
-from ps.server.core.slices import Slices
-from ps.server.core.sync_commit import Rounds
+from ps.server.core.pulls import PullQueue
+from ps.server.core.resume_state import ResumeState
+from ps.server.core.slices import OwnedSlices
+from ps.server.core.sync_commit import SyncCommitter
 from ps.server.core.worker_state import OpenTick
 from ps.types import CONTROLLER, Clock, PeerId
 
-GATHERED, APPLIED, LATE = int(Code.GATHERED), int(Code.APPLIED), int(Code.LATE)
+GATHERED, APPLIED, LATE = int(PushStatus.GATHERED), int(PushStatus.APPLIED), int(PushStatus.LATE)
 WEIGHT_MIN, WEIGHT_MAX = 2.0**-150, (2 - 2.0**-24) * 2.0**127  # the bounds at which float32 rounds to 0 and to infinity
 
 
@@ -71,7 +71,7 @@ class Shard:
         schedule: Schedule,
         keep_versions: bool = False,
         ledger: Ledger | None = None,
-        parts: int = 1,
+        stages: int = 1,
     ) -> None:
         """Create a shard.
 
@@ -79,64 +79,66 @@ class Shard:
         stages.
         """
         self.shard = shard
-        self.desk = Desk(shard, Ledger(workers) if ledger is None else ledger, model, optimizer, schedule, parts)
-        self.ledger: Ledger = self.desk.ledger
-        self.engine = self.desk.engine
-        self.rounds = self.engine if isinstance(self.engine, Rounds) else None  # None for asynchronous models
-        self.members = self.desk.members
-        self.gate = Gate(self.ledger, self.engine, model, self.members, keep_versions)
-        self.slices = Slices(self.desk)
-        self.membership = Membership(self.desk)
-        self.pulls = Pulls(self.desk, self.slices, self.gate)
-        self.cuts = Cuts(self.desk)
+        self.context = ShardContext(
+            shard, Ledger(workers) if ledger is None else ledger, model, optimizer, schedule, stages
+        )
+        self.ledger: Ledger = self.context.ledger
+        self.committer = self.context.committer
+        # None for asynchronous models
+        self.rounds = self.committer if isinstance(self.committer, SyncCommitter) else None
+        self.members = self.context.members
+        self.gate = PullGate(self.ledger, self.committer, model, self.members, keep_versions)
+        self.slices = OwnedSlices(self.context)
+        self.membership = Membership(self.context)
+        self.pulls = PullQueue(self.context, self.slices, self.gate)
+        self.checkpoint = CheckpointTracker(self.context)
         self._deferred_joins: list[Join] = []  # answered once all checkpointed slices are placed
         self._worker_handlers: dict[type[Any], Callable[[Any], None]] = {
             Push: self._push,
             Pull: self.pulls.park,
             Tick: self._tick,
-            Ask: self._resend_results,
+            PushStatusRequest: self._resend_results,
             Join: self._join,
             Leave: self._leave,
         }
         self._controller_handlers: dict[type[Any], Callable[[Any], None]] = {
-            Lost: self._lost,
-            Place: self._place,
-            Cut: self.cuts.begin,
+            WorkerLost: self._lost,
+            PlaceSlices: self._place,
+            CheckpointCut: self.checkpoint.begin,
             CommittedByAll: self._committed_by_all,
-            Rate: self._set_lr,
-            Rest: self._set_blocked,
+            LrChange: self._set_lr,
+            WorkerIdle: self._set_blocked,
         }
 
     @property
     def optimizer(self) -> Optimizer:
         """The optimizer in use: the configured one, unless the training script supplied its own."""
-        return self.desk.optimizer
+        return self.context.optimizer
 
     @property
     def keyspace(self) -> Keyspace:
         """All parameters of the job that have been announced to this shard."""
         return self.slices.keyspace
 
-    def resume(self, state: Stand) -> None:
+    def resume(self, state: ResumeState) -> None:
         """Restore worker clocks and learning rates from a checkpoint. Must be called before the first event.
 
         Slices are restored later, as the controller places them.
         """
-        self.slices.stand = state
+        self.slices.resume_state = state
         for member, clock in zip(self.members, state.clock_W, strict=False):
             member.clock = clock
-        for rate in state.rates:
-            self.desk.record(rate)
+        for rate in state.lr_changes:
+            self.context.record(rate)
 
-    def take_over(self, pending: Collection[Stays]) -> None:
+    def take_over(self, pending: Collection[PendingPushes]) -> None:
         """Rebuild worker states from the ledger after a failover, and requeue the pushes that will not be resent.
 
         Must be called before the first event. A worker may be ahead of the ledger; its next tick corrects that.
         """
-        ledger, committer = self.ledger, self.engine
-        self.membership.make_room(
-            max((pushes.worker for pushes in pending), default=0)
-        )  # includes workers lost before joining
+        ledger, committer = self.ledger, self.committer
+        # includes workers lost before joining
+        self.membership.ensure_rank(max((pushes.worker for pushes in pending), default=0))
         clocks = {pushes.worker: pushes.clock for pushes in pending}
         for worker, member in enumerate(self.members):
             if not self.membership.by_version:
@@ -146,7 +148,7 @@ class Shard:
             member.fenced = has_joined and not ledger.live_W[worker] and not ledger.done_W[worker]
             member.joined = ledger.joined_W[worker]
         for pushes in pending:
-            committer.put_back(pushes)
+            committer.restore_pending(pushes)
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
@@ -156,12 +158,12 @@ class Shard:
         An invalid worker message is answered with `Rejected`. Set `more` for messages that arrived together: pull
         replies and new commits are then deferred until `end_batch`.
         """
-        context = self.desk
+        context = self.context
         context.now = now
         if (handler := self._worker_handlers.get(type(message))) is not None:
-            context.cause = message.worker
+            context.current_worker = message.worker
             try:
-                if self.membership.is_welcome(message):
+                if self.membership.admit(message):
                     handler(message)
             except PeerError as error:
                 context.send(message.worker, Rejected(message.incarnation, str(error), fenced=False))
@@ -171,15 +173,15 @@ class Shard:
             raise PeerError(f"shard {self.shard}: expected a message for servers, got {type(message).__name__}")
         return self._finish_event(more)
 
-    def go_on(self, now: float) -> list[Action]:
+    def end_batch(self, now: float) -> list[Action]:
         """Answer the pulls and start the commits that were deferred while handling a batch of messages."""
-        self.desk.now = now
+        self.context.now = now
         return self._finish_event()
 
     def on_applied(self, commits: list[Commit], now: float) -> list[Action]:
         """Log commits that the runtime has applied, send their push results and return the follow-up actions."""
-        context, committer = self.desk, self.engine
-        results: Settled = {}
+        context, committer = self.context, self.committer
+        results: ResultsByWorker = {}
         context.now = now
         before = self._committed_clock if self.gate.keep_versions else 0
         for commit in commits:
@@ -192,16 +194,16 @@ class Shard:
                 else:
                     results[push.worker] = [result]
             late = [(worker, index, seq) for worker, seq in commit.late]
-            for refused in committer.applied(commit):
+            for refused in committer.on_applied(commit):
                 context.record(refused)
                 late.append((refused.worker, index, refused.seq))
             for worker, _, seq in late:
                 results.setdefault(worker, []).append((index, seq, LATE, version))
             if late:
-                context.actions.append(Drop(late))
-        context.send_verdicts(results)
+                context.actions.append(ReleaseFrames(late))
+        context.send_push_results(results)
         if self.gate.keep_versions and self._committed_clock > before:
-            context.actions.append(Send(CONTROLLER, Committed(self.shard, self._committed_clock)))
+            context.actions.append(ShardSend(CONTROLLER, Committed(self.shard, self._committed_clock)))
         if self.rounds is None:
             for worker, entries in sorted(results.items()):
                 self._on_push_results(worker, [entry[0] for entry in entries])
@@ -211,10 +213,10 @@ class Shard:
 
     def on_bad_payload(self, push: Push, reason: str, now: float, more: bool = False) -> list[Action]:
         """Reject a push whose payload is malformed or non-finite, and fence its worker."""
-        self.desk.now = now
-        if self.membership.is_welcome(push):
+        self.context.now = now
+        if self.membership.admit(push):
             self.members[push.worker].fenced = True
-            self.desk.send(
+            self.context.send(
                 push.worker,
                 Rejected(push.incarnation, f"Worker {push.worker} was fenced for an invalid push: {reason}", True),
             )
@@ -230,29 +232,29 @@ class Shard:
 
     def on_init(self, worker: int, slice_E: list[int], now: float, more: bool = False) -> list[Action]:
         """Accept initial values for slices. Slices that are already initialized keep their values."""
-        self.desk.now = now
+        self.context.now = now
         try:
-            index_E = self.slices.local(slice_E)
+            index_E = self.slices.local_indices(slice_E)
         except PeerError as error:
-            self.desk.send(worker, Rejected(0, str(error), fenced=False))
+            self.context.send(worker, Rejected(0, str(error), fenced=False))
             return self._finish_event(more)
         positions = [position for position, index in enumerate(index_E) if not self.ledger.ready_S[index]]
         if positions:
             new = [index_E[position] for position in positions]
-            self.desk.actions.append(Store(positions, new))
-            self.desk.record(Initialised(new))
-        self.desk.send(worker, InitDone(slice_E))
+            self.context.actions.append(StoreInitialValues(positions, new))
+            self.context.record(SlicesInitialized(new))
+        self.context.send(worker, InitDone(slice_E))
         self._mark_dirty(index_E)
         return self._finish_event(more)
 
     def read(self, to: PeerId, read: Read, now: float, more: bool = False) -> list[Action]:
         """Answer a read-only client without gating. It gets no reply, and retries, while any slice is uninitialized."""
-        self.desk.now = now
+        self.context.now = now
         self.pulls.read(to, read)
         return self._finish_event(more)
 
     def _join(self, join: Join) -> None:
-        if self.slices.are_to_come:
+        if self.slices.is_restoring:
             self._deferred_joins.append(join)
             return
         self.membership.join(join)
@@ -264,59 +266,59 @@ class Shard:
 
     # ---- controller messages ----
 
-    def _lost(self, lost: Lost) -> None:
-        self.desk.cause = lost.worker
-        self.membership.lost(lost)
+    def _lost(self, lost: WorkerLost) -> None:
+        self.context.current_worker = lost.worker
+        self.membership.on_lost(lost)
         self._mark_dirty()
 
-    def _place(self, place: Place) -> None:
+    def _place(self, place: PlaceSlices) -> None:
         self.slices.place(place)
-        if self._deferred_joins and not self.slices.are_to_come:
+        if self._deferred_joins and not self.slices.is_restoring:
             joins, self._deferred_joins = self._deferred_joins, []
             for join in joins:
                 self._join(join)
 
     def _committed_by_all(self, message: CommittedByAll) -> None:
         if self.rounds is not None:
-            oldest = self.gate.oldest_kept = max(self.gate.oldest_kept, message.clock)
-            self.desk.actions.append(Forget(self.rounds.version_E(self.slices.all_S, oldest)))
+            oldest = self.gate.oldest_retained_clock = max(self.gate.oldest_retained_clock, message.clock)
+            self.context.actions.append(PruneVersions(self.rounds.version_E(self.slices.all_S, oldest)))
 
-    def _set_lr(self, rate: Rate) -> None:
-        self.desk.record(LrChanged(rate.lr, rate.at_clock))
-        self.desk.actions.append(Send(CONTROLLER, Confirmed(self.shard, rate.order)))
+    def _set_lr(self, rate: LrChange) -> None:
+        self.context.record(LrChanged(rate.lr, rate.at_clock))
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, rate.order)))
 
-    def _set_blocked(self, rest: Rest) -> None:
-        self.membership.make_room(rest.worker)
-        self.engine.rest(rest.worker, rest.resting)
-        self.desk.actions.append(Send(CONTROLLER, Confirmed(self.shard, rest.order)))
+    def _set_blocked(self, rest: WorkerIdle) -> None:
+        self.membership.ensure_rank(rest.worker)
+        self.committer.set_blocked(rest.worker, rest.is_idle)
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, rest.order)))
         self._mark_dirty()
 
     # ---- pushes and ticks -------------------------------------------------------------------------------------------
 
     def _push(self, push: Push) -> None:
-        worker, ledger, committer, context = push.worker, self.ledger, self.engine, self.desk
+        worker, ledger, committer, context = push.worker, self.ledger, self.committer, self.context
         if not ledger.live_W[worker]:
             self._repeat_leave_ack(push)
             return
-        index_E = self.slices.local(push.slice_E)
+        index_E = self.slices.local_indices(push.slice_E)
         if push.codec_K or not WEIGHT_MIN < push.weight < WEIGHT_MAX:
             self._check_weight(push)
-        if ledger.unready and False in [ledger.ready_S[index] for index in index_E]:
+        if ledger.uninitialized and False in [ledger.ready_S[index] for index in index_E]:
             raise PeerError(f"Worker {worker} pushed to an uninitialized slice. Pull it first.")
         if self.rounds is None and any(map(int.__gt__, push.base_E, [ledger.version_S[index] for index in index_E])):
             raise PeerError(f"Worker {worker} pushed a gradient for a version that does not exist yet. Pull first.")
         admitted_S, weight, clock = committer.admitted_WS[worker], push.weight, push.clock
-        retain = Keep(worker, [], [], [])
+        retain = RetainFrames(worker, [], [], [])
         gaps: list[tuple[int, int]] = []
         results: list[tuple[int, int, int, int]] = []
         for position, (index, seq, base) in enumerate(zip(index_E, push.seq_E, push.base_E, strict=True)):
             last = admitted_S[index]
             if seq == last + 1:
-                code = committer.take(worker, index, seq, base, weight, clock)
+                code = committer.admit(worker, index, seq, base, weight, clock)
                 if code == LATE:
-                    context.record(Refused(worker, index, seq, ledger.version_S[index]))
+                    context.record(PushRefused(worker, index, seq, ledger.version_S[index]))
                 else:
-                    retain.place_E.append(position)
+                    retain.position_E.append(position)
                     retain.slice_E.append(index)
                     retain.seq_E.append(seq)
                 if code is not None:
@@ -325,10 +327,10 @@ class Shard:
                 gaps.append((index, last))
             else:
                 results += self._stored_result(worker, index, seq)
-        if retain.place_E:
+        if retain.position_E:
             context.actions.append(retain)
         if results:
-            context.send_verdicts({worker: results})
+            context.send_push_results({worker: results})
         if gaps:
             self._send_gaps(worker, gaps)
         if self.rounds is not None:  # asynchronous pushes get their results when they are committed
@@ -336,7 +338,7 @@ class Shard:
 
     def _check_weight(self, push: Push) -> None:
         """Raise PeerError unless overrides have weight 0 and gradients have a positive, finite float32 weight."""
-        kinds = {codec in NOTES for codec in push.codec_K} or {False}
+        kinds = {codec in OVERRIDE_IDS for codec in push.codec_K} or {False}
         if kinds != {push.weight == 0} or (push.weight and not WEIGHT_MIN < push.weight < WEIGHT_MAX):
             raise PeerError(f"worker {push.worker}: push weight: expected > 0 and finite in float32, got {push.weight}")
 
@@ -347,32 +349,32 @@ class Shard:
         acknowledgment was lost with the previous primary.
         """
         if self.ledger.done_W[message.worker]:
-            self.desk.send(message.worker, LeaveDone(message.incarnation))
+            self.context.send(message.worker, LeaveDone(message.incarnation))
 
-    def _resend_results(self, ask: Ask) -> None:
+    def _resend_results(self, ask: PushStatusRequest) -> None:
         worker, gaps, results = ask.worker, list[tuple[int, int]](), list[tuple[int, int, int, int]]()
-        for index, seq in zip(self.slices.local(ask.slice_E), ask.seq_E, strict=True):
-            last = self.engine.admitted_WS[worker][index]
+        for index, seq in zip(self.slices.local_indices(ask.slice_E), ask.seq_E, strict=True):
+            last = self.committer.admitted_WS[worker][index]
             if seq > last:
                 gaps.append((index, last))
             else:
                 results += self._stored_result(worker, index, seq)
         if results:
-            self.desk.send_verdicts({worker: results})
+            self.context.send_push_results({worker: results})
         if gaps:
             self._send_gaps(worker, gaps)
 
     def _send_gaps(self, worker: int, gaps: list[tuple[int, int]]) -> None:
         ids, last_E = [self.ledger.ids_S[index] for index, _ in gaps], [last for _, last in gaps]
-        self.desk.send(worker, Gap(self.ledger.incarnation_W[worker], ids, last_E))
+        self.context.send(worker, Gap(self.ledger.incarnation_W[worker], ids, last_E))
 
     def _stored_result(self, worker: int, index: int, seq: int) -> list[tuple[int, int, int, int]]:
         """Return the result of a duplicate push, or an empty list while the push is waiting to be applied."""
-        last = self.ledger.last_WS[worker][index]
-        if seq <= last - VERDICTS_KEPT:
+        last = self.ledger.last_seq_WS[worker][index]
+        if seq <= last - RESULTS_RETAINED:
             return []  # a very late duplicate; the worker received its result long ago
         if seq <= last:
-            code, version = self.ledger.verdict(worker, index, seq)
+            code, version = self.ledger.push_result(worker, index, seq)
             return [(index, seq, int(code), version)]
         return [] if self.rounds is None else [(index, seq, GATHERED, self.ledger.version_S[index])]
 
@@ -382,16 +384,16 @@ class Shard:
         if not self.ledger.live_W[worker] and self.ledger.done_W[worker]:
             self._repeat_leave_ack(tick)
         elif tick.clock >= member.clock:
-            index_E, seq_E, base_E = self.slices.local(tick.slice_E), tick.seq_E, tick.base_E
+            index_E, seq_E, base_E = self.slices.local_indices(tick.slice_E), tick.seq_E, tick.base_E
             if index_E != self.slices.all_S:
                 index_E, seq_E, base_E = self._expand_tick(index_E, seq_E, base_E)
             pending, base_of = dict(zip(index_E, seq_E, strict=True)), dict(zip(index_E, base_E, strict=True))
             member.ticks.append(OpenTick(tick.clock, pending, base_of))
             member.clock = tick.clock + 1
             self._close_ticks(worker, index_E)
-            self.pulls.stir(worker)
+            self.pulls.mark_dirty(worker)
         elif not member.ticks:  # otherwise the acknowledgment of the open tick covers this one
-            self.desk.send(worker, Ticked(tick.incarnation, tick.clock, tick.clock == member.late_clock))
+            self.context.send(worker, TickAck(tick.incarnation, tick.clock, tick.clock == member.late_clock))
 
     def _expand_tick(
         self, index_E: list[int], seq_E: list[int], base_E: list[int]
@@ -406,49 +408,49 @@ class Shard:
     def _on_push_results(self, worker: int, slices: list[int]) -> None:
         """Recheck a worker's open ticks and parked pulls after its pushes on these slices received results."""
         self._close_ticks(worker, slices)
-        self.pulls.stir(worker, slices)
+        self.pulls.mark_dirty(worker, slices)
 
     def _close_ticks(self, worker: int, slices: list[int]) -> None:
         """Close the worker's open clocks on each of these slices where all the clock's pushes have a result."""
-        member, context, ledger = self.members[worker], self.desk, self.ledger
+        member, context, ledger = self.members[worker], self.context, self.ledger
         if not member.ticks:
             return
-        prefix_S = self.engine.prefix_S(worker)
+        prefix_S = self.committer.prefix_S(worker)
         for tick in member.ticks:
-            pending = tick.waits
+            pending = tick.pending
             if closed := {index for index in slices if index in pending and prefix_S[index] >= pending[index]}:
                 index_E = sorted(closed)
                 for index in index_E:
                     del pending[index]
-                base_E = [tick.base_of[index] for index in index_E]
-                record, late = self.engine.finish(worker, index_E, tick.clock + 1, base_E)
+                base_E = [tick.base_versions[index] for index in index_E]
+                record, late = self.committer.close_clock(worker, index_E, tick.clock + 1, base_E)
                 tick.late |= late
                 if record is not None:
                     context.record(record)
-                self.cuts.stir(index_E)
-                if self.rounds is None and (ledger.has_moved or not context.model.BY_CLOCKS):
-                    ledger.has_moved = False  # in synchronous models, only a commit unblocks other workers
-                    self.pulls.stir_all(index_E)
-        for tick in [tick for tick in member.ticks if not tick.waits]:
+                self.checkpoint.mark_dirty(index_E)
+                if self.rounds is None and (ledger.min_clock_changed or not context.model.BY_CLOCKS):
+                    ledger.min_clock_changed = False  # in synchronous models, only a commit unblocks other workers
+                    self.pulls.mark_all_dirty(index_E)
+        for tick in [tick for tick in member.ticks if not tick.pending]:
             member.ticks.remove(tick)
             if tick.late:
                 member.late_clock = max(member.late_clock, tick.clock)
-            context.send(worker, Ticked(ledger.incarnation_W[worker], Clock(tick.clock), tick.late))
+            context.send(worker, TickAck(ledger.incarnation_W[worker], Clock(tick.clock), tick.late))
 
     def _mark_dirty(self, slices: list[int] | None = None) -> None:
         """Schedule a recheck of all parked pulls and the pending checkpoint on these slices (None means all)."""
-        self.pulls.stir_all(slices)
-        self.cuts.stir(slices)
+        self.pulls.mark_all_dirty(slices)
+        self.checkpoint.mark_dirty(slices)
 
     def _finish_event(self, more: bool = False) -> list[Action]:
         """Answer the unblocked pulls, start the ready commits and return the event's actions.
 
         The order matters: a commit may complete immediately and overwrite a version that a reply needs.
         """
-        if self.cuts.cut is not None:
-            self.cuts.look()
+        if self.checkpoint.cut is not None:
+            self.checkpoint.poll()
         if not more:
             if self.pulls.parked:
-                self.pulls.answer()
-            self.desk.apply()
-        return self.desk.take_actions()
+                self.pulls.answer_ready()
+            self.context.start_commits()
+        return self.context.take_actions()

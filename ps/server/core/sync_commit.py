@@ -7,14 +7,14 @@ from collections.abc import Callable, Collection
 import numpy as np
 
 from ps.consistency import Consistency, Gather
-from ps.messages import Code
+from ps.messages import PushStatus
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Commit, Contribution, Record, Refused, Stays
+from ps.server.core.log_records import Commit, Contribution, PendingPushes, PushRefused, Record
 
 Round = dict[int, list[Contribution]]  # worker -> its pushes in this round
 
 
-class Rounds:
+class SyncCommitter:
     """The committer for synchronous consistency models, which tracks the open rounds of every slice.
 
     A round is numbered by the version that its commit starts from. A worker has finished round `r` of a slice when its
@@ -24,14 +24,14 @@ class Rounds:
 
     def __init__(self, ledger: Ledger, model: Consistency, lr: Callable[[int], float]) -> None:
         self.ledger, self.model, self.lr = ledger, model, lr
-        self.admitted_WS = [last_S.copy() for last_S in ledger.last_WS]  # last sequence number admitted
-        self.resting: set[int] = set()  # workers that are waiting for others, for example at a barrier
+        self.admitted_WS = [last_S.copy() for last_S in ledger.last_seq_WS]  # last sequence number admitted
+        self.blocked: set[int] = set()  # workers that are waiting for others, for example at a barrier
         # oldest round that accepts pushes: the version, plus 1 while a commit is in flight
         self.open_S = ledger.version_S.copy()
         self.rounds: list[dict[int, Round]] = [{} for _ in ledger.ids_S]
         # pushes to refuse once the commit in flight completes
         self.late: list[list[tuple[int, int]]] = [[] for _ in ledger.ids_S]
-        self.flying: dict[int, Commit] = {}  # by slice: the commit that has started but is not in the ledger yet
+        self.in_flight: dict[int, Commit] = {}  # by slice: the commit that has started but is not in the ledger yet
         gather = self.gather
         self.clocks, self.by_clock = gather.clocks, gather.by == "clock"
         self.shift_S = self._shift_E(ledger.ids_S)  # offset of each slice's round boundaries, in clocks
@@ -72,7 +72,7 @@ class Rounds:
         self._lagging.clear()
         self._recount_delivered()
 
-    def start_of_new(self, slice_E: list[int], clock_W: list[int]) -> tuple[list[int], list[list[int]]]:
+    def initial_slice_state(self, slice_E: list[int], clock_W: list[int]) -> tuple[list[int], list[list[int]]]:
         """Return the initial versions of new slices, given by id, and each worker's clock on them."""
         live = [clock for clock, is_live in zip(clock_W, self.ledger.live_W, strict=True) if is_live]
         min_clock, shift_E = min(live, default=0) if self.by_clock else 0, self._shift_E(slice_E)
@@ -80,9 +80,9 @@ class Rounds:
         clock_E = [max(start * self.clocks - shift, 0) for start, shift in zip(start_E, shift_E, strict=True)]
         return start_E, [clock_E.copy() for _ in clock_W]
 
-    def make_room(self, worker: int) -> None:
+    def ensure_rank(self, worker: int) -> None:
         """Extend the per-worker state to cover every rank in the ledger."""
-        while len(self.done_WS) < len(self.ledger.last_WS):
+        while len(self.done_WS) < len(self.ledger.last_seq_WS):
             self.admitted_WS.append([0] * len(self.rounds))
             self.done_WS.append([0] * len(self.rounds))
 
@@ -92,7 +92,7 @@ class Rounds:
 
     def join(self, worker: int) -> None:
         self.done_WS[worker] = list(map(max, self.done_WS[worker], self.open_S))  # keep the rounds it had finished
-        self.resting.discard(worker)
+        self.blocked.discard(worker)
         if self.ledger.live == 1:
             self._recount_delivered()
         else:
@@ -105,12 +105,12 @@ class Rounds:
         else:
             self._add_delivered(worker, -1)
 
-    def rest(self, worker: int, blocked: bool) -> None:
+    def set_blocked(self, worker: int, blocked: bool) -> None:
         """Record whether a worker is blocked on other workers and therefore cannot push."""
         if blocked:
-            self.resting.add(worker)
+            self.blocked.add(worker)
         else:
-            self.resting.discard(worker)
+            self.blocked.discard(worker)
 
     def _awaited_rows(self, exclude: Collection[int] = ()) -> list[list[int]]:
         """Return the `done_WS` rows of the workers that rounds wait for. If none is live, departed workers count."""
@@ -152,7 +152,7 @@ class Rounds:
         """Return the number of clocks that each worker has finished on one slice."""
         return [max(done_S[index] * self.clocks - self.shift_S[index], 0) for done_S in self.done_WS]
 
-    def standing_S(self, worker: int) -> list[int]:
+    def resume_clock_S(self, worker: int) -> list[int]:
         """Return, per slice, the highest clock at which the worker can resume, given the rounds it has finished."""
         return self._last_exchange_S(self.done_WS[worker])
 
@@ -169,7 +169,7 @@ class Rounds:
         """Return the version of each slice that a worker at `clock` computes on."""
         return [(clock + self.shift_S[index]) // self.clocks for index in slices]
 
-    def cut_E(self, slices: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
+    def checkpoint_ready_E(self, slices: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
         """Return which slices are exactly at a checkpoint's clock, and whether any slice has overshot it.
 
         All workers share the checkpoint clock. Version-based rounds are independent of clocks, so they are always
@@ -195,25 +195,25 @@ class Rounds:
 
     # ---- pushes and commits -----------------------------------------------------------------------------------------
 
-    def take(self, worker: int, index: int, seq: int, base: int, weight: float, clock: int) -> Code | None:
+    def admit(self, worker: int, index: int, seq: int, base: int, weight: float, clock: int) -> PushStatus | None:
         """Add a push to its round.
 
         Returns:
             GATHERED if accepted, LATE if the round is over, or None if the refusal must wait for the commit in flight.
         """
         self.admitted_WS[worker][index] = seq
-        self.resting.discard(worker)  # a worker that pushes is no longer blocked
+        self.blocked.discard(worker)  # a worker that pushes is no longer blocked
         round_, open_ = (clock + self.shift_S[index]) // self.clocks if self.by_clock else base, self.open_S[index]
         if round_ >= open_:
             push, rounds = Contribution(worker, seq, weight, clock), self.rounds[index]
             rounds.setdefault(round_, {}).setdefault(worker, []).append(push)
-            return Code.GATHERED
+            return PushStatus.GATHERED
         if open_ > self.ledger.version_S[index]:
             self.late[index].append((worker, seq))
             return None
-        return Code.LATE
+        return PushStatus.LATE
 
-    def finish(self, worker: int, slices: list[int], clock: int, base_E: list[int]) -> tuple[Record | None, bool]:
+    def close_clock(self, worker: int, slices: list[int], clock: int, base_E: list[int]) -> tuple[Record | None, bool]:
         """Close the worker's clock on these slices.
 
         Returns:
@@ -236,13 +236,13 @@ class Rounds:
                         self._complete.add(index)
         return None, late
 
-    def due(self) -> list[Commit]:
+    def start_ready(self) -> list[Commit]:
         """Start and return a commit for every idle, initialized slice whose open round has reached its quorum."""
         if self.changed:
             self.changed, self._quorum = False, self.gather.quorum
             self._complete = {index for index, count in enumerate(self._delivered_S) if count >= self._quorum}
         complete = self._complete
-        if self.resting and not self.by_clock:
+        if self.blocked and not self.by_clock:
             complete = complete | self._complete_without_blocked()
         if not complete:
             return []
@@ -251,21 +251,21 @@ class Rounds:
 
     def _complete_without_blocked(self) -> set[int]:
         """Return the slices whose open round has been finished by every worker that is not blocked."""
-        awaited = self._awaited_rows(self.resting)
+        awaited = self._awaited_rows(self.blocked)
         return {
             index
             for index, open_ in enumerate(self.open_S)
             if self._delivered_S[index] and all(done_S[index] > open_ for done_S in awaited)
         }
 
-    def applied(self, commit: Commit) -> list[Refused]:
+    def on_applied(self, commit: Commit) -> list[PushRefused]:
         """Complete a commit and return refusals for the late pushes that arrived while it was in flight."""
-        del self.flying[commit.slice]
+        del self.in_flight[commit.slice]
         self._lagging.discard(commit.slice)
         if not self.late[commit.slice]:
             return []
         late, self.late[commit.slice] = self.late[commit.slice], []
-        return [Refused(worker, commit.slice, seq, commit.version) for worker, seq in late]
+        return [PushRefused(worker, commit.slice, seq, commit.version) for worker, seq in late]
 
     def discard(self, worker: int) -> list[int]:
         """Drop the worker's pushes in rounds it has not finished. Returns the last sequence number kept per slice."""
@@ -294,23 +294,23 @@ class Rounds:
         steps = max([push.weight for push in pushes], default=0.0) > 0.0  # overrides alone are not an optimizer step
         late = tuple([(worker, push.seq) for worker in sorted(entries) for push in entries[worker]]) if entries else ()
         begin = round_ * self.clocks - self.shift_S[index]  # the clock at which the round begins
-        head = (index, round_ + 1, self.lr(max(begin, 0)), ledger.number_S[index] + steps, 0, round_)
-        commit = self.flying[index] = Commit(*head, pushes, finished, max(begin + self.clocks, 0), late)
+        head = (index, round_ + 1, self.lr(max(begin, 0)), ledger.steps_S[index] + steps, 0, round_)
+        commit = self.in_flight[index] = Commit(*head, pushes, finished, max(begin + self.clocks, 0), late)
         return commit
 
     # ---- failover ----
 
-    def kept_of(self, worker: int) -> list[tuple[int, int, Contribution]]:
+    def uncommitted_pushes(self, worker: int) -> list[tuple[int, int, Contribution]]:
         """Return (slice, round, push) for each of the worker's admitted but uncommitted pushes."""
         in_flight = (
-            (index, commit.base, push) for index, commit in self.flying.items() for push in commit.contributions
+            (index, commit.base, push) for index, commit in self.in_flight.items() for push in commit.contributions
         )
         pushes = [entry for entry in in_flight if entry[2].worker == worker]
         for index, rounds in enumerate(self.rounds):
             pushes += [(index, round_, push) for round_, entries in rounds.items() for push in entries.get(worker, ())]
         return pushes
 
-    def put_back(self, pending: Stays) -> None:
+    def restore_pending(self, pending: PendingPushes) -> None:
         """Restore, after a failover, the pushes and finished rounds that their worker can no longer resend."""
         for slice, round_, push in pending.pushes:
             admitted_S = self.admitted_WS[push.worker]

@@ -12,31 +12,31 @@ class OpenTick:
     """A tick that is still waiting for push results on some slices."""
 
     clock: int
-    waits: dict[int, int]  # open slice -> sequence number of the clock's last push
-    base_of: dict[int, int]  # slice -> version that the worker has computed on
+    pending: dict[int, int]  # open slice -> sequence number of the clock's last push
+    base_versions: dict[int, int]  # slice -> version that the worker has computed on
     late: bool = False
 
 
 @dataclass(slots=True)
-class Parked:
+class ParkedPull:
     """The unanswered part of a pull that is blocked by the gate."""
 
     pull: Pull
-    waits: dict[int, int]  # slice -> sequence number of the worker's own push that must be processed first
-    mark_of: dict[int, int]  # slice -> version of the worker's view, if it has one
+    pending: dict[int, int]  # slice -> sequence number of the worker's own push that must be processed first
+    view_versions: dict[int, int]  # slice -> version of the worker's view, if it has one
     since: float
-    news: frozenset[int] | None = None  # slices that may have become readable since the last check; None means all
+    dirty: frozenset[int] | None = None  # slices that may have become readable since the last check; None means all
 
 
 @dataclass(slots=True)
-class Member:
+class ShardWorkerState:
     """A shard's unreplicated state for one worker."""
 
-    heard: float = -1.0  # time of the last message, or -1 if none has arrived
+    last_seen: float = -1.0  # time of the last message, or -1 if none has arrived
     clock: int = 0  # the worker's clock according to the ticks received
     ticks: list[OpenTick] = field(default_factory=list)
     late_clock: int = -1  # last clock that missed its round on some slice
-    pulls: dict[int, Parked] = field(default_factory=dict)  # by id
-    oldest: int = 0  # lowest pull id that the worker still waits for
+    pulls: dict[int, ParkedPull] = field(default_factory=dict)  # by id
+    oldest_pull: int = 0  # lowest pull id that the worker still waits for
     joined: bool = False  # whether this incarnation joined as a new member
     fenced: bool = False

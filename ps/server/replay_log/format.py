@@ -34,17 +34,17 @@ from ps.config import RunConfig
 from ps.errors import ConfigError, FrameError
 from ps.messages import Number, RecordedSpecs
 from ps.server.core.log_records import (
-    Added,
-    Adopted,
+    ClockFinished,
     Commit,
-    Finished,
-    Initialised,
-    Joined,
-    Left,
     LrChanged,
+    OptimizerAdopted,
+    PushRefused,
     Record,
-    Refused,
-    Sent,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesSent,
+    WorkerJoined,
+    WorkerLeft,
 )
 from ps.types import UInt8
 
@@ -53,32 +53,33 @@ PREFIX = struct.Struct("<IQI")
 CRC = struct.Struct("<I")
 PREFIX_BYTES = PREFIX.size + CRC.size
 HEADER_LINE_MAX = 16 << 20  # bytes
-ALIGNED = 16  # bytes; matches NumPy's own allocations
+ALIGNMENT = 16  # bytes; matches NumPy's own allocations
 
 
 @dataclass(frozen=True, slots=True)
-class Registered:
+class ParametersRegistered:
     """An entry listing newly registered parameters. The next `SlicesAdded` record names this server's slices."""
 
     specs: RecordedSpecs
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class RecordingEnd:
     """The last entry of a complete recording, with the CRC-32 of the server's final values and optimizer state."""
 
     checksum: Number
 
 
-Entry: TypeAlias = Record | Registered | End
+Entry: TypeAlias = Record | ParametersRegistered | RecordingEnd
 KINDS: tuple[type[Any], ...] = (
-    Commit, Refused, Finished, Joined, Left, Adopted, Added, Initialised, LrChanged, Sent, Registered, End,
+    Commit, PushRefused, ClockFinished, WorkerJoined, WorkerLeft, OptimizerAdopted, SlicesAdded,
+    SlicesInitialized, LrChanged, SlicesSent, ParametersRegistered, RecordingEnd,
 )  # fmt: skip
 KIND_OF = {kind: number for number, kind in enumerate(KINDS)}
 
 
 @dataclass(frozen=True)
-class Header:
+class RecordingHeader:
     """A recording's metadata. `job` is the job id in hex, which is the same in the files of all servers of a run."""
 
     shard: int
@@ -92,7 +93,7 @@ class Header:
         return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
 
     @classmethod
-    def read(cls, path: Path, line: bytes) -> Header:
+    def read(cls, path: Path, line: bytes) -> RecordingHeader:
         """Parse a recording's first line. Raises ConfigError if it is foreign, corrupt or of another format version."""
         text, _, crc = line.removesuffix(b"\n").rpartition(b" ")
         if not line.startswith(b'{"recording": '):
@@ -112,12 +113,12 @@ class Header:
         return cls(metadata["shard"], metadata["job"], config)
 
 
-def file_of(folder: Path, shard: int) -> Path:
+def recording_path(folder: Path, shard: int) -> Path:
     """Return the path of a shard's recording within a recording directory."""
     return folder / f"server-{shard}.record"
 
 
-def new_folder(option: str, folder: Path) -> Path:
+def create_recording_dir(option: str, folder: Path) -> Path:
     """Create a new recording directory. Raises ConfigError, prefixed by `option`, if it exists or cannot be created."""
     try:
         folder.mkdir()
@@ -128,7 +129,7 @@ def new_folder(option: str, folder: Path) -> Path:
     return folder
 
 
-def packed(entry: Entry, seconds: float, frames: Sequence[Frame]) -> tuple[bytes, list[memoryview]]:
+def encode_entry(entry: Entry, seconds: float, frames: Sequence[Frame]) -> tuple[bytes, list[memoryview]]:
     """Encode an entry as its header and zero-copy byte views of its frames."""
     buffers: list[memoryview] = []
     sizes = []
@@ -141,7 +142,7 @@ def packed(entry: Entry, seconds: float, frames: Sequence[Frame]) -> tuple[bytes
     return header, buffers
 
 
-def prefix_of(header: bytes, buffers: Sequence[memoryview]) -> bytes:
+def encode_prefix(header: bytes, buffers: Sequence[memoryview]) -> bytes:
     """Return the length and checksum prefix of an encoded entry."""
     crc = zlib.crc32(header)
     for buffer in buffers:
@@ -150,7 +151,7 @@ def prefix_of(header: bytes, buffers: Sequence[memoryview]) -> bytes:
     return prefix + CRC.pack(zlib.crc32(prefix))
 
 
-def unpacked(header: bytes, body: UInt8) -> tuple[Entry, float, list[Frame]]:
+def decode_entry(header: bytes, body: UInt8) -> tuple[Entry, float, list[Frame]]:
     """Decode an entry into (entry, seconds, frames). Raises FrameError if the bytes are malformed."""
     try:
         kind, seconds, fields, sizes = msgpack.unpackb(header)
@@ -176,4 +177,4 @@ def unpacked(header: bytes, body: UInt8) -> tuple[Entry, float, list[Frame]]:
 def _aligned(body: UInt8, first: int, last: int) -> UInt8:
     """Return `body[first:last]`, copied if necessary so that it is aligned for any dtype."""
     data = body[first:last]
-    return data.copy() if first % ALIGNED else data
+    return data.copy() if first % ALIGNMENT else data

@@ -16,7 +16,14 @@ from typing import NamedTuple
 
 from ps.compression.codecs import Frame
 from ps.errors import ConfigError
-from ps.server.replay_log.format import End, Entry, Header, file_of, packed, prefix_of
+from ps.server.replay_log.format import (
+    Entry,
+    RecordingEnd,
+    RecordingHeader,
+    encode_entry,
+    encode_prefix,
+    recording_path,
+)
 
 log = logging.getLogger("ps")
 
@@ -40,9 +47,9 @@ class _Block(NamedTuple):
 class Recorder:
     """The writer of one recording file. All methods and all `done` callbacks run on the server's thread."""
 
-    def __init__(self, folder: Path, header: Header) -> None:
+    def __init__(self, folder: Path, header: RecordingHeader) -> None:
         """Create the file and start the writer thread. Raises ConfigError if the file exists or cannot be created."""
-        self.path = file_of(folder, header.shard)
+        self.path = recording_path(folder, header.shard)
         self._written = 0
         try:
             self._file = self.path.open("xb")
@@ -70,7 +77,7 @@ class Recorder:
             return
         if self._start_time is None:
             self._start_time = now
-        block = _Block(*packed(entry, now - self._start_time, frames), done)
+        block = _Block(*encode_entry(entry, now - self._start_time, frames), done)
         with self._changed:
             if not self._changed.wait_for(lambda: self._has_room(block.nbytes), WAIT_S):
                 self._abort(f"the disk stalled for {WAIT_S:g} s with {self._queued_bytes >> 20} MiB queued")
@@ -81,7 +88,7 @@ class Recorder:
 
     def end(self, checksum: int, now: float) -> None:
         """Complete the recording with the checksum of the server's final values and state, and close it."""
-        self.add(End(checksum), now)
+        self.add(RecordingEnd(checksum), now)
         self.close()
 
     def close(self) -> None:
@@ -130,7 +137,7 @@ class Recorder:
 
     def _write(self, block: _Block) -> None:
         """Write the block at the head of the queue and dequeue it."""
-        buffers: list[bytes | memoryview] = [prefix_of(block.header, block.buffers), block.header, *block.buffers]
+        buffers: list[bytes | memoryview] = [encode_prefix(block.header, block.buffers), block.header, *block.buffers]
         self._try_io(lambda: self._file.writelines(buffers))
         self._written += not self._aborted
         self._done.extend(block.done)

@@ -9,20 +9,29 @@ from ps.compression.codecs import Frame
 from ps.keyspace import Slice
 from ps.optim import optimizer
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Added, Adopted, Commit, Initialised, Record, Resumed, Sent, Stays
-from ps.server.storage.slice_state import put
-from ps.server.storage.values import Values
+from ps.server.core.log_records import (
+    Commit,
+    OptimizerAdopted,
+    PendingPushes,
+    Record,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesRestored,
+    SlicesSent,
+)
+from ps.server.storage.slice_state import restore_slice
+from ps.server.storage.values import ParameterStore
 from ps.types import Array
 
 
 class Follower:
     """A passive replica of a shard's ledger and parameters, updated by log records in order."""
 
-    def __init__(self, workers: int, values: Values) -> None:
+    def __init__(self, workers: int, values: ParameterStore) -> None:
         self.ledger = Ledger(workers)
         self.values = values
-        self.stays: dict[int, tuple[Stays, list[Frame]]] = {}  # by worker
-        self.filled = 0  # slices below this index are synced; the rest exist only in the ledger
+        self.pending: dict[int, tuple[PendingPushes, list[Frame]]] = {}  # by worker
+        self.synced_slices = 0  # slices below this index are synced; the rest exist only in the ledger
 
     def feed(
         self,
@@ -30,7 +39,7 @@ class Follower:
         payload: Sequence[Array],
         slices: Sequence[Slice] = (),
         frames: Sequence[Frame] = (),
-        pieces: Sequence[tuple[Mapping[str, Array], str]] = (),
+        states: Sequence[tuple[Mapping[str, Array], str]] = (),
     ) -> None:
         """Apply one log record and its accompanying data.
 
@@ -42,51 +51,51 @@ class Follower:
             states: The saved states of slices restored from a checkpoint.
         """
         match record:
-            case Adopted(spec):
+            case OptimizerAdopted(spec):
                 self.values.optimizer = optimizer(spec)
-            case Added():
-                is_synced = self.filled == len(self.values.slices)
+            case SlicesAdded():
+                is_synced = self.synced_slices == len(self.values.slices)
                 self.values.add(slices)
-                self.filled = len(self.values.slices) if is_synced else self.filled
-            case Initialised(indices):
+                self.synced_slices = len(self.values.slices) if is_synced else self.synced_slices
+            case SlicesInitialized(indices):
                 for index, initial_N in zip(indices, payload, strict=True):
-                    if index < self.filled:
+                    if index < self.synced_slices:
                         self.values.store(index, initial_N)
-            case Resumed(indices):
-                for index, state in zip(indices, pieces, strict=True):
-                    if index < self.filled:
-                        put(self.values, index, *state)
-            case Commit(index) if index >= self.filled:
+            case SlicesRestored(indices):
+                for index, state in zip(indices, states, strict=True):
+                    if index < self.synced_slices:
+                        restore_slice(self.values, index, *state)
+            case Commit(index) if index >= self.synced_slices:
                 pass
             case Commit(index) if frames or index in self.values.tables:
                 self.values.commit(record, frames)
             case Commit():
                 self.values.step(record, *payload)
-            case Sent(worker, indices):
+            case SlicesSent(worker, indices):
                 for index in indices:
-                    if index < self.filled:
-                        self.values.remember(worker, index)
+                    if index < self.synced_slices:
+                        self.values.retain_base(worker, index)
             case _:
                 pass
         self.ledger.apply(record)
 
-    def entrust(self, pending: Stays, frames: list[Frame]) -> None:
+    def store_pending(self, pending: PendingPushes, frames: list[Frame]) -> None:
         """Keep a worker's uncommitted pushes in case this follower is promoted."""
-        self.stays[pending.worker] = pending, frames
+        self.pending[pending.worker] = pending, frames
 
-    def forget(self, version_S: Sequence[int]) -> None:
+    def prune_versions(self, version_S: Sequence[int]) -> None:
         """Free the retained versions below `version_S` (one limit per slice)."""
-        self.values.forget(version_S)
+        self.values.prune_versions(version_S)
 
-    def open_stays(self) -> list[tuple[Stays, dict[tuple[int, int, int], Frame]]]:
+    def uncommitted_pushes(self) -> list[tuple[PendingPushes, dict[tuple[int, int, int], Frame]]]:
         """Return the stored pushes that are still uncommitted, with frames keyed by (worker, slice, sequence
         number).
         """
         result = []
-        for pending, frames in self.stays.values():
+        for pending, frames in self.pending.values():
             pairs = zip(pending.pushes, frames, strict=True)
             uncommitted = [
-                (entry, f) for entry, f in pairs if entry[2].seq > self.ledger.last_WS[pending.worker][entry[0]]
+                (entry, f) for entry, f in pairs if entry[2].seq > self.ledger.last_seq_WS[pending.worker][entry[0]]
             ]
             frames_by_key = {(pending.worker, entry[0], entry[2].seq): frame for entry, frame in uncommitted}
             result.append((replace(pending, pushes=[entry for entry, _ in uncommitted]), frames_by_key))

@@ -20,27 +20,36 @@ from ps import wire_fields
 from ps.compression.codecs import Frame
 from ps.errors import FrameError
 from ps.keyspace import Options, Piece, Slice
-from ps.messages import Fed, Follow, Had, Spec
+from ps.messages import ReplicationAck, ReplicationEntry, Spec, SyncRequest
 from ps.optim import optimizer
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Added, Commit, Contribution, Initialised, LrChanged, Record, Resumed, Stays
+from ps.server.core.log_records import (
+    Commit,
+    Contribution,
+    LrChanged,
+    PendingPushes,
+    Record,
+    SlicesAdded,
+    SlicesInitialized,
+    SlicesRestored,
+)
 from ps.server.replay_log.format import KINDS
 from ps.server.replication.follower import Follower
-from ps.server.storage.pull_deltas import NOTHING
-from ps.server.storage.slice_state import put_to_lead, taken_to_lead
-from ps.server.storage.values import Values
+from ps.server.storage.pull_deltas import EMPTY_PAYLOAD
+from ps.server.storage.slice_state import export_for_replica, restore_for_replica
+from ps.server.storage.values import ParameterStore
 from ps.transport.outbox import Outbox
 from ps.types import Array, PeerId
 
-STREAMED = (*KINDS, Resumed)
-NUMBER_OF = {kind: number for number, kind in enumerate(STREAMED)}
-PART_BYTES_MAX = 32 << 20  # per buffer
-SILENT_S = 5.0  # a follower that acknowledges nothing for this long becomes ineligible for promotion
-FILL_BYTES = 16 << 20  # the initial sync pauses while this many bytes are unacknowledged
-BEHIND_BYTES = 64 << 20  # above this backlog, the primary waits even for a follower that is not synced yet
+RECORD_TYPES = (*KINDS, SlicesRestored)
+RECORD_CODES = {kind: number for number, kind in enumerate(RECORD_TYPES)}
+CHUNK_BYTES_MAX = 32 << 20  # per buffer
+ACK_TIMEOUT_S = 5.0  # a follower that acknowledges nothing for this long becomes ineligible for promotion
+SYNC_WINDOW_BYTES = 16 << 20  # the initial sync pauses while this many bytes are unacknowledged
+BACKLOG_BYTES_MAX = 64 << 20  # above this backlog, the primary waits even for a follower that is not synced yet
 
 
-class Stream:
+class ReplicationSender:
     """The primary's end of a replication stream.
 
     Records for a slice that has not been synced yet are sent without payload, because the slice's snapshot will include
@@ -53,10 +62,10 @@ class Stream:
         number: The sequence number of this stream on its server.
     """
 
-    def __init__(self, outbox: Outbox, to: PeerId, replica_id: int, number: int, values: Values) -> None:
-        self._outbox, self.to, self.seat, self.number, self._values = outbox, to, replica_id, number, values
-        self.given = self.had = 0
-        self.is_awaited = False  # whether outgoing messages wait for the follower's acknowledgment
+    def __init__(self, outbox: Outbox, to: PeerId, replica_id: int, number: int, values: ParameterStore) -> None:
+        self._outbox, self.to, self.replica_id, self.number, self._values = outbox, to, replica_id, number, values
+        self.submitted = self.acknowledged = 0
+        self.is_synchronous = False  # whether outgoing messages wait for the follower's acknowledgment
         self._slices_sent = 0  # slices below this index have been sent
         self._sync_end = 0  # stream position at which the initial sync was fully sent
         self._unacked: deque[tuple[int, int]] = deque()  # position, bytes
@@ -65,35 +74,35 @@ class Stream:
 
     # ---- initial sync ----
 
-    def begin(self, ledger: Ledger, optimizer_spec: str, pending: Sequence[tuple[Stays, list[Frame]]]) -> None:
+    def begin(self, ledger: Ledger, optimizer_spec: str, pending: Sequence[tuple[PendingPushes, list[Frame]]]) -> None:
         """Start the initial sync by sending the ledger, the uncommitted pushes and the first slices."""
         rates = [(change.lr, change.at_clock) for change in ledger.rates]
         ahead = [(*key, clocks) for key, clocks in ledger.ahead.items()]
         slices = [_encode_slice(item) for item in self._values.slices]
-        self._send("ledger", [ledger.planned, rates, ahead, optimizer_spec, slices], ledger.arrays())
+        self._send("ledger", [ledger.planned_workers, rates, ahead, optimizer_spec, slices], ledger.arrays())
         for pushes, frames in pending:
-            self.entrust(pushes, frames)
-        self.go_on()
+            self.store_pending(pushes, frames)
+        self.continue_sync()
 
-    def go_on(self) -> None:
+    def continue_sync(self) -> None:
         """Send more slices of the initial sync while the window has room. Must be called between log records."""
-        while self._slices_sent < len(self._values.slices) and self._unacked_bytes < FILL_BYTES:
-            state = taken_to_lead(self._values, self._slices_sent)
-            meta = [self._slices_sent, list(state.arrays), state.notes]
+        while self._slices_sent < len(self._values.slices) and self._unacked_bytes < SYNC_WINDOW_BYTES:
+            state = export_for_replica(self._values, self._slices_sent)
+            meta = [self._slices_sent, list(state.arrays), state.metadata]
             self._slices_sent += 1
             self._send("slice", meta, list(state.arrays.values()), state.release)
         if self._slices_sent == len(self._values.slices) and not self._sync_end:
-            self._sync_end = self.given
+            self._sync_end = self.submitted
 
     @property
-    def is_whole(self) -> bool:
+    def is_synced(self) -> bool:
         """Whether the follower has acknowledged the whole initial sync. Later records may still be in flight."""
-        return 0 < self._sync_end <= self.had
+        return 0 < self._sync_end <= self.acknowledged
 
     @property
     def is_behind(self) -> bool:
         """Whether the backlog is so large that the primary must wait for the follower to catch up."""
-        return self._unacked_bytes > BEHIND_BYTES
+        return self._unacked_bytes > BACKLOG_BYTES_MAX
 
     # ---- log replication ----
 
@@ -103,7 +112,7 @@ class Stream:
         payload: Sequence[Array],
         slices: Sequence[Slice] = (),
         frames: Sequence[Frame] = (),
-        pieces: Sequence[tuple[Mapping[str, Array], str]] = (),
+        states: Sequence[tuple[Mapping[str, Array], str]] = (),
     ) -> None:
         """Send a log record to the remote `Follower.feed`.
 
@@ -111,32 +120,32 @@ class Stream:
         """
         arrays = list(payload)
         match record:
-            case Added() if self._slices_sent == len(self._values.slices) - len(slices):
+            case SlicesAdded() if self._slices_sent == len(self._values.slices) - len(slices):
                 self._slices_sent = len(self._values.slices)  # new slices have no state to sync yet
-            case Initialised(indices):
+            case SlicesInitialized(indices):
                 pairs = zip(indices, payload, strict=True)
-                arrays = [array.copy() if index < self._slices_sent else NOTHING for index, array in pairs]
-            case Resumed(indices):
-                pieces = [
+                arrays = [array.copy() if index < self._slices_sent else EMPTY_PAYLOAD for index, array in pairs]
+            case SlicesRestored(indices):
+                states = [
                     state if index < self._slices_sent else ({}, "")
-                    for index, state in zip(indices, pieces, strict=True)
+                    for index, state in zip(indices, states, strict=True)
                 ]
             case Commit(index) if index >= self._slices_sent:
                 arrays, frames = [], []
         meta = [
-            NUMBER_OF[type(record)],
+            RECORD_CODES[type(record)],
             wire_fields.pack_fields(record),
             [_encode_slice(item) for item in slices],
             len(arrays),
         ]
         frame_headers = [_append_frame(frame, arrays) for frame in frames]
         state_headers = []
-        for state_arrays, metadata in pieces:
+        for state_arrays, metadata in states:
             state_headers.append([list(state_arrays), metadata])
             arrays += state_arrays.values()
         self._send("record", [*meta, frame_headers, state_headers], arrays)
 
-    def entrust(self, pending: Stays, frames: list[Frame]) -> None:
+    def store_pending(self, pending: PendingPushes, frames: list[Frame]) -> None:
         """Send a worker's uncommitted pushes and their frames to the follower."""
         arrays: list[Array] = []
         pushes = [[index, number, astuple(push)] for index, number, push in pending.pushes]
@@ -147,39 +156,39 @@ class Stream:
             [array.copy() for array in arrays],
         )
 
-    def forget(self, version_S: Sequence[int]) -> None:
+    def prune_versions(self, version_S: Sequence[int]) -> None:
         """Tell the follower to free the retained versions below `version_S`."""
         self._send("forget", [list(version_S)], [])
 
-    def confirmed(self, position: int) -> None:
+    def on_ack(self, position: int) -> None:
         """Record that the follower has acknowledged all messages up to `position`."""
-        self.had, self._last_progress = max(self.had, position), time.monotonic()
-        while self._unacked and self._unacked[0][0] <= self.had:
+        self.acknowledged, self._last_progress = max(self.acknowledged, position), time.monotonic()
+        while self._unacked and self._unacked[0][0] <= self.acknowledged:
             self._unacked_bytes -= self._unacked.popleft()[1]
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether the follower has left messages unacknowledged, without progress, for longer than the timeout."""
-        return self.given > self.had and time.monotonic() - self._last_progress > SILENT_S
+        return self.submitted > self.acknowledged and time.monotonic() - self._last_progress > ACK_TIMEOUT_S
 
-    def excuse(self) -> None:
+    def reset_timeout(self) -> None:
         """Restart the acknowledgment timeout, so that an unresponsive follower is not reported again immediately."""
         self._last_progress = time.monotonic()
 
     def _send(
         self, kind: str, meta: list[Any], arrays: Sequence[Array], release: Callable[[], None] = lambda: None
     ) -> None:
-        if self.given == self.had:
+        if self.submitted == self.acknowledged:
             self._last_progress = time.monotonic()  # the timeout starts with the first unacknowledged message
-        self.given += 1
-        buffers = packed(kind, meta, arrays)
+        self.submitted += 1
+        buffers = encode_stream_message(kind, meta, arrays)
         nbytes = sum([buffer.nbytes for buffer in buffers])
-        self._unacked.append((self.given, nbytes))
+        self._unacked.append((self.submitted, nbytes))
         self._unacked_bytes += nbytes
-        self._outbox.send(self.to, Fed(self.number, self.given), buffers, release)
+        self._outbox.send(self.to, ReplicationEntry(self.number, self.submitted), buffers, release)
 
 
-class Receiving:
+class ReplicationReceiver:
     """The follower's end of a replication stream. It builds a `Follower` that the controller can promote."""
 
     def __init__(self, shard: int, replica_id: int, make_follower: Callable[[], Follower]) -> None:
@@ -189,28 +198,28 @@ class Receiving:
         self.position = 0  # last message applied from that stream
 
     @property
-    def is_whole(self) -> bool:
+    def is_synced(self) -> bool:
         """Whether the initial sync is complete, so that the follower can be promoted."""
-        return self.follower is not None and self.follower.filled == len(self.follower.values.slices)
+        return self.follower is not None and self.follower.synced_slices == len(self.follower.values.slices)
 
-    def asks(self) -> Follow:
+    def sync_request(self) -> SyncRequest:
         """Return the message that asks the primary for a full sync."""
-        return Follow(self._shard, self._replica_id, self._seen)
+        return SyncRequest(self._shard, self._replica_id, self._seen)
 
-    def take(self, message: Fed, buffers: Sequence[Array]) -> Had | Follow:
+    def receive(self, message: ReplicationEntry, buffers: Sequence[Array]) -> ReplicationAck | SyncRequest:
         """Apply a stream message and return its acknowledgment, or a request for a full sync if messages are
         missing.
         """
         self._seen = max(self._seen, message.stream)
         first = message.position == 1 and message.stream > self._stream
         if not first and (message.stream != self._stream or message.position != self.position + 1):
-            return self.asks()
+            return self.sync_request()
         self._stream, self.position = message.stream, message.position
         self._apply(buffers)
-        return Had(message.stream, message.position)
+        return ReplicationAck(message.stream, message.position)
 
     def _apply(self, buffers: Sequence[Array]) -> None:
-        kind, meta, arrays = unpacked(buffers)
+        kind, meta, arrays = decode_stream_message(buffers)
         if kind == "ledger":
             self.follower = self._restore_follower(meta, arrays)
             return
@@ -218,17 +227,17 @@ class Receiving:
         match kind:
             case "slice":
                 index, names, metadata = meta
-                put_to_lead(self.follower.values, index, dict(zip(names, arrays, strict=True)), metadata)
-                self.follower.filled = index + 1
+                restore_for_replica(self.follower.values, index, dict(zip(names, arrays, strict=True)), metadata)
+                self.follower.synced_slices = index + 1
             case "record":
                 self._feed(self.follower, meta, arrays)
             case "entrust":
                 worker, pushes, done_S, clock, frame_headers = meta
                 entries = [(index, number, Contribution(*push)) for index, number, push in pushes]
                 frames = list(_read_frames(frame_headers, iter(arrays)))
-                self.follower.entrust(Stays(worker, entries, done_S, clock), frames)
+                self.follower.store_pending(PendingPushes(worker, entries, done_S, clock), frames)
             case "forget":
-                self.follower.forget(meta[0])
+                self.follower.prune_versions(meta[0])
 
     def _restore_follower(self, meta: list[Any], arrays: Sequence[Array]) -> Follower:
         planned, rates, ahead, optimizer_spec, encoded = meta
@@ -249,7 +258,7 @@ class Receiving:
         rest = iter(arrays[payloads:])
         frames = list(_read_frames(frame_headers, rest))
         pieces = [({name: next(rest) for name in names}, metadata) for names, metadata in state_headers]
-        record: Record = wire_fields.unpack_fields(STREAMED[kind], fields)
+        record: Record = wire_fields.unpack_fields(RECORD_TYPES[kind], fields)
         follower.feed(
             record, arrays[:payloads], [_decode_slice(description) for description in encoded], frames, pieces
         )
@@ -258,19 +267,19 @@ class Receiving:
 # ---- encoding ----
 
 
-def packed(kind: str, meta: Any, arrays: Sequence[Array]) -> list[Array]:
+def encode_stream_message(kind: str, meta: Any, arrays: Sequence[Array]) -> list[Array]:
     """Encode a stream message as buffers, splitting arrays larger than CHUNK_BYTES_MAX."""
     layouts, buffers = [], []
     for array in arrays:
         flat = np.ascontiguousarray(array).reshape(-1).view(np.uint8) if array.size else np.empty(0, np.uint8)
-        chunks = [flat[offset : offset + PART_BYTES_MAX] for offset in range(0, max(len(flat), 1), PART_BYTES_MAX)]
+        chunks = [flat[offset : offset + CHUNK_BYTES_MAX] for offset in range(0, max(len(flat), 1), CHUNK_BYTES_MAX)]
         layouts.append([array.dtype.str, list(array.shape), len(chunks)])
         buffers += chunks
     header = msgpack.packb([kind, meta, layouts])
     return [np.frombuffer(header, np.uint8), *buffers]
 
 
-def unpacked(buffers: Sequence[Array]) -> tuple[str, Any, list[Array]]:
+def decode_stream_message(buffers: Sequence[Array]) -> tuple[str, Any, list[Array]]:
     """Decode a stream message into (kind, fields, copied arrays). Raises FrameError if it is malformed."""
     try:
         kind, meta, layouts = msgpack.unpackb(buffers[0].tobytes())
@@ -298,7 +307,7 @@ def _read_frames(frame_headers: Sequence[Any], arrays: Iterator[Array]) -> Itera
 
 def _encode_slice(item: Slice) -> list[Any]:
     pieces, table = list(map(list, item.pieces)), item.table
-    table_fields = [] if table is None else [wire_fields.pack_fields(Spec.of(table)), item.bucket]
+    table_fields = [] if table is None else [wire_fields.pack_fields(Spec.from_parameter(table)), item.bucket]
     return [
         pieces,
         item.size,
@@ -315,6 +324,6 @@ def _decode_slice(encoded: list[Any]) -> Slice:
     pieces, size, dtype, options, trainable, columns, smallest, table_fields = encoded
     table, bucket = None, -1
     if table_fields:
-        table, bucket = wire_fields.unpack_fields(Spec, table_fields[0]).parameter(), table_fields[1]
+        table, bucket = wire_fields.unpack_fields(Spec, table_fields[0]).to_parameter(), table_fields[1]
     members = tuple(Piece(*fields) for fields in pieces)
     return Slice(members, size, dtype, Options(*options), trainable, columns, smallest, table, bucket)

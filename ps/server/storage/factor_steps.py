@@ -11,26 +11,26 @@ import numpy as np
 
 from ps.buffers import Buffer
 from ps.compression import factor_step, factors
-from ps.compression.codecs import FACTORS, RAW, SAME, Frame
+from ps.compression.codecs import FACTORS, RAW, UNCHANGED, Frame
 from ps.server.core.log_records import Commit
-from ps.server.storage.param_groups import Stepped
-from ps.server.storage.pull_deltas import NOTHING, Reply
+from ps.server.storage.param_groups import AppliedStep
+from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, SliceReply
 from ps.types import UInt8
 
 
-def all_have(frames: Sequence[Frame]) -> bool:
+def were_broadcast(frames: Sequence[Frame]) -> bool:
     """Return whether every frame is a factored gradient that was broadcast to all workers."""
-    return all(frame.codec == FACTORS and factors.sent(frame.data) for frame in frames)
+    return all(frame.codec == FACTORS and factors.read_broadcast_tag(frame.data) for frame in frames)
 
 
-class Made(NamedTuple):
+class LastCommit(NamedTuple):
     """The last commit of a slice. `frame` is its step descriptor, or None if workers lack the prior optimizer state."""
 
     frame: UInt8 | None
-    stepped: Stepped
+    applied: AppliedStep
 
 
-class Telling:
+class StepDescriptors:
     """The step descriptors of the slices whose last commit workers can reproduce locally.
 
     A worker that holds the previous version gets the descriptor. Any other worker gets the values followed by the
@@ -38,28 +38,28 @@ class Telling:
     """
 
     def __init__(self) -> None:
-        self.made: dict[int, Made] = {}
+        self.last_commits: dict[int, LastCommit] = {}
 
-    def note(
-        self, commit: Commit, frames: Sequence[Frame], total: float, applied: Stepped, previous: Made | None
+    def record(
+        self, commit: Commit, frames: Sequence[Frame], total: float, applied: AppliedStep, previous: LastCommit | None
     ) -> None:
         """Record a commit whose frames all workers have. `previous` is the entry for the preceding commit, if any."""
         frame = None
-        if previous is not None and previous.stepped.keeps == applied.keeps:
+        if previous is not None and previous.applied.state_key == applied.state_key:
             pushes = [push for push in commit.contributions if push.weight]  # overrides have weight 0
             pairs = zip(pushes, frames, strict=True)
             summands = [
-                factor_step.Summand(push.worker, factors.sent(frame.data), push.seq, push.weight)
+                factor_step.Summand(push.worker, factors.read_broadcast_tag(frame.data), push.seq, push.weight)
                 for push, frame in pairs
             ]
-            frame = factor_step.encode(factor_step.Told(summands, total, applied.step, applied.spec))
-        self.made[commit.slice] = Made(frame, applied)
+            frame = factor_step.encode(factor_step.StepDescriptor(summands, total, applied.step, applied.spec))
+        self.last_commits[commit.slice] = LastCommit(frame, applied)
 
-    def reply(self, index: int, current: Buffer, version: int, view_version: int, min_clock: int) -> Reply:
+    def reply(self, index: int, current: Buffer, version: int, view_version: int, min_clock: int) -> SliceReply:
         """Build a worker's pull reply: unchanged, a step descriptor, or the `current` values with optimizer state."""
-        new_view_version, (frame, applied) = version + 1, self.made[index]
+        new_view_version, (frame, applied) = version + 1, self.last_commits[index]
         if view_version == new_view_version:
-            return SAME, NOTHING, None, new_view_version, version, min_clock
+            return UNCHANGED, EMPTY_PAYLOAD, None, new_view_version, version, min_clock
         if view_version == version and frame is not None:
             return FACTORS, frame, None, new_view_version, version, min_clock
         if applied.state:  # the worker needs the optimizer state to apply later steps itself

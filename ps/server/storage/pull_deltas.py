@@ -23,13 +23,13 @@ from ps.compression.codecs import RAW, Codecs
 from ps.keyspace import Slice
 from ps.types import Array, Float, PeerId, UInt8
 
-NOTHING: UInt8 = np.empty(0, np.uint8)
+EMPTY_PAYLOAD: UInt8 = np.empty(0, np.uint8)
 # One slice of a pull reply: (codec, payload, backing buffer, view version, slice version, minimum clock). The sender
 # must take its own reference to the buffer.
-Reply: TypeAlias = tuple[int, Array, Buffer | None, int, int, int]
+SliceReply: TypeAlias = tuple[int, Array, Buffer | None, int, int, int]
 
 
-class View:
+class PullView:
     """The server's copy of the values that workers reconstructed for one slice, and the last frame applied to it."""
 
     def __init__(self, codec: Codec, item: Slice, pool: Pool, values: Buffer) -> None:
@@ -39,13 +39,13 @@ class View:
         self.frame: Buffer | None = None  # None if the last update replaced the view entirely
         self.frame_bytes = 0
 
-    def jump(self, values: Buffer) -> None:
+    def reset(self, values: Buffer) -> None:
         """Replace the view with `values`, taking ownership of one reference."""
         self._drop_frame()
         self.values.release()
         self.values = values
 
-    def move(self, w_N: Float) -> None:
+    def advance(self, w_N: Float) -> None:
         """Encode the difference to `w_N` as one frame and apply that frame to the view."""
         self._drop_frame()
         if self.values.holders > 1:
@@ -81,44 +81,49 @@ class View:
 
 
 @dataclass(slots=True)
-class OwnView:
+class WorkerView:
     """One worker's view of a slice, with the details of the last reply so that a retried pull gets the same one."""
 
-    view: View
-    mark: int
+    view: PullView
+    view_version: int
     id: int
     version: int
     min_clock: int
 
 
-class OwnViews:
+class WorkerViews:
     """The views used by asynchronous consistency models: one per worker and slice."""
 
     def __init__(self, codecs: Codecs, pool: Pool) -> None:
         self.codecs, self.pool = codecs, pool
-        self.views: dict[PeerId, dict[int, OwnView]] = {}
+        self.views: dict[PeerId, dict[int, WorkerView]] = {}
 
     def reply(
         self, to: PeerId, id: int, index: int, item: Slice, current: Buffer, clock: int, view_version: int,
         version: int, min_clock: int,
-    ) -> Reply:  # fmt: skip
+    ) -> SliceReply:  # fmt: skip
         """Advance a worker's view of a slice and return the reply to its pull `id`, made at `clock`."""
-        codec = self.codecs.of_pull(item)
+        codec = self.codecs.pull_codec(item)
         assert codec is not None
         worker_views = self.views.setdefault(to, {})
         entry = worker_views.get(index)
         if entry is None:
-            view = View(codec, item, self.pool, current.hold())
-            entry = worker_views[index] = OwnView(view, 1, id, version, min_clock)
+            view = PullView(codec, item, self.pool, current.hold())
+            entry = worker_views[index] = WorkerView(view, 1, id, version, min_clock)
         elif entry.id != id:  # the same id means that the reply was lost and is repeated
-            if view_version == entry.mark and clock >= codec.warmup:
-                entry.view.move(current.array)
+            if view_version == entry.view_version and clock >= codec.warmup:
+                entry.view.advance(current.array)
             else:
-                entry.view.jump(current.hold())
-            entry.mark, entry.id, entry.version, entry.min_clock = entry.mark + 1, id, version, min_clock
-        return *entry.view.last_frame(), entry.mark, entry.version, entry.min_clock
+                entry.view.reset(current.hold())
+            entry.view_version, entry.id, entry.version, entry.min_clock = (
+                entry.view_version + 1,
+                id,
+                version,
+                min_clock,
+            )
+        return *entry.view.last_frame(), entry.view_version, entry.version, entry.min_clock
 
-    def forget(self, worker: PeerId) -> None:
+    def remove_worker(self, worker: PeerId) -> None:
         """Release all views of a departed worker."""
         for entry in self.views.pop(worker, {}).values():
             entry.view.release()

@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ps.server.storage.param_groups import Stepping
-from ps.server.storage.values import Values
-from ps.tables.snapshot import Frozen
+from ps.server.storage.param_groups import SliceParamGroups
+from ps.server.storage.values import ParameterStore
+from ps.tables.snapshot import BucketSnapshot
 from ps.types import Array
 
 
-class Piece(NamedTuple):
+class SliceState(NamedTuple):
     """A point-in-time snapshot of one slice.
 
     Attributes:
@@ -24,15 +24,15 @@ class Piece(NamedTuple):
     """
 
     arrays: dict[str, Array]
-    notes: str
+    metadata: str
     release: Callable[[], None]
-    frozen: Frozen | None = None
+    table_snapshot: BucketSnapshot | None = None
 
 
-def taken(values: Values, index: int) -> Piece:
+def export_slice(values: ParameterStore, index: int) -> SliceState:
     """Snapshot a slice. Values are referenced; optimizer state and tables, which change in place, are copied."""
     if (bucket := values.tables.get(index)) is not None:
-        return Piece(bucket.taken(), json.dumps(bucket.told()), lambda: None)
+        return SliceState(bucket.to_arrays(), json.dumps(bucket.metadata()), lambda: None)
     held = values.current[index].hold()
     arrays = {"values": held.array} | {f"state/{i}": state.copy() for i, state in enumerate(values.state[index])}
     metadata: dict[str, object] = {}
@@ -40,26 +40,26 @@ def taken(values: Values, index: int) -> Piece:
         memory = view.memory
         arrays |= {"view": view.values.array.copy()} | {f"view/{n}": a.copy() for n, a in memory.arrays.items()}
         metadata["view"] = [memory.seed, memory.encoded, memory.lr]
-    if (groups := values.stepping.get(index)) is not None:
-        metadata["stepping"], group_arrays = groups.taken()
+    if (groups := values.param_groups.get(index)) is not None:
+        metadata["stepping"], group_arrays = groups.export_state()
         arrays |= {f"own/{name}": array for name, array in group_arrays.items()}
-    return Piece(arrays, json.dumps(metadata) if metadata else "", held.release)
+    return SliceState(arrays, json.dumps(metadata) if metadata else "", held.release)
 
 
-def frozen(values: Values, index: int) -> Piece:
+def export_for_checkpoint(values: ParameterStore, index: int) -> SliceState:
     """Snapshot a slice for a background thread, which copies table rows while the server keeps updating them."""
     if (bucket := values.tables.get(index)) is None:
-        return taken(values, index)
-    rows = bucket.freeze()
-    return Piece({}, json.dumps(bucket.told()), rows.close, rows)
+        return export_slice(values, index)
+    rows = bucket.snapshot()
+    return SliceState({}, json.dumps(bucket.metadata()), rows.close, rows)
 
 
-def taken_to_lead(values: Values, index: int) -> Piece:
+def export_for_replica(values: ParameterStore, index: int) -> SliceState:
     """Snapshot a slice for a follower, including the older versions that workers may need after a failover."""
-    snapshot = taken(values, index)
+    snapshot = export_slice(values, index)
     if (bucket := values.tables.get(index)) is not None:
-        return Piece(snapshot.arrays | bucket.undo.taken(), snapshot.notes, snapshot.release)
-    held = {f"kept/{version}": buffer.hold() for version, buffer in values.kept[index].items()}
+        return SliceState(snapshot.arrays | bucket.undo.to_arrays(), snapshot.metadata, snapshot.release)
+    held = {f"kept/{version}": buffer.hold() for version, buffer in values.retained[index].items()}
     held |= {
         f"base/{worker}": buffer.hold() for (worker, slice_index), buffer in values.base.items() if slice_index == index
     }
@@ -69,27 +69,29 @@ def taken_to_lead(values: Values, index: int) -> Piece:
         for buffer in held.values():
             buffer.release()
 
-    return Piece(snapshot.arrays | {name: buffer.array for name, buffer in held.items()}, snapshot.notes, release)
+    return SliceState(
+        snapshot.arrays | {name: buffer.array for name, buffer in held.items()}, snapshot.metadata, release
+    )
 
 
-def put_to_lead(values: Values, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
+def restore_for_replica(values: ParameterStore, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
     """Restore a slice and its retained older versions from the result of `export_for_replica`."""
-    put(values, index, arrays, metadata)
+    restore_slice(values, index, arrays, metadata)
     if (bucket := values.tables.get(index)) is not None:
-        bucket.undo.put(arrays)
+        bucket.undo.restore(arrays)
         return
     for name, array in arrays.items():
         kind, _, number = name.partition("/")
         if kind == "kept":
-            values.kept[index][int(number)] = values.pool.copy(array)
+            values.retained[index][int(number)] = values.pool.copy(array)
         elif kind == "base":
             values.base[int(number), index] = values.pool.copy(array)
 
 
-def put(values: Values, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
+def restore_slice(values: ParameterStore, index: int, arrays: Mapping[str, Array], metadata: str) -> None:
     """Restore a slice from a snapshot. The slice must already exist and have no other references."""
     if (bucket := values.tables.get(index)) is not None:
-        bucket.put(arrays, json.loads(metadata))
+        bucket.restore(arrays, json.loads(metadata))
         return
     values.store(index, arrays["values"])
     for i, state in enumerate(values.state[index]):
@@ -97,9 +99,9 @@ def put(values: Values, index: int, arrays: Mapping[str, Array], metadata: str) 
     fields = json.loads(metadata) if metadata else {}
     view = values.view[index]
     if view is not None and "view" in arrays:
-        view.jump(values.pool.copy(arrays["view"]))
+        view.reset(values.pool.copy(arrays["view"]))
         view.memory.seed, view.memory.encoded, view.memory.lr = fields["view"]
         view.memory.arrays |= {n.removeprefix("view/"): a for n, a in arrays.items() if n.startswith("view/")}
     if "stepping" in fields:
         group_arrays = {name.removeprefix("own/"): array for name, array in arrays.items() if name.startswith("own/")}
-        values.stepping[index] = Stepping.put(values.slices[index], fields["stepping"], group_arrays)
+        values.param_groups[index] = SliceParamGroups.from_state(values.slices[index], fields["stepping"], group_arrays)

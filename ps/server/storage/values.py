@@ -13,113 +13,116 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from ps.buffers import Buffer, Empty, Pool, own_memory
+from ps.buffers import Allocator, Buffer, Pool, allocate_private
 from ps.compression import bundles
-from ps.compression.codecs import RAW, SAME, SOME, Codecs, Frame
-from ps.compression.overrides import rules_of, write
+from ps.compression.codecs import PARTIAL_BUNDLE, RAW, UNCHANGED, Codecs, Frame
+from ps.compression.overrides import apply_written, decode_overrides
 from ps.keyspace import Slice
-from ps.messages.codec_ids import NOTES, RULE, WRITTEN
+from ps.messages.codec_ids import OPTIMIZER_OVERRIDE, OVERRIDE_IDS, WRITTEN_VALUES
 from ps.optim.base import Optimizer, Step
 from ps.server.core.log_records import Commit
-from ps.server.storage.factor_steps import Telling, all_have
-from ps.server.storage.param_groups import Stepped, Stepping
-from ps.server.storage.pull_deltas import NOTHING, Reply, View
-from ps.tables.bucket import Bucket
+from ps.server.storage.factor_steps import StepDescriptors, were_broadcast
+from ps.server.storage.param_groups import AppliedStep, SliceParamGroups
+from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, PullView, SliceReply
+from ps.tables.bucket import TableBucket
 from ps.types import Array, Float, Int64
 
 
-class Values:
+class ParameterStore:
     """Parameter values and optimizer state by local slice index. One thread commits; any thread may release buffers."""
 
     def __init__(
         self,
         optimizer: Optimizer,
-        gathers: bool,
+        synchronous: bool,
         keep_versions: bool,
         clip_value: float | None = None,
         codecs: Codecs = Codecs(),
-        empty: Empty = own_memory,
+        empty: Allocator = allocate_private,
         seed: int = 0,
     ) -> None:
         """Create an empty store. `seed` seeds the row initializers of embedding tables."""
-        self.optimizer, self.gathers, self.keep_versions = optimizer, gathers, keep_versions
+        self.optimizer, self.synchronous, self.keep_versions = optimizer, synchronous, keep_versions
         self.clip_value = clip_value  # element-wise bound on the gradient passed to the optimizer
         self.codecs = codecs
         self.pool = Pool(empty)
         self.slices: list[Slice] = []
         self.current: list[Buffer] = []
         self.is_raw_S: list[bool] = []  # whether the slice's pulls are always uncompressed
-        self.view: list[View | None] = []  # the shared view, for synchronous models with compressed pulls
+        self.view: list[PullView | None] = []  # the shared view, for synchronous models with compressed pulls
         self.state: list[list[Float]] = []
-        self.kept: list[dict[int, Buffer]] = []  # per slice: version -> values
-        self.telling = Telling()
-        self.tables: dict[int, Bucket] = {}  # slices that are embedding table buckets
+        self.retained: list[dict[int, Buffer]] = []  # per slice: version -> values
+        self.step_descriptors = StepDescriptors()
+        self.tables: dict[int, TableBucket] = {}  # slices that are embedding table buckets
         self._seed = seed
         self.base: dict[tuple[int, int], Buffer] = {}  # (worker, slice) -> values last sent to the worker
-        self.stepping: dict[int, Stepping] = {}  # slices whose members have overrides or separate step counts
+        # slices whose members have overrides or separate step counts
+        self.param_groups: dict[int, SliceParamGroups] = {}
 
     def add(self, slices: Sequence[Slice]) -> None:
         """Allocate new slices, filled with zeros until `store` initializes them."""
         for item in slices:
             if item.table is not None:
-                self.tables[len(self.slices)] = Bucket(item, len(self.optimizer.state), self._seed)
+                self.tables[len(self.slices)] = TableBucket(item, len(self.optimizer.state), self._seed)
             buffer = self.pool.take(item.dtype, item.size)
             buffer.array.fill(0)
             names = self.optimizer.state if item.trainable else ()
             self.slices.append(item)
             self.current.append(buffer)
-            codec = self.codecs.of_pull(item)
+            codec = self.codecs.pull_codec(item)
             self.is_raw_S.append(codec is None)
-            shared = None if codec is None or not self.gathers else codec
-            self.view.append(None if shared is None else View(shared, item, self.pool, self.pool.copy(buffer.array)))
+            shared = None if codec is None or not self.synchronous else codec
+            self.view.append(
+                None if shared is None else PullView(shared, item, self.pool, self.pool.copy(buffer.array))
+            )
             self.state.append([np.zeros(item.size, item.dtype) for _ in names])
-            self.kept.append({})
+            self.retained.append({})
 
     def store(self, index: int, initial_N: Array) -> None:
         """Set a slice's initial values (for a table, a frame of rows). The slice must have no other references."""
         if (bucket := self.tables.get(index)) is not None:
-            bucket.start(initial_N.view(np.uint8))
+            bucket.load_initial_rows(initial_N.view(np.uint8))
             return
         np.copyto(self.current[index].array, initial_N)
         if (view := self.view[index]) is not None:
-            view.jump(self.pool.copy(initial_N))
+            view.reset(self.pool.copy(initial_N))
 
     def initial(self, index: int) -> Array:
         """Return the initial values that were passed to `store`. Valid only before the slice's first commit."""
         bucket = self.tables.get(index)
-        return self.current[index].array if bucket is None else bucket.rows()
+        return self.current[index].array if bucket is None else bucket.to_frame()
 
     def at(self, index: int, version: int, current_version: int) -> Buffer:
         """Return the values that workers see for a slice at `version`, which is either current or retained."""
-        return self._visible(index) if version == current_version else self.kept[index][version]
+        return self._visible(index) if version == current_version else self.retained[index][version]
 
     def _visible(self, index: int) -> Buffer:
         view = self.view[index]
         return self.current[index] if view is None else view.values
 
-    def reply(self, index: int, version: int, current_version: int, view_version: int, min_clock: int) -> Reply:
+    def reply(self, index: int, version: int, current_version: int, view_version: int, min_clock: int) -> SliceReply:
         """Build a worker's pull reply for a slice at `version`.
 
         `view_version` identifies the view that the worker holds; the view of slice version v has view version v + 1.
         """
-        if version == current_version and index in self.telling.made:
-            return self.telling.reply(index, self.current[index], version, view_version, min_clock)
+        if version == current_version and index in self.step_descriptors.last_commits:
+            return self.step_descriptors.reply(index, self.current[index], version, view_version, min_clock)
         view = self.view[index]
         new_view_version = 0 if view is None else version + 1
         if view is not None and view_version == new_view_version:
-            return SAME, NOTHING, None, new_view_version, version, min_clock
+            return UNCHANGED, EMPTY_PAYLOAD, None, new_view_version, version, min_clock
         if view is not None and view_version == version == current_version:
             return *view.last_frame(), new_view_version, version, min_clock
         buffer = self.at(index, version, current_version)
         return RAW, buffer.array, buffer, new_view_version, version, min_clock
 
-    def reply_to_reader(self, index: int, version: int, view_version: int, min_clock: int) -> Reply:
+    def reply_to_reader(self, index: int, version: int, view_version: int, min_clock: int) -> SliceReply:
         """Build a read-only client's reply: the uncompressed current values, unless it already has them.
 
         `view_version` is the slice version that the client holds, plus 1.
         """
         if view_version == version + 1:
-            return SAME, NOTHING, None, view_version, version, min_clock
+            return UNCHANGED, EMPTY_PAYLOAD, None, view_version, version, min_clock
         buffer = self.current[index]
         return RAW, buffer.array, buffer, 0, version, min_clock
 
@@ -134,41 +137,42 @@ class Values:
         if self.tables and (bucket := self.tables.get(commit.slice)) is not None:
             self._commit_rows(bucket, commit, frames, takes_sum)
             return []
-        is_passthrough = len(frames) == 1 and (commit.contributions[0].weight == 1 or not (self.gathers or takes_sum))
+        is_passthrough = len(frames) == 1 and (
+            commit.contributions[0].weight == 1 or not (self.synchronous or takes_sum)
+        )
         if is_passthrough and frames[0].codec == RAW:  # the combined gradient equals the single frame
             self.step(commit, frames[0].data)
             return [frames[0].data]
         notes: list[Frame] = []
-        if not NOTES.isdisjoint([frame.codec for frame in frames]):
+        if not OVERRIDE_IDS.isdisjoint([frame.codec for frame in frames]):
             override_pushes = [
-                pair for pair in zip(commit.contributions, frames, strict=True) if pair[1].codec in NOTES
+                pair for pair in zip(commit.contributions, frames, strict=True) if pair[1].codec in OVERRIDE_IDS
             ]
-            notes = [
-                frame for _, frame in sorted(override_pushes, key=lambda pair: -pair[0].worker)
-            ]  # the lowest rank comes last
-            frames = [frame for frame in frames if frame.codec not in NOTES]
+            # the lowest rank comes last
+            notes = [frame for _, frame in sorted(override_pushes, key=lambda pair: -pair[0].worker)]
+            frames = [frame for frame in frames if frame.codec not in OVERRIDE_IDS]
         if not frames:
-            self.step(commit, notes=notes)
+            self.step(commit, overrides=notes)
             return []
         return self._commit_mean(commit, frames, notes, takes_sum)
 
     def _commit_mean(
-        self, commit: Commit, frames: Sequence[Frame], notes: Sequence[Frame], takes_sum: bool
+        self, commit: Commit, frames: Sequence[Frame], overrides: Sequence[Frame], takes_sum: bool
     ) -> list[Array]:
         """Combine gradient frames, apply them together with the overrides and return the arrays passed to `step`."""
         weights, takes_sum = self._weights(commit, takes_sum)
-        item, previous = self.slices[commit.slice], self.telling.made.get(commit.slice)
+        item, previous = self.slices[commit.slice], self.step_descriptors.last_commits.get(commit.slice)
         combined = self.pool.take(item.dtype, item.size)
         members = self._combine(item, frames, weights, takes_sum, combined.array)
         step_args = [combined.array] if members is None else [combined.array, members]
-        self.step(commit, *step_args, notes=notes)
+        self.step(commit, *step_args, overrides=overrides)
         combined.release()
         if (
-            all_have(frames)
-            and all(override.codec == RULE for override in notes)
+            were_broadcast(frames)
+            and all(override.codec == OPTIMIZER_OVERRIDE for override in overrides)
             and self._is_reproducible(commit.slice)
         ):
-            self.telling.note(
+            self.step_descriptors.record(
                 commit, frames, _divisor(weights, takes_sum, item.dtype), self._describe_step(commit), previous
             )
         return step_args
@@ -177,23 +181,23 @@ class Values:
         """Return whether a worker that has the factored gradients can reproduce the slice's update."""
         return self.view[index] is None and not self.optimizer.needs_base
 
-    def _describe_step(self, commit: Commit) -> Stepped:
+    def _describe_step(self, commit: Commit) -> AppliedStep:
         """Describe how the most recent commit updated a single-member slice."""
         index, step = commit.slice, self._hyperparameters(commit)
-        if index in self.stepping:
-            return self.stepping[index].of_one(self.optimizer, self.state[index], step)
-        return Stepped("", (0, *self.optimizer.state), step, self.state[index])
+        if index in self.param_groups:
+            return self.param_groups[index].last_step(self.optimizer, self.state[index], step)
+        return AppliedStep("", (0, *self.optimizer.state), step, self.state[index])
 
-    def _commit_rows(self, bucket: Bucket, commit: Commit, frames: Sequence[Frame], takes_sum: bool) -> None:
+    def _commit_rows(self, bucket: TableBucket, commit: Commit, frames: Sequence[Frame], takes_sum: bool) -> None:
         """Apply a commit to the rows of a table bucket."""
         if self.keep_versions:
             bucket.undo.begin(commit.version - 1)
-        bucket.reach(max([commit.clock, *[push.clock for push in commit.contributions]]))
+        bucket.begin_commit(max([commit.clock, *[push.clock for push in commit.contributions]]))
         if not frames:
             return
         weights, takes_sum = self._weights(commit, takes_sum)
         total = _divisor(weights, takes_sum, self.slices[commit.slice].dtype)
-        key_U, grad = bucket.mean([frame.data for frame in frames], weights, total)
+        key_U, grad = bucket.mean_gradient([frame.data for frame in frames], weights, total)
         if self.clip_value is not None:
             # not in place: this may be the worker's shared memory
             grad = np.clip(grad, -self.clip_value, self.clip_value)
@@ -203,7 +207,7 @@ class Values:
     def _weights(self, commit: Commit, takes_sum: bool) -> tuple[list[float], bool]:
         """Return the weights of a commit's gradients, and whether to use their sum without normalizing it."""
         weights = [push.weight for push in commit.contributions if push.weight]
-        if not self.gathers and (not takes_sum or weights[0] == 1.0):
+        if not self.synchronous and (not takes_sum or weights[0] == 1.0):
             return [1.0], True  # the weight of a single asynchronous push cancels out
         return weights, takes_sum
 
@@ -215,13 +219,13 @@ class Values:
         Returns:
             The members of a bundled slice that received a gradient, or None for the whole slice.
         """
-        if not any(frame.codec == SOME for frame in frames):
+        if not any(frame.codec == PARTIAL_BUNDLE for frame in frames):
             self.codecs.mean(item, frames, weights, _divisor(weights, takes_sum, item.dtype), out_N)
             return None
         weight_CM = np.zeros((len(frames), len(item.pieces)), item.dtype)
         rows = zip(frames, weights, weight_CM, strict=True)
         grads = [self._densify(item, frame, weight, weight_M) for frame, weight, weight_M in rows]
-        if not self.gathers and self.optimizer.TAKES == "mean":
+        if not self.synchronous and self.optimizer.TAKES == "mean":
             weight_CM = (weight_CM > 0).astype(item.dtype)
         return bundles.mean(item, weight_CM, grads, takes_sum, out_N)
 
@@ -231,16 +235,21 @@ class Values:
         if frame.codec == RAW:
             return frame.data
         grad_N = np.zeros(item.size, item.dtype)
-        if frame.codec != SOME:
+        if frame.codec != PARTIAL_BUNDLE:
             self.codecs.decode_add(item, frame, grad_N, 1.0)
             return grad_N
         members, values, weights = bundles.decode(item, frame.data)
         weight_M[:], weight_M[members] = 0, weights
-        grad_N[bundles.elements(item, members)] = values
+        grad_N[bundles.element_indices(item, members)] = values
         return grad_N
 
     def step(
-        self, commit: Commit, grad_N: Float | None = None, members: Int64 | None = None, *, notes: Sequence[Frame] = ()
+        self,
+        commit: Commit,
+        grad_N: Float | None = None,
+        members: Int64 | None = None,
+        *,
+        overrides: Sequence[Frame] = (),
     ) -> None:
         """Apply a commit whose gradient is already combined.
 
@@ -250,32 +259,40 @@ class Values:
             members: The bundle members to update, or None for all.
             overrides: Optimizer overrides and written values. They take effect before this update.
         """
-        index, is_written = commit.slice, bool(notes) and any(override.codec == WRITTEN for override in notes)
-        self.telling.made.pop(index, None)
+        index, is_written = (
+            commit.slice,
+            bool(overrides) and any(override.codec == WRITTEN_VALUES for override in overrides),
+        )
+        self.step_descriptors.last_commits.pop(index, None)
         if self.keep_versions:
-            self.kept[index][commit.version - 1] = self._visible(index).hold()
-        for override in notes:
-            if override.codec == RULE:
+            self.retained[index][commit.version - 1] = self._visible(index).hold()
+        for override in overrides:
+            if override.codec == OPTIMIZER_OVERRIDE:
                 groups = self._param_groups(index, commit.number - (grad_N is not None))
-                for targets, rule in rules_of(self.slices[index], override.data):
-                    groups.follow(targets, rule, self.optimizer, self.state[index])
+                for targets, rule in decode_overrides(self.slices[index], override.data):
+                    groups.set_override(targets, rule, self.optimizer, self.state[index])
         if is_written:
             self._write(
-                index, [override.data.view(self.slices[index].dtype) for override in notes if override.codec == WRITTEN]
+                index,
+                [
+                    override.data.view(self.slices[index].dtype)
+                    for override in overrides
+                    if override.codec == WRITTEN_VALUES
+                ],
             )
         if grad_N is not None:
             self._update(commit, grad_N, members)
         if (view := self.view[index]) is not None:
             if commit.clock > view.codec.warmup and not is_written:
-                view.move(self.current[index].array)
+                view.advance(self.current[index].array)
             else:
-                view.jump(self.pool.copy(self.current[index].array))
+                view.reset(self.pool.copy(self.current[index].array))
 
-    def _param_groups(self, index: int, steps: int) -> Stepping:
+    def _param_groups(self, index: int, steps: int) -> SliceParamGroups:
         """Return a slice's parameter groups, creating them with `steps` completed steps if necessary."""
-        if index not in self.stepping:
-            self.stepping[index] = Stepping(self.slices[index], steps)
-        return self.stepping[index]
+        if index not in self.param_groups:
+            self.param_groups[index] = SliceParamGroups(self.slices[index], steps)
+        return self.param_groups[index]
 
     def _write(self, index: int, written: Sequence[Float]) -> None:
         """Overwrite a slice's elements with the values that training scripts wrote directly."""
@@ -284,7 +301,7 @@ class Values:
             self.current[index].release()
             self.current[index] = copied
         for written_N in written:
-            write(written_N, self.current[index].array)
+            apply_written(written_N, self.current[index].array)
 
     def _hyperparameters(self, commit: Commit, base_N: Float | None = None) -> Step:
         """Return the optimizer hyperparameters for a commit."""
@@ -301,7 +318,7 @@ class Values:
         step = self._hyperparameters(commit, None if base is None else base.array)
         clipped = None if self.clip_value is None else self._clipped(grad_N, self.clip_value)
         input_N = grad_N if clipped is None else clipped.array
-        if members is None and index not in self.stepping:
+        if members is None and index not in self.param_groups:
             self.optimizer.update(old.array, input_N, self.state[index], new.array, step)
         else:
             arrays = (old.array, input_N, new.array)
@@ -320,31 +337,31 @@ class Values:
         np.clip(grad_N, -limit, limit, out=buffer.array)
         return buffer
 
-    def remember(self, worker: int, index: int) -> None:
+    def retain_base(self, worker: int, index: int) -> None:
         """Retain the current values as the base for delay compensation of the worker's next push."""
         if (previous := self.base.get((worker, index))) is not None:
             previous.release()
         self.base[worker, index] = self.current[index].hold()
 
-    def forget(self, version_S: Sequence[int]) -> None:
+    def prune_versions(self, version_S: Sequence[int]) -> None:
         """Free the retained versions below `version_S` (one limit per slice)."""
-        for retained, version in zip(self.kept, version_S, strict=True):
+        for retained, version in zip(self.retained, version_S, strict=True):
             for old in [v for v in retained if v < version]:
                 retained.pop(old).release()
         for index, bucket in self.tables.items():
-            bucket.undo.forget(version_S[index])
+            bucket.undo.discard_before(version_S[index])
 
     def contents(self) -> list[bytes]:
         """Serialize every slice's values and optimizer state. The bytes are identical on primary and follower."""
-        return list(self.parts())
+        return list(self.iter_contents())
 
-    def parts(self) -> Iterator[bytes]:
+    def iter_contents(self) -> Iterator[bytes]:
         """Yield each slice's serialized values and optimizer state."""
         for index, (buffer, state) in enumerate(zip(self.current, self.state, strict=True)):
             if index in self.tables:
-                yield self.tables[index].contents()
+                yield self.tables[index].canonical_bytes()
                 continue
-            group_state = self.stepping[index].contents() if index in self.stepping else ()
+            group_state = self.param_groups[index].contents() if index in self.param_groups else ()
             yield b"".join(
                 (*(array.tobytes() for array in (buffer.array, self._visible(index).array, *state)), *group_state)
             )

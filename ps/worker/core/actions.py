@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeAlias
 
-from ps.messages import Code, Waiting
+from ps.messages import PushStatus, Waiting
 from ps.types import Clock, PeerId, frozen
 
 
 @frozen
-class Send:
+class SendToShard:
     """An action that sends a message, attaching the frames of push `push` or, if `init` is set, initial values."""
 
     to: PeerId
@@ -28,20 +28,20 @@ class Deliver:
 
 
 @frozen
-class Settled:
+class PushSettled:
     """An action that reports the final results of a push as (status, version) per slice.
 
     The frames of those slices can be released. A LATE frame must first be returned to the error-feedback residual.
     """
 
     push: int
-    final: dict[int, tuple[Code, int]]
+    final: dict[int, tuple[PushStatus, int]]
 
 
-Action: TypeAlias = Send | Deliver | Settled
+Action: TypeAlias = SendToShard | Deliver | PushSettled
 
 
-class Thin(NamedTuple):
+class FrameSize(NamedTuple):
     """The wire size of a slice's frame when it is not a dense gradient, such as factors or table rows."""
 
     nbytes: int
@@ -57,10 +57,10 @@ class PushEntry:
     series: int  # see `priority_of`
     weight: float
     open: dict[int, tuple[int, int]]  # slice -> (sequence number, base version), until its result is final
-    of_shard: dict[int, list[int]]  # shard -> the slices of this push that it owns
+    ids_by_shard: dict[int, list[int]]  # shard -> the slices of this push that it owns
     gathered: set[int] = field(default_factory=set)  # open slices that the server has received but not committed
-    thin: Mapping[int, Thin] = field(default_factory=dict)  # sizes of the frames that are not dense
-    left_out: Sequence[int] = ()  # slices skipped because an earlier incarnation pushed them in this clock
+    frame_sizes: Mapping[int, FrameSize] = field(default_factory=dict)  # sizes of the frames that are not dense
+    skipped: Sequence[int] = ()  # slices skipped because an earlier incarnation pushed them in this clock
 
 
 @dataclass(slots=True)
@@ -70,12 +70,12 @@ class PullEntry:
     id: int
     clock: Clock
     missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
-    note: Waiting | None = None  # the latest reason that a shard gave for the delay
+    status: Waiting | None = None  # the latest reason that a shard gave for the delay
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class Left:
+class PushHandle:
     """A handle that collects the final (status, version) of each slice of a sent push, while a future references it."""
 
     push: int
-    final: dict[int, tuple[Code, int]] = field(default_factory=dict)
+    final: dict[int, tuple[PushStatus, int]] = field(default_factory=dict)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from ps.buffers import UnderWay
+from ps.buffers import InFlightCounter
 
 BACKOFF_MAX = 5  # the delay grows from resend_s * 2^0 to resend_s * 2^5
 INIT = -1
@@ -15,7 +15,7 @@ Key: TypeAlias = tuple[Any, ...]  # (kind, shard, ...); for payloads, the last e
 
 
 @dataclass(slots=True)
-class Due:
+class RetransmitTimer:
     """The retransmission schedule of one unacknowledged message."""
 
     at: float
@@ -24,48 +24,48 @@ class Due:
     held_s: float = 0.0  # how long the transport had held it at the last check
 
 
-class Resends:
+class RetransmitTimers:
     """The retransmission timers of all unacknowledged messages, keyed by message."""
 
     def __init__(self, resend_s: float) -> None:
         self.resend_s = resend_s
-        self.sending = UnderWay()  # payloads that the transport still holds, as (push id or INIT, shard)
-        self._timers: dict[Key, Due] = {}
+        self.in_transport = InFlightCounter()  # payloads that the transport still holds, as (push id or INIT, shard)
+        self._timers: dict[Key, RetransmitTimer] = {}
         self.earliest = float("inf")  # no timer expires before this time
 
-    def sent(self, key: Key, now: float) -> None:
+    def record_send(self, key: Key, now: float) -> None:
         """Record that a message was sent, and schedule its retransmission with backoff."""
         due = self._timers.get(key)
         if due is None:
-            due = self._timers[key] = Due(now)
+            due = self._timers[key] = RetransmitTimer(now)
         due.at = at = now + self.resend_s * (1 << min(due.tries, BACKOFF_MAX))
         due.tries += 1
         due.sent, due.held_s = now, 0.0
         if at < self.earliest:
             self.earliest = at
 
-    def moves(self, key: Key, now: float) -> None:
+    def postpone(self, key: Key, now: float) -> None:
         """Postpone a retransmission because part of the message was just sent or acknowledged."""
         due = self._timers.get(key)
         if due is not None:
             due.at = max(due.at, now + self.resend_s)
 
-    def at_once(self, key: Key, now: float) -> None:
+    def expire(self, key: Key, now: float) -> None:
         """Make a message that is known to be lost due immediately."""
-        self._timers.setdefault(key, Due(now)).at = self.earliest = now
+        self._timers.setdefault(key, RetransmitTimer(now)).at = self.earliest = now
 
-    def waits(self, key: Key) -> None:
+    def reset_backoff(self, key: Key) -> None:
         """Reset the backoff of a message that was held back because another must be sent first."""
         self._timers[key].tries = 0
 
-    def anew(self, shard: int, now: float) -> None:
+    def reset_shard(self, shard: int, now: float) -> None:
         """Make all unacknowledged messages to a shard due immediately, with backoff reset, after a failover."""
         for key in self._timers:
             if key[1] == shard:
-                self._timers[key] = Due(now)
+                self._timers[key] = RetransmitTimer(now)
         self.earliest = now
 
-    def answered(self, key: Key) -> None:
+    def cancel(self, key: Key) -> None:
         """Cancel the retransmission of a message."""
         self._timers.pop(key, None)
 
@@ -83,7 +83,7 @@ class Resends:
         self.earliest = min((timer.at for timer in self._timers.values() if timer.at > now), default=float("inf"))
         return due  # the caller sends these, which reschedules them
 
-    def _postpone_if_in_transit(self, key: Key, timer: Due, now: float) -> bool:
+    def _postpone_if_in_transit(self, key: Key, timer: RetransmitTimer, now: float) -> bool:
         """Postpone a timer and return True if its message may still be in transit.
 
         After the transport releases a message, its last bytes are still in kernel buffers. On a slow link, draining
@@ -91,7 +91,7 @@ class Resends:
         """
         if not timer.tries:  # the transfer in progress was to a server that has failed
             return False
-        if (key[-1], key[1]) in self.sending:
+        if (key[-1], key[1]) in self.in_transport:
             timer.held_s, timer.at = now - timer.sent, now + self.resend_s
         elif timer.held_s:
             timer.held_s, timer.at = 0.0, now + max(self.resend_s, timer.held_s)

@@ -11,39 +11,39 @@ from typing import Any
 
 from ps.consistency import Consistency
 from ps.messages import (
-    Ask,
-    Code,
     Gap,
     Init,
     InitDone,
     Join,
+    JoinReply,
     Leave,
     LeaveDone,
     Pull,
+    PullReply,
     Push,
+    PushResults,
+    PushStatus,
+    PushStatusRequest,
     Rejected,
     Tick,
-    Ticked,
-    Values,
-    Verdicts,
+    TickAck,
     Waiting,
-    Welcome,
 )
-from ps.transport.priorities import priority_of
+from ps.transport.priorities import send_priority
 from ps.types import Clock, WorkerId, server_peer
-from ps.wire import LEAST_BYTES, PART_BYTES
-from ps.worker.core.actions import Action, Deliver, PullEntry, PushEntry, Send, Settled, Thin
-from ps.worker.core.progress import Progress
-from ps.worker.core.retransmit import INIT, Key, Resends
+from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
+from ps.worker.core.actions import Action, Deliver, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
+from ps.worker.core.progress import WorkerProgress
+from ps.worker.core.retransmit import INIT, Key, RetransmitTimers
 
-GATHERED = int(Code.GATHERED)
-VERDICTS = {int(code): code for code in Code}  # ten times faster than calling the enum
-NOTHING_THIN: Mapping[int, Thin] = {}
+GATHERED = int(PushStatus.GATHERED)
+STATUS_BY_CODE = {int(code): code for code in PushStatus}  # ten times faster than calling the enum
+ALL_DENSE: Mapping[int, FrameSize] = {}
 NO_VERSION = 1 << 62  # base version for a tick that must not count toward any open round
 PUSHES_IN_FLIGHT_MAX = 32  # per slice, counted from the oldest unsettled push; shards retain more results than this
 
 
-class Session(Progress):
+class Session(WorkerProgress):
     """The worker's side of the protocol with all shards.
 
     Lists passed in or returned are shared with messages and entries, so callers must not modify them.
@@ -55,11 +55,11 @@ class Session(Progress):
         incarnation: int,
         model: Consistency,
         shards: int,
-        overlays: bool = False,
+        updates_cache: bool = False,
         resend_s: float = 1.0,
         inflight_clocks: int = 2,
     ) -> None:
-        super().__init__(model, shards, overlays)
+        super().__init__(model, shards, updates_cache)
         self.rank, self.incarnation = WorkerId(rank), incarnation
         self.inflight_clocks = inflight_clocks
         self.lr, self.rate = 0.0, 1.0
@@ -67,10 +67,10 @@ class Session(Progress):
         self.pushes: dict[int, PushEntry] = {}
         self.pulls: dict[int, PullEntry] = {}
         self.fenced: str | None = None
-        self.heard: dict[int, float] = {}  # shard -> time of its last message
+        self.last_seen: dict[int, float] = {}  # shard -> time of its last message
         self._peers = [server_peer(shard) for shard in range(shards)]
         self._push_by_seq: dict[tuple[int, int], PushEntry] = {}  # (slice, sequence number) -> push
-        self.resends = Resends(resend_s)
+        self.resends = RetransmitTimers(resend_s)
         self._ticks: dict[tuple[int, int], Tick] = {}  # unacknowledged ticks by (shard, clock)
         self._last_tick: dict[int, Tick] = {}  # by shard; retained after acknowledgment, for failover
         self._inits: dict[int, set[int]] = {}  # shard -> slices whose initial values are unacknowledged
@@ -88,7 +88,7 @@ class Session(Progress):
 
     @property
     def is_joined(self) -> bool:
-        return len(self.welcomed) == self.shards
+        return len(self.join_replies) == self.shards
 
     def init(self, slice_ids: Iterable[int], now: float) -> list[Action]:
         """Send the initial values of the given slices."""
@@ -97,14 +97,14 @@ class Session(Progress):
         return [send for shard in sorted(self._inits) for send in self._transmit(("init", shard, INIT), now)]
 
     @property
-    def is_initialised(self) -> bool:
+    def is_initialized(self) -> bool:
         return not self._inits
 
     # ---- the training loop ------------------------------------------------------------------------------------------
 
-    def priority(self, send: Send) -> int:
+    def priority(self, send: SendToShard) -> int:
         """Return the transport priority of a push chunk; see `Message`."""
-        return priority_of(self.pushes[send.push].series, send.body.slice_E[0])
+        return send_priority(self.pushes[send.push].series, send.body.slice_E[0])
 
     def must_wait(self, slice_ids: list[int]) -> bool:
         """Return whether a push to these slices must wait because too many clocks or pushes are in flight."""
@@ -118,7 +118,7 @@ class Session(Progress):
 
     def is_full_until_tick(self, slice_ids: list[int]) -> bool:
         """Return whether the in-flight window is full of pushes that cannot be committed before this worker ticks."""
-        return self.gathers and self._is_full(slice_ids, self.clock)
+        return self.is_synchronous and self._is_full(slice_ids, self.clock)
 
     def _is_full(self, slice_ids: list[int], since: int) -> bool:
         """Return whether a slice has reached its in-flight limit, counting unsettled pushes from clock `since` onward.
@@ -134,7 +134,7 @@ class Session(Progress):
         return any(self.seq_S[i] - oldest[i] + 1 >= PUSHES_IN_FLIGHT_MAX for i in slice_ids if i in oldest)
 
     def push(
-        self, slice_ids: list[int], weight: float, now: float, thin: Mapping[int, Thin] = NOTHING_THIN
+        self, slice_ids: list[int], weight: float, now: float, frame_sizes: Mapping[int, FrameSize] = ALL_DENSE
     ) -> tuple[PushEntry, list[Action]]:
         """Assign sequence numbers to a push, and return its entry and the messages to send.
 
@@ -142,7 +142,7 @@ class Session(Progress):
         of each frame that is not dense.
         """
         ids, left_out = slice_ids, list[int]()
-        if weight and (self.is_back or self.ahead):  # overrides have weight 0 and are safe to repeat
+        if weight and (self.is_restarted or self.already_applied):  # overrides have weight 0 and are safe to repeat
             ids = [i for i in slice_ids if self.finished_S[i] <= self.clock and not self._is_repeated(i)]
             included = set(ids)
             left_out = [i for i in slice_ids if i not in included]
@@ -150,7 +150,9 @@ class Session(Progress):
         if not self._in_series.isdisjoint(ids):
             self._begin_series()
         self._in_series.update(ids)
-        entry = PushEntry(self._take_id(), self.clock, self._series, weight, {}, ids_by_shard, set(), thin, left_out)
+        entry = PushEntry(
+            self._take_id(), self.clock, self._series, weight, {}, ids_by_shard, set(), frame_sizes, left_out
+        )
         seq_S, base_S, wrote_S, open_slices, push_by_seq = (
             self.seq_S,
             self.base_S,
@@ -167,7 +169,7 @@ class Session(Progress):
             self.pushes[entry.id] = entry
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
-            self.resends.sent(("push", shard, entry.id), now)
+            self.resends.record_send(("push", shard, entry.id), now)
             sends += self._push_messages(shard, entry)
         return entry, sends
 
@@ -178,57 +180,57 @@ class Session(Progress):
         self._begin_series()
         if self.clock % cadence.stretch and self.clock % cadence.pull_every:
             return []
-        self.told = self.clock
+        self.reported_clock = self.clock
         seq_S, base_S = self.seq_S, self.base_S
         sends: list[Action] = []
-        for shard, ids in enumerate(self.ids_of):
+        for shard, ids in enumerate(self.ids_by_shard):
             tick = Tick(self.rank, self.incarnation, clock, ids, [seq_S[i] for i in ids], [base_S[i] for i in ids])
             self._ticks[shard, clock] = self._last_tick[shard] = tick
-            self.resends.sent(("tick", shard, clock), now)
-            sends.append(Send(self._peers[shard], tick))
+            self.resends.record_send(("tick", shard, clock), now)
+            sends.append(SendToShard(self._peers[shard], tick))
         return sends
 
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
         """Start a pull of the given slices, and return its entry and the messages to send."""
         seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        entry = PullEntry(self._take_id(), self.told, {})
+        entry = PullEntry(self._take_id(), self.reported_clock, {})
         self.pulls[entry.id] = entry
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
             ids = ids_by_shard[shard]
             entry.missing[shard] = (ids, [seq_S[i] for i in ids])
-            self.resends.sent(("pull", shard, entry.id), now)
+            self.resends.record_send(("pull", shard, entry.id), now)
             sends.append(self._pull_message(shard, entry))
         return entry, sends
 
-    def take_back(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
+    def reopen_pull(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
         """Reopen a pull whose reply could not be decoded, and request those slices uncompressed."""
         self._set_view_versions(dict.fromkeys(slice_ids, 0))
         self.pulls[pull.id] = pull
         for shard, shard_slices in sorted(self._by_shard(slice_ids).items()):
             ids, seq_E = pull.missing.get(shard, ([], []))
             pull.missing[shard] = (ids + shard_slices, seq_E + [self.seq_S[i] for i in shard_slices])
-            self.resends.at_once(("pull", shard, pull.id), now)
+            self.resends.expire(("pull", shard, pull.id), now)
 
-    def ask_whole(self, shard: int, answer: Values, now: float) -> None:
+    def request_full_values(self, shard: int, answer: PullReply, now: float) -> None:
         """Discard an unusable pull reply, and request its outstanding slices uncompressed."""
         entry = self.pulls.get(answer.id)
         if entry is not None and shard in entry.missing:
             missing = set(entry.missing[shard][0])
             self._set_view_versions(dict.fromkeys(missing.intersection(answer.slice_E), 0))
-            self.resends.at_once(("pull", shard, answer.id), now)
+            self.resends.expire(("pull", shard, answer.id), now)
 
-    def ask_again(self, now: float) -> None:
+    def retry_pulls(self, now: float) -> None:
         """Schedule all pending pulls for immediate retransmission, which makes shards report what blocks them."""
         for entry in self.pulls.values():
             for shard in entry.missing:
-                self.resends.at_once(("pull", shard, entry.id), now)
+                self.resends.expire(("pull", shard, entry.id), now)
 
-    def abandon(self, pull: PullEntry) -> None:
+    def cancel_pull(self, pull: PullEntry) -> None:
         """Cancel a pull and its retransmissions."""
         self.pulls.pop(pull.id, None)
         for shard in pull.missing:
-            self.resends.answered(("pull", shard, pull.id))
+            self.resends.cancel(("pull", shard, pull.id))
 
     @property
     def is_settled(self) -> bool:
@@ -236,39 +238,39 @@ class Session(Progress):
         return not self._ticks and all(len(e.gathered) == len(e.open) for e in self.pushes.values())
 
     @property
-    def closed(self) -> Clock:
+    def closed_clock(self) -> Clock:
         """The first clock that not all shards have acknowledged. A restarted worker would not resume before it."""
-        return min([Clock(clock) for _, clock in self._ticks], default=self.told)
+        return min([Clock(clock) for _, clock in self._ticks], default=self.reported_clock)
 
     def has_closed(self, clock: Clock) -> bool:
         """Return whether every shard has acknowledged the end of `clock`, and with it all pushes up to then."""
-        return clock < self.closed
+        return clock < self.closed_clock
 
-    def met(self, unsent: Iterable[int]) -> None:
+    def invalidate_cache(self, unsent: Iterable[int]) -> None:
         """Invalidate the cache after a barrier, so that the next pull fetches from the servers.
 
         The slices in `unsent` stay valid, because they contain local steps that the servers have not received.
         """
         self._first_id_after_barrier = self._next_id
-        self.old_S = [self.cadence.carries == "gradient"] * len(self.old_S)
+        self.invalidated_S = [self.cadence.carries == "gradient"] * len(self.invalidated_S)
         for slice_id in unsent:
-            self.old_S[slice_id] = False
-        self.has_old = any(self.old_S)
+            self.invalidated_S[slice_id] = False
+        self.has_invalidated = any(self.invalidated_S)
 
-    def moved(self, shard: int, now: float) -> None:
+    def on_failover(self, shard: int, now: float) -> None:
         """Schedule the retransmissions that a shard's new primary needs after a failover.
 
         The new primary has every push with a final result, but lacks uncommitted pushes and the ticks that followed
         them.
         """
         for entry in self.pushes.values():
-            entry.gathered.difference_update(entry.of_shard.get(shard, ()))
+            entry.gathered.difference_update(entry.ids_by_shard.get(shard, ()))
         if (tick := self._last_tick.get(shard)) is not None and shard not in self._left_shards:
             self._ticks[shard, tick.clock] = tick
-            self.resends.sent(("tick", shard, tick.clock), now)
-        if not self.gathers:
-            self._set_view_versions(dict.fromkeys(self.ids_of[shard], 0))  # per-worker views are not replicated
-        self.resends.anew(shard, now)
+            self.resends.record_send(("tick", shard, tick.clock), now)
+        if not self.is_synchronous:
+            self._set_view_versions(dict.fromkeys(self.ids_by_shard[shard], 0))  # per-worker views are not replicated
+        self.resends.reset_shard(shard, now)
 
     def leave(self, now: float) -> list[Action]:
         """Tell every shard to stop waiting for this worker's clock."""
@@ -282,28 +284,28 @@ class Session(Progress):
 
     def handle(self, shard: int, message: Any, now: float) -> list[Action]:
         """Process one message from a shard. Replies addressed to an earlier incarnation are ignored."""
-        self.heard[shard] = now
+        self.last_seen[shard] = now
         kind = type(message)
-        if kind is Values:  # fast path for the three messages of every step
+        if kind is PullReply:  # fast path for the three messages of every step
             return self._on_pull_reply(shard, message, now)
-        if kind is Verdicts:
+        if kind is PushResults:
             return self._on_push_results(message, now) if message.incarnation == self.incarnation else []
-        if kind is Ticked:
+        if kind is TickAck:
             return self._on_tick_ack(shard, message, now) if message.incarnation == self.incarnation else []
         match message:
             case Gap(incarnation) if incarnation == self.incarnation:
                 self._on_gap(message, now)
             case Waiting() if message.id in self.pulls:
-                self.pulls[message.id].note = message
-            case Welcome(incarnation) if incarnation == self.incarnation:
+                self.pulls[message.id].status = message
+            case JoinReply(incarnation) if incarnation == self.incarnation:
                 return self._on_join_reply(shard, message, now)
             case InitDone(slice_E):
                 unacked = self._inits.get(shard, set()) - set(slice_E)
                 self._inits[shard] = unacked
-                self.resends.moves(("init", shard, INIT), now)
+                self.resends.postpone(("init", shard, INIT), now)
                 if not unacked:
                     del self._inits[shard]
-                    self.resends.answered(("init", shard, INIT))
+                    self.resends.cancel(("init", shard, INIT))
             case LeaveDone(incarnation) if incarnation == self.incarnation:
                 self._left_shards.add(shard)
             case Rejected() if message.incarnation in (0, self.incarnation):
@@ -336,8 +338,8 @@ class Session(Progress):
 
     def _set_view_versions(self, versions: Mapping[int, int]) -> None:
         for slice_id, mark in versions.items():
-            self.mark_S[slice_id] = mark
-        self.has_marks = any(self.mark_S)
+            self.view_version_S[slice_id] = mark
+        self.has_views = any(self.view_version_S)
 
     def _take_id(self) -> int:
         self._next_id += 1
@@ -346,12 +348,12 @@ class Session(Progress):
     def _is_open(self, key: Key) -> bool:
         match key:
             case ("join", shard):
-                return shard not in self.welcomed
+                return shard not in self.join_replies
             case ("init", shard, _):
                 return shard in self._inits
             case ("push", shard, push):
                 entry = self.pushes.get(push)
-                return entry is not None and any(slice_id in entry.open for slice_id in entry.of_shard[shard])
+                return entry is not None and any(slice_id in entry.open for slice_id in entry.ids_by_shard[shard])
             case ("tick", shard, clock):
                 return (shard, clock) in self._ticks
             case ("pull", shard, pull):
@@ -359,74 +361,78 @@ class Session(Progress):
             case _:
                 return key[1] not in self._left_shards
 
-    def _transmit(self, key: Key, now: float) -> list[Send]:
+    def _transmit(self, key: Key, now: float) -> list[SendToShard]:
         """Build the message for a retransmission key, in chunks if it is large, and schedule the next attempt."""
-        self.resends.sent(key, now)
+        self.resends.record_send(key, now)
         to, rank, incarnation = self._peers[key[1]], self.rank, self.incarnation
         match key:
             case ("join", _):
-                return [Send(to, Join(rank, incarnation))]
+                return [SendToShard(to, Join(rank, incarnation))]
             case ("init", shard, _):
-                chunks = cut(sorted(self._inits[shard]), self.nbytes_S)
-                return [Send(to, Init(rank, incarnation, chunk), init=True) for chunk in chunks]
+                chunks = split_into_chunks(sorted(self._inits[shard]), self.nbytes_S)
+                return [SendToShard(to, Init(rank, incarnation, chunk), init=True) for chunk in chunks]
             case ("push", shard, push):
                 return self._push_messages(shard, self.pushes[push])
             case ("tick", shard, clock):
-                return [Send(to, self._ticks[shard, clock])]
+                return [SendToShard(to, self._ticks[shard, clock])]
             case ("pull", shard, pull):
                 return [self._pull_message(shard, self.pulls[pull])]
             case _ if self._has_unacked(key[1]):  # delay Leave: a new primary would drop anything that arrives after it
-                self.resends.waits(key)
+                self.resends.reset_backoff(key)
                 return []
             case _:
-                return [Send(to, Leave(rank, incarnation))]
+                return [SendToShard(to, Leave(rank, incarnation))]
 
     def _has_unacked(self, shard: int) -> bool:
         """Return whether the shard has yet to acknowledge a push or tick."""
         if any(key[0] == shard for key in self._ticks):
             return True
-        pushes = ((entry, entry.of_shard.get(shard, ())) for entry in self.pushes.values())
+        pushes = ((entry, entry.ids_by_shard.get(shard, ())) for entry in self.pushes.values())
         return any(
             slice_id in entry.open and slice_id not in entry.gathered for entry, ids in pushes for slice_id in ids
         )
 
-    def _push_messages(self, shard: int, entry: PushEntry) -> list[Send]:
+    def _push_messages(self, shard: int, entry: PushEntry) -> list[SendToShard]:
         """Build the chunks of a push for its unacknowledged slices, or a status request if all have arrived."""
         to, rank, incarnation = self._peers[shard], self.rank, self.incarnation
         open_slices, gathered = entry.open, entry.gathered
         ids: list[int] = []
         seq_E: list[int] = []
         base_E: list[int] = []
-        for slice_id in entry.of_shard[shard]:
+        for slice_id in entry.ids_by_shard[shard]:
             if slice_id in open_slices and slice_id not in gathered:
                 seq, base = open_slices[slice_id]
                 ids.append(slice_id)
                 seq_E.append(seq)
                 base_E.append(base)
         if not ids:
-            shard_slices = [i for i in entry.of_shard[shard] if i in open_slices]
-            return [Send(to, Ask(rank, incarnation, shard_slices, [open_slices[i][0] for i in shard_slices]))]
-        fits = self.bytes_of[shard] < PART_BYTES and not entry.thin
+            shard_slices = [i for i in entry.ids_by_shard[shard] if i in open_slices]
+            return [
+                SendToShard(
+                    to, PushStatusRequest(rank, incarnation, shard_slices, [open_slices[i][0] for i in shard_slices])
+                )
+            ]
+        fits = self.bytes_by_shard[shard] < CHUNK_BYTES and not entry.frame_sizes
         sends, first = [], 0
-        for chunk in [ids] if fits else cut(ids, self.nbytes_S, entry.thin):
+        for chunk in [ids] if fits else split_into_chunks(ids, self.nbytes_S, entry.frame_sizes):
             last = first + len(chunk)
             columns = (chunk, seq_E[first:last], base_E[first:last])
-            sends.append(Send(to, Push(rank, incarnation, entry.clock, entry.weight, *columns), entry.id))
+            sends.append(SendToShard(to, Push(rank, incarnation, entry.clock, entry.weight, *columns), entry.id))
             first = last
         return sends
 
-    def _pull_message(self, shard: int, entry: PullEntry) -> Send:
+    def _pull_message(self, shard: int, entry: PullEntry) -> SendToShard:
         ids, seq_E = entry.missing[shard]
         late = 0 < entry.clock == self.late_clock + 1
-        mark_K = [self.mark_S[i] for i in ids] if self.has_marks else []
+        mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
         oldest = min(self.pulls)
         body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
-        return Send(self._peers[shard], body)
+        return SendToShard(self._peers[shard], body)
 
-    def _on_push_results(self, message: Verdicts, now: float) -> list[Action]:
+    def _on_push_results(self, message: PushResults, now: float) -> list[Action]:
         actions: list[Action] = []
         current, push_by_seq = None, self._push_by_seq  # consecutive results usually belong to the same push
-        final: dict[int, tuple[Code, int]] = {}
+        final: dict[int, tuple[PushStatus, int]] = {}
         keys = zip(message.slice_E, message.seq_E, strict=True)
         for key, code, version in zip(keys, message.code_E, message.version_E, strict=True):
             entry = push_by_seq.get(key) if code == GATHERED else push_by_seq.pop(key, None)
@@ -435,51 +441,50 @@ class Session(Progress):
             slice_id = key[0]
             if entry is not current:
                 current, final = entry, {}
-                self.resends.moves(("push", self.shard_S[slice_id], entry.id), now)
+                self.resends.postpone(("push", self.shard_S[slice_id], entry.id), now)
             if code == GATHERED:
                 entry.gathered.add(slice_id)
                 continue
             entry.gathered.discard(slice_id)
             del entry.open[slice_id]
             if not final:
-                actions.append(Settled(entry.id, final))
-            final[slice_id] = VERDICTS[code], version
+                actions.append(PushSettled(entry.id, final))
+            final[slice_id] = STATUS_BY_CODE[code], version
             if not entry.open:
                 del self.pushes[entry.id]
-                for shard in entry.of_shard:
-                    self.resends.answered(("push", shard, entry.id))
+                for shard in entry.ids_by_shard:
+                    self.resends.cancel(("push", shard, entry.id))
         return actions
 
-    def _on_pull_reply(self, shard: int, message: Values, now: float) -> list[Action]:
+    def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
         entry = self.pulls.get(message.id)
         if entry is None or shard not in entry.missing:
             return []
         requested, seq_E = entry.missing[shard]
         ids = message.slice_E
-        if message.mark_K and not self.follows(message):
+        if message.mark_K and not self.matches_views(message):
             return []  # the view has changed since the request; the retry carries the new view version
         if requested == ids:
             del entry.missing[shard]
-            self.resends.answered(("pull", shard, entry.id))
+            self.resends.cancel(("pull", shard, entry.id))
         else:
             received = set(ids)
             remaining = [(i, seq) for i, seq in zip(requested, seq_E, strict=True) if i not in received]
             if len(requested) - len(remaining) != len(ids):
                 return []  # a duplicate, or chunked differently; the retry requests what is missing
             entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
-            self.resends.moves(("pull", shard, entry.id), now)
+            self.resends.postpone(("pull", shard, entry.id), now)
         base_S, min_clock_S, cached_S, wrote_S = self.base_S, self.min_clock_S, self.cached_S, self.wrote_S
         for slice_id, version, min_clock in zip(ids, message.version_E, message.min_clock_E, strict=True):
             base_S[slice_id] = version
             min_clock_S[slice_id] = min_clock
             cached_S[slice_id] = True
             wrote_S[slice_id] = False
-        if (
-            self.has_old and entry.id >= self._first_id_after_barrier
-        ):  # a pull issued before the barrier may return older values
+        # a pull issued before the barrier may return older values
+        if self.has_invalidated and entry.id >= self._first_id_after_barrier:
             for slice_id in ids:
-                self.old_S[slice_id] = False
-            self.has_old = any(self.old_S)
+                self.invalidated_S[slice_id] = False
+            self.has_invalidated = any(self.invalidated_S)
         if message.mark_K:
             self._set_view_versions(dict(zip(ids, message.mark_K, strict=True)))
         if self.steps_locally:
@@ -490,10 +495,10 @@ class Session(Progress):
             del self.pulls[entry.id]
         return [Deliver(entry.id)]
 
-    def _on_tick_ack(self, shard: int, ticked: Ticked, now: float) -> list[Action]:
+    def _on_tick_ack(self, shard: int, ticked: TickAck, now: float) -> list[Action]:
         for key in [k for k in self._ticks if k[0] == shard and k[1] <= ticked.clock]:
             del self._ticks[key]
-            self.resends.answered(("tick", *key))
+            self.resends.cancel(("tick", *key))
         if not ticked.late or ticked.clock <= self.late_clock:
             return []
         self.late_clock = ticked.clock  # tell the other shards, or workers could deadlock
@@ -508,24 +513,24 @@ class Session(Progress):
             for slice_id, (seq, _) in entry.open.items():
                 if seq > last_seq.get(slice_id, 2**62):
                     entry.gathered.discard(slice_id)
-                    self.resends.at_once(("push", self.shard_S[slice_id], entry.id), now)
+                    self.resends.expire(("push", self.shard_S[slice_id], entry.id), now)
 
-    def _on_join_reply(self, shard: int, welcome: Welcome, now: float) -> list[Action]:
+    def _on_join_reply(self, shard: int, welcome: JoinReply, now: float) -> list[Action]:
         """Record a shard's reply to Join, and choose the starting clock once all shards have replied.
 
         A restarted member resumes where it stopped. A new member starts at the highest clock of any shard.
         """
-        if shard in self.welcomed:
+        if shard in self.join_replies:
             return []
-        self.welcomed[shard] = welcome
+        self.join_replies[shard] = welcome
         if not welcome.joined:
-            self.ahead.update(zip(welcome.ahead_slice_P, welcome.ahead_clock_P, strict=True))
+            self.already_applied.update(zip(welcome.ahead_slice_P, welcome.ahead_clock_P, strict=True))
         if not self.is_joined:
             return []
         stretch = self.cadence.stretch
-        if not (self.by_version or any(reply.joined for reply in self.welcomed.values())):
+        if not (self.by_version or any(reply.joined for reply in self.join_replies.values())):
             return self._resume(now)
-        latest = max(max([reply.clock, *reply.clock_E]) for reply in self.welcomed.values())
+        latest = max(max([reply.clock, *reply.clock_E]) for reply in self.join_replies.values())
         start = -(-latest // stretch) * stretch
         if start == 0:
             return []
@@ -538,10 +543,9 @@ class Session(Progress):
 
         A shard may have missed ticks that ended no round of its slices, so the last tick is sent again if needed.
         """
-        self.clock = self.told = self.last_exchange()
-        holders = [
-            reply for reply in self.welcomed.values() if reply.slice_E
-        ]  # ticks do not matter on shards without slices
+        self.clock = self.reported_clock = self.last_exchange()
+        # ticks do not matter on shards without slices
+        holders = [reply for reply in self.join_replies.values() if reply.slice_E]
         if all(reply.clock >= self.clock for reply in holders):
             return []
         self.clock = Clock(self.clock - 1)
@@ -553,15 +557,17 @@ class Session(Progress):
         Contributing on only some slices could deadlock: other workers would wait for this one on the remaining slices
         while it waits for them.
         """
-        for shard, reply in self.welcomed.items():
+        for shard, reply in self.join_replies.items():
             tick = Tick(
                 self.rank, self.incarnation, clock, reply.slice_E, reply.seq_E, [NO_VERSION] * len(reply.slice_E)
             )
             self._ticks[shard, clock] = self._last_tick[shard] = tick
-        return [Send(self._peers[shard], self._ticks[shard, clock]) for shard in self.welcomed]
+        return [SendToShard(self._peers[shard], self._ticks[shard, clock]) for shard in self.join_replies]
 
 
-def cut(ids: list[int], nbytes_S: list[int], thin: Mapping[int, Thin] = NOTHING_THIN) -> list[list[int]]:
+def split_into_chunks(
+    ids: list[int], nbytes_S: list[int], frame_sizes: Mapping[int, FrameSize] = ALL_DENSE
+) -> list[list[int]]:
     """Split slice ids into chunks of about CHUNK_BYTES, so that a server can process one while the next arrives.
 
     Slices that share a buffer stay in one chunk, so that the buffer is sent once.
@@ -569,10 +575,10 @@ def cut(ids: list[int], nbytes_S: list[int], thin: Mapping[int, Thin] = NOTHING_
     chunks: list[list[int]] = []
     nbytes, previous = 0, None  # `previous` is the preceding slice's frame size, unless it is dense
     for slice_id in ids:
-        frame, full_chunks = thin.get(slice_id), nbytes // PART_BYTES
-        nbytes += max(nbytes_S[slice_id] if frame is None else frame.nbytes, LEAST_BYTES)
+        frame, full_chunks = frame_sizes.get(slice_id), nbytes // CHUNK_BYTES
+        nbytes += max(nbytes_S[slice_id] if frame is None else frame.nbytes, SLICE_BYTES_MIN)
         shares_buffer = frame is not None and previous is not None and frame.group == previous.group
-        if not chunks or (nbytes // PART_BYTES > full_chunks and not shares_buffer):
+        if not chunks or (nbytes // CHUNK_BYTES > full_chunks and not shares_buffer):
             chunks.append([])
         chunks[-1].append(slice_id)
         previous = frame

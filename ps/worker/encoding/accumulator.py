@@ -5,12 +5,12 @@ from __future__ import annotations
 import numpy as np
 
 from ps import kernels
-from ps.compression.bundles import elements
+from ps.compression.bundles import element_indices
 from ps.keyspace import Slice
 from ps.types import Float, Int64
 
 
-class Sum:
+class GradientAccumulator:
     """The weighted gradient sum of one slice, and the total weight of each of its M member parameters.
 
     Weights are averaged over the clocks in which a member was pushed, so pushing parameters together or one at a time
@@ -24,7 +24,7 @@ class Sum:
         self._clocks_M = np.zeros(members, np.int64)
         self._last_M = np.full(members, -1)  # clock of the last push
 
-    def count(self, clock: int, weight: float, members: Int64 | None) -> None:
+    def add_weight(self, clock: int, weight: float, members: Int64 | None) -> None:
         """Record the weight of a push in `clock` for the given bundle members, or for all if None."""
         selection = slice(None) if members is None else members
         before_M = self._weight_M[selection]
@@ -60,5 +60,5 @@ class Sum:
         weight_M = self.weight_M
         kernels.divide(self.total_N, weight_M.max(), out_N)
         for weight in np.unique(weight_M[(weight_M > 0) & (weight_M < weight_M.max())]).tolist():
-            indices = elements(self._slice, np.flatnonzero(weight_M == weight))
+            indices = element_indices(self._slice, np.flatnonzero(weight_M == weight))
             out_N[indices] = self.total_N[indices] / out_N.dtype.type(weight)

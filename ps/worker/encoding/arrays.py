@@ -9,50 +9,50 @@ from typing import NamedTuple
 import numpy as np
 
 from ps import kernels
-from ps.buffers import Buffer, Empty, Pool, own_memory
-from ps.compression.codecs import RAW, SAME, Codecs, Frame, checked
+from ps.buffers import Allocator, Buffer, Pool, allocate_private
+from ps.compression.codecs import RAW, UNCHANGED, Codecs, Frame, validate_frame
 from ps.consistency import Cadence
 from ps.errors import FrameError
 from ps.keyspace import Keyspace, numpy_dtype
 from ps.optim.base import Optimizer, Step
 from ps.types import Array, Float, Int64
-from ps.worker.encoding.accumulator import Sum
-from ps.worker.encoding.encoder import Encoder, Packed
+from ps.worker.encoding.accumulator import GradientAccumulator
+from ps.worker.encoding.encoder import EncodedFrame, Encoder
 
 
-class Collected(NamedTuple):
+class AccumulatedUpdate(NamedTuple):
     """The update that one slice has accumulated during a round."""
 
     frame: Buffer
     weight_M: Float  # mean weight per clock of each member parameter, or 0 if it was not pushed
 
 
-class Arrays:
+class WorkerArrays:
     """A worker's arrays, keyed by slice id, and the arithmetic on them. `Session` decides when it runs."""
 
     def __init__(
         self,
         keyspace: Keyspace,
         cadence: Cadence,
-        keeps_replica: bool,
+        has_cache: bool,
         codecs: Codecs = Codecs(),
         seed: int = 0,
-        empty: Empty = own_memory,
+        empty: Allocator = allocate_private,
     ) -> None:
-        self.keyspace, self.cadence, self.keeps_replica, self.codecs = keyspace, cadence, keeps_replica, codecs
+        self.keyspace, self.cadence, self.has_cache, self.codecs = keyspace, cadence, has_cache, codecs
         self.pool = Pool(empty)
         self.encoder = Encoder(keyspace, codecs, self.pool, seed)
-        self.frames: dict[int, dict[int, Packed]] = {}  # by push, then slice
+        self.frames: dict[int, dict[int, EncodedFrame]] = {}  # by push, then slice
         self.view: dict[int, Array] = {}  # values reconstructed from compressed pulls or broadcast factors
-        self.replica: dict[int, Array] = {}
-        self.own_state: dict[int, list[Array]] = {}  # local optimizer state for the cache or the view
-        self.shares: dict[int, float] = {}  # learning rate of a slice's first member, relative to the run's
+        self.cache: dict[int, Array] = {}
+        self.optimizer_state: dict[int, list[Array]] = {}  # local optimizer state for the cache or the view
+        self.lr_multipliers: dict[int, float] = {}  # learning rate of a slice's first member, relative to the run's
         self.pulled: dict[int, Array] = {}  # values as last pulled, the baseline for deltas
-        self.summed: dict[int, Sum] = {}  # accumulated pushes of the round
+        self.accumulators: dict[int, GradientAccumulator] = {}  # accumulated pushes of the round
 
     # ---- pushing ----------------------------------------------------------------------------------------------------
 
-    def gather(self, slice_id: int, grads: Mapping[str, Array], copy: bool, places: Int64 | None = None) -> Buffer:
+    def gather(self, slice_id: int, grads: Mapping[str, Array], copy: bool, members: Int64 | None = None) -> Buffer:
         """Assemble one slice's flat gradient, in the master dtype, from per-parameter arrays.
 
         Args:
@@ -60,8 +60,8 @@ class Arrays:
             members: Concatenate only these members of a bundle.
         """
         item, parameters = self.keyspace.slices[slice_id], self.keyspace.parameters
-        if places is not None:
-            names = [parameters[item.pieces[place].parameter].name for place in places.tolist()]
+        if members is not None:
+            names = [parameters[item.pieces[place].parameter].name for place in members.tolist()]
             values = np.concatenate([grads[name] for name in names], axis=None, dtype=item.dtype, casting="unsafe")
             return Buffer(self.pool, values, lent=True)  # sizes vary, so pooling would not help
         if len(item.pieces) > 1:  # whole parameters, flattened
@@ -88,29 +88,29 @@ class Arrays:
             for buffer in grads:
                 kernels.scale_into(buffer.array, norm_max / norm, buffer.array)
 
-    def sum_of(self, slice_id: int) -> Sum:
+    def get_accumulator(self, slice_id: int) -> GradientAccumulator:
         """Return the slice's accumulator, creating it if needed."""
-        if slice_id not in self.summed:
-            self.summed[slice_id] = Sum(self.keyspace.slices[slice_id])
-        return self.summed[slice_id]
+        if slice_id not in self.accumulators:
+            self.accumulators[slice_id] = GradientAccumulator(self.keyspace.slices[slice_id])
+        return self.accumulators[slice_id]
 
     def accumulate(
-        self, slice_id: int, grad_N: Float, weight: float, clock: int, places: Int64 | None, indices: Int64 | None
+        self, slice_id: int, grad_N: Float, weight: float, clock: int, members: Int64 | None, indices: Int64 | None
     ) -> None:
         """Accumulate a weighted gradient to be sent at the end of the round.
 
         For a partial bundle, `members` and `indices` are the members and elements that it covers; otherwise both are
         None.
         """
-        total = self.sum_of(slice_id)
-        total.count(clock, weight, places)
+        total = self.get_accumulator(slice_id)
+        total.add_weight(clock, weight, members)
         if self.cadence.carries == "gradient":  # with deltas, the update is already in the cache
             scaled = self.pool.take(grad_N.dtype, grad_N.size)
             kernels.scale_into(grad_N, weight, scaled.array)
             total.add(scaled.array, indices)
             scaled.release()
 
-    def collect(self, slice_ids: Iterable[int]) -> dict[int, Collected]:
+    def collect(self, slice_ids: Iterable[int]) -> dict[int, AccumulatedUpdate]:
         """Remove and return the updates that the given slices have accumulated since they were last sent.
 
         Depending on the consistency model, an update is the gradient sum, the change in the cached parameters, or
@@ -118,19 +118,19 @@ class Arrays:
         """
         collected = {}
         for slice_id in slice_ids:
-            total = self.summed.pop(slice_id)
+            total = self.accumulators.pop(slice_id)
             item = self.keyspace.slices[slice_id]
             weight_M = total.weight_M
             if self.cadence.elastic is not None:
                 weight_M = np.sign(weight_M)  # elastic updates are not weighted
-            collected[slice_id] = Collected(self.pool.take(item.dtype, item.size), weight_M)
+            collected[slice_id] = AccumulatedUpdate(self.pool.take(item.dtype, item.size), weight_M)
             frame_N = collected[slice_id].frame.array
             if total.total_N is not None:
                 total.mean(frame_N)
             elif self.cadence.elastic is None:
-                np.subtract(self.pulled[slice_id], self.replica[slice_id], out=frame_N)
+                np.subtract(self.pulled[slice_id], self.cache[slice_id], out=frame_N)
             else:
-                np.subtract(self.replica[slice_id], self.pulled[slice_id], out=frame_N)
+                np.subtract(self.cache[slice_id], self.pulled[slice_id], out=frame_N)
                 kernels.scale_into(frame_N, self.cadence.elastic, frame_N)
         return collected
 
@@ -141,16 +141,16 @@ class Arrays:
 
         The cache has its own optimizer state, because the servers' state is not available here.
         """
-        cached = self.replica.get(slice_id)
+        cached = self.cache.get(slice_id)
         if cached is None:
             return
-        options, lr_multiplier = self.keyspace.slices[slice_id].options, self.shares.get(slice_id, 1.0)
+        options, lr_multiplier = self.keyspace.slices[slice_id].options, self.lr_multipliers.get(slice_id, 1.0)
         decay = rule.weight_decay if options.weight_decay is None else options.weight_decay
         if self.cadence.local_lr is not None:  # the run's weight decay and overrides do not apply to a local rate
             decay, lr_multiplier = 0.0, 1.0
-        state, step = self.own_state.get(slice_id), Step(lr * options.lr_scale * lr_multiplier, decay)
+        state, step = self.optimizer_state.get(slice_id), Step(lr * options.lr_scale * lr_multiplier, decay)
         if state is None:
-            state = self.own_state[slice_id] = [np.zeros_like(cached) for _ in rule.state]
+            state = self.optimizer_state[slice_id] = [np.zeros_like(cached) for _ in rule.state]
         if indices is None:
             rule.update(cached, grad_N, state, cached, step)
             return
@@ -161,9 +161,9 @@ class Arrays:
 
     def store(self, slice_id: int, values_N: Array) -> None:
         """Update a slice's cache with pulled values, blending them in if the consistency model requires it."""
-        cached_N = self.replica.get(slice_id)
+        cached_N = self.cache.get(slice_id)
         if cached_N is None:
-            self.replica[slice_id] = np.array(values_N)
+            self.cache[slice_id] = np.array(values_N)
         elif self.cadence.mix and self.keyspace.slices[slice_id].trainable:  # values + mix * (replica - values)
             np.subtract(cached_N, values_N, out=cached_N)
             kernels.scale_into(cached_N, self.cadence.mix, cached_N)
@@ -177,7 +177,7 @@ class Arrays:
 
     # ---- compressed pulls -------------------------------------------------------------------------------------------
 
-    def look(self, slice_id: int, codec: int, data: Array) -> Array:
+    def update_view(self, slice_id: int, codec: int, data: Array) -> Array:
         """Apply a pull frame to the slice's view and return the view. Raise FrameError if the frame is invalid."""
         item = self.keyspace.slices[slice_id]
         view_N = self.view.get(slice_id)
@@ -187,18 +187,18 @@ class Arrays:
                 view_N = self.view[slice_id] = np.empty(item.size, item.dtype)
             np.copyto(view_N, values_N)
             if state:
-                self.own_state[slice_id] = [np.array(state_N) for state_N in state]
+                self.optimizer_state[slice_id] = [np.array(state_N) for state_N in state]
         elif view_N is None:
             raise FrameError(
                 f"{self.keyspace.describe(slice_id)}: Received a compressed delta before the slice's full values."
             )
-        elif codec != SAME:
-            checked(self.codecs.of_pull(item), Frame(codec, data), item).decode_add(data, view_N, 1.0)
+        elif codec != UNCHANGED:
+            validate_frame(self.codecs.pull_codec(item), Frame(codec, data), item).decode_add(data, view_N, 1.0)
         return view_N
 
     # ---- values to the caller ---------------------------------------------------------------------------------------
 
-    def outputs(self, names: Iterable[str], out: Mapping[str, Array] | None) -> dict[str, Array]:
+    def allocate_outputs(self, names: Iterable[str], out: Mapping[str, Array] | None) -> dict[str, Array]:
         """Return the destination arrays of a pull, allocating those that `out` does not provide."""
         arrays = {}
         for name in names:

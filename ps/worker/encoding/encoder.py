@@ -19,12 +19,12 @@ from ps import kernels
 from ps.buffers import Buffer, Pool
 from ps.compression import bundles, factors
 from ps.compression.base import Codec, Memory
-from ps.compression.codecs import FACTORS, RAW, SOME, Codecs, Frame
+from ps.compression.codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Frame
 from ps.compression.factors import Factors
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace
 from ps.types import Array, Float
-from ps.worker.encoding.bundling import Some
+from ps.worker.encoding.bundling import PartialGradient
 
 log = logging.getLogger("ps")
 
@@ -34,7 +34,7 @@ def encoder_seed(seed: int | None, rank: int) -> int:
     return ((seed or 0) << 20) + rank
 
 
-class Packed:
+class EncodedFrame:
     """An encoded frame and the buffer that backs it."""
 
     __slots__ = ("buffer", "codec", "data", "shared")
@@ -51,7 +51,7 @@ class Packed:
         return Frame(self.codec, self.data, self.shared)
 
 
-def shared_by(frames: Sequence[Packed]) -> tuple[list[int], list[Array]]:
+def index_shared_buffers(frames: Sequence[EncodedFrame]) -> tuple[list[int], list[Array]]:
     """Return each frame's 1-based shared-buffer index (0 for none) and the distinct shared buffers."""
     shared = {id(frame.shared): frame.shared for frame in frames if frame.shared is not None}
     index_by_id = {key: index for index, key in enumerate(shared, 1)}
@@ -74,18 +74,18 @@ class Encoder:
         codec = self.codec(slice_id)
         return codec is not None and clock >= codec.warmup and slice_id not in self._needs_dense
 
-    def pack(self, slice_id: int, grad: Buffer | Some, clock: int, lr: float) -> Packed:
+    def pack(self, slice_id: int, grad: Buffer | PartialGradient, clock: int, lr: float) -> EncodedFrame:
         """Encode a gradient or delta pushed at `clock` with learning rate `lr`, taking ownership of `grad`."""
-        if isinstance(grad, Some):
+        if isinstance(grad, PartialGradient):
             return self._pack_partial(slice_id, grad, lr)
         codec = self.codec(slice_id)
         memory = self.memory.get(slice_id) if codec is None else self._memory(slice_id)
         if memory is None:  # no codec and no residual
-            return Packed(RAW, grad)
+            return EncodedFrame(RAW, grad)
         self._rescale(memory, lr)
         if codec is None or not self.encodes(slice_id, clock):
             self._needs_dense.discard(slice_id)
-            return Packed(RAW, self._with_residual(slice_id, grad))
+            return EncodedFrame(RAW, self._with_residual(slice_id, grad))
         rows, columns = self._shape(slice_id)
         frame = self.pool.take("uint8", codec.bytes_max(rows, columns))
         length = codec.encode(grad.array, memory, frame.array)
@@ -99,40 +99,41 @@ class Encoder:
             )
             self.memory[slice_id] = codec.memory(rows, columns, self._seed(slice_id))
             frame.release()
-            return Packed(RAW, self.pool.copy(grad.array) if grad.lent else grad)
+            return EncodedFrame(RAW, self.pool.copy(grad.array) if grad.lent else grad)
         if length < grad.array.nbytes:
             grad.release()
-            return Packed(codec.ID, frame, length)
+            return EncodedFrame(codec.ID, frame, length)
         raw = self.pool.take("float32", grad.array.size)
         codec.decode(frame.array[:length], raw.array)
         frame.release()
         grad.release()
-        return Packed(RAW, self._with_residual(slice_id, raw))
+        return EncodedFrame(RAW, self._with_residual(slice_id, raw))
 
-    def _pack_partial(self, slice_id: int, grad: Some, lr: float) -> Packed:
+    def _pack_partial(self, slice_id: int, grad: PartialGradient, lr: float) -> EncodedFrame:
         """Encode part of a bundle uncompressed, adding and clearing the residuals of only those members."""
         values_K, memory = grad.values.array, self.memory.get(slice_id)
         if memory is not None and memory.residual_N is not None:
             self._rescale(memory, lr)
-            values_K = values_K + memory.residual_N[grad.part]
-            memory.residual_N[grad.part] = 0
-        data = bundles.encode(self.keyspace.slices[slice_id], grad.places, values_K, grad.weights)
+            values_K = values_K + memory.residual_N[grad.indices]
+            memory.residual_N[grad.indices] = 0
+        data = bundles.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
         grad.values.release()
-        return Packed(SOME, Buffer(self.pool, data, lent=True))
+        return EncodedFrame(PARTIAL_BUNDLE, Buffer(self.pool, data, lent=True))
 
-    def pack_factors(self, slice_id: int, grad: Factors, shared: Array, sent: int = 0) -> Packed:
+    def pack_factors(self, slice_id: int, grad: Factors, shared: Array, sent: int = 0) -> EncodedFrame:
         """Encode the rows of a factored gradient that belong to one slice.
 
         `shared` is the V factor in wire format, and `sent` is the broadcast tag defined in `ps.compression.factors`.
         """
         piece, columns = self.keyspace.slices[slice_id].pieces[0], grad.v.shape[1]
         data = factors.encode(grad, piece.start // columns, piece.stop // columns, sent)
-        return Packed(FACTORS, Buffer(self.pool, data, lent=True), shared=shared)  # sizes vary, so it is not pooled
+        # sizes vary, so it is not pooled
+        return EncodedFrame(FACTORS, Buffer(self.pool, data, lent=True), shared=shared)
 
-    def refund(self, slice_id: int, packed: Packed, lr: float) -> None:
+    def refund(self, slice_id: int, packed: EncodedFrame, lr: float) -> None:
         """Add a rejected frame back to the slice's residual, so that the next push includes it."""
         item = self.keyspace.slices[slice_id]
-        if item.table is not None or not self.codecs.feeds_back(item):
+        if item.table is not None or not self.codecs.has_error_feedback(item):
             return
         memory = self._memory(slice_id)
         self._rescale(memory, lr)
@@ -141,10 +142,10 @@ class Encoder:
             assert memory.residual_N is not None
             self.codecs.decode_add(item, packed.frame, memory.residual_N, 1.0)
             self._needs_dense.add(slice_id)
-        elif packed.codec == SOME:
+        elif packed.codec == PARTIAL_BUNDLE:
             assert memory.residual_N is not None
             members, values, _ = bundles.decode(item, packed.frame.data)
-            memory.residual_N[bundles.elements(item, members)] += values
+            memory.residual_N[bundles.element_indices(item, members)] += values
         elif packed.codec == RAW or codec is None:
             assert memory.residual_N is not None
             memory.residual_N += packed.frame.data
@@ -159,7 +160,7 @@ class Encoder:
     def codec(self, slice_id: int) -> Codec | None:
         """Return the slice's push codec, or None if it is sent uncompressed."""
         if slice_id not in self._codec:
-            self._codec[slice_id] = self.codecs.of_push(self.keyspace.slices[slice_id])
+            self._codec[slice_id] = self.codecs.push_codec(self.keyspace.slices[slice_id])
         return self._codec[slice_id]
 
     # ---- state ------------------------------------------------------------------------------------------------------
@@ -171,7 +172,7 @@ class Encoder:
             for slice_id, memory in self.memory.items()
         }
 
-    def knows(self, state: Mapping[str, Any]) -> bool:
+    def can_load_state(self, state: Mapping[str, Any]) -> bool:
         """Return whether `state` is non-empty and all slices in it are registered."""
         return bool(state) and state.keys() <= {self.keyspace.describe(i) for i in range(len(self.keyspace.slices))}
 
@@ -191,7 +192,7 @@ class Encoder:
         self._needs_dense.clear()
         for name, saved in state.items():
             slice_id = ids[name]
-            if self.codec(slice_id) is not None or self.codecs.feeds_back(self.keyspace.slices[slice_id]):
+            if self.codec(slice_id) is not None or self.codecs.has_error_feedback(self.keyspace.slices[slice_id]):
                 self.memory[slice_id] = _restore(name, self._memory(slice_id), saved)
                 if saved["owed"]:
                     self._needs_dense.add(slice_id)

@@ -7,30 +7,30 @@ import sys
 
 from ps.compression import cost
 from ps.compression.dgc import Dgc
-from ps.compression.factors import SHARED_BYTES_MAX, Factors, sent_by
+from ps.compression.factors import SHARED_BYTES_MAX, Factors, make_broadcast_tag
 from ps.config import RunConfig
-from ps.kernels.dispatch import IN_USE, TWIN
+from ps.kernels.dispatch import ACTIVE_BACKEND, NUMPY_BACKEND
 from ps.keyspace import Keyspace, Parameter
 from ps.types import Array
 from ps.units import format_bytes
-from ps.worker.core.actions import Thin
+from ps.worker.core.actions import FrameSize
 from ps.worker.core.session import Session
 from ps.worker.encoding.encoder import Encoder
 
 log = logging.getLogger("ps")
-WORDS = {"dense": "dense", "factors": "factors to the servers", "workers": "factors between workers"}
+SCHEME_LABELS = {"dense": "dense", "factors": "factors to the servers", "workers": "factors between workers"}
 
 
-class DenseOrFactors:
+class SchemeSelector:
     """A selector of the fastest way to send each factored gradient. It logs the first choice and every change."""
 
     def __init__(self, keyspace: Keyspace, session: Session, encoder: Encoder, config: RunConfig) -> None:
         self.keyspace, self.session, self.encoder, self.config = keyspace, session, encoder, config
         # assume that servers use the same kernels as this worker
-        self.machine = cost.Machine(server_flops=cost.SERVER_FLOPS[IN_USE != TWIN])
+        self.machine = cost.HardwareProfile(server_flops=cost.SERVER_FLOPS[ACTIVE_BACKEND != NUMPY_BACKEND])
         self._logged: dict[str, tuple[str, str]] = {}  # parameter -> last logged (scheme, restriction)
 
-    def chosen(self, name: str, factors: Factors) -> Factors | Array:
+    def select(self, name: str, factors: Factors) -> Factors | Array:
         """Return the factors unchanged if they should be sent as such, or else their dense product."""
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
         if not factors.is_safe:
@@ -42,18 +42,17 @@ class DenseOrFactors:
         self._log_choice(name, scheme, "cost", reason)
         return factors.product() if scheme == "dense" else factors
 
-    def pay(self, name: str, k: int) -> bool:
+    def prefers_factors(self, name: str, k: int) -> bool:
         """Return whether a push would send factors with `k` rows, assuming finite values and no pending residual."""
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
         restriction = self._restriction(parameter, k)
         scheme, reason = ("dense", restriction) if restriction else self._cheapest_scheme(parameter, k)
-        if (
-            scheme == "dense" and name not in self._logged
-        ):  # the caller will push dense, so `select` will never log this
+        # the caller will push dense, so `select` will never log this
+        if scheme == "dense" and name not in self._logged:
             self._log_choice(name, scheme, restriction or "cost", reason)
         return scheme != "dense"
 
-    def sent(self, name: str, k: int) -> int:
+    def broadcast_tag(self, name: str, k: int) -> int:
         """Return the broadcast tag for factors with `k` rows, or 0 if only servers get them.
 
         See `ps.compression.factors`.
@@ -61,14 +60,16 @@ class DenseOrFactors:
         if self.config.factors == "server":
             return 0
         parameter = self.keyspace.parameters[self.keyspace.index_of[name]]
-        return sent_by(self.session.incarnation) if self._cheapest_scheme(parameter, k)[0] == "workers" else 0
+        return (
+            make_broadcast_tag(self.session.incarnation) if self._cheapest_scheme(parameter, k)[0] == "workers" else 0
+        )
 
-    def owes(self, name: str) -> bool:
+    def has_residual(self, name: str) -> bool:
         """Return whether the parameter has a nonzero residual, which only a dense push can carry."""
         residuals = map(self.encoder.residual, self.keyspace.slices_of[name])
         return any(residual_N is not None and bool(residual_N.any()) for residual_N in residuals)
 
-    def thin(self, factors: dict[str, Factors]) -> dict[int, Thin]:
+    def frame_sizes(self, factors: dict[str, Factors]) -> dict[int, FrameSize]:
         """Return the wire size of each slice of these factored gradients, counting the shared factor once per shard."""
         sizes = {}
         for name, grad in factors.items():
@@ -78,7 +79,7 @@ class DenseOrFactors:
                 shard = self.session.shard_S[slice_id]
                 nbytes = cost.factor_bytes(grad.k, rows, columns, int(shard not in shards), 1)
                 shards.add(shard)
-                sizes[slice_id] = Thin(nbytes, group)
+                sizes[slice_id] = FrameSize(nbytes, group)
         return sizes
 
     # ---- internals--------------------------------------------------------------------------------------------------
@@ -106,7 +107,7 @@ class DenseOrFactors:
             return "the consistency model accumulates gradients on the worker"
         if self.config.clip_norm is not None:
             return "clip_norm needs the dense gradient"
-        if self.session.overlays or cadence.steps_locally:
+        if self.session.updates_cache or cadence.steps_locally:
             return "the worker applies gradients to its local cache"
         if parameter.master != "float32":
             return f"{parameter.master} would lose precision as float32 factors"
@@ -132,10 +133,10 @@ class DenseOrFactors:
             self._logged[name] = scheme, restriction
             log.info("worker %d: %r: %s, %s", self.session.rank, name, scheme, reason)
             if self.config.factors == "workers" and self.session.rank == 0 and self.session.incarnation == 1:
-                print(f"ps: {name}: {WORDS[scheme]}, {reason}", file=sys.stderr, flush=True)
+                print(f"ps: {name}: {SCHEME_LABELS[scheme]}, {reason}", file=sys.stderr, flush=True)
 
 
-def _format_push_costs(k: int, choice: cost.Choice) -> str:
+def _format_push_costs(k: int, choice: cost.PushCost) -> str:
     factored, dense = format_bytes(choice.factor_bytes), format_bytes(choice.dense_bytes)
     seconds = f"{choice.factor_s:.2g} s to send and multiply, {choice.dense_s:.2g} s to send dense"
     if choice.scheme == "factors":
@@ -143,10 +144,13 @@ def _format_push_costs(k: int, choice: cost.Choice) -> str:
     return f"{dense} per push, {factored} as factors: K = {k}, {seconds}"
 
 
-def _format_step_costs(k: int, step: cost.Step) -> str:
+def _format_step_costs(k: int, step: cost.StepCost) -> str:
     """Format each scheme's estimated step time relative to dense.
 
     Absolute times would mislead, because workers that probe a link simultaneously underestimate its bandwidth.
     """
-    ratios = [f"{WORDS[scheme]} {seconds / step.dense:.2g}" for scheme, seconds in zip(cost.SCHEMES, step, strict=True)]
+    ratios = [
+        f"{SCHEME_LABELS[scheme]} {seconds / step.dense:.2g}"
+        for scheme, seconds in zip(cost.SCHEMES, step, strict=True)
+    ]
     return f"estimated relative step time with K = {k}: {', '.join(ratios)}"

@@ -10,28 +10,28 @@ from ps.buffers import Buffer
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace
-from ps.messages import Enrolled, Stop, Waiting
+from ps.messages import EnrollReply, Stop, Waiting
 from ps.metrics import Metrics
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import PeerId
-from ps.worker.core.actions import Left
-from ps.worker.core.progress import knows_updates
+from ps.worker.core.actions import PushHandle
+from ps.worker.core.progress import can_reproduce_updates
 from ps.worker.core.session import Session
-from ps.worker.encoding.arrays import Arrays
-from ps.worker.encoding.encoder import Packed, encoder_seed
-from ps.worker.io.driver import Port
+from ps.worker.encoding.arrays import WorkerArrays
+from ps.worker.encoding.encoder import EncodedFrame, encoder_seed
+from ps.worker.io.driver import Driver
 
 
-class Shared:
+class WorkerContext:
     """The shared state of an enrolled worker, which connects its I/O-free session and arrays to the network."""
 
-    def __init__(self, port: Port, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: Enrolled) -> None:
-        self.port, self.outbox, self.metrics, self.job = port, outbox, metrics, job
+    def __init__(self, driver: Driver, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: EnrollReply) -> None:
+        self.driver, self.outbox, self.metrics, self.job = driver, outbox, metrics, job
         self.pid = os.getpid()
         self.rank, self.size, self.incarnation = int(enrolled.rank), enrolled.size, enrolled.incarnation
         self.config = RunConfig.model_validate_json(enrolled.config)
-        self.rule = self.config.rule()
+        self.optimizer = self.config.rule()
         metrics.traces = self.config.trace
         model, codecs = self.config.model(), self.config.codecs()
         self.session = Session(
@@ -39,51 +39,52 @@ class Shared:
             self.incarnation,
             model,
             self.config.servers,
-            knows_updates(self.config),
+            can_reproduce_updates(self.config),
             self.config.resend_s,
             self.config.inflight_clocks,
         )
         self.keyspace = Keyspace()
         has_cache = model.cadence.lazy or model.cadence.steps_locally
         seed = encoder_seed(self.config.seed, self.rank)
-        self.arrays = Arrays(self.keyspace, model.cadence, has_cache, codecs, seed, port.empty)
+        self.arrays = WorkerArrays(self.keyspace, model.cadence, has_cache, codecs, seed, driver.empty)
         self.stopped: Stop | None = None
-        self.behind: Waiting | None = None  # the controller's latest report of the worker that blocks this one
-        self.answers = 0  # number of replies that have identified a blocking worker
+        self.blocker: Waiting | None = None  # the controller's latest report of the worker that blocks this one
+        self.status_replies = 0  # number of replies that have identified a blocking worker
         self.has_ticked = False
         self.waited_s = 0.0  # total time spent blocked
-        self.link = 0.0  # bandwidth to a server in bytes per second, or 0 if not measured
+        self.bandwidth = 0.0  # bandwidth to a server in bytes per second, or 0 if not measured
         self.initial: dict[int, Buffer] = {}  # initial values in flight, by slice
-        self.verdicts: dict[int, ref[Left]] = {}  # by push id, while a future references the handle
-        self.has_notes = False  # overrides are queued and must be sent before the next push
-        self.late_notes: list[tuple[int, Packed]] = []  # (slice id, frame) of overrides that missed their round
+        self.push_handles: dict[int, ref[PushHandle]] = {}  # by push id, while a future references the handle
+        self.has_overrides = False  # overrides are queued and must be sent before the next push
+        # (slice id, frame) of overrides that missed their round
+        self.late_overrides: list[tuple[int, EncodedFrame]] = []
 
     @property
-    def part(self) -> int:
+    def stage(self) -> int:
         """This worker's zero-based pipeline stage."""
         return self.rank % self.config.parts
 
     @property
-    def rate(self) -> float:
+    def effective_lr(self) -> float:
         """The effective learning rate that servers apply to this worker's gradients."""
         return self.session.lr * self.session.rate
 
     @property
     def busy_s(self) -> float:
         """A timer, in seconds, that pauses while the worker is blocked. Only differences are meaningful."""
-        return self.port.now() - self.waited_s
+        return self.driver.now() - self.waited_s
 
-    def followed(self, push: int) -> Left:
+    def track_push(self, push: int) -> PushHandle:
         """Return a handle that collects the results of a push for as long as the handle is referenced."""
-        handle, handles = Left(push), self.verdicts
+        handle, handles = PushHandle(push), self.push_handles
         handles[push] = ref(handle, lambda _: handles.pop(push, None))
         return handle
 
-    def adopt(self, optimizer: str) -> None:
+    def adopt_optimizer(self, optimizer: str) -> None:
         """Update the local configuration after the servers have switched to the script's optimizer."""
         self.config = self.config.with_optimizer(optimizer)
-        self.rule = self.config.rule()
-        self.session.overlays = knows_updates(self.config)
+        self.optimizer = self.config.rule()
+        self.session.updates_cache = can_reproduce_updates(self.config)
 
     def check_process(self) -> None:
         """Raise ConfigError in a forked child.
@@ -105,4 +106,4 @@ class Shared:
     def send(self, to: PeerId, message: Message) -> None:
         """Send an already serialized message, with or without a payload."""
         self.check_process()
-        self.outbox.hand_over(to, message)
+        self.outbox.send_encoded(to, message)

@@ -11,69 +11,73 @@ from collections.abc import Callable
 
 from ps.errors import DeadlineError
 from ps.messages import Blocked, BlockedOnReceive
-from ps.types import CONTROLLER, NOBODY, WorkerId
-from ps.worker.io.context import Shared
-from ps.worker.io.stall_report import Missing
+from ps.types import CONTROLLER, NO_WORKER, WorkerId
+from ps.worker.io.context import WorkerContext
+from ps.worker.io.stall_report import StallReporter
 
 log = logging.getLogger("ps")
 
-NOTICES_MAX = 60  # hard limit for a call without an explicit timeout, in multiples of `timeout_s`
-LOOK_S = 2.0  # interval between checks for the blocking worker; raised to resend_s, capped at timeout_s / 2
-ASLEEP_S = 2.0  # waking this late means that the process, and possibly the whole job, was suspended
-WHY_MAX = 500  # maximum length of a stall description sent to the controller, in characters
+HARD_TIMEOUT_FACTOR = 60  # hard limit for a call without an explicit timeout, in multiples of `timeout_s`
+POLL_S = 2.0  # interval between checks for the blocking worker; raised to resend_s, capped at timeout_s / 2
+SUSPENDED_S = 2.0  # waking this late means that the process, and possibly the whole job, was suspended
+DESCRIPTION_CHARS_MAX = 500  # maximum length of a stall description sent to the controller, in characters
 
 
-class Patience:
+class WaitDeadline:
     """The deadline of one blocking call. `timeout_s` is the caller's explicit timeout, or infinity if there is none."""
 
-    def __init__(self, worker: Shared, stalls: Missing, timeout_s: float, describe: Callable[[], str]) -> None:
+    def __init__(
+        self, worker: WorkerContext, stalls: StallReporter, timeout_s: float, describe: Callable[[], str]
+    ) -> None:
         self._worker, self._stalls, self._timeout_s, self._describe = worker, stalls, timeout_s, describe
-        now = worker.port.now()
+        now = worker.driver.now()
         self._is_explicit = timeout_s < float("inf")
         self._first_timeout_s = timeout_s if self._is_explicit else worker.config.timeout_s
-        self._deadline, self._hard_deadline = now + self._first_timeout_s, now + self._first_timeout_s * NOTICES_MAX
+        self._deadline, self._hard_deadline = (
+            now + self._first_timeout_s,
+            now + self._first_timeout_s * HARD_TIMEOUT_FACTOR,
+        )
         # poll a peer at least once before declaring it unresponsive
-        self._poll_s = min(max(LOOK_S, worker.config.resend_s), self._first_timeout_s / 2)
+        self._poll_s = min(max(POLL_S, worker.config.resend_s), self._first_timeout_s / 2)
         self._poll_at = float("inf") if self._is_explicit else now + self._poll_s
-        self.until = min(self._deadline, self._poll_at)  # next time that `check` must run
-        self._replies_at_poll = self._replies_at_warning = (
-            worker.answers
-        )  # reply counts at the last poll and the last warning
+        self.next_check_at = min(self._deadline, self._poll_at)  # next time that `check` must run
+        # reply counts at the last poll and the last warning
+        self._replies_at_poll = self._replies_at_warning = worker.status_replies
         self._is_reported = False  # the controller has been told that this worker is blocked
 
     def check(self) -> None:
         """Run any due status poll, and raise DeadlineError describing the stall if the wait has timed out."""
-        now = self._worker.port.now()
+        now = self._worker.driver.now()
         if now >= self._deadline:
             self._expire(now)
         if now >= self._poll_at:
             self._poll(now)
-        self.until = min(self._deadline, self._poll_at)
+        self.next_check_at = min(self._deadline, self._poll_at)
 
-    def slept(self, late_s: float) -> None:
+    def extend(self, late_s: float) -> None:
         """Extend all deadlines by `late_s`, so that time spent suspended does not count toward a timeout."""
-        self._deadline, self._hard_deadline, self._poll_at, self.until = (
-            at + late_s for at in (self._deadline, self._hard_deadline, self._poll_at, self.until)
+        self._deadline, self._hard_deadline, self._poll_at, self.next_check_at = (
+            at + late_s for at in (self._deadline, self._hard_deadline, self._poll_at, self.next_check_at)
         )
 
     def end(self) -> None:
         """Tell the controller that the wait is over, if it was reported as blocked."""
         if self._is_reported:
-            self._report(NOBODY, "")
+            self._report(NO_WORKER, "")
 
     def _expire(self, now: float) -> None:
-        description, blocker = self._stalls.told(self._describe)
+        description, blocker = self._stalls.diagnose(self._describe)
         waited_s = (
             self._first_timeout_s
             if self._is_explicit
-            else now - self._hard_deadline + self._first_timeout_s * NOTICES_MAX
+            else now - self._hard_deadline + self._first_timeout_s * HARD_TIMEOUT_FACTOR
         )
-        is_answered = blocker == self._worker.rank or self._worker.answers > self._replies_at_warning
-        if self._is_explicit or blocker == NOBODY or not is_answered or now >= self._hard_deadline:
+        is_answered = blocker == self._worker.rank or self._worker.status_replies > self._replies_at_warning
+        if self._is_explicit or blocker == NO_WORKER or not is_answered or now >= self._hard_deadline:
             hint = "" if self._is_explicit else ". To wait longer, increase timeout_s (--timeout-s)."
             raise DeadlineError(f"Timed out after {waited_s:.4g} s: {description}{hint}")
         log.warning("Worker %d is still waiting after %.0f s: %s", self._worker.rank, waited_s, description)
-        self._replies_at_warning = self._worker.answers
+        self._replies_at_warning = self._worker.status_replies
         self._deadline = min(now + waited_s, self._hard_deadline)  # warn with exponential backoff
 
     def _poll(self, now: float) -> None:
@@ -81,16 +85,17 @@ class Patience:
         again.
         """
         worker = self._worker
-        description, blocker = self._stalls.told(self._describe)
-        is_blocked = blocker not in (NOBODY, worker.rank) and worker.answers > self._replies_at_poll
+        description, blocker = self._stalls.diagnose(self._describe)
+        is_blocked = blocker not in (NO_WORKER, worker.rank) and worker.status_replies > self._replies_at_poll
         if is_blocked or self._is_reported:
-            self._report(blocker if is_blocked else NOBODY, description)
-        self._is_reported, self._replies_at_poll, self._poll_at = is_blocked, worker.answers, now + self._poll_s
-        worker.session.ask_again(now)
+            self._report(blocker if is_blocked else NO_WORKER, description)
+        self._is_reported, self._replies_at_poll, self._poll_at = is_blocked, worker.status_replies, now + self._poll_s
+        worker.session.retry_pulls(now)
 
     def _report(self, blocker: int, description: str) -> None:
         worker = self._worker
         report = BlockedOnReceive if self._stalls.in_receive else Blocked
         worker.post(
-            CONTROLLER, report(WorkerId(worker.rank), worker.incarnation, WorkerId(blocker), description[:WHY_MAX])
+            CONTROLLER,
+            report(WorkerId(worker.rank), worker.incarnation, WorkerId(blocker), description[:DESCRIPTION_CHARS_MAX]),
         )

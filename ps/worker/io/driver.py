@@ -7,13 +7,13 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from ps.buffers import own_memory
+from ps.buffers import allocate_private
 from ps.metrics import Metrics
 from ps.transport.base import Message, Transport
 from ps.types import Array, PeerId
 
 
-class Port(Protocol):
+class Driver(Protocol):
     """The transport and clock that a blocking client runs on.
 
     Attributes:
@@ -22,15 +22,15 @@ class Port(Protocol):
     """
 
     @property
-    def waits_for_files(self) -> bool: ...
+    def synchronous_writes(self) -> bool: ...
 
     @property
-    def place(self) -> str: ...
+    def listen_address(self) -> str: ...
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
-        """Allocate an uninitialized array for a send buffer, like `own_memory`."""
+        """Allocate an uninitialized array for a send buffer, like `allocate_private`."""
 
-    def is_read_by(self, peer: PeerId) -> bool:
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
         """Return whether `peer` reads this process's large arrays through shared memory instead of the network."""
 
     def now(self) -> float:
@@ -42,16 +42,16 @@ class Port(Protocol):
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
         """Return the next message as soon as one is available, or None at time `until`."""
 
-    def is_known_as(self, address: PeerId) -> None:
+    def set_address(self, address: PeerId) -> None:
         """Adopt the peer id that the controller has assigned."""
 
-    def is_led(self, shard: int, seat: int, place: str) -> None:
+    def set_primary(self, shard: int, replica_id: int, address: str) -> None:
         """Route a shard's traffic to its new primary, and discard messages from its previous servers."""
 
-    def is_reached(self, worker: int, place: str) -> None:
+    def set_worker_address(self, worker: int, address: str) -> None:
         """Record the address at which another worker now listens."""
 
-    def measured(self, metrics: Metrics) -> None:
+    def publish_metrics(self, metrics: Metrics) -> None:
         """Send this peer's metrics to the controller, if it runs in another process."""
 
     def spend(self, seconds: float) -> None:
@@ -61,12 +61,12 @@ class Port(Protocol):
         """Close this peer's connections."""
 
 
-class TransportPort:
+class TransportDriver:
     """A driver backed by a real transport and the system's monotonic clock."""
 
-    waits_for_files = False
-    place = ""
-    empty = staticmethod(own_memory)
+    synchronous_writes = False
+    listen_address = ""
+    empty = staticmethod(allocate_private)
     now = staticmethod(time.monotonic)
 
     def __init__(self, transport: Transport) -> None:
@@ -78,19 +78,19 @@ class TransportPort:
     def recv(self, until: float) -> tuple[PeerId, Message] | None:
         return self._transport.recv(max(0.0, min(until - time.monotonic(), 3600.0)))
 
-    def is_read_by(self, peer: PeerId) -> bool:
+    def is_zero_copy_reader(self, peer: PeerId) -> bool:
         return False
 
-    def is_known_as(self, address: PeerId) -> None:
+    def set_address(self, address: PeerId) -> None:
         """Do nothing: the transport's peer id is fixed."""
 
-    def is_led(self, shard: int, seat: int, place: str) -> None:
+    def set_primary(self, shard: int, replica_id: int, address: str) -> None:
         """Do nothing: shard addresses do not change with this driver."""
 
-    def is_reached(self, worker: int, place: str) -> None:
+    def set_worker_address(self, worker: int, address: str) -> None:
         """Do nothing: all peers are already reachable."""
 
-    def measured(self, metrics: Metrics) -> None:
+    def publish_metrics(self, metrics: Metrics) -> None:
         """Do nothing: readers in this process access the metrics directly."""
 
     def spend(self, seconds: float) -> None:

@@ -13,42 +13,54 @@ from typing import Any
 from ps import wire
 from ps.buffers import Buffer
 from ps.errors import ConfigError, FrameError, PeerError, StoppedError
-from ps.messages import BarrierOpen, Code, Enrolled, EpochEnd, Led, LrSet, Pull, Registered, Rejected, Stop, Waiting
-from ps.messages.codec_ids import NOTES
+from ps.messages import (
+    BarrierOpen,
+    EnrollReply,
+    EpochEnd,
+    LrSet,
+    PrimaryChanged,
+    Pull,
+    PushStatus,
+    RegisterReply,
+    Rejected,
+    Stop,
+    Waiting,
+)
+from ps.messages.codec_ids import OVERRIDE_IDS
 from ps.metrics import Metrics
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId, server_peer, worker_peer
-from ps.worker.core.actions import Action, Deliver, PullEntry, Settled
-from ps.worker.encoding.encoder import Packed
-from ps.worker.encoding.table_rows import NOTHING, PulledRows
-from ps.worker.io.context import Shared
-from ps.worker.io.deadlines import ASLEEP_S, Patience
-from ps.worker.io.driver import Port
+from ps.worker.core.actions import Action, Deliver, PullEntry, PushSettled
+from ps.worker.encoding.encoder import EncodedFrame
+from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.io.context import WorkerContext
+from ps.worker.io.deadlines import SUSPENDED_S, WaitDeadline
+from ps.worker.io.driver import Driver
 from ps.worker.io.features import FeatureRegistry
-from ps.worker.io.payloads import Sending, Sink
-from ps.worker.io.reports import Reports
-from ps.worker.io.stall_report import Missing
+from ps.worker.io.payloads import PayloadTransfer, PullTarget
+from ps.worker.io.reports import ProgressReporter
+from ps.worker.io.stall_report import StallReporter
 
 
-class Engine(Shared):
+class EventLoop(WorkerContext):
     """A worker context with an event loop, which runs whenever a client call polls or blocks."""
 
-    def __init__(self, driver: Port, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: Enrolled) -> None:
+    def __init__(self, driver: Driver, outbox: Outbox, metrics: Metrics, job: bytes, enrolled: EnrollReply) -> None:
         super().__init__(driver, outbox, metrics, job, enrolled)
         self.rejected: str | None = None
-        self.leaves = False  # this worker was asked to leave while the job continues
+        self.is_leaving = False  # this worker was asked to leave while the job continues
         self.barriers = self.barrier_opened = enrolled.barriers
-        self.passed = enrolled.passed  # barriers to skip because an earlier incarnation passed them
+        self.barriers_to_skip = enrolled.passed  # barriers to skip because an earlier incarnation passed them
         self.epoch_ended = enrolled.epochs - 1
-        self.lr_asked = self.lr_set = 0  # ids of the last requested and last applied learning-rate change
-        self.placed: dict[int, Registered] = {}  # the controller's replies, by registration number
+        self.lr_request_id = self.lr_applied_id = 0  # ids of the last requested and last applied learning-rate change
+        self.register_replies: dict[int, RegisterReply] = {}  # the controller's replies, by registration number
         self.features = FeatureRegistry()
         self.request_ids = itertools.count(1)  # never reused, so that features can recognize stale replies
         self.shard_by_peer = {server_peer(shard): shard for shard in range(self.config.servers)}
-        self.missing = Missing(self)
-        self.reports = Reports(self)
-        self.sending = Sending(self)
+        self.stalls = StallReporter(self)
+        self.reports = ProgressReporter(self)
+        self.payloads = PayloadTransfer(self)
         self._header_bytes = metrics.counter("header_bytes", direction="received")
         self._waits = metrics.observer("wait")
 
@@ -78,8 +90,8 @@ class Engine(Shared):
             self.outbox.flush()
             return
         self.check_process()
-        waited_before, started_at = self.waited_s, self.port.now()
-        deadline = Patience(self, self.missing, timeout_s, describe)
+        waited_before, started_at = self.waited_s, self.driver.now()
+        deadline = WaitDeadline(self, self.stalls, timeout_s, describe)
         retry_at = math.inf if retry is None else started_at + min(self.config.resend_s, timeout_s / 2)
         try:
             self._run_until(done, deadline, retry, retry_at)
@@ -88,16 +100,16 @@ class Engine(Shared):
         if self.waited_s > waited_before:
             self._waits((self.waited_s - waited_before,))
             if self.metrics.traces:
-                self.metrics.span("blocked", started_at, self.port.now())
+                self.metrics.span("blocked", started_at, self.driver.now())
 
     def _run_until(
-        self, done: Callable[[], bool], deadline: Patience, retry: Callable[[], None] | None, retry_at: float
+        self, done: Callable[[], bool], deadline: WaitDeadline, retry: Callable[[], None] | None, retry_at: float
     ) -> None:
-        driver, outbox, features = self.port, self.outbox, self.features
+        driver, outbox, features = self.driver, self.outbox, self.features
         while not done():
             self._raise_if_failed()
             now = driver.now()
-            if now >= deadline.until:
+            if now >= deadline.next_check_at:
                 deadline.check()
             if now >= retry_at and retry is not None:
                 retry()
@@ -105,15 +117,15 @@ class Engine(Shared):
             outbox.retry()
             for callback in features.before_wait:
                 callback()
-            until = min(deadline.until, retry_at, self.reports.report(now), self.session.next_timer())
+            until = min(deadline.next_check_at, retry_at, self.reports.report(now), self.session.next_timer())
             for timer in features.timers:
                 until = min(until, timer.next_timer())
             outbox.flush()
             item = driver.recv(min(until, now + 0.01) if outbox else until)
             blocked_at, now = now, driver.now()
             self.waited_s += now - blocked_at
-            if (late_s := now - max(until, blocked_at)) > ASLEEP_S:
-                deadline.slept(late_s)
+            if (late_s := now - max(until, blocked_at)) > SUSPENDED_S:
+                deadline.extend(late_s)
             if item is not None:
                 self._receive(*item, now)
             self._on_timer(now)
@@ -131,8 +143,8 @@ class Engine(Shared):
         """Process the messages that have arrived and the timers that are due, without blocking."""
         self.check_process()
         self.outbox.retry()
-        now = self.port.now()
-        while (item := self.port.recv(0.0)) is not None:
+        now = self.driver.now()
+        while (item := self.driver.recv(0.0)) is not None:
             self._receive(*item, now)
         self._raise_if_failed()
         self._on_timer(now)
@@ -149,12 +161,12 @@ class Engine(Shared):
 
     # ---- pulls ------------------------------------------------------------------------------------------------------
 
-    def ask_for(
+    def start_pull(
         self,
         slice_ids: list[int],
         outputs: dict[str, Array],
         staging: dict[int, Array] | None = None,
-        rows: PulledRows = NOTHING,
+        rows: PulledRows = NO_PULLED_ROWS,
     ) -> PullEntry:
         """Start a pull of the given slices into `outputs`.
 
@@ -162,16 +174,16 @@ class Engine(Shared):
             staging: If given, receives the values by slice id, and the cache is not updated.
             rows: Embedding-table rows to look up.
         """
-        now = self.port.now()
+        now = self.driver.now()
         entry, actions = self.session.pull(slice_ids, now)
-        self.sending.sinks[entry.id] = Sink(entry, outputs, staging, now, rows)
+        self.payloads.pull_targets[entry.id] = PullTarget(entry, outputs, staging, now, rows)
         self.perform(actions)
         return entry
 
-    def abandon(self, entry: PullEntry) -> None:
+    def cancel_pull(self, entry: PullEntry) -> None:
         """Cancel a pull, and ignore any further replies to it."""
-        self.session.abandon(entry)
-        del self.sending.sinks[entry.id]
+        self.session.cancel_pull(entry)
+        del self.payloads.pull_targets[entry.id]
 
     # ---- messages ---------------------------------------------------------------------------------------------------
 
@@ -193,7 +205,7 @@ class Engine(Shared):
     def _take(self, sender: PeerId, body: Any, buffers: Sequence[Array], now: float) -> None:
         """Route one decoded message to a feature's handler, or else to the default handler for its sender."""
         message_type, features = type(body), self.features
-        self.answers += message_type is Waiting
+        self.status_replies += message_type is Waiting
         if (shard := self.shard_by_peer.get(sender)) is not None:
             if message_type in features.from_servers:
                 features.from_servers[message_type](sender, body, buffers)
@@ -219,19 +231,19 @@ class Engine(Shared):
     def _on_controller_message(self, body: Any) -> None:
         """Handle a controller message that no feature has registered for."""
         match body:
-            case Registered():
-                self.placed[body.batch] = body
+            case RegisterReply():
+                self.register_replies[body.batch] = body
             case BarrierOpen(number):
                 self.barrier_opened = max(self.barrier_opened, number)
             case Waiting():
-                self.behind = body
+                self.blocker = body
             case LrSet(number):
-                self.lr_set = max(self.lr_set, number)
+                self.lr_applied_id = max(self.lr_applied_id, number)
             case EpochEnd(epoch):
                 self.epoch_ended = max(self.epoch_ended, epoch)
-            case Led(shard, replica_id, address):
-                self.port.is_led(shard, replica_id, address)
-                self.session.moved(shard, self.port.now())
+            case PrimaryChanged(shard, replica_id, address):
+                self.driver.set_primary(shard, replica_id, address)
+                self.session.on_failover(shard, self.driver.now())
             case Stop():
                 self.stopped = body
             case Rejected() if body.incarnation in (0, self.incarnation):
@@ -240,37 +252,39 @@ class Engine(Shared):
     def perform(self, actions: list[Action], body: Any = None, buffers: Sequence[Array] = ()) -> None:
         """Execute the session's actions in order. `body` and `buffers` are the message that caused them, if any."""
         for action in actions:
-            if isinstance(action, Settled):
+            if isinstance(action, PushSettled):
                 self._settle(action)
             elif isinstance(action, Deliver):
-                self.sending.deliver(action.pull, body, buffers)
+                self.payloads.deliver(action.pull, body, buffers)
             elif self.keyspace.tables and type(action.body) is Pull:
-                self.sending.ask(action)
+                self.payloads.send_pull(action)
             elif action.push < 0 and not action.init:
                 self.outbox.post(action.to, action.body)
             else:
-                self.sending.post(action)
+                self.payloads.send_stored(action)
 
-    def _settle(self, settled: Settled) -> None:
+    def _settle(self, settled: PushSettled) -> None:
         """Record the final results for slices of a push, and release their frames."""
         frames = self.arrays.frames[settled.push]
         released: list[Buffer] = []
         for slice_id, (code, _) in settled.final.items():
             packed = frames.pop(slice_id)
-            if code is Code.LATE:
+            if code is PushStatus.LATE:
                 self._on_late_frame(slice_id, packed)
             released.append(packed.buffer)
         if not frames:
             del self.arrays.frames[settled.push]
         self.arrays.pool.release(released)
-        if (handle_ref := self.verdicts.get(settled.push)) is not None and (handle := handle_ref()) is not None:
+        if (handle_ref := self.push_handles.get(settled.push)) is not None and (handle := handle_ref()) is not None:
             handle.final.update(settled.final)
 
-    def _on_late_frame(self, slice_id: int, packed: Packed) -> None:
+    def _on_late_frame(self, slice_id: int, packed: EncodedFrame) -> None:
         """Requeue the content of a frame that missed its round."""
         self.metrics.count("refused_pushes", reason="late")
-        if packed.codec in NOTES:
-            self.late_notes.append((slice_id, packed))
-            self.has_notes = True
+        if packed.codec in OVERRIDE_IDS:
+            self.late_overrides.append((slice_id, packed))
+            self.has_overrides = True
         else:  # return the gradient to the residual
-            self.arrays.encoder.refund(slice_id, packed, self.rate * self.arrays.shares.get(slice_id, 1.0))
+            self.arrays.encoder.refund(
+                slice_id, packed, self.effective_lr * self.arrays.lr_multipliers.get(slice_id, 1.0)
+            )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from ps import wire
 from ps.errors import ConfigError, DeadlineError, FrameError, StoppedError
-from ps.messages import Enroll, Enrolled, Rejected, Stop
+from ps.messages import Enroll, EnrollReply, Rejected, Stop
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, WorkerId
-from ps.worker.io.driver import Port
+from ps.worker.io.driver import Driver
 
 RETRY_S = 0.01  # interval between send attempts under backpressure
 
 
-def enroll(driver: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float) -> Enrolled:
+def enroll(driver: Driver, outbox: Outbox, job: bytes, rank: int, timeout_s: float) -> EnrollReply:
     """Enroll with the controller, requesting `rank` or any rank if it is -1, and return the reply.
 
     Raises:
@@ -21,7 +21,7 @@ def enroll(driver: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float
         ConfigError: The controller rejected this worker.
     """
     nonce, until = int(driver.now() * 1e9), driver.now() + timeout_s
-    outbox.post(CONTROLLER, Enroll(WorkerId(rank), False, nonce, driver.place))
+    outbox.post(CONTROLLER, Enroll(WorkerId(rank), False, nonce, driver.listen_address))
     outbox.flush()
     while driver.now() < until:
         outbox.retry()
@@ -44,7 +44,7 @@ def enroll(driver: Port, outbox: Outbox, job: bytes, rank: int, timeout_s: float
                     raise StoppedError(f"The job has stopped: {body.reason}")
                 case Rejected():
                     raise ConfigError(body.reason)
-                case Enrolled() if body.nonce == nonce:
+                case EnrollReply() if body.nonce == nonce:
                     return body
     raise DeadlineError(
         f"Timed out after {timeout_s:.4g} s: the controller has not replied to this worker's request to join. "

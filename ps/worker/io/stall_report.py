@@ -4,55 +4,55 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ps.messages import Waiting, Withheld
-from ps.types import NOBODY
+from ps.messages import LeaseDeferred, Waiting
+from ps.types import NO_WORKER
 from ps.worker.core.actions import PullEntry
-from ps.worker.io.context import Shared
+from ps.worker.io.context import WorkerContext
 
 
-class Missing:
+class StallReporter:
     """A formatter that describes a stalled call by worker, server, slice, clock and time since the last contact."""
 
-    def __init__(self, worker: Shared) -> None:
+    def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
-        self._blocker: int = NOBODY
+        self._blocker: int = NO_WORKER
         self.in_receive = False  # the last diagnosed wait is a `client.receive`
 
-    def told(self, describe: Callable[[], str]) -> tuple[str, int]:
+    def diagnose(self, describe: Callable[[], str]) -> tuple[str, int]:
         """Call `describe`, and return its text and the blocking worker's rank (-1 if unknown or unresponsive)."""
-        self._blocker, self.in_receive = NOBODY, False
+        self._blocker, self.in_receive = NO_WORKER, False
         return describe(), self._blocker
 
-    def described(self, status: Waiting | Withheld) -> str:
+    def describe_blocker(self, status: Waiting | LeaseDeferred) -> str:
         """Describe the blocking worker in a status reply, and record its rank for `diagnose`."""
         if status.silent_s < 0:
             return f"worker {status.worker} (clock {status.clock}, never joined)"
         self._blocker = int(status.worker)
         return f"worker {status.worker} (clock {status.clock}, last seen {status.silent_s:.1f} s ago)"
 
-    def silent_shards(self) -> str:
+    def describe_silent_shards(self) -> str:
         """Describe the servers that have not answered Join or Init."""
         silent = [
             s
             for s in range(self.worker.config.servers)
-            if s not in self.worker.session.welcomed or s in self.worker.session._inits
+            if s not in self.worker.session.join_replies or s in self.worker.session._inits
         ]
         return f"no reply from {', '.join(f'server {s}{self._last_seen(s)}' for s in silent)}"
 
     def _last_seen(self, shard: int) -> str:
-        seen_at = self.worker.session.heard.get(shard)
-        return " (never seen)" if seen_at is None else f" (last seen {self.worker.port.now() - seen_at:.1f} s ago)"
+        seen_at = self.worker.session.last_seen.get(shard)
+        return " (never seen)" if seen_at is None else f" (last seen {self.worker.driver.now() - seen_at:.1f} s ago)"
 
-    def of_pull(self, entry: PullEntry) -> str:
+    def describe_pull(self, entry: PullEntry) -> str:
         """Describe the servers that have not answered a pull, and what each is waiting for."""
         descriptions = []
         for shard, (ids, _) in entry.missing.items():
             name = self.worker.keyspace.describe(ids[0])
-            status = entry.note
+            status = entry.status
             if status is None or status.slice not in ids:
                 state = f"has not replied{self._last_seen(shard)}"
             elif status.worker >= 0:
-                state = f"is waiting for {self.described(status)}"
+                state = f"is waiting for {self.describe_blocker(status)}"
                 if status.worker == self.worker.rank:
                     model = self.worker.config.consistency
                     state += f", which is this worker: either its push has not arrived or {model} blocks all reads"
@@ -61,39 +61,41 @@ class Missing:
             descriptions.append(f"pull of {name} at clock {entry.clock}: server {shard} {state}")
         return "; ".join(descriptions)
 
-    def at_barrier(self, barrier: int) -> str:
+    def describe_barrier(self, barrier: int) -> str:
         """Describe the worker that has not reached a barrier, according to the controller's latest reply."""
-        if self.worker.behind is None or self.worker.behind.id != barrier:
+        if self.worker.blocker is None or self.worker.blocker.id != barrier:
             return f"barrier {barrier}: the controller has not replied"
-        return f"barrier {barrier}: waiting for {self.described(self.worker.behind)}"
+        return f"barrier {barrier}: waiting for {self.describe_blocker(self.worker.blocker)}"
 
-    def at_mail(self, box: str = "", unread: Sequence[str] = ()) -> str:
+    def describe_p2p(self, box: str = "", unread: Sequence[str] = ()) -> str:
         """Describe a wait for an array in mailbox `box` or, without one, for a peer to accept sent arrays."""
-        clock, status = self.worker.session.clock, self.worker.behind
+        clock, status = self.worker.session.clock, self.worker.blocker
         self.in_receive = bool(box)
         state = f"mailbox {box!r}: no array for clock {clock} from" if box else "send: waiting for delivery to"
         others = ", ".join(map(repr, unread))
-        peer = "another pipeline stage" if status is None else self.described(status)
+        peer = "another pipeline stage" if status is None else self.describe_blocker(status)
         return f"{state} {peer}{f', but there are unread arrays in {others}' if others else ''}"
 
-    def at_close(self) -> str:
+    def describe_close(self) -> str:
         """Describe the peer whose possible restart keeps this worker from closing."""
-        peer = "the other pipeline stages" if self.worker.behind is None else self.described(self.worker.behind)
+        peer = (
+            "the other pipeline stages" if self.worker.blocker is None else self.describe_blocker(self.worker.blocker)
+        )
         return f"close: waiting for {peer} to finish the clocks that use this worker's arrays"
 
-    def at_portion(self, request_id: int) -> str:
+    def describe_work_item(self, request_id: int) -> str:
         """Describe the worker whose L-BFGS work item is outstanding, according to the controller's latest reply."""
-        if self.worker.behind is None or self.worker.behind.id != request_id:
+        if self.worker.blocker is None or self.worker.blocker.id != request_id:
             return "minimize: the controller has not replied"
-        return f"minimize: waiting for {self.described(self.worker.behind)} to finish the remaining examples"
+        return f"minimize: waiting for {self.describe_blocker(self.worker.blocker)} to finish the remaining examples"
 
-    def at_registration(self, number: int) -> str:
+    def describe_registration(self, number: int) -> str:
         """Describe a registration that is waiting for a server's acknowledgment or for another worker."""
-        if self.worker.behind is None or self.worker.behind.id != number:
+        if self.worker.blocker is None or self.worker.blocker.id != number:
             return f"register: a server has not acknowledged registration {number}"
-        return f"register: registration {number} is waiting for {self.described(self.worker.behind)}"
+        return f"register: registration {number} is waiting for {self.describe_blocker(self.worker.blocker)}"
 
-    def verdicts(self) -> str:
+    def describe_pushes(self) -> str:
         """Describe up to three pushes that lack a final result, or else the servers that have not acknowledged a
         tick.
         """

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from ps.messages import Counted, Found, Point, Portion, Seek, Summed
+from ps.messages import GradientsAck, MinimizeResult, PointReply, WorkItem, WorkRequest, WorkResult
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.features import Feature
-from ps.worker.lbfgs.exchange import Named, Points
+from ps.worker.lbfgs.exchange import NamedArrays, PointExchange
 from ps.worker.runtime import Worker
 
-Compute: TypeAlias = Callable[[Named, Portion], tuple[float | None, Named]]
+Compute: TypeAlias = Callable[[NamedArrays, WorkItem], tuple[float | None, NamedArrays]]
 
 
-class Plan(NamedTuple):
+class LbfgsSettings(NamedTuple):
     """The L-BFGS settings on which all workers must agree; see `WorkRequest`."""
 
     examples: int
@@ -22,10 +22,10 @@ class Plan(NamedTuple):
     steps: int
     memory: int
     tolerance: float
-    shown: float = 0.0
+    fingerprint: float = 0.0
 
 
-class Minimising:
+class LbfgsEvaluator:
     """One worker's side of a `minimize` call, which overlaps computation with requests and gradient uploads.
 
     Args:
@@ -33,25 +33,29 @@ class Minimising:
         timeout_s: Timeout for each individual wait.
     """
 
-    def __init__(self, worker: Worker, plan: Plan, compute: Compute, timeout_s: float) -> None:
+    def __init__(self, worker: Worker, plan: LbfgsSettings, compute: Compute, timeout_s: float) -> None:
         self._worker, self._plan, self._compute, self._timeout_s = worker, plan, compute, timeout_s
-        self._exchange = Points(worker, timeout_s)
+        self._exchange = PointExchange(worker, timeout_s)
         self._request_id = 0  # of the latest work request
-        self._reply: Portion | Found | None = None  # reply to the latest work request
-        self._pending_result: Summed | None = None  # reported once all shards have the gradients
-        self._superseded: Counted | None = None  # the last assigned work item that another worker finished first
+        self._reply: WorkItem | MinimizeResult | None = None  # reply to the latest work request
+        self._pending_result: WorkResult | None = None  # reported once all shards have the gradients
+        self._superseded: GradientsAck | None = None  # the last assigned work item that another worker finished first
 
-    def run(self) -> tuple[Found, Named] | None:
+    def run(self) -> tuple[MinimizeResult, NamedArrays] | None:
         """Evaluate work items until the solver ends. Return its result and parameters, or None if asked to leave."""
-        self._worker.behind = None  # discard any status left over from a barrier
+        self._worker.blocker = None  # discard any status left over from a barrier
         feature = Feature(
-            from_controller={Portion: self._on_reply, Found: self._on_reply, Counted: self._on_superseded},
-            from_servers={Point: self._exchange.hear, Counted: self._exchange.hear},
+            from_controller={
+                WorkItem: self._on_reply,
+                MinimizeResult: self._on_reply,
+                GradientsAck: self._on_superseded,
+            },
+            from_servers={PointReply: self._exchange.on_reply, GradientsAck: self._exchange.on_reply},
         )
         self._worker.features.enable(feature)
         try:
             self._request_work()
-            while isinstance(reply := self._await_reply(), Portion):
+            while isinstance(reply := self._await_reply(), WorkItem):
                 self._request_work()
                 if not self._is_superseded(reply) and self._exchange.fetch(reply.point):
                     self._evaluate(reply)
@@ -61,15 +65,15 @@ class Minimising:
         finally:
             self._worker.features.disable(feature)
 
-    def _evaluate(self, item: Portion) -> None:
+    def _evaluate(self, item: WorkItem) -> None:
         worker, started_s = self._worker, self._worker.busy_s
         loss, grads = self._compute(self._exchange.values, item)
-        worker.pace.slow_down(worker.busy_s - started_s)
+        worker.step_timer.slow_down(worker.busy_s - started_s)
         worker.poll()
         self._report()
-        self._pending_result = Summed(WorkerId(worker.rank), worker.incarnation, item.point, item.portion, loss)
+        self._pending_result = WorkResult(WorkerId(worker.rank), worker.incarnation, item.point, item.item, loss)
         if loss is not None:
-            self._exchange.send(item.portion, grads)
+            self._exchange.send(item.item, grads)
 
     def _report(self) -> None:
         """Wait until the shards have the last work item's gradients, then queue its result for the controller."""
@@ -86,9 +90,9 @@ class Minimising:
     def _send_request(self, waits: bool) -> None:
         worker, plan = self._worker, self._plan
         sender = WorkerId(worker.rank), worker.incarnation, Clock(worker.session.clock)
-        worker.post(CONTROLLER, Seek(*sender, **plan._asdict(), number=self._request_id, waits=waits))
+        worker.post(CONTROLLER, WorkRequest(*sender, **plan._asdict(), number=self._request_id, waits=waits))
 
-    def _await_reply(self) -> Portion | Found | None:
+    def _await_reply(self) -> WorkItem | MinimizeResult | None:
         """Wait for the reply to the latest work request. Return None if this worker was asked to leave."""
         if self._reply is None:
             self._report()
@@ -96,25 +100,25 @@ class Minimising:
         if self._reply is None:  # other workers hold all remaining items, so report this one as idle
             self._send_request(waits=True)
             self._wait(lambda: False)
-        return None if self._worker.leaves else self._reply
+        return None if self._worker.is_leaving else self._reply
 
     def _wait(self, stop_early: Callable[[], bool]) -> None:
         worker = self._worker
         worker.wait(
-            lambda: self._reply is not None or worker.leaves or stop_early(),
+            lambda: self._reply is not None or worker.is_leaving or stop_early(),
             self._timeout_s,
-            lambda: worker.missing.at_portion(self._request_id),
+            lambda: worker.stalls.describe_work_item(self._request_id),
             lambda: self._send_request(waits=True),
         )
 
     @property
     def _has_status(self) -> bool:
         """Whether the controller has reported the worker that blocks the latest request."""
-        return self._worker.behind is not None and self._worker.behind.id == self._request_id
+        return self._worker.blocker is not None and self._worker.blocker.id == self._request_id
 
-    def _is_superseded(self, item: Portion) -> bool:
+    def _is_superseded(self, item: WorkItem) -> bool:
         """Return whether another worker has already completed this work item."""
-        return self._superseded == Counted(item.point, item.portion)
+        return self._superseded == GradientsAck(item.point, item.item)
 
     def _on_superseded(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
         self._superseded = body

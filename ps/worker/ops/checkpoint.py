@@ -5,34 +5,34 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from ps.checkpoint.process_files import Part
-from ps.checkpoint.series import Series, worker_file
+from ps.checkpoint.process_files import CheckpointFile
+from ps.checkpoint.series import CheckpointSeries, worker_file
 from ps.checkpoint.state_encoding import read_state, write_state
-from ps.checkpoint.store import Store
-from ps.checkpoint.writer import Writer
-from ps.messages import KeepState, StateKept
+from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.writer import CheckpointWriter
+from ps.messages import CaptureState, StateCaptured
 from ps.types import CONTROLLER, Array, PeerId, WorkerId
-from ps.worker.io.event_loop import Engine
+from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.features import Feature
 
-DATA_PLACE = "ps.data_place"  # the only state entry that a newly added rank inherits
-TELL_S = 0.05  # polling interval while waiting for writes at shutdown
+DATA_POSITION_KEY = "ps.data_place"  # the only state entry that a newly added rank inherits
+POLL_S = 0.05  # polling interval while waiting for writes at shutdown
 
 
-class Keeping:
+class WorkerCheckpointer:
     """A worker's side of checkpointing, which serves the controller's capture requests and loads saved state."""
 
-    def __init__(self, worker: Engine, writer: Writer | None) -> None:
+    def __init__(self, worker: EventLoop, writer: CheckpointWriter | None) -> None:
         self._worker, self._writer = worker, writer
-        self._active: KeepState | None = None
-        self._request: KeepState | None = None  # received, but not yet started
+        self._active: CaptureState | None = None
+        self._request: CaptureState | None = None  # received, but not yet started
         if writer is not None:
-            worker.features.enable(Feature(from_controller={KeepState: self._on_request}))
+            worker.features.enable(Feature(from_controller={CaptureState: self._on_request}))
 
-    def _on_request(self, sender: PeerId, body: KeepState, buffers: Sequence[Array]) -> None:
+    def _on_request(self, sender: PeerId, body: CaptureState, buffers: Sequence[Array]) -> None:
         self._request = body
 
-    def resumed(self) -> dict[str, Any]:
+    def load_state(self) -> dict[str, Any]:
         """Load this rank's state from the checkpoint being resumed, or return an empty dict if there is none.
 
         A rank that is not in the checkpoint inherits only the data position of the lowest saved rank.
@@ -40,12 +40,12 @@ class Keeping:
         config, worker = self._worker.config, self._worker
         if config.checkpoint_dir is None or not config.resume.isdecimal() or worker.incarnation > 1:
             return {}
-        store = Store(config.checkpoint_dir)
+        store = CheckpointStore(config.checkpoint_dir)
         # use the manifest, because aborted attempts may have left other files
-        files = Series(store).open(int(config.resume)).workers
+        files = CheckpointSeries(store).open(int(config.resume)).workers
         if worker.rank in files:
             return read_state(store, files[worker.rank])
-        return read_state(store, files[min(files)], DATA_PLACE)
+        return read_state(store, files[min(files)], DATA_POSITION_KEY)
 
     @property
     def is_due(self) -> bool:
@@ -53,7 +53,9 @@ class Keeping:
         servers.
         """
         session, request = self._worker.session, self._request
-        return request is not None and session.clock == session.told and session.clock >= max(request.clock, 1)
+        return (
+            request is not None and session.clock == session.reported_clock and session.clock >= max(request.clock, 1)
+        )
 
     def begin(self) -> bool:
         """Report the capture clock to the controller.
@@ -63,7 +65,7 @@ class Keeping:
         worker, request = self._worker, self._request
         assert request is not None
         self._request, clock = None, worker.session.clock
-        worker.post(CONTROLLER, StateKept(WorkerId(worker.rank), worker.incarnation, request.cut, clock))
+        worker.post(CONTROLLER, StateCaptured(WorkerId(worker.rank), worker.incarnation, request.cut, clock))
         self._active = request
         return not request.clock or clock == request.clock
 
@@ -71,14 +73,14 @@ class Keeping:
         """Start writing `state` to this worker's file of the checkpoint that `begin` accepted."""
         assert self._active is not None and self._writer is not None
 
-        def write(store: Store, name: str) -> Part:
+        def write(store: CheckpointStore, name: str) -> CheckpointFile:
             return write_state(store, name, state)
 
         self._writer.write(self._active.cut, worker_file(self._active.number, self._worker.rank), write)
 
-    def tell(self) -> None:
+    def report_writes(self) -> None:
         """Report the checkpoint writes that have finished to the controller."""
-        for written in () if self._writer is None else self._writer.take_done():
+        for written in () if self._writer is None else self._writer.take_finished():
             self._worker.post(CONTROLLER, written)
 
     def close(self) -> None:
@@ -86,10 +88,10 @@ class Keeping:
         if self._writer is not None:
             self._writer.close()
 
-    def end(self, seconds: float) -> None:
+    def drain(self, seconds: float) -> None:
         """Wait up to `seconds` for pending checkpoint writes, and report them as they finish."""
-        until = self._worker.port.now() + seconds
-        while self._writer is not None and not self._writer.is_idle and self._worker.port.now() < until:
-            self.tell()
+        until = self._worker.driver.now() + seconds
+        while self._writer is not None and not self._writer.is_idle and self._worker.driver.now() < until:
+            self.report_writes()
             if not self._writer.is_idle:
-                self._worker.port.spend(TELL_S)
+                self._worker.driver.spend(POLL_S)

@@ -9,28 +9,28 @@ from typing import Any
 import numpy as np
 
 from ps.consistency import OnArrival
-from ps.intervals import Span, Spans, united, without
-from ps.messages import RATE_MAX, Lease, Leased, Withheld
+from ps.intervals import Span, Spans, difference, union
+from ps.messages import RATE_MAX, LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
-from ps.worker.io.event_loop import Engine
+from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.features import Feature
 from ps.worker.io.reports import REPORT_S
 
-FAR = 1 << 40  # a clock or version larger than any run reaches
+UNREACHABLE = 1 << 40  # a clock or version larger than any run reaches
 
 
-def enable_leases(worker: Engine, leases_by_dataset: Mapping[str, Leases]) -> None:
+def enable_leases(worker: EventLoop, leases_by_dataset: Mapping[str, DatasetLeases]) -> None:
     """Route the controller's lease replies to the entries of `leases_by_dataset`, including those added later."""
 
-    def on_reply(sender: PeerId, body: Leased | Withheld, buffers: Sequence[Array]) -> None:
-        worker.answers += isinstance(body, Withheld)
+    def on_reply(sender: PeerId, body: LeaseGranted | LeaseDeferred, buffers: Sequence[Array]) -> None:
+        worker.status_replies += isinstance(body, LeaseDeferred)
         if body.data in leases_by_dataset:
-            leases_by_dataset[body.data].hear(body)
+            leases_by_dataset[body.data].on_reply(body)
 
-    worker.features.enable(Feature(from_controller={Leased: on_reply, Withheld: on_reply}))
+    worker.features.enable(Feature(from_controller={LeaseGranted: on_reply, LeaseDeferred: on_reply}))
 
 
-class Leases:
+class DatasetLeases:
     """A worker's leases on one dataset. Positions count examples across all epochs.
 
     Args:
@@ -40,7 +40,7 @@ class Leases:
     """
 
     def __init__(
-        self, worker: Engine, idle_clock: Callable[[float], None], data: str, examples: int, epochs: int, size: int
+        self, worker: EventLoop, idle_clock: Callable[[float], None], data: str, examples: int, epochs: int, size: int
     ) -> None:
         self._worker, self._close_idle = worker, idle_clock
         self.data, self.examples, self.epochs, self.size = data, examples, epochs, size
@@ -51,16 +51,15 @@ class Leases:
         self.done: Spans = []  # completed by this worker, above the previous floor
         self._unreported: Spans = []  # completed, but possibly unknown to the controller
         self._in_request: Spans = []  # completed ranges that every copy of the pending request includes
-        self._awaiting_ack: deque[tuple[Span, Clock]] = (
-            deque()
-        )  # computed; complete once the servers acknowledge that clock
+        # computed; complete once the servers acknowledge that clock
+        self._awaiting_ack: deque[tuple[Span, Clock]] = deque()
         self._request_id = 0
         self._rate = 0.0  # positions per second, or 0 if unknown
         self._observed = [0.0, 0.0]  # positions and seconds since the last request
         self._is_pending = False  # a request is waiting for its reply
         self._request_clock = Clock(0)  # clock at which the request was last sent
-        self._grant: Leased | None = None
-        self._deferral: Withheld | None = None
+        self._grant: LeaseGranted | None = None
+        self._deferral: LeaseDeferred | None = None
         self._report_at = 0.0  # earliest time of the next progress-only report
 
     # ---- positions --------------------------------------------------------------------------------------------------
@@ -72,7 +71,7 @@ class Leases:
 
     def begin(self, timeout_s: float) -> None:
         """Finish, without pushing, the clocks that an earlier incarnation started on other examples."""
-        while self._worker.session.repeats:
+        while self._worker.session.is_repeating_clock:
             self._idle_clock(timeout_s)
 
     def ask(self) -> None:
@@ -114,7 +113,7 @@ class Leases:
         cadence = self._worker.session.cadence
         begin = clock - clock % cadence.stretch  # every slice is pushed within one round from here
         self._awaiting_ack.append((span, Clock(begin + cadence.push_every - 1)))
-        if self._worker.port.now() >= self._report_at:
+        if self._worker.driver.now() >= self._report_at:
             self.report()
 
     def observe(self, positions: int, seconds: float) -> None:
@@ -133,12 +132,12 @@ class Leases:
         sent = [span for span, last in self._awaiting_ack if last < clock]
         return {
             "floor": before if updated_at == clock else self.floor,
-            "done": [list(span) for span in united([*self.done, *sent])],
+            "done": [list(span) for span in union([*self.done, *sent])],
         }
 
     def restore(self, floor: int, done: Spans) -> None:
         """Mark the positions saved in a checkpoint as complete, and report them to the controller immediately."""
-        self._add(united([(0, floor), *done]))
+        self._add(union([(0, floor), *done]))
         self.report()
 
     def report(self) -> None:
@@ -147,21 +146,21 @@ class Leases:
         if self._unreported:
             self._post(0)
 
-    def hear(self, body: Leased | Withheld) -> None:
+    def on_reply(self, body: LeaseGranted | LeaseDeferred) -> None:
         """Process the controller's reply to a lease request, ignoring stale and duplicate ones."""
         if not self._is_pending or body.id != self._request_id:
             return
-        if isinstance(body, Withheld):
-            if body.asked == self._worker.session.clock:
+        if isinstance(body, LeaseDeferred):
+            if body.request_clock == self._worker.session.clock:
                 self._deferral = body
             return
         self._is_pending, self._grant = False, body
         self.pace, self.share, self.until = body.pace, body.share, body.until
-        self._unreported = without(self._unreported, self._in_request)
+        self._unreported = difference(self._unreported, self._in_request)
         if self._worker.session.clock > self._floor_before[0]:
             self._floor_before = self._worker.session.clock, self.floor
         self.floor = max(self.floor, body.floor)
-        self.done = without(self.done, [(0, self._floor_before[1])])
+        self.done = difference(self.done, [(0, self._floor_before[1])])
 
     # ---- while there is nothing to compute --------------------------------------------------------------------------
 
@@ -179,7 +178,7 @@ class Leases:
             self._deferral = None
             self._post(self.size)  # one clock per reply lets the controller bound this worker's clock
             return
-        worker.wait(self._settle, timeout_s, worker.missing.verdicts)
+        worker.wait(self._settle, timeout_s, worker.stalls.describe_pushes)
         self._post(self.size, waits=True)
         seen = self._holder_progress
         worker.wait(
@@ -207,7 +206,7 @@ class Leases:
         model = self._worker.session.model
         if self._worker.session.by_version:
             return False  # the controller tells the shards that this worker is idle
-        far, zero = np.array([FAR]), np.zeros(1, np.int64)
+        far, zero = np.array([UNREACHABLE]), np.zeros(1, np.int64)
         return not (isinstance(model.commit(1), OnArrival) and model.gate(far, zero, far, False).all())
 
     @property
@@ -218,7 +217,7 @@ class Leases:
     def _describe_stall(self) -> str:
         if self._deferral is None:
             return f"dataset {self.data!r}: the controller has not replied"
-        holder = self._worker.missing.described(self._deferral)
+        holder = self._worker.stalls.describe_blocker(self._deferral)
         return f"dataset {self.data!r}: waiting for {holder}, which holds the remaining examples"
 
     # ---- internals--------------------------------------------------------------------------------------------------
@@ -228,17 +227,19 @@ class Leases:
         completed = []
         while self._awaiting_ack and self._worker.session.has_closed(self._awaiting_ack[0][1]):
             completed.append(self._awaiting_ack.popleft()[0])
-        self._add(united(completed))
+        self._add(union(completed))
         return not self._awaiting_ack
 
     def _add(self, done: Spans) -> None:
-        self.done = united([*self.done, *done])
-        self._unreported = united([*self._unreported, *done])
+        self.done = union([*self.done, *done])
+        self._unreported = union([*self._unreported, *done])
 
     def _post(self, size: int, waits: bool = False) -> None:
         worker = self._worker
-        self._report_at, self._request_clock = worker.port.now() + REPORT_S, worker.session.clock
+        self._report_at, self._request_clock = worker.driver.now() + REPORT_S, worker.session.clock
         start_P, stop_P = np.array(self._unreported, np.int64).reshape(-1, 2).T
         sender = WorkerId(worker.rank), worker.incarnation, self.data
         numbers = self.examples, self.epochs, self._request_id, int(worker.session.clock), size
-        worker.post(CONTROLLER, Lease(*sender, *numbers, waits=waits, rate=self._rate, start_P=start_P, stop_P=stop_P))
+        worker.post(
+            CONTROLLER, LeaseRequest(*sender, *numbers, waits=waits, rate=self._rate, start_P=start_P, stop_P=stop_P)
+        )

@@ -5,21 +5,21 @@ from __future__ import annotations
 import logging
 
 from ps.errors import ConfigError
-from ps.worker.io.context import Shared
+from ps.worker.io.context import WorkerContext
 
 log = logging.getLogger("ps")
 
 REMEDY = "Call client.tick() after each step, or use client.push_pull(grads), which pushes, ticks and pulls."
 
 
-class Unfinished:
+class LoopChecker:
     """A tracker of the script's calls since the last tick, which warns or raises when one is missing."""
 
-    def __init__(self, worker: Shared) -> None:
+    def __init__(self, worker: WorkerContext) -> None:
         self._worker = worker
         session = worker.session
         # With synchronous aggregation and no local steps, pushes have no visible effect until the tick.
-        self._needs_tick = session.gathers and not session.cadence.steps_locally
+        self._needs_tick = session.is_synchronous and not session.cadence.steps_locally
         self._by_version = session.by_version
         self._pushes = 0
         self._first_name = ""  # first parameter pushed in this clock
@@ -32,7 +32,7 @@ class Unfinished:
         """Whether the script has pushed in the current clock."""
         return self._pushes > 0
 
-    def pushed(self, name: str) -> None:
+    def on_push(self, name: str) -> None:
         """Record a push whose first parameter is `name`, and warn once if a `tick` or `pull` appears to be missing."""
         self._pushes += 1
         self._first_name = self._first_name or name
@@ -46,15 +46,15 @@ class Unfinished:
                 "Call client.pull() before each gradient computation.",
             )
 
-    def ticked(self) -> None:
+    def on_tick(self) -> None:
         """Reset the tracking for a new clock."""
         self._pushes, self._first_name, self._pulled_after_push, self._has_pulled = 0, "", False, False
 
-    def fetches(self) -> None:
+    def on_fetch(self) -> None:
         """Record that parameters were requested for the next gradient."""
         self._has_pulled = True
 
-    def looked(self) -> None:
+    def on_pull(self) -> None:
         """Record a pull by the script, and warn once if its result cannot include this clock's pushes."""
         self._pulled_after_push = self._pushes > 0
         if self._pulled_after_push and self._needs_tick:
@@ -62,7 +62,7 @@ class Unfinished:
                 "The pulled values do not include this clock's pushes, which are applied only after a tick", REMEDY
             )
 
-    def check_room(self, is_full: bool) -> None:
+    def check_window(self, is_full: bool) -> None:
         """Raise ConfigError if the push window is full, because the push would wait forever for the script's own
         tick.
         """
@@ -72,7 +72,7 @@ class Unfinished:
                 f"{REMEDY} If the gradients belong to one step, sum them before pushing."
             )
 
-    def counts(self) -> bool:
+    def needs_final_tick(self) -> bool:
         """Return whether the script ended with pushes that need one more tick to be applied.
 
         Raises:

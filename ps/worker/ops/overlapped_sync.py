@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from ps.types import Array
-from ps.worker.io.event_loop import Engine
+from ps.worker.io.event_loop import EventLoop
 from ps.worker.ops.pull import PullFuture
 
 
-class Ahead:
+class OverlappedSync:
     """A background pull, at most one at a time, that is merged at a fixed clock regardless of when it arrives."""
 
-    def __init__(self, worker: Engine) -> None:
+    def __init__(self, worker: EventLoop) -> None:
         self._worker = worker
         self._pull: PullFuture | None = None
         self._due = 0  # clock at which the values are merged
@@ -19,13 +19,13 @@ class Ahead:
     def begin(self, timeout_s: float) -> None:
         """Start pulling the slices whose round has just ended."""
         session = self._worker.session
-        if ids := session.ended:
+        if ids := session.slices_with_ended_round:
             self._arrived = {}
-            entry = self._worker.ask_for(ids, {}, self._arrived)
+            entry = self._worker.start_pull(ids, {}, self._arrived)
             self._pull = PullFuture(self._worker, entry, {}, timeout_s)
             self._due = session.clock + session.cadence.overlap
 
-    def take_in(self, timeout_s: float) -> None:
+    def merge_if_due(self, timeout_s: float) -> None:
         """Wait for the pull and merge it into the cache if it is due in this clock. Raise DeadlineError on timeout."""
         if self._pull is not None and self._worker.session.clock + 1 >= self._due:
             self._pull.result(timeout_s)
@@ -34,7 +34,7 @@ class Ahead:
                 self._worker.arrays.store(slice_id, values_N)
             self._arrived = {}
 
-    def end(self) -> None:
+    def cancel(self) -> None:
         """Cancel the pending pull, if any."""
         if self._pull is not None:
             self._pull.end()

@@ -8,30 +8,31 @@ from collections.abc import Iterable, Mapping
 import numpy as np
 
 from ps.buffers import Buffer
-from ps.compression.overrides import Rule, rules_frame, rules_of, write
-from ps.messages.codec_ids import RULE, WRITTEN
+from ps.compression.overrides import OptimizerOverride, apply_written, decode_overrides, encode_overrides
+from ps.messages.codec_ids import OPTIMIZER_OVERRIDE, WRITTEN_VALUES
 from ps.optim.sgd import Sgd
 from ps.types import Array, Float, UInt8
-from ps.worker.core.actions import Thin
-from ps.worker.encoding.encoder import Packed
-from ps.worker.io.event_loop import Engine
+from ps.worker.core.actions import FrameSize
+from ps.worker.encoding.encoder import EncodedFrame
+from ps.worker.io.event_loop import EventLoop
 
 
-class Notes:
+class OverrideQueue:
     """A worker's queue of parameter overrides, which is flushed before the next push or tick.
 
     All optimizer overrides are sent as one push of weight 0, and all written values as another.
     """
 
-    def __init__(self, worker: Engine) -> None:
+    def __init__(self, worker: EventLoop) -> None:
         self._worker = worker
-        self.share = 1.0  # the last overridden learning rate, relative to the run's
-        self.learns: set[str] = set()  # parameters with an optimizer override, which are trained even if frozen
-        self._rules: dict[int, list[Rule | None]] = {}  # by slice: the latest override of each member
+        self.lr_multiplier = 1.0  # the last overridden learning rate, relative to the run's
+        # parameters with an optimizer override, which are trained even if frozen
+        self.overridden_names: set[str] = set()
+        self._rules: dict[int, list[OptimizerOverride | None]] = {}  # by slice: the latest override of each member
         self._unsent: dict[int, set[int]] = {}  # by slice: members whose override has not been sent
         self._written: dict[int, Float] = {}  # by slice: unsent values, with NaN for unchanged elements
 
-    def follow(self, names: list[str], rule: Rule) -> None:
+    def set_optimizer(self, names: list[str], rule: OptimizerOverride) -> None:
         """Queue an optimizer override for the named parameters, effective from the next gradient.
 
         Raises:
@@ -39,8 +40,8 @@ class Notes:
         """
         keyspace, run_optimizer = self._worker.keyspace, self._worker.config.rule()
         rule.optimizer  # noqa: B018
-        self.share, self._worker.has_notes = rule.lr / run_optimizer.lr, True
-        self.learns.update(names)
+        self.lr_multiplier, self._worker.has_overrides = rule.lr / run_optimizer.lr, True
+        self.overridden_names.update(names)
         touched = set()
         for name in names:
             index = keyspace.index_of[name]
@@ -52,9 +53,9 @@ class Notes:
                 touched.add(slice_id)
         for slice_id in touched:
             first = self._rules[slice_id][0]
-            self._worker.arrays.shares[slice_id] = 1.0 if first is None else first.lr / run_optimizer.lr
-        if self._worker.session.overlays:  # pulls are served from a locally updated cache
-            self._worker.session.overlays = all(self._is_plain_sgd(slice_id) for slice_id in touched)
+            self._worker.arrays.lr_multipliers[slice_id] = 1.0 if first is None else first.lr / run_optimizer.lr
+        if self._worker.session.updates_cache:  # pulls are served from a locally updated cache
+            self._worker.session.updates_cache = all(self._is_plain_sgd(slice_id) for slice_id in touched)
 
     def _is_plain_sgd(self, slice_id: int) -> bool:
         """Return whether the whole slice uses plain SGD at one learning rate, which the cache can reproduce exactly."""
@@ -63,7 +64,7 @@ class Notes:
 
     def write(self, values: Mapping[str, Array]) -> None:
         """Queue new parameter values, effective before the next gradient. NaN leaves an element unchanged."""
-        keyspace, self._worker.has_notes = self._worker.keyspace, True
+        keyspace, self._worker.has_overrides = self._worker.keyspace, True
         for slice_id in keyspace.slice_ids(values):
             item = keyspace.slices[slice_id]
             written_N = np.full(item.size, np.nan, item.dtype)
@@ -72,41 +73,45 @@ class Notes:
                 if array is not None:
                     span = slice(piece.offset, piece.offset + piece.stop - piece.start)
                     written_N[span] = array.reshape(-1)[piece.start : piece.stop]
-            if (cached_N := self._worker.arrays.replica.get(slice_id)) is not None:
-                write(written_N, cached_N)
-            write(written_N, self._written.setdefault(slice_id, written_N))
+            if (cached_N := self._worker.arrays.cache.get(slice_id)) is not None:
+                apply_written(written_N, cached_N)
+            apply_written(written_N, self._written.setdefault(slice_id, written_N))
 
-    def _requeue(self, slice_id: int, override: Packed) -> None:
+    def _requeue(self, slice_id: int, override: EncodedFrame) -> None:
         """Requeue an override that missed its round, unless a newer one supersedes it."""
         item = self._worker.keyspace.slices[slice_id]
-        if override.codec == RULE:
-            members = [members for members, _ in rules_of(item, override.frame.data)]
+        if override.codec == OPTIMIZER_OVERRIDE:
+            members = [members for members, _ in decode_overrides(item, override.frame.data)]
             self._unsent.setdefault(slice_id, set()).update(np.concatenate(members).tolist())
         else:
             written_N = override.frame.data
-            write(self._written.get(slice_id, written_N), written_N)
+            apply_written(self._written.get(slice_id, written_N), written_N)
             self._written[slice_id] = written_N
 
     def send(self, timeout_s: float) -> None:
         """Send the queued overrides, skipping written values for clocks that an earlier incarnation finished."""
         worker, session = self._worker, self._worker.session
-        while worker.late_notes:
-            self._requeue(*worker.late_notes.pop())
+        while worker.late_overrides:
+            self._requeue(*worker.late_overrides.pop())
         ids = sorted({*self._unsent, *self._written})
-        worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "push: " + worker.missing.verdicts())
+        worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "push: " + worker.stalls.describe_pushes())
         unsent, written, self._unsent, self._written = self._unsent, self._written, {}, {}
-        worker.has_notes = bool(worker.late_notes)  # more may have been rejected during the wait
-        self._push(RULE, {slice_id: self._frame(slice_id, members) for slice_id, members in unsent.items()})
-        self._push(WRITTEN, {i: values_N for i, values_N in written.items() if session.finished_S[i] <= session.clock})
+        worker.has_overrides = bool(worker.late_overrides)  # more may have been rejected during the wait
+        self._push(
+            OPTIMIZER_OVERRIDE, {slice_id: self._frame(slice_id, members) for slice_id, members in unsent.items()}
+        )
+        self._push(
+            WRITTEN_VALUES, {i: values_N for i, values_N in written.items() if session.finished_S[i] <= session.clock}
+        )
 
     def _frame(self, slice_id: int, members: Iterable[int]) -> UInt8:
         rules = self._rules[slice_id]
-        return rules_frame([rule if member in members else None for member, rule in enumerate(rules)])
+        return encode_overrides([rule if member in members else None for member, rule in enumerate(rules)])
 
     def _push(self, codec: int, frames: Mapping[int, Array]) -> None:
         worker = self._worker
-        packed = {i: Packed(codec, Buffer(worker.arrays.pool, frame, lent=True)) for i, frame in frames.items()}
-        frame_sizes = {slice_id: Thin(frame.nbytes, -1 - slice_id) for slice_id, frame in frames.items()}
+        packed = {i: EncodedFrame(codec, Buffer(worker.arrays.pool, frame, lent=True)) for i, frame in frames.items()}
+        frame_sizes = {slice_id: FrameSize(frame.nbytes, -1 - slice_id) for slice_id, frame in frames.items()}
         ids = sorted(frames)
         if ids:
-            worker.sending.send(*worker.session.push(ids, 0.0, worker.port.now(), frame_sizes), packed.__getitem__)
+            worker.payloads.send(*worker.session.push(ids, 0.0, worker.driver.now(), frame_sizes), packed.__getitem__)

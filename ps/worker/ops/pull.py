@@ -8,7 +8,7 @@ from ps.errors import ConfigError
 from ps.tables.rows import Lookup
 from ps.types import Array
 from ps.worker.core.actions import PullEntry
-from ps.worker.io.event_loop import Engine
+from ps.worker.io.event_loop import EventLoop
 
 
 class PullFuture:
@@ -19,7 +19,7 @@ class PullFuture:
 
     def __init__(
         self,
-        worker: Engine,
+        worker: EventLoop,
         entry: PullEntry | None,
         outputs: dict[str, Array],
         timeout_s: float,
@@ -92,7 +92,7 @@ class PullFuture:
     def end(self) -> None:
         """Cancel the pull if it is still in flight. Repeated calls have no effect."""
         if self._entry is not None:
-            self._worker.abandon(self._entry)
+            self._worker.cancel_pull(self._entry)
             self._entry = None
 
     def _wait(self, ids: set[int] | None, timeout: float | None) -> None:
@@ -110,11 +110,11 @@ class PullFuture:
         self._worker.wait(
             lambda: not missing or (ids is not None and all(ids.isdisjoint(pending) for pending, _ in missing)),
             self._timeout_s if timeout is None else timeout,
-            lambda: self._worker.missing.of_pull(entry),
+            lambda: self._worker.stalls.describe_pull(entry),
         )
 
 
-def fetch(worker: Engine, slice_ids: list[int], timeout_s: float) -> None:
+def fetch(worker: EventLoop, slice_ids: list[int], timeout_s: float) -> None:
     """Pull the given slices from the servers and wait, updating only the worker's versions and cache."""
     if slice_ids:
-        PullFuture(worker, worker.ask_for(slice_ids, {}), {}, timeout_s).now()
+        PullFuture(worker, worker.start_pull(slice_ids, {}), {}, timeout_s).now()

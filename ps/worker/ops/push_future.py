@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from ps.errors import ConfigError
-from ps.messages import Code
-from ps.worker.core.actions import Left
-from ps.worker.encoding.bundling import Held
-from ps.worker.io.event_loop import Engine
-from ps.worker.ops.push import Pushing
+from ps.messages import PushStatus
+from ps.worker.core.actions import PushHandle
+from ps.worker.encoding.bundling import PendingBundle
+from ps.worker.io.event_loop import EventLoop
+from ps.worker.ops.push import Pusher
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,18 +50,18 @@ class PushFuture:
 
     def __init__(
         self,
-        worker: Engine,
-        pusher: Pushing,
+        worker: EventLoop,
+        pusher: Pusher,
         clock: int,
-        left: Left | None = None,
-        held: Mapping[int, Held] = {},
+        handle: PushHandle | None = None,
+        held: Mapping[int, PendingBundle] = {},
         local: Verdict | None = None,
     ) -> None:
         """Track the sent part of a push (`handle`) and its buffered bundles (`held`), or an unsent push's result
         (`local`).
         """
         self._worker, self._pusher, self._clock = worker, pusher, clock
-        self._handle, self._held, self._local = left, held, local
+        self._handle, self._held, self._local = handle, held, local
 
     @property
     def is_done(self) -> bool:
@@ -69,7 +69,7 @@ class PushFuture:
         pushes = self._worker.session.pushes
         if self._handle is not None and self._handle.push in pushes:
             return False
-        handles = [(slice_id, held.left) for slice_id, held in self._held.items()]
+        handles = [(slice_id, held.handle) for slice_id, held in self._held.items()]
         return not any(
             handle is None or (handle.push in pushes and i in pushes[handle.push].open) for i, handle in handles
         )
@@ -84,8 +84,8 @@ class PushFuture:
             return {"": self._local}
         describe = self._worker.keyspace.describe
         results: dict[str, Verdict] = {}
-        handles: list[tuple[Left, int | None]] = [] if self._handle is None else [(self._handle, None)]
-        handles += [(held.left, slice_id) for slice_id, held in self._held.items() if held.left is not None]
+        handles: list[tuple[PushHandle, int | None]] = [] if self._handle is None else [(self._handle, None)]
+        handles += [(held.handle, slice_id) for slice_id, held in self._held.items() if held.handle is not None]
         for handle, only_slice in handles:
             entry = self._worker.session.pushes.get(handle.push)
             for slice_id in entry.gathered if entry is not None else ():
@@ -94,7 +94,7 @@ class PushFuture:
             for slice_id, (code, version) in handle.final.items():
                 if only_slice in (None, slice_id):
                     late = Refused(f"late: version {version} was committed without it")
-                    results[describe(slice_id)] = Applied(version) if code == Code.APPLIED else late
+                    results[describe(slice_id)] = Applied(version) if code == PushStatus.APPLIED else late
         return results
 
     def result(self, timeout: float | None = None) -> dict[str, Verdict]:
@@ -112,7 +112,7 @@ class PushFuture:
         """
         self._worker.check_process()
         session = self._worker.session
-        waits_for_tick = session.gathers and session.clock <= self._clock
+        waits_for_tick = session.is_synchronous and session.clock <= self._clock
         if not self.is_done and waits_for_tick:
             raise ConfigError(
                 f"result: This consistency model commits the push of clock {self._clock} only when the clock is "
@@ -123,7 +123,7 @@ class PushFuture:
                 f"timeout: expected seconds > 0, got {timeout!r}; use `verdicts()` to check without waiting"
             )
         seconds = math.inf if timeout is None else timeout
-        if any(held.left is None for held in self._held.values()):
-            self._pusher.let_go()
-        self._worker.wait(lambda: self.is_done, seconds, lambda: "push: " + self._worker.missing.verdicts())
+        if any(held.handle is None for held in self._held.values()):
+            self._pusher.flush_bundles()
+        self._worker.wait(lambda: self.is_done, seconds, lambda: "push: " + self._worker.stalls.describe_pushes())
         return self.verdicts()

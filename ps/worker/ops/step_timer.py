@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ps.stragglers import slowdowns
-from ps.worker.io.context import Shared
+from ps.worker.io.context import WorkerContext
 
 
-class Pace:
+class StepTimer:
     """A timer for a worker's compute phase, from the end of one clock to the next gradient, excluding blocked time."""
 
-    def __init__(self, worker: Shared) -> None:
+    def __init__(self, worker: WorkerContext) -> None:
         config = worker.config
         self._worker = worker
         self._compute_s = config.compute_s
@@ -18,10 +18,10 @@ class Pace:
         self._computed_clock = -1  # last clock whose compute phase has ended
         self._compute, self._loop = worker.metrics.observer("compute"), worker.metrics.observer("loop")
         self._started_busy_s = self._worker.busy_s
-        self._step = (self._worker.session.clock, self._worker.port.now())  # the current clock and its start time
+        self._step = (self._worker.session.clock, self._worker.driver.now())  # the current clock and its start time
         self._ticked = False
 
-    def computed(self) -> None:
+    def end_compute(self) -> None:
         """End this clock's compute phase at its first push or its tick, and sleep for any emulated remainder.
 
         The target duration is `compute_s`, or else the measured time, multiplied by the slowdown of this worker and
@@ -34,7 +34,7 @@ class Pace:
         elapsed_s = max(self._worker.busy_s - self._started_busy_s, 0.0)  # rounding can make the difference negative
         delay_s = 0.0 if self._no_emulation else max(self._target_s(elapsed_s, clock) - elapsed_s, 0.0)
         if delay_s:
-            self._worker.port.spend(delay_s)
+            self._worker.driver.spend(delay_s)
         self._compute((elapsed_s + delay_s,))
 
     def slow_down(self, elapsed_s: float) -> None:
@@ -42,7 +42,7 @@ class Pace:
         if delay_s := elapsed_s * (
             self._slowdowns.of(self._worker.rank, self._worker.size, self._worker.session.clock) - 1
         ):
-            self._worker.port.spend(delay_s)
+            self._worker.driver.spend(delay_s)
 
     def _target_s(self, elapsed_s: float, clock: int) -> float:
         factor = self._slowdowns.of(self._worker.rank, self._worker.size, clock)

@@ -15,7 +15,7 @@ from ps.cli import main as cli
 from ps.doctor import run_checks
 from ps.doctor.finding import Finding, ok, problem, warning
 from ps.transport.key import make_key, read_key
-from tests.integration.control.peers import Cluster
+from tests.integration.control.peers import ScriptedCluster
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 KEYLESS = "ok       key: none in use: clusters are limited to loopback unless started with --insecure\n"
@@ -36,7 +36,7 @@ def stub_findings(monkeypatch: pytest.MonkeyPatch) -> list[Finding]:
     monkeypatch.delenv("PS_CONTROLLER", raising=False)
     monkeypatch.delenv("PS_KEY", raising=False)
     monkeypatch.setattr(run_checks, "MACHINE", {"everything": lambda: findings})
-    monkeypatch.setattr(run_checks, "port_free", lambda port: ok(f"port {port}", "free"))
+    monkeypatch.setattr(run_checks, "check_port", lambda port: ok(f"port {port}", "free"))
     return findings
 
 
@@ -66,7 +66,7 @@ def test_progress_is_shown_on_terminal(
 def test_controller_comes_from_flag_or_environment(
     capsys: pytest.CaptureFixture[str], stub_findings: list[Finding], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         first = KEYLESS + rf"ok       controller: tried {re.escape(cluster.server.address)}: reached after \d+\.\d ms\n"
         assert re.match(first, doctor(capsys, "--controller", cluster.server.address)[1])
         monkeypatch.setenv("PS_CONTROLLER", cluster.server.address)
@@ -112,7 +112,7 @@ def test_key_file_is_reported_and_validated(
 ) -> None:
     make_key(file := str(tmp_path / "key"))
     assert f"ok       key: {file} in use: " in doctor(capsys, "--key", file)[1]
-    with Cluster(key=read_key(file)) as cluster:
+    with ScriptedCluster(key=read_key(file)) as cluster:
         monkeypatch.setenv("PS_CONTROLLER", cluster.server.address)
         code, out, _ = doctor(capsys)
         assert code == 1 and "problem  status: The controller at " in out, out

@@ -13,7 +13,7 @@ from ps.config import RunConfig
 from ps.control.handshake import Hello, LinkEnd, Role
 from ps.control.link import ControlLink
 from ps.controller.rpc.service import ControlServer
-from ps.messages import Done, Enroll, Enrolled, Place, Placed, Spec
+from ps.messages import Done, Enroll, EnrollReply, PlaceSlices, SlicesPlaced, Spec
 from ps.transport.key import Key
 from ps.types import WorkerId
 
@@ -24,7 +24,7 @@ M = TypeVar("M")
 SPEC = Spec("w", (3,), "float32", 1.0, None, None, None, False, 1 << 20)
 
 
-class Peer:
+class ScriptedPeer:
     """A control link that queues everything it receives."""
 
     def __init__(
@@ -43,7 +43,7 @@ class Peer:
     def _on_end(self, end: LinkEnd) -> None:
         self.ends.put(end)
 
-    def say(self, body: Any) -> None:
+    def send(self, body: Any) -> None:
         self.link.send(wire.encode(self.job, body))
 
     def expect(self, kind: type[M]) -> M:
@@ -52,19 +52,19 @@ class Peer:
         assert isinstance(body, kind), body
         return body
 
-    def end(self) -> tuple[str, bool]:
+    def wait_for_end(self) -> tuple[str, bool]:
         """Wait for the link to end and return `(reason, failed)`."""
         end = self.ends.get(timeout=WAIT_S)
         return end.reason, end.failed
 
-    def enroll(self, rank: int = -1, nonce: int = 1) -> Enrolled:
-        self.say(Enroll(WorkerId(rank), False, nonce))
-        enrolled = self.expect(Enrolled)
+    def enroll(self, rank: int = -1, nonce: int = 1) -> EnrollReply:
+        self.send(Enroll(WorkerId(rank), False, nonce))
+        enrolled = self.expect(EnrollReply)
         self.incarnation = enrolled.incarnation
         return enrolled
 
 
-class Cluster:
+class ScriptedCluster:
     """A running controller and its scripted peers, all closed when the `with` block exits."""
 
     def __init__(
@@ -79,35 +79,35 @@ class Cluster:
         config = RunConfig(servers=servers, workers=workers, **options)
         self.server = ControlServer(config, hello_s=hello_s, hold=hold, key=key)
         self.key = key
-        self.peers: list[Peer] = []
+        self.peers: list[ScriptedPeer] = []
         self.server.start()
 
-    def join(self, role: Role, **hello: Any) -> Peer:
+    def join(self, role: Role, **hello: Any) -> ScriptedPeer:
         """Connect a peer with this role. Each server gets a distinct data address."""
         if role == "server":
             hello.setdefault("data_address", f"tcp://127.0.0.1:{1000 + len(self.peers)}")
-        peer = Peer(self.server.address, self.server.job, Hello(role, **hello), key=self.key)
+        peer = ScriptedPeer(self.server.address, self.server.job, Hello(role, **hello), key=self.key)
         self.peers.append(peer)
         return peer
 
-    def servers(self) -> list[Peer]:
+    def servers(self) -> list[ScriptedPeer]:
         return [self.join("server") for _ in self.server.status()["servers"]]
 
-    def workers(self, count: int) -> list[Peer]:
+    def workers(self, count: int) -> list[ScriptedPeer]:
         """Connect and enroll workers, and return them in rank order."""
         joined = [self.join("worker") for _ in range(count)]
         for peer in joined:
             peer.enroll()
         return joined
 
-    def until(self, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+    def wait_for_status(self, predicate: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
         """Poll the status until it satisfies `predicate`, and return it."""
         deadline = time.monotonic() + WAIT_S
         while not predicate(status := self.server.status()):
             assert time.monotonic() < deadline, status
         return status
 
-    def __enter__(self) -> Cluster:
+    def __enter__(self) -> ScriptedCluster:
         return self
 
     def __exit__(
@@ -118,10 +118,10 @@ class Cluster:
         self.server.close()
 
 
-def place(server: Peer, shard: int) -> None:
+def confirm_placement(server: ScriptedPeer, shard: int) -> None:
     """Confirm the next placement, as a server does during registration."""
-    server.say(Placed(shard, server.expect(Place).epoch))
+    server.send(SlicesPlaced(shard, server.expect(PlaceSlices).epoch))
 
 
-def done(peer: Peer, rank: int, error: str = "") -> None:
-    peer.say(Done(WorkerId(rank), peer.incarnation, error))
+def send_done(peer: ScriptedPeer, rank: int, error: str = "") -> None:
+    peer.send(Done(WorkerId(rank), peer.incarnation, error))

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from ps.cluster import processes
-from ps.cluster.processes import ClusterPort
-from ps.control.addresses import that_answers
+from ps.cluster.processes import ClusterDriver
+from ps.control.addresses import find_listening_address
 from ps.control.handshake import Hello
 from ps.transport.base import Message
 from ps.types import PeerId, server_peer, worker_peer
-from tests.integration.control.peers import WAIT_S, Cluster
+from tests.integration.control.peers import WAIT_S, ScriptedCluster
 
 NAME = "host.of.two.networks.invalid"
 
@@ -39,7 +39,7 @@ def _fake_dns(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_resolution_picks_the_address_that_is_listening(address: str) -> None:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     with socket.create_server((address, 0), family=family) as listener:
-        assert that_answers(NAME, listener.getsockname()[1]) == address
+        assert find_listening_address(NAME, listener.getsockname()[1]) == address
 
 
 @pytest.mark.parametrize("host", [NAME, "unknown.invalid", "." * 70])
@@ -52,9 +52,9 @@ def test_unreachable_server_logs_warning_with_remedy(host: str, caplog: pytest.L
 
 def test_worker_reaches_server_advertised_by_dual_stack_name() -> None:
     with (
-        Cluster() as cluster,
-        closing(ClusterPort(PeerId("server"))) as server,
-        closing(ClusterPort(worker_peer(0))) as worker,
+        ScriptedCluster() as cluster,
+        closing(ClusterDriver(PeerId("server"))) as server,
+        closing(ClusterDriver(worker_peer(0))) as worker,
     ):
         port = server.transport.listen("tcp://127.0.0.1:0").rpartition(":")[2]
         server.join(cluster.server.address, Hello("server", data_address=f"tcp://{NAME}:{port}"), WAIT_S)

@@ -8,12 +8,12 @@ import socket
 import pytest
 
 from ps.cli import main as cli
-from ps.cli.status import report
+from ps.cli.status import format_status
 from ps.control.admin_client import ask_stop, fetch_status
 from ps.errors import ConfigError, DeadlineError
-from ps.messages import Log, Progress, Stop
+from ps.messages import LogMetrics, ProgressReport, Stop
 from ps.types import Clock, WorkerId
-from tests.integration.control.peers import Cluster
+from tests.integration.control.peers import ScriptedCluster
 
 
 def psctl(capsys: pytest.CaptureFixture[str], *argv: str) -> tuple[int, str, str]:
@@ -29,11 +29,11 @@ def dead_address() -> str:
 
 
 def test_status_prints_table_or_json(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    with Cluster(servers=1, workers=2) as cluster:
+    with ScriptedCluster(servers=1, workers=2) as cluster:
         (server,), (worker,) = cluster.servers(), cluster.workers(1)
-        worker.say(Log(WorkerId(0), 1, Clock(4), 0.0, ("loss",), (0.125,)))
-        worker.say(Progress(WorkerId(0), 1, Clock(4)))
-        cluster.until(lambda status: status["workers"][0]["clock"] == 4)
+        worker.send(LogMetrics(WorkerId(0), 1, Clock(4), 0.0, ("loss",), (0.125,)))
+        worker.send(ProgressReport(WorkerId(0), 1, Clock(4)))
+        cluster.wait_for_status(lambda status: status["workers"][0]["clock"] == 4)
         code, out, err = psctl(capsys, "status", cluster.server.address)
         lines = out.splitlines()
         assert (code, err) == (0, "") and lines[0].split() == ["worker", "state", "clock", "silent", "for", "logged"]
@@ -47,7 +47,7 @@ def test_status_prints_table_or_json(capsys: pytest.CaptureFixture[str], monkeyp
 
 
 def test_stop_ends_the_job_with_its_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    with Cluster(workers=1, hold=True) as cluster:
+    with ScriptedCluster(workers=1, hold=True) as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
         assert psctl(capsys, "stop", cluster.server.address, "--reason", "good enough") == (0, "", "")
@@ -58,11 +58,11 @@ def test_stop_ends_the_job_with_its_reason(capsys: pytest.CaptureFixture[str]) -
 
 
 def test_status_reports_failed_job() -> None:
-    with Cluster(workers=1, hold=True) as cluster:
+    with ScriptedCluster(workers=1, hold=True) as cluster:
         cluster.servers()
         cluster.workers(1)
         cluster.server.stop("boom\ntraceback", failed=True)
-        assert report(fetch_status(cluster.server.address)).splitlines()[-1].startswith("job failed: boom; ")
+        assert format_status(fetch_status(cluster.server.address)).splitlines()[-1].startswith("job failed: boom; ")
 
 
 def test_unreachable_controller_prints_one_line_with_address(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-START_LOOP = "from ps.control import loop; loop.enter(); loop.leave(); print('fine')"
+START_LOOP = "from ps.control import loop; loop.acquire(); loop.release(); print('fine')"
 
 
 @pytest.mark.parametrize("closed", ["<&-", "<&- >&- 2>&-"])

@@ -18,7 +18,7 @@ from ps.control.key_check import check_key
 from ps.control.link import ControlLink
 from ps.errors import DeadlineError
 from ps.transport.key import Key, OtherKey, make_key, read_key
-from tests.integration.control.peers import WAIT_S, Cluster, done
+from tests.integration.control.peers import WAIT_S, ScriptedCluster, send_done
 
 MESSAGES = {
     (0, 1): "uses a different key than .*/two",
@@ -50,24 +50,24 @@ def test_key_mismatch_is_reported(
     keys: dict[int | None, Key | None], client: str, controller: int | None, peer: int | None
 ) -> None:
     expected = f"{MESSAGES[controller, peer]}. Use the same --key FILE"
-    with Cluster(key=keys[controller]) as cluster, pytest.raises(OtherKey, match=expected):
+    with ScriptedCluster(key=keys[controller]) as cluster, pytest.raises(OtherKey, match=expected):
         CLIENTS[client](cluster.server.address, keys[peer])
     assert cluster.server.outcome == ("the controller was closed", True), "the stop must not succeed"
 
 
 def test_job_completes_with_matching_key(keys: dict[int | None, Key | None]) -> None:
-    with Cluster(key=keys[0]) as cluster:
+    with ScriptedCluster(key=keys[0]) as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
         assert fetch_status(cluster.server.address, WAIT_S, keys[0])["workers"][0]["state"] == "running"
-        done(worker, 0)
-        assert worker.end() == ("all workers are done", False)
+        send_done(worker, 0)
+        assert worker.wait_for_end() == ("all workers are done", False)
 
 
 def test_absent_controller_is_not_a_key_mismatch(
     keys: dict[int | None, Key | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_check, "LOOK_S", 0.1)
+    monkeypatch.setattr(key_check, "PROBE_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         check_key(address, keys[0])

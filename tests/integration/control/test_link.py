@@ -21,16 +21,16 @@ from ps import wire
 from ps.config import RunConfig
 from ps.control import link as links
 from ps.control.addresses import split_address
-from ps.control.frames import from_controller
-from ps.control.handshake import Goodbye, Hello, LinkEnd, Welcome
+from ps.control.frames import encode_controller_frame
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd
 from ps.control.link import ControlLink
 from ps.control.rpc import SERVICE, grpc
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
-from ps.messages import Done, Progress
+from ps.messages import Done, ProgressReport
 from ps.transport.base import Unreachable
 from ps.types import Clock, WorkerId
-from tests.integration.control.peers import WAIT_S, Cluster, Peer
+from tests.integration.control.peers import WAIT_S, ScriptedCluster, ScriptedPeer
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 JOB = bytes(16)
@@ -46,7 +46,7 @@ def test_link_retries_until_controller_listens() -> None:
     port = free_port()
     hello = Hello("server", data_address="tcp://127.0.0.1:1")
     with ThreadPoolExecutor(1) as pool:
-        early = pool.submit(Peer, f"127.0.0.1:{port}", JOB, hello)
+        early = pool.submit(ScriptedPeer, f"127.0.0.1:{port}", JOB, hello)
         while not any(thread.name == "ps control" for thread in threading.enumerate()):
             assert not early.done()
         server = ControlServer(RunConfig(), port=port, job=JOB)
@@ -60,10 +60,14 @@ def test_link_retries_until_controller_listens() -> None:
 @pytest.mark.soak
 def test_link_connects_over_high_latency_network() -> None:
     """The first reply takes longer than the backoff between connection attempts."""
-    with Cluster() as cluster, socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(3) as pool:
+    with (
+        ScriptedCluster() as cluster,
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        ThreadPoolExecutor(3) as pool,
+    ):
         pool.submit(relay, listener, split_address("controller", cluster.server.address), pool)
         hello = Hello("server", data_address="tcp://127.0.0.1:1")
-        peer = Peer(f"127.0.0.1:{listener.getsockname()[1]}", cluster.server.job, hello)
+        peer = ScriptedPeer(f"127.0.0.1:{listener.getsockname()[1]}", cluster.server.job, hello)
         peer.link.close()
 
 
@@ -85,24 +89,24 @@ def forward(source: socket.socket, target: socket.socket) -> None:
 def test_connection_timeout_names_address() -> None:
     port = free_port()
     with pytest.raises(DeadlineError, match=rf"Cannot reach a controller at 127\.0\.0\.1:{port} after 0\.3 s"):
-        Peer(f"127.0.0.1:{port}", JOB, Hello("worker"), timeout_s=0.3)
+        ScriptedPeer(f"127.0.0.1:{port}", JOB, Hello("worker"), timeout_s=0.3)
 
 
 def test_address_without_port_fails_immediately() -> None:
     with pytest.raises(ConfigError, match="controller: expected host:port, got 'localhost'"):
-        Peer("localhost", b"", Hello("worker"), timeout_s=0.1)
+        ScriptedPeer("localhost", b"", Hello("worker"), timeout_s=0.1)
 
 
 def test_link_times_out_while_controller_waits_for_servers() -> None:
     with (
-        Cluster() as cluster,
+        ScriptedCluster() as cluster,
         pytest.raises(DeadlineError, match=f"{cluster.server.address} did not admit this worker within"),
     ):
-        Peer(cluster.server.address, JOB, Hello("worker"), timeout_s=0.3)
+        ScriptedPeer(cluster.server.address, JOB, Hello("worker"), timeout_s=0.3)
 
 
 def test_joining_finished_job_raises_stopped_error() -> None:
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         cluster.server.stop("enough")
         assert cluster.server.wait(WAIT_S)
         with pytest.raises(StoppedError, match="enough"):
@@ -110,12 +114,12 @@ def test_joining_finished_job_raises_stopped_error() -> None:
 
 
 def test_messages_sent_before_close_arrive_in_order() -> None:
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
         for clock in range(1, 501):  # few enough to flush within the close timeout on a busy machine
-            worker.say(Progress(WorkerId(0), 1, Clock(clock)))
-        worker.say(Done(WorkerId(0), 1, ""))
+            worker.send(ProgressReport(WorkerId(0), 1, Clock(clock)))
+        worker.send(Done(WorkerId(0), 1, ""))
         worker.link.close()
         worker.link.close()
         assert cluster.server.wait(0) or cluster.server.outcome == ("all workers are done", False)
@@ -125,14 +129,14 @@ def test_messages_sent_before_close_arrive_in_order() -> None:
 
 
 def test_send_after_job_end_raises_unreachable() -> None:
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         (server,) = cluster.servers()
         cluster.server.stop("enough")
-        assert server.end() == ("enough", False)
+        assert server.wait_for_end() == ("enough", False)
         with pytest.raises(Unreachable, match="enough"):
             server.link.send(b"x")
         with pytest.raises(Unreachable, match="enough"):
-            server.link.metrics("{}")
+            server.link.send_metrics("{}")
 
 
 def test_killed_controller_ends_link_as_lost() -> None:
@@ -148,20 +152,20 @@ sys.stdin.read()
     with subprocess.Popen([sys.executable, "-c", script], **pipes) as process:
         assert process.stdout is not None
         address = process.stdout.readline().strip()
-        peer = Peer(address, JOB, Hello("server", data_address="tcp://127.0.0.1:1"))
+        peer = ScriptedPeer(address, JOB, Hello("server", data_address="tcp://127.0.0.1:1"))
         process.kill()
         end = peer.ends.get(timeout=WAIT_S)
-    assert end.failed and end.gone and f"the controller at {address} is unreachable" in end.reason
+    assert end.failed and end.lost and f"the controller at {address} is unreachable" in end.reason
     with pytest.raises(Unreachable, match="is unreachable"):
-        peer.say(Progress(WorkerId(0), 1, Clock(1)))
+        peer.send(ProgressReport(WorkerId(0), 1, Clock(1)))
     peer.link.close()
 
 
 @pytest.mark.parametrize("failed", [False, True])
 def test_peer_reconnecting_after_job_end_receives_outcome(failed: bool) -> None:
     """The other peers finish on a restarted controller before this peer reconnects."""
-    welcome = Welcome(JOB, RunConfig(), 0, {}, line=1, stays=True)
-    frames = iter([from_controller(welcome), from_controller(Goodbye("that was all", failed))])
+    welcome = ControlWelcome(JOB, RunConfig(), 0, {}, line=1, stays=True)
+    frames = iter([encode_controller_frame(welcome), encode_controller_frame(Goodbye("that was all", failed))])
 
     def join(hellos: Any, _: grpc.ServicerContext) -> Any:
         next(hellos)
@@ -173,19 +177,19 @@ def test_peer_reconnecting_after_job_end_receives_outcome(failed: bool) -> None:
         server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(SERVICE, methods)])
         port = server.add_insecure_port("127.0.0.1:0")
         server.start()
-        peer = Peer(f"127.0.0.1:{port}", JOB, Hello("server", data_address="tcp://127.0.0.1:1"))
-        assert peer.ends.get(timeout=WAIT_S).stays
-        assert peer.ends.get(timeout=WAIT_S) == LinkEnd("that was all", failed, gone=False)
+        peer = ScriptedPeer(f"127.0.0.1:{port}", JOB, Hello("server", data_address="tcp://127.0.0.1:1"))
+        assert peer.ends.get(timeout=WAIT_S).may_reconnect
+        assert peer.ends.get(timeout=WAIT_S) == LinkEnd("that was all", failed, lost=False)
         peer.link.close()
         server.stop(None).wait(WAIT_S)
 
 
 def test_use_after_fork_raises_with_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         (server,) = cluster.servers()
         with monkeypatch.context() as forked:
             forked.setattr(os, "getpid", lambda: -7)
-            uses = (partial(server.link.send, b"x"), partial(server.link.metrics, "{}"), server.link.close)
+            uses = (partial(server.link.send, b"x"), partial(server.link.send_metrics, "{}"), server.link.close)
             for use in uses:
                 with pytest.raises(ConfigError, match=r"cannot be used in forked process -7\. Use the `spawn`"):
                     use()
@@ -237,7 +241,7 @@ def test_send_raises_instead_of_blocking_on_stalled_stream(monkeypatch: pytest.M
         stuck.set()
         free.wait(WAIT_S)
 
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         cluster.servers()
         (worker,) = cluster.workers(1)
         monkeypatch.setattr(worker.link, "_on_message", hold)
@@ -255,10 +259,10 @@ def test_exception_in_message_callback_ends_link() -> None:
     def fail(_: bytes) -> None:
         raise ZeroDivisionError
 
-    with Cluster() as cluster:
+    with ScriptedCluster() as cluster:
         cluster.servers()
         link = ControlLink(cluster.server.address, Hello("worker"), fail, ends.put)
-        link.send(wire.encode(cluster.server.job, Progress(WorkerId(0), 1, Clock(1))))
+        link.send(wire.encode(cluster.server.job, ProgressReport(WorkerId(0), 1, Clock(1))))
         end = ends.get(timeout=WAIT_S)
-        assert end.failed and end.gone and "ZeroDivisionError" in end.reason
+        assert end.failed and end.lost and "ZeroDivisionError" in end.reason
         link.close()

@@ -11,7 +11,7 @@ import grpc._cython.cygrpc as grpc_library
 
 from ps.control.addresses import split_address
 from ps.control.rpc import options
-from tests.integration.control.peers import WAIT_S, Cluster
+from tests.integration.control.peers import WAIT_S, ScriptedCluster
 
 # The HTTP/2 client preface and frame types (RFC 9113).
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -26,7 +26,10 @@ def test_grpc_recognizes_every_option() -> None:
 
 def test_idle_peer_is_not_disconnected_for_too_many_pings() -> None:
     """An idle peer sends only keepalive pings, and the controller must answer all of them."""
-    with Cluster() as cluster, socket.create_connection(split_address("controller", cluster.server.address)) as peer:
+    with (
+        ScriptedCluster() as cluster,
+        socket.create_connection(split_address("controller", cluster.server.address)) as peer,
+    ):
         peer.settimeout(WAIT_S)
         peer.sendall(PREFACE + encode_frame(SETTINGS))
         incoming = read_frames(peer)

@@ -28,7 +28,7 @@ class Job:
     """A controller that accepts submissions, with a scripted server and agents."""
 
     def __init__(self, workers: int = 1, accepts_jobs: bool = True, **options: Any) -> None:
-        self.control = ControlServer(RunConfig(workers=workers, **options), takes_jobs=accepts_jobs)
+        self.control = ControlServer(RunConfig(workers=workers, **options), accepts_jobs=accepts_jobs)
         self.address = self.control.start()
         self.links: list[ControlLink | AgentLink] = []
 
@@ -62,8 +62,8 @@ def jobs() -> Iterator[list[Job]]:
 
 def expect_frame(link: AgentLink, kind: str) -> Any:
     """Return the agent's next frame, asserting that it is of this kind."""
-    frame = link.take(WAIT_S)
-    assert frame is not None and frame.HasField(kind), (frame, link.gone)
+    frame = link.receive(WAIT_S)
+    assert frame is not None and frame.HasField(kind), (frame, link.close_reason)
     return getattr(frame, kind)
 
 
@@ -75,7 +75,7 @@ def test_job_starts_when_all_peers_connect_and_reports_its_end(jobs: list[Job]) 
     assert accepted.job == job.control.job and accepted.waits_for.startswith("server 0 missing and 1 of 2 agents (")
     job.server()
     second = job.agent(job.control.job)
-    assert job.control.look_at_job() == []
+    assert job.control.poll_job() == []
     for rank, link in enumerate((first, second)):
         start = expect_frame(link, "start")
         assert (start.script, list(start.args), start.rank, start.size) == ("train.py", ["--x", "1"], rank, 2)
@@ -83,11 +83,11 @@ def test_job_starts_when_all_peers_connect_and_reports_its_end(jobs: list[Job]) 
     status = job.control.status()
     assert [(agent["rank"], agent["state"]) for agent in status["agents"]] == [(0, "running"), (1, "running")]
     assert status["submitted"]["script"] == "train.py" and status["submitted"]["begun"]
-    second.exited(pb.Exited(code=3, tail=["boom"], cpu_s=0.5))
-    while not (exits := job.control.look_at_job()):
+    second.report_exit(pb.Exited(code=3, tail=["boom"], cpu_s=0.5))
+    while not (exits := job.control.poll_job()):
         pass
     assert (exits[0].rank, exits[0].code, exits[0].tail, exits[0].lost) == (1, 3, ("boom",), False)
-    job.control.tell_followers("12 s, clock 3", progress=True)
+    job.control.notify_submitter("12 s, clock 3", progress=True)
     assert next(replies).progress == "12 s, clock 3"
     job.control.stop("boom", failed=True)
     job.control.end_job("boom", True, 3, 1.5, ["boom"])
@@ -101,14 +101,14 @@ def test_disconnected_agent_is_lost_and_spare_takes_its_rank(jobs: list[Job]) ->
     job.server()
     agent, spare = job.agent(), job.agent()
     next(job.submit("train.py"))
-    job.control.look_at_job()
+    job.control.poll_job()
     expect_frame(agent, "start")
     agent.close()
-    while not (exits := job.control.look_at_job()):
+    while not (exits := job.control.poll_job()):
         pass
     assert (exits[0].rank, exits[0].lost) == (0, True)
-    job.control.reopen(0)
-    job.control.look_at_job()
+    job.control.requeue_rank(0)
+    job.control.poll_job()
     assert expect_frame(spare, "start").rank == 0
 
 
@@ -152,7 +152,7 @@ def test_submission_times_out_and_finished_job_refuses_newcomers(jobs: list[Job]
     replies = job.submit("a.py")
     next(replies)
     while job.control.status()["submitted"] is not None:
-        job.control.look_at_job()
+        job.control.poll_job()
     with pytest.raises(ConfigError, match=r"agents: expected 1, got server 0 missing and 0 of 1 agents, none for work"):
         next(replies)
     job.control.stop("enough")
@@ -189,7 +189,7 @@ def test_invalid_agent_hello_is_refused_and_counted(jobs: list[Job], frames: lis
     with grpc.insecure_channel(job.address) as channel:
         call = channel.stream_stream(f"/{SERVICE}/Agent")(iter(frames), timeout=WAIT_S)
         (reply,) = [pb.ToAgent.FromString(raw) for raw in call]
-    assert reply.HasField("refusal") and reply.refusal.remedy
+    assert reply.HasField("refusal") and reply.check.remedy
     assert job.control.status()["refused"] == 1 and job.control.status()["agents"] == []
 
 
@@ -198,22 +198,22 @@ def test_unexpected_exit_reports_are_rejected(jobs: list[Job]) -> None:
     jobs.append(job := Job())
     job.server()
     agent = job.agent()
-    agent.exited(pb.Exited(code=1))
+    agent.report_exit(pb.Exited(code=1))
     while job.control.status()["rejected"] < 1:
         pass
     next(job.submit("a.py"))
-    job.control.look_at_job()
+    job.control.poll_job()
     expect_frame(agent, "start")
-    agent.exited(pb.Exited(code=1))
-    agent.exited(pb.Exited(code=0))
+    agent.report_exit(pb.Exited(code=1))
+    agent.report_exit(pb.Exited(code=0))
     while job.control.status()["rejected"] < 2:
         pass
-    assert [end.code for end in job.control.look_at_job()] == [1]
+    assert [end.code for end in job.control.poll_job()] == [1]
 
 
 def test_leaving_server_fails_job_with_its_reason(jobs: list[Job]) -> None:
     jobs.append(job := Job())
-    job.server().leaving("it was asked to stop by SIGTERM")
+    job.server().announce_leaving("it was asked to stop by SIGTERM")
     assert job.control.wait(WAIT_S)
     lost = "server 0 was lost (it was asked to stop by SIGTERM) before it held any parameters; restart the job"
     assert job.control.outcome == (lost, True)

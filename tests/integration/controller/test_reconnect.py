@@ -11,13 +11,22 @@ import pytest
 
 from ps.config import RunConfig
 from ps.control.handshake import Hello
-from ps.controller.rpc.router import Hub
+from ps.controller.rpc.router import Router
 from ps.controller.rpc.service import ControlServer
-from ps.controller.rpc.wal import EventLog
+from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import StoppedError
-from ps.messages import Barrier, BarrierOpen, BatchReady, Progress, Register, Registered, Waiting, Written
+from ps.messages import (
+    Barrier,
+    BarrierOpen,
+    CheckpointFileWritten,
+    ProgressReport,
+    Register,
+    RegisterReply,
+    RegistrationReady,
+    Waiting,
+)
 from ps.types import Clock, WorkerId
-from tests.integration.control.peers import SPEC, WAIT_S, Peer, done, place
+from tests.integration.control.peers import SPEC, WAIT_S, ScriptedPeer, confirm_placement, send_done
 
 
 class RestartableJob:
@@ -25,12 +34,12 @@ class RestartableJob:
 
     def __init__(self, folder: Path, **options: Any) -> None:
         self.path, self.config = folder / "state", RunConfig(**options)
-        self.peers: list[Peer] = []
+        self.peers: list[ScriptedPeer] = []
         self.start_controller()
 
     def start_controller(self) -> None:
         """Start a controller, on the previous one's port if there was one."""
-        log = EventLog(self.path, self.config)
+        log = WriteAheadLog(self.path, self.config)
         previous = {} if log.is_new else {"port": log.port, "job": log.job}
         self.server = ControlServer(self.config, log=log, **previous)
         self.server.start()
@@ -39,17 +48,17 @@ class RestartableJob:
         """Wait until all peers are connected, then drop the controller without a Goodbye."""
         for peer in self.peers:
             assert peer.link._connected.wait(WAIT_S)
-        self.server.leave()
+        self.server.detach()
         for peer in self.peers:
             end = peer.ends.get(timeout=WAIT_S)
-            assert end.gone and end.stays
+            assert end.lost and end.may_reconnect
 
     def restart(self) -> None:
         self.drop_controller()
         self.start_controller()
 
-    def join(self, role: Any, **hello: Any) -> Peer:
-        peer = Peer(self.server.address, self.server.job, Hello(role, **hello))
+    def join(self, role: Any, **hello: Any) -> ScriptedPeer:
+        peer = ScriptedPeer(self.server.address, self.server.job, Hello(role, **hello))
         self.peers.append(peer)
         return peer
 
@@ -71,33 +80,33 @@ def job(tmp_path: Path) -> Iterator[RestartableJob]:
 def test_job_survives_controller_restart_at_every_step(job: RestartableJob) -> None:
     """Messages that are in flight or sent during an outage are delivered exactly once."""
     server = job.join("server", data_address="tcp://127.0.0.1:1001")
-    server.say(Written(1, "a checkpoint file", 0, 0))  # ignored during replay
+    server.send(CheckpointFileWritten(1, "a checkpoint file", 0, 0))  # ignored during replay
     job.restart()
     workers = [job.join("worker") for _ in range(2)]
     for rank, peer in enumerate(workers):
         peer.enroll(nonce=5 + rank)
-    workers[0].say(Register(WorkerId(0), 1, 0, (SPEC,)))
+    workers[0].send(Register(WorkerId(0), 1, 0, (SPEC,)))
     job.restart()
-    place(server, 0)
-    assert workers[0].expect(Registered).initialise
+    confirm_placement(server, 0)
+    assert workers[0].expect(RegisterReply).initialize
     job.drop_controller()
-    workers[0].say(BatchReady(WorkerId(0), 1, 0))  # sent while the controller is down
+    workers[0].send(RegistrationReady(WorkerId(0), 1, 0))  # sent while the controller is down
     for clock in range(200):
-        workers[0].say(Progress(WorkerId(0), 1, Clock(clock)))
+        workers[0].send(ProgressReport(WorkerId(0), 1, Clock(clock)))
     job.start_controller()
-    workers[1].say(Register(WorkerId(1), 1, 0, (SPEC,)))
+    workers[1].send(Register(WorkerId(1), 1, 0, (SPEC,)))
     for peer in workers:
         while isinstance(body := peer.inbox.get(timeout=WAIT_S), Waiting):
             pass
-        assert isinstance(body, Registered) and not body.initialise
-    workers[0].say(Barrier(WorkerId(0), 1, 1, True))
+        assert isinstance(body, RegisterReply) and not body.initialize
+    workers[0].send(Barrier(WorkerId(0), 1, 1, True))
     job.restart()
-    workers[1].say(Barrier(WorkerId(1), 1, 1, True))
+    workers[1].send(Barrier(WorkerId(1), 1, 1, True))
     assert [peer.expect(BarrierOpen).number for peer in workers] == [1, 1]
-    done(workers[0], 0)
+    send_done(workers[0], 0)
     job.restart()
-    done(workers[1], 1)
-    assert [peer.end() for peer in job.peers] == [("all workers are done", False)] * 3
+    send_done(workers[1], 1)
+    assert [peer.wait_for_end() for peer in job.peers] == [("all workers are done", False)] * 3
     assert job.server.wait(WAIT_S) and not job.path.exists()
     assert server.inbox.empty() and all(peer.inbox.empty() for peer in workers)
 
@@ -110,8 +119,8 @@ def test_peer_reconnecting_after_job_end_receives_outcome(job: RestartableJob) -
     server.link._task.cancel()
     job.start_controller()
     for rank, peer in enumerate(job.peers[1:]):
-        done(peer, rank)
-    assert [peer.end() for peer in job.peers[1:]] == [("all workers are done", False)] * 2
+        send_done(peer, rank)
+    assert [peer.wait_for_end() for peer in job.peers[1:]] == [("all workers are done", False)] * 2
     with pytest.raises(StoppedError, match="all workers are done"):
         job.join("server", data_address="tcp://127.0.0.1:1001", line=server.link.welcome.line, job=server.job)
     assert job.server.wait(WAIT_S)
@@ -123,19 +132,22 @@ def test_replay_reproduces_messages_and_sequence_numbers(job: RestartableJob) ->
     workers = [job.join("worker") for _ in range(2)]
     for rank, peer in enumerate(workers):
         peer.enroll(nonce=rank)
-        peer.say(Register(WorkerId(rank), 1, 0, (SPEC,)))
-    place(server, 0)
-    assert workers[0].expect(Registered).initialise
+        peer.send(Register(WorkerId(rank), 1, 0, (SPEC,)))
+    confirm_placement(server, 0)
+    assert workers[0].expect(RegisterReply).initialize
     connections = dict(job.server._router.connections.by_number)
     job.drop_controller()
-    sent = {number: connection.kept.left() for number, connection in connections.items()}
+    sent = {number: connection.resend_buffer.unacknowledged() for number, connection in connections.items()}
 
     async def replay() -> dict[int, list[bytes]]:
-        log = EventLog(job.path, job.config)
-        router = Hub(job.config, job.server.job, 60.0, lambda: None, log=log)
+        log = WriteAheadLog(job.path, job.config)
+        router = Router(job.config, job.server.job, 60.0, lambda: None, log=log)
         router.recover()
         log.close()
-        return {number: connection.kept.left() for number, connection in router.connections.by_number.items()}
+        return {
+            number: connection.resend_buffer.unacknowledged()
+            for number, connection in router.connections.by_number.items()
+        }
 
     replayed = asyncio.run(replay())
     job.start_controller()  # otherwise the workers' links would wait for a controller when closing
@@ -146,7 +158,7 @@ def test_peer_does_not_abandon_connection_that_reached_controller(
     job: RestartableJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A busy controller replies late. If the peer disconnected before then, it would be declared lost."""
-    monkeypatch.setattr("ps.control.link.ANEW_S", 1e-3)
+    monkeypatch.setattr("ps.control.link.RECONNECT_TIMEOUT_S", 1e-3)
     job.join("server", data_address="tcp://127.0.0.1:1001")
     workers = [job.join("worker") for _ in range(2)]
     for rank, peer in enumerate(workers):
@@ -154,12 +166,12 @@ def test_peer_does_not_abandon_connection_that_reached_controller(
     for _ in range(6):
         job.restart()
     for rank, peer in enumerate(workers):
-        done(peer, rank)
-    assert [peer.end() for peer in job.peers] == [("all workers are done", False)] * 3
+        send_done(peer, rank)
+    assert [peer.wait_for_end() for peer in job.peers] == [("all workers are done", False)] * 3
 
 
 def test_peer_that_does_not_reconnect_is_lost(job: RestartableJob, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ps.controller.rpc.reconnect.BACK_S", 0.1)
+    monkeypatch.setattr("ps.controller.rpc.reconnect.RECONNECT_S", 0.1)
     job.config = RunConfig(workers=2, timeout_s=0.2)
     job.path = job.path.with_name("other")
     job.server.close()

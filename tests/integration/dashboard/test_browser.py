@@ -15,10 +15,10 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
-from ps.launch.dashboard.routes import on_show
+from ps.launch.dashboard.routes import serve_dashboard
 from ps.launch.dashboard.state import EVENTS_MAX
-from ps.launch.stop_rules import Report
-from tests.integration.processes.helpers import Running, Stage, wait_until
+from ps.launch.stop_rules import MetricReport
+from tests.integration.processes.helpers import ProcessHarness, RunningCommand, wait_until
 
 DEADLINE_S = 60.0
 FLAGS = (
@@ -39,8 +39,8 @@ with ps.connect() as client:
 
 
 @pytest.fixture
-def harness(tmp_path: Path) -> Iterator[Stage]:
-    instance = Stage(tmp_path)
+def harness(tmp_path: Path) -> Iterator[ProcessHarness]:
+    instance = ProcessHarness(tmp_path)
     yield instance
     instance.close()
 
@@ -60,10 +60,10 @@ def browser() -> Iterator[Chrome]:
     driver.quit()
 
 
-def dashboard_url(run: Running) -> str:
+def dashboard_url(run: RunningCommand) -> str:
     """Return the dashboard URL that the run printed."""
-    wait_until("the dashboard URL is printed", lambda: "Dashboard: http" in run.said(), 30.0)
-    return re.findall(r"Dashboard: (\S+)", run.said())[0]
+    wait_until("the dashboard URL is printed", lambda: "Dashboard: http" in run.output(), 30.0)
+    return re.findall(r"Dashboard: (\S+)", run.output())[0]
 
 
 def texts(browser: Chrome, selector: str) -> list[str]:
@@ -73,17 +73,17 @@ def texts(browser: Chrome, selector: str) -> list[str]:
 
 
 def test_event_list_updates_when_full_and_clock_axis_is_sorted(browser: Chrome) -> None:
-    with on_show("127.0.0.1:0", None) as dashboard:
+    with serve_dashboard("127.0.0.1:0", None) as dashboard:
         assert dashboard is not None
-        state = dashboard.board
+        state = dashboard.state
         for number in range(EVENTS_MAX + 1):
-            state.event(f"event {number}")
+            state.add_event(f"event {number}")
         # Every seventh bucket holds only a straggler's value, at clock 0.
-        state.logged(Report(float(second), 0, second if second % 7 else 0, "loss", 1.0) for second in range(50))
+        state.logged(MetricReport(float(second), 0, second if second % 7 else 0, "loss", 1.0) for second in range(50))
         browser.get(f"http://{dashboard.address}")
         wait = WebDriverWait(browser, DEADLINE_S, 0.2)
         wait.until(lambda _: texts(browser, "#events span")[:1] == [f"event {EVENTS_MAX}"])
-        state.event("the newest")
+        state.add_event("the newest")
         wait.until(lambda _: texts(browser, "#events span")[0] == "the newest")
         wait.until(lambda _: texts(browser, "figcaption span") == ["loss"])
         browser.find_element(By.CSS_SELECTOR, "input[value='1']").click()
@@ -92,7 +92,7 @@ def test_event_list_updates_when_full_and_clock_axis_is_sorted(browser: Chrome) 
         assert len(x_positions) == 50 and x_positions == sorted(x_positions)
 
 
-def test_straggler_is_shown_and_logged_markup_is_escaped(harness: Stage, browser: Chrome) -> None:
+def test_straggler_is_shown_and_logged_markup_is_escaped(harness: ProcessHarness, browser: Chrome) -> None:
     script = harness.folder / "<i>train.py"
     script.write_text(SCRIPT)
     flags = dict(workers=3, consistency="ssp:staleness=1", optimizer="sgd:lr=1", http="127.0.0.1:0")
@@ -104,7 +104,9 @@ def test_straggler_is_shown_and_logged_markup_is_escaped(harness: Stage, browser
         try:
             WebDriverWait(browser, DEADLINE_S, 0.2).until(condition)
         except TimeoutException:
-            pytest.fail(f"Timed out after {DEADLINE_S:g} s. Page contents:\n{texts(browser, 'body')[0]}\n{run.said()}")
+            pytest.fail(
+                f"Timed out after {DEADLINE_S:g} s. Page contents:\n{texts(browser, 'body')[0]}\n{run.output()}"
+            )
 
     until(
         lambda _: [

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import pytest
 
-from ps.launch.dashboard.routes import on_show
-from ps.launch.dashboard.state import Board
+from ps.launch.dashboard.routes import serve_dashboard
+from ps.launch.dashboard.state import DashboardState
 from tests.unit.launch.test_dashboard import STARTED
 
 
 def test_exit_waits_for_browser_only_if_run_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     """A controller that will be restarted must exit promptly, and Ctrl-C during the wait must not propagate."""
-    waits: list[Board] = []
+    waits: list[DashboardState] = []
 
-    def interrupted_wait(dashboard: Board) -> None:
+    def interrupted_wait(dashboard: DashboardState) -> None:
         waits.append(dashboard)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Board, "let_end_be_seen", interrupted_wait)
+    monkeypatch.setattr(DashboardState, "wait_for_browser", interrupted_wait)
     for outcome in ({}, {"reason": "done", "exit_code": 0}):
-        with on_show("127.0.0.1:0", None) as page:
+        with serve_dashboard("127.0.0.1:0", None) as page:
             assert page is not None
-            page.board.start(STARTED)
+            page.state.start(STARTED)
             if outcome:
-                page.board.end(outcome)
+                page.state.end(outcome)
         assert bool(waits) == bool(outcome)

@@ -14,9 +14,9 @@ import ps
 from ps.doctor import cluster as doctor
 from ps.doctor import tcp_probe
 from ps.doctor.finding import Finding
-from ps.doctor.tcp_probe import Reach, Trouble, dial
+from ps.doctor.tcp_probe import FailureKind, TcpProbeResult, probe_tcp
 from ps.wire import WIRE_VERSION
-from tests.integration.control.peers import Cluster
+from tests.integration.control.peers import ScriptedCluster
 
 
 def ignore_progress(text: str) -> None:
@@ -24,7 +24,7 @@ def ignore_progress(text: str) -> None:
 
 
 def findings(address: str) -> dict[str, Finding]:
-    return {finding.what: finding for finding in doctor.cluster(address, ignore_progress)}
+    return {finding.what: finding for finding in doctor.check_cluster(address, ignore_progress)}
 
 
 def unused_port() -> int:
@@ -34,7 +34,7 @@ def unused_port() -> int:
 
 
 def test_healthy_cluster_passes_and_missing_server_warns() -> None:
-    with Cluster(servers=2, workers=1) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
+    with ScriptedCluster(servers=2, workers=1) as cluster, socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         cluster.join("server", data_address=f"tcp://127.0.0.1:{port}")
         results = findings(cluster.server.address)
@@ -50,7 +50,7 @@ def test_healthy_cluster_passes_and_missing_server_warns() -> None:
 
 def test_refused_controller_connection_is_a_problem() -> None:
     port = unused_port()
-    (finding,) = doctor.cluster(f"127.0.0.1:{port}", ignore_progress)
+    (finding,) = doctor.check_cluster(f"127.0.0.1:{port}", ignore_progress)
     assert finding.level == "problem"
     assert re.search(rf"tried 127.0.0.1:{port}: Connection refused after .*started.*--host", str(finding))
 
@@ -68,12 +68,12 @@ def test_unresponsive_listener_is_a_problem(monkeypatch: pytest.MonkeyPatch) -> 
     [({}, "warning"), ({"unix_time": 100.0}, "ok"), ({"unix_time": 103.0}, "warning"), ({"unix_time": 97}, "warning")],
 )
 def test_clock_skew(status: dict[str, Any], level: str) -> None:
-    assert doctor.skew(status, sent_at=99.9, received_at=100.1).level == level
+    assert doctor.check_clock_skew(status, sent_at=99.9, received_at=100.1).level == level
 
 
 def test_skew_allows_for_half_round_trip() -> None:
-    assert doctor.skew({"unix_time": 102.0}, sent_at=98.0, received_at=102.0).level == "ok"
-    results = doctor.skew({"unix_time": 110.0}, sent_at=99.0, received_at=101.0).found
+    assert doctor.check_clock_skew({"unix_time": 102.0}, sent_at=98.0, received_at=102.0).level == "ok"
+    results = doctor.check_clock_skew({"unix_time": 110.0}, sent_at=99.0, received_at=101.0).found
     assert results == "the controller is 10.000 s ahead of this machine, +-1.000 s, expected at most 1 s"
 
 
@@ -87,7 +87,7 @@ def test_skew_allows_for_half_round_trip() -> None:
     ],
 )
 def test_version_mismatch_severity(status: dict[str, Any], level: str) -> None:
-    assert doctor.release(status).level == level
+    assert doctor.check_release(status).level == level
 
 
 def one_server(address: str, state: str = "running") -> dict[str, Any]:
@@ -96,24 +96,24 @@ def one_server(address: str, state: str = "running") -> dict[str, Any]:
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]"])
 def test_remote_server_advertising_loopback_is_a_problem(host: str) -> None:
-    (finding,) = doctor.servers(one_server(f"tcp://{host}:4000"), False, "far:7070", ignore_progress)
+    (finding,) = doctor.check_servers(one_server(f"tcp://{host}:4000"), False, "far:7070", ignore_progress)
     assert (finding.level, finding.remedy) == ("problem", "advertise another host: psctl server --advertise")
     assert f"tcp://{host}:4000" in finding.found
 
 
 def test_unreachable_and_lost_servers_are_problems() -> None:
     port = unused_port()
-    (finding,) = doctor.servers(one_server(f"tcp://127.0.0.1:{port}"), True, "127.0.0.1:7070", ignore_progress)
+    (finding,) = doctor.check_servers(one_server(f"tcp://127.0.0.1:{port}"), True, "127.0.0.1:7070", ignore_progress)
     assert finding.level == "problem" and f"tried 127.0.0.1:{port}: Connection refused" in finding.found
-    (finding,) = doctor.servers(one_server("tcp://h:1", "lost"), True, "127.0.0.1:7070", ignore_progress)
+    (finding,) = doctor.check_servers(one_server("tcp://h:1", "lost"), True, "127.0.0.1:7070", ignore_progress)
     assert finding.level == "problem" and finding.found == "lost, was at tcp://h:1"
-    assert list(doctor.servers(one_server("tcp://h:1", "done"), True, "127.0.0.1:7070", ignore_progress)) == []
+    assert list(doctor.check_servers(one_server("tcp://h:1", "done"), True, "127.0.0.1:7070", ignore_progress)) == []
 
 
 def test_probe_detects_local_address() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        result = dial("127.0.0.1", listener.getsockname()[1])
-        assert result.here and not result.trouble and result.tried == (f"127.0.0.1:{listener.getsockname()[1]}",)
+        result = probe_tcp("127.0.0.1", listener.getsockname()[1])
+        assert result.is_local and not result.failure and result.tried == (f"127.0.0.1:{listener.getsockname()[1]}",)
 
 
 def test_probe_tries_every_resolved_address(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,16 +121,16 @@ def test_probe_tries_every_resolved_address(monkeypatch: pytest.MonkeyPatch) -> 
         port = listener.getsockname()[1]
         addresses = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (host, port)) for host in ("127.0.0.9", "127.0.0.1")]
         monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: addresses)
-        result = dial("twice", port)
-    assert (result.trouble, result.tried) == ("", (f"127.0.0.9:{port}", f"127.0.0.1:{port}"))
+        result = probe_tcp("twice", port)
+    assert (result.failure, result.tried) == ("", (f"127.0.0.9:{port}", f"127.0.0.1:{port}"))
 
 
 def test_probe_times_out_on_hung_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     never = Event()
     monkeypatch.setattr(socket, "getaddrinfo", lambda *args, **kwargs: never.wait(20))
-    result = dial("slow.example", 1, wait_s=0.05)
+    result = probe_tcp("slow.example", 1, wait_s=0.05)
     never.set()
-    assert (result.trouble, result.why, result.tried) == ("silent", "no answer", ())
+    assert (result.failure, result.error, result.tried) == ("silent", "no answer", ())
 
 
 @pytest.mark.parametrize(
@@ -142,8 +142,8 @@ def test_probe_times_out_on_hung_dns_lookup(monkeypatch: pytest.MonkeyPatch) -> 
         (OSError(errno.EHOSTUNREACH, "No route to host"), "silent", "No route to host"),
     ],
 )
-def test_every_failure_kind_has_a_remedy(error: OSError, failure: Trouble, message: str) -> None:
-    assert (tcp_probe.trouble_of(error), tcp_probe.words_of(error)) == (failure, message)
-    finding = doctor.server_finding("server 0", Reach(("h:1",), 0.25, failure, message))
+def test_every_failure_kind_has_a_remedy(error: OSError, failure: FailureKind, message: str) -> None:
+    assert (tcp_probe.classify_error(error), tcp_probe.describe_error(error)) == (failure, message)
+    finding = doctor.server_finding("server 0", TcpProbeResult(("h:1",), 0.25, failure, message))
     assert str(finding).startswith(f"problem  server 0: tried h:1: {message} after 250.0 ms; ")
     assert doctor.CONTROLLER_REMEDIES[failure]

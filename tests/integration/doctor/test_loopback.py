@@ -11,19 +11,19 @@ from ps.doctor import loopback
 
 
 def test_both_planes_work_over_loopback() -> None:
-    (data,), (control,) = loopback.data_plane(), loopback.control_plane()
+    (data,), (control,) = loopback.check_data_plane(), loopback.check_control_plane()
     assert re.fullmatch(r"\d+ us for a round trip over ZeroMQ on 127.0.0.1(, expected .*)?", data.found)
     assert control.level == "ok" and "answered over gRPC in" in control.found
 
 
 def test_shared_memory_availability_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    (shared,) = loopback.neighbours()
+    (shared,) = loopback.check_shared_memory()
     assert (shared.level, shared.found) == ("ok", "available for zero-copy transfers between local processes")
-    monkeypatch.setattr("ps.transport.shm_region.NAME", "something-else")  # the reader rejects this name
-    (hidden,) = loopback.neighbours()
+    monkeypatch.setattr("ps.transport.shm_region.MEMFD_NAME", "something-else")  # the reader rejects this name
+    (hidden,) = loopback.check_shared_memory()
     assert hidden.level == "warning" and "falling back to sockets" in hidden.found
     monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
-    (old,) = loopback.neighbours()
+    (old,) = loopback.check_shared_memory()
     assert old.level == "warning" and "requires a Python that was built on Linux 5.3 or newer" in old.found
 
 
@@ -34,5 +34,7 @@ def test_pings_have_a_deadline() -> None:
 def test_port_in_use_produces_warning() -> None:
     with socket.create_server((loopback.HOST, 0)) as taken:
         port = taken.getsockname()[1]
-        assert str(loopback.port_free(port)).startswith(f"warning  port {port}: taken on 127.0.0.1 (Address already in")
-    assert loopback.port_free(port).level == "ok"
+        assert str(loopback.check_port(port)).startswith(
+            f"warning  port {port}: taken on 127.0.0.1 (Address already in"
+        )
+    assert loopback.check_port(port).level == "ok"

@@ -20,7 +20,7 @@ START_S = 40.0
 ENGINES = ("command", "ssh", "mpi", "slurm", "kubernetes", "ray", "spark")
 
 
-class Lab(NamedTuple):
+class BackendSetup(NamedTuple):
     """The flags and environment with which `psctl run` uses a test backend."""
 
     flags: list[str]
@@ -28,7 +28,7 @@ class Lab(NamedTuple):
 
 
 @pytest.fixture(scope="session", params=ENGINES)
-def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BackendSetup]:
     """Set up one launcher backend with room for two workers."""
     folder = tmp_path_factory.mktemp(request.param)
     with ExitStack() as cleanup:
@@ -37,14 +37,14 @@ def backend(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield factories[request.param](folder, cleanup)
 
 
-def command(folder: Path, cleanup: ExitStack) -> Lab:
+def command(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Install a fake `ssh` that runs its last argument in a local shell."""
     (folder / "ssh").write_text('#!/bin/sh\nfor last; do :; done\nexec sh -c "$last"\n')
     (folder / "ssh").chmod(0o755)
-    return Lab(["--on", "ssh", "--hosts", "here,there"], {"PATH": f"{folder}:{os.environ['PATH']}"})
+    return BackendSetup(["--on", "ssh", "--hosts", "here,there"], {"PATH": f"{folder}:{os.environ['PATH']}"})
 
 
-def ssh(folder: Path, cleanup: ExitStack) -> Lab:
+def ssh(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Start a private sshd on loopback with temporary keys."""
     daemon = require_program("sshd", "openssh-server")
     for name in ("host", "user"):
@@ -64,17 +64,17 @@ def ssh(folder: Path, cleanup: ExitStack) -> Lab:
         f" StrictHostKeyChecking no\n UserKnownHostsFile /dev/null\n"
     )
     retry_until_success(["ssh", "-F", str(folder / "config"), "here", "true"])
-    return Lab(["--on", "ssh", "--hosts", "here,there", f"--engine-args=-F {folder}/config"], {})
+    return BackendSetup(["--on", "ssh", "--hosts", "here,there", f"--engine-args=-F {folder}/config"], {})
 
 
-def mpi(folder: Path, cleanup: ExitStack) -> Lab:
+def mpi(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Configure Open MPI, which needs no daemon on a single machine."""
     require_program("mpirun", "openmpi-bin")
     flags = "--oversubscribe" + " --allow-run-as-root" * (os.getuid() == 0)
-    return Lab(["--on", "mpi", "--hosts", "localhost", f"--engine-args={flags}"], {})
+    return BackendSetup(["--on", "mpi", "--hosts", "localhost", f"--engine-args={flags}"], {})
 
 
-def slurm(folder: Path, cleanup: ExitStack) -> Lab:
+def slurm(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Start a private Slurm controller, two nodes and a munge daemon."""
     for name in ("slurmctld", "slurmd", "munged"):
         require_program(name, "slurmctld slurmd slurm-client munge")
@@ -118,7 +118,7 @@ def slurm(folder: Path, cleanup: ExitStack) -> Lab:
         if "cgroup" in (log := (folder / "n1.log").read_text()):
             pytest.skip(f"slurm: {log.splitlines()[-1]}")
         raise
-    return Lab(["--on", "slurm", "--engine-args=--nodes 2"], env)
+    return BackendSetup(["--on", "slurm", "--engine-args=--nodes 2"], env)
 
 
 KUBECTL = """#!{python}
@@ -148,21 +148,20 @@ elif sys.argv[1] == "get":
 """
 
 
-def kubernetes(folder: Path, cleanup: ExitStack) -> Lab:
+def kubernetes(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Install a fake `kubectl`, so that no cluster is needed."""
     (folder / "kubectl").write_text(KUBECTL.format(python=sys.executable))
     (folder / "kubectl").chmod(0o755)
     path = f"{folder}:{os.environ['PATH']}"
-    return Lab(["--on", "kubernetes", "--engine-args=--image ps"], {"PATH": path})
+    return BackendSetup(["--on", "kubernetes", "--engine-args=--image ps"], {"PATH": path})
 
 
-def ray(folder: Path, cleanup: ExitStack) -> Lab:
+def ray(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Start two Ray nodes on this machine."""
     pytest.importorskip("ray", reason="ray is not installed (pip install ray: 240 MB)")
     tool, port = str(Path(sys.executable).with_name("ray")), free_port()
-    temp_dir = cleanup.enter_context(
-        TemporaryDirectory(prefix="r", dir="/tmp")
-    )  # Unix socket paths have a length limit
+    # Unix socket paths have a length limit
+    temp_dir = cleanup.enter_context(TemporaryDirectory(prefix="r", dir="/tmp"))
     node_flags = ["--block", "--num-cpus=1", "--node-ip-address=127.0.0.1", "--object-store-memory=100000000"]
     head_flags = [
         "--head",
@@ -178,17 +177,17 @@ def ray(folder: Path, cleanup: ExitStack) -> Lab:
         cleanup.callback(node.wait)
         cleanup.callback(node.terminate)
         retry_until_success([tool, "status", f"--address=127.0.0.1:{port}"])
-    return Lab(["--on", "ray", f"--engine-args=--address 127.0.0.1:{port}"], {})
+    return BackendSetup(["--on", "ray", f"--engine-args=--address 127.0.0.1:{port}"], {})
 
 
-def spark(folder: Path, cleanup: ExitStack) -> Lab:
+def spark(folder: Path, cleanup: ExitStack) -> BackendSetup:
     """Configure a local Spark cluster with two executor processes."""
     pytest.importorskip("pyspark", reason="pyspark is not installed (pip install pyspark: 490 MB)")
     require_program("java", "openjdk-17-jre-headless")
     settings = {"spark.executor.memory": "1g", "spark.ui.enabled": "false", "spark.driver.host": "127.0.0.1"}
     flags = " ".join(f"--conf {name}={value}" for name, value in settings.items())
     env = {"SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable}
-    return Lab(["--on", "spark", f"--engine-args=--master local-cluster[2,1,1024] {flags}"], env)
+    return BackendSetup(["--on", "spark", f"--engine-args=--master local-cluster[2,1,1024] {flags}"], env)
 
 
 def require_program(name: str, package: str) -> str:

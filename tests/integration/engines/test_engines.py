@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from tests.integration.engines.conftest import Lab
+from tests.integration.engines.conftest import BackendSetup
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 100.0
@@ -55,17 +55,17 @@ with ps.connect() as client:
 """
 
 
-def build_command(backend: Lab, *flags: str) -> list[str]:
+def build_command(backend: BackendSetup, *flags: str) -> list[str]:
     run = [sys.executable, "-m", "ps.cli.main", "run", "--workers", "2"]
     return [*run, *backend.flags, *flags, "train.py", "--rate", "a b"]
 
 
-def environment(backend: Lab) -> dict[str, str]:
+def environment(backend: BackendSetup) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PS_")}
     return {**inherited, "PYTHONPATH": str(CHECKOUT), **backend.env}
 
 
-def psctl_run(folder: Path, backend: Lab, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
+def psctl_run(folder: Path, backend: BackendSetup, script: str, *flags: str) -> subprocess.CompletedProcess[str]:
     (folder / "train.py").write_text(script)
     run_args = {"env": environment(backend), "cwd": folder, "capture_output": True, "text": True, "timeout": DEADLINE_S}
     return subprocess.run(build_command(backend, *flags), **run_args)
@@ -83,7 +83,7 @@ def processes_in(folder: Path) -> list[str]:
     return commands
 
 
-def run_and_verify(folder: Path, backend: Lab, script: str) -> str:
+def run_and_verify(folder: Path, backend: BackendSetup, script: str) -> str:
     """Run a 20-clock script, verify the saved parameters and return the combined output."""
     flags = ("--replicas", "2", "--optimizer", "sgd:lr=1", "--max-restarts", "1", "--save", "model.safetensors")
     result = psctl_run(folder, backend, script, *flags)
@@ -93,7 +93,7 @@ def run_and_verify(folder: Path, backend: Lab, script: str) -> str:
     return output
 
 
-def test_run_survives_server_and_worker_crash(tmp_path: Path, backend: Lab) -> None:
+def test_run_survives_server_and_worker_crash(tmp_path: Path, backend: BackendSetup) -> None:
     output = run_and_verify(tmp_path, backend, TRAIN)
     assert "failed over to its follower without data loss" in output
     assert "worker 1: killed by SIGKILL without leaving the cluster; restart 1 of 1" in output
@@ -102,7 +102,7 @@ def test_run_survives_server_and_worker_crash(tmp_path: Path, backend: Lab) -> N
 
 
 @pytest.mark.parametrize("backend", ["command"], indirect=True)
-def test_hung_remote_server_is_killed_and_replaced(tmp_path: Path, backend: Lab) -> None:
+def test_hung_remote_server_is_killed_and_replaced(tmp_path: Path, backend: BackendSetup) -> None:
     script = TRAIN.replace('os.kill(server["pid"], signal.SIGKILL)', 'os.kill(server["pid"], signal.SIGSTOP)')
     output = run_and_verify(tmp_path, backend, script)
     assert "Starting a replacement." in output
@@ -110,7 +110,7 @@ def test_hung_remote_server_is_killed_and_replaced(tmp_path: Path, backend: Lab)
 
 
 @pytest.mark.parametrize("backend", ["command", "slurm", "ray"], indirect=True)
-def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: Lab) -> None:
+def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: BackendSetup) -> None:
     result = psctl_run(tmp_path, backend, FAIL)
     assert result.returncode == 1, result.stdout + result.stderr
     assert (result.stderr if "slurm" not in backend.flags else result.stdout).endswith("ValueError: injected failure\n")
@@ -118,7 +118,7 @@ def test_remote_worker_traceback_is_printed_last(tmp_path: Path, backend: Lab) -
 
 
 @pytest.mark.parametrize("backend", ["command", "ray"], indirect=True)
-def test_killed_launcher_leaves_no_remote_processes(tmp_path: Path, backend: Lab) -> None:
+def test_killed_launcher_leaves_no_remote_processes(tmp_path: Path, backend: BackendSetup) -> None:
     (tmp_path / "train.py").write_text(TRAIN.replace("client.clock < 20", "True"))
     popen_args = {"env": environment(backend), "cwd": tmp_path, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(build_command(backend), **popen_args) as run:
@@ -132,7 +132,7 @@ def test_killed_launcher_leaves_no_remote_processes(tmp_path: Path, backend: Lab
 
 
 @pytest.mark.parametrize("backend", ["command"], indirect=True)
-def test_unreachable_host_is_reported_before_launch(tmp_path: Path, backend: Lab) -> None:
+def test_unreachable_host_is_reported_before_launch(tmp_path: Path, backend: BackendSetup) -> None:
     tools = tmp_path / "tools"
     tools.mkdir()
     (tools / "ssh").write_text("#!/bin/sh\necho no route to it >&2\nexit 255\n")
@@ -143,7 +143,7 @@ def test_unreachable_host_is_reported_before_launch(tmp_path: Path, backend: Lab
 
 
 @pytest.mark.parametrize("backend", ["kubernetes"], indirect=True)
-def test_missing_image_is_reported(tmp_path: Path, backend: Lab) -> None:
+def test_missing_image_is_reported(tmp_path: Path, backend: BackendSetup) -> None:
     result = psctl_run(tmp_path, backend._replace(env={**backend.env, "WAITS_FOR": "ErrImagePull"}), FAIL)
     assert (result.returncode, result.stdout) == (2, "")
     message = "Only 0 of 2 tasks connected to this machine: ErrImagePull: no such image"

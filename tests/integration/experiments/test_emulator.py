@@ -11,7 +11,7 @@ import pytest
 
 from ps.experiments import netlab
 
-pytestmark = pytest.mark.skipif(netlab.missing() is not None, reason=str(netlab.missing()))
+pytestmark = pytest.mark.skipif(netlab.unavailable_reason() is not None, reason=str(netlab.unavailable_reason()))
 
 # Nothing listens on h2, so a refused connection shows that frames travel in both directions.
 CONNECT = "import socket, sys; socket.create_connection(('h2', 7000), float(sys.argv[1]))"
@@ -19,7 +19,7 @@ CONNECT = "import socket, sys; socket.create_connection(('h2', 7000), float(sys.
 
 def emulator(*args: str, check: bool = True) -> str:
     command = [sys.executable, "-I", str(netlab.BUNDLED), "--lab", f"test{os.getpid()}", *args]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=netlab.COMMAND_S)
+    result = subprocess.run(command, capture_output=True, text=True, timeout=netlab.COMMAND_TIMEOUT_S)
     assert result.returncode == 0 or not check, result.stderr
     return result.stdout + result.stderr
 

@@ -67,7 +67,7 @@ def make_cell(folder: Path) -> Cell:
 
 
 def test_hosts_are_created_limited_and_removed(calls: Path, tmp_path: Path) -> None:
-    code = netlab.inside(make_cell(tmp_path), "network", [sys.executable, "-c", "import sys; sys.exit(7)"])
+    code = netlab.run_in_network(make_cell(tmp_path), "network", [sys.executable, "-c", "import sys; sys.exit(7)"])
     assert code == 7
     first, up, *limits, run, last = calls.read_text().splitlines()
     assert (first, up, last) == ("down", "up 3 --rate 10000 --rtt 1", "down")
@@ -100,14 +100,14 @@ def test_reducing_jobs_removes_networks_of_unused_slots(tmp_path: Path, monkeypa
     netlab.remove_idle(tmp_path, jobs=4)
     assert removed == [], "the first start has nothing to remove"
     netlab.remove_idle(tmp_path, jobs=2)
-    assert removed == [f"down {netlab.name_of(tmp_path, slot)}" for slot in (2, 3)]
+    assert removed == [f"down {netlab.network_name(tmp_path, slot)}" for slot in (2, 3)]
 
 
 @pytest.mark.parametrize("broken", ["up", "limit"])
 def test_hosts_are_removed_after_setup_failure(calls: Path, tmp_path: Path, broken: str) -> None:
     install(tmp_path, broken)
     with pytest.raises(ConfigError, match=rf"^netlab {broken} .*: no more namespaces$"):
-        netlab.inside(make_cell(tmp_path), "network", ["true"])
+        netlab.run_in_network(make_cell(tmp_path), "network", ["true"])
     assert calls.read_text().splitlines()[-1] == "down"
 
 
@@ -119,7 +119,7 @@ def test_timeout_error_names_command(calls: Path, tmp_path: Path, monkeypatch: p
 
     monkeypatch.setattr(subprocess, "run", hangs)
     with pytest.raises(ConfigError, match=r"^netlab up 3 --rate 10000 --rtt 1: Timed out after 60 s\.$"):
-        netlab.inside(make_cell(tmp_path), "network", ["true"])
+        netlab.run_in_network(make_cell(tmp_path), "network", ["true"])
 
 
 class FakeTimer:
@@ -143,7 +143,7 @@ def test_host_reconnects_after_last_partition_ends(calls: Path, monkeypatch: pyt
     monkeypatch.setattr(netlab, "Timer", FakeTimer)
     monkeypatch.setattr(FakeTimer, "waiting", [])
     for host, seconds in (("h1", 1.0), ("h2", 1.5), ("h1", 2.0)):
-        netlab.cut(host, seconds)
+        netlab.partition_host(host, seconds)
     assert [timer.seconds for timer in FakeTimer.waiting] == [1.0, 1.5, 2.0]
     for timer in FakeTimer.waiting:
         timer.fire()
@@ -186,8 +186,8 @@ def test_expiring_partition_does_not_undo_concurrent_partition(monkeypatch: pyte
     monkeypatch.setattr(FakeTimer, "waiting", [])
     monkeypatch.setattr(netlab, "_LOCK", ObservedLock(proceed))
     monkeypatch.setattr(netlab, "_netlab", command)
-    netlab.cut("h1", 1.0)
-    netlab.cut("h1", 2.0)
+    netlab.partition_host("h1", 1.0)
+    netlab.partition_host("h1", 2.0)
     timer.join()
     assert calls == ["cut h1", "cut h1"]
     FakeTimer.waiting[1].fire()
@@ -196,11 +196,11 @@ def test_expiring_partition_does_not_undo_concurrent_partition(monkeypatch: pyte
 
 def test_unavailable_netlab_reports_reason(calls: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert netlab.missing() is None
+    assert netlab.unavailable_reason() is None
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    assert netlab.missing() == "netlab must run as root, but the current user id is 1000"
+    assert netlab.unavailable_reason() == "netlab must run as root, but the current user id is 1000"
     monkeypatch.setenv("PATH", str(tmp_path / "empty"))
-    assert "is not on PATH" in (netlab.missing() or "")
+    assert "is not on PATH" in (netlab.unavailable_reason() or "")
 
 
 def test_bundled_emulator_is_the_fallback(calls: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,4 +214,4 @@ def test_unprivileged_container_is_reported(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(netlab, "_capabilities", lambda: 0)
-    assert "--privileged" in (netlab.missing() or "")
+    assert "--privileged" in (netlab.unavailable_reason() or "")

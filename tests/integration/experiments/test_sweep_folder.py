@@ -18,8 +18,8 @@ from ps.experiments import netlab, runner, sweep
 from ps.experiments.cells import Cell, final_cells, tuning_cells
 from ps.experiments.config_file import parse_experiment
 from ps.experiments.results import read_results
-from ps.experiments.sweep import CHOSEN, Sweep, has_ended_well, jobs_for
-from tests.unit.experiments.sweeps import Ended, logged, write_cell, write_sweep
+from ps.experiments.sweep import TUNED_SETTINGS_FILE, Sweep, is_valid_result, resolve_jobs
+from tests.unit.experiments.sweeps import FakeRun, metric_rows, write_cell, write_sweep
 
 TOML = """
 name = "e"
@@ -45,11 +45,11 @@ class RecordingView:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
-    def ended(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
+    def on_cell_finished(self, cell: Cell, outcome: Mapping[str, Any] | None, reason: str) -> None: ...
 
     def progress(self, done: int, total: int, running: int, left_s: float | None) -> None: ...
 
-    def say(self, text: str) -> None:
+    def show_message(self, text: str) -> None:
         self.lines.append(text)
 
 
@@ -59,8 +59,8 @@ def make_sweep(folder: Path, toml: str = PLAIN) -> Sweep:
     return Sweep(folder / "e.toml", folder / "sweep", 1, RecordingView())
 
 
-def tuned(cell: Cell) -> Ended:
-    return Ended([*logged([0.5], metric="loss"), *logged([float(str(cell.tuned["lr"]))], metric="val")])
+def tuned(cell: Cell) -> FakeRun:
+    return FakeRun([*metric_rows([0.5], metric="loss"), *metric_rows([float(str(cell.tuned["lr"]))], metric="val")])
 
 
 def test_concurrent_sweep_is_rejected_without_overwriting_experiment(tmp_path: Path) -> None:
@@ -130,7 +130,7 @@ def test_folder_of_other_experiment_is_rejected(tmp_path: Path) -> None:
 
 def test_corrupt_tuning_file_error_names_file(tmp_path: Path) -> None:
     cells = write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
-    chosen = tmp_path / "sweep" / CHOSEN
+    chosen = tmp_path / "sweep" / TUNED_SETTINGS_FILE
     chosen.write_text("{")
     with pytest.raises(ConfigError, match=r"chosen.json: Cannot read this JSON file"):
         make_sweep(tmp_path, TOML).run()
@@ -142,9 +142,9 @@ def test_corrupt_tuning_file_error_names_file(tmp_path: Path) -> None:
 
 def test_unwritable_tuning_result_stops_sweep(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
-    (tmp_path / "sweep" / f"{CHOSEN}.part").mkdir()
+    (tmp_path / "sweep" / f"{TUNED_SETTINGS_FILE}.part").mkdir()
     sweep = make_sweep(tmp_path, TOML)
-    assert not sweep.run() and sweep.broken
+    assert not sweep.run() and sweep.io_failed
     assert isinstance(sweep.view, RecordingView) and sweep.view.lines[-1].startswith(
         "Sweep stopped: [Errno 21] Is a directory"
     )
@@ -152,10 +152,10 @@ def test_unwritable_tuning_result_stops_sweep(tmp_path: Path) -> None:
 
 def test_report_uses_most_recently_swept_script_version(tmp_path: Path) -> None:
     """Sweep version A, then B, then A again, whose cells are already finished."""
-    [first] = write_sweep(tmp_path, PLAIN, lambda cell: Ended(logged([1.0], metric="loss")))
+    [first] = write_sweep(tmp_path, PLAIN, lambda cell: FakeRun(metric_rows([1.0], metric="loss")))
     (tmp_path / "train.py").write_text("edited")
     [second] = final_cells(parse_experiment(tmp_path / "e.toml", PLAIN), tmp_path, {"e": {}})
-    write_cell(tmp_path / "sweep", second, Ended(logged([2.0], metric="loss")))
+    write_cell(tmp_path / "sweep", second, FakeRun(metric_rows([2.0], metric="loss")))
     os.utime(tmp_path / "sweep" / "cells" / first.id / "cell.json", (1, 1))
     assert [run.cell.id for run in read_results(tmp_path / "sweep").runs] == [second.id]
     os.utime(tmp_path / "sweep" / "cells" / second.id / "cell.json", (2, 2))
@@ -165,14 +165,14 @@ def test_report_uses_most_recently_swept_script_version(tmp_path: Path) -> None:
 
 
 def test_tuning_world_sets_requirements_and_parallelism(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(netlab, "missing", lambda: "Not root")
+    monkeypatch.setattr(netlab, "unavailable_reason", lambda: "Not root")
     with pytest.raises(ConfigError, match=r"tune.world: Not root. To simulate instead, set tune.world = 'virtual'.$"):
         make_sweep(tmp_path, TOML.replace("[tune]", '[tune]\nworld = "netlab"'))
     experiment = parse_experiment(tmp_path / "e.toml", TOML.replace("[tune]", '[tune]\nworld = "processes"'))
-    assert jobs_for(experiment, None) == 1
+    assert resolve_jobs(experiment, None) == 1
 
 
-@pytest.mark.parametrize(("world", "min_grace_s"), [("virtual", 0.0), ("netlab", netlab.COMMAND_S)])
+@pytest.mark.parametrize(("world", "min_grace_s"), [("virtual", 0.0), ("netlab", netlab.COMMAND_TIMEOUT_S)])
 def test_kill_grace_period_covers_netlab_cleanup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, world: str, min_grace_s: float
 ) -> None:
@@ -182,7 +182,7 @@ def test_kill_grace_period_covers_netlab_cleanup(
         graces.append(grace_s)
         raise OSError("stop here")
 
-    monkeypatch.setattr(netlab, "missing", lambda: None)
+    monkeypatch.setattr(netlab, "unavailable_reason", lambda: None)
     monkeypatch.setattr(sweep, "Supervisor", supervisor)
     with closing(make_sweep(tmp_path, PLAIN.replace("[run]", f'world = "{world}"\n[run]'))) as work:
         work.prepare()
@@ -208,7 +208,7 @@ def test_result_is_valid_after_success_or_injected_kill(
     (tmp_path / "train.py").write_text("")
     toml = PLAIN.replace("[report]", '[[faults]]\nclock = 3\nkill = "worker:1"\n[report]')
     [cell] = final_cells(parse_experiment(tmp_path / "e.toml", toml), tmp_path, {"e": {}})
-    assert has_ended_well(cell, outcome) is is_valid
+    assert is_valid_result(cell, outcome) is is_valid
 
 
 def run(monkeypatch: pytest.MonkeyPatch, folder: Path, cell: Cell, environment: str = "{}") -> int:

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from ps.config import RunConfig
-from ps.controller.rpc.metric_queue import Logged
+from ps.controller.rpc.metric_queue import LoggedMetrics
 
 CHECKOUT = Path(__file__).resolve().parents[3]
 
 # Prepended to every worker script.
-SAY = """
+WORKER_PRELUDE = """
 import os, signal, socket, sys
 rank = int(os.environ["PS_RANK"])
 def send(*fields):
@@ -55,7 +55,7 @@ class FakeControl:
         self.outcome: tuple[str, bool] | None = None
         self.culprit: str | None = None
         self.calls: list[str] = []
-        self.logs: list[Logged] = []
+        self.logs: list[LoggedMetrics] = []
         self.released = False
         self.workers: list[dict[str, Any]] = [
             {"rank": rank, "state": "expected", "clock": 0, "logged": {}} for rank in range(config.workers)
@@ -90,7 +90,7 @@ class FakeControl:
                 worker["clock"] = int(rest)
             elif command == "log":
                 name, value = rest.split()
-                self.logs.append(Logged(time.monotonic(), rank, worker["clock"], {name: float(value)}))
+                self.logs.append(LoggedMetrics(time.monotonic(), rank, worker["clock"], {name: float(value)}))
             elif command == "server":
                 reason = f"server {rest} was lost (its connection ended) with the only copy of its slices"
                 self._stop(reason, True, f"server:{rest}")
@@ -128,7 +128,7 @@ class FakeControl:
             self.calls.append("release")
             self.released = True
 
-    def take_logs(self) -> list[Logged]:
+    def take_logs(self) -> list[LoggedMetrics]:
         with self._lock:
             logs, self.logs = self.logs, []
         return logs

@@ -10,16 +10,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ps.cluster.processes import ClusterPort
+from ps.cluster.processes import ClusterDriver
 from ps.config import RunConfig
 from ps.control.handshake import LinkEnd
 from ps.launch.serve import primary
 from ps.metrics import Metrics
-from ps.testing.peers import SERVER, WORKER, numbered, receive, send
+from ps.testing.peers import SERVER, WORKER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
-from ps.web.auth import Guard
+from ps.web.auth import HttpAuthenticator
 from ps.web.http import Request
-from ps.web.probes import HANGS_S, Own
+from ps.web.probes import UNRESPONSIVE_S, ProcessProbes
 
 DEADLINE_S = 60.0
 
@@ -35,14 +35,14 @@ def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: p
         snapshot_metrics=Metrics().snapshot,
         metrics=Metrics(),
     )
-    port = ClusterPort(SERVER)
-    port.end = LinkEnd("the controller is gone", failed=True, gone=True)
-    port.link = SimpleNamespace(is_at_work=lambda: None)  # type: ignore[assignment]
+    port = ClusterDriver(SERVER)
+    port.end = LinkEnd("the controller is gone", failed=True, lost=True)
+    port.link = SimpleNamespace(mark_alive=lambda: None)  # type: ignore[assignment]
     port.send_metrics = lambda snapshot: None  # type: ignore[method-assign]
     endpoint = port.transport.listen("tcp://127.0.0.1:0")
     with closing(port.transport), ThreadPoolExecutor(1) as pool:
         with closing(ZmqTransport(WORKER, b"", {SERVER: endpoint}.get)) as worker:
-            send(worker, SERVER, numbered(0))
+            send(worker, SERVER, numbered_message(0))
             receive(port.transport)  # confirms the connection
             serving = pool.submit(primary._serve_loop, port, server, RunConfig(timeout_s=0.01), None)
             for _ in range(5):
@@ -53,15 +53,18 @@ def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: p
 
 def test_rejoining_server_is_alive_but_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     """A server may be on standby for hours, so the idle time of its previous role must not fail the liveness probe."""
-    probes, status_codes = Own(), []
-    ends = [LinkEnd("replaced", failed=False, gone=False, again=True), None]
-    monkeypatch.setattr(primary, "own_of_process", lambda _, insecure: probes)
+    probes, status_codes = ProcessProbes(), []
+    ends = [LinkEnd("replaced", failed=False, lost=False, may_rejoin=True), None]
+    monkeypatch.setattr(primary, "process_probes", lambda _, insecure: probes)
 
     def serve_once(*_: object) -> LinkEnd | None:
         status_codes.append(
-            [probes.answer(Request(path, {}, {}), Guard(None)).status.value for path in ("/alive", "/ready")]
+            [
+                probes.handle(Request(path, {}, {}), HttpAuthenticator(None)).status.value
+                for path in ("/alive", "/ready")
+            ]
         )
-        probes.joined("server:0", idle_s=lambda: 2 * HANGS_S)
+        probes.mark_joined("server:0", idle_s=lambda: 2 * UNRESPONSIVE_S)
         return ends.pop(0)
 
     monkeypatch.setattr(primary, "_serve_once", serve_once)

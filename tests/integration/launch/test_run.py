@@ -15,15 +15,15 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.launch.dashboard.state import Board
-from ps.launch.options import Deed, Place, RunOptions
+from ps.launch.dashboard.state import DashboardState
+from ps.launch.options import ProcessPlacement, RunOptions, ScheduledFault
 from ps.launch.run import run_cluster
-from tests.integration.launch.fake_controller import CHECKOUT, SAY, SERVER, FakeControl
-from tests.unit.checkpoint.helpers import checkpoint
+from tests.integration.launch.fake_controller import CHECKOUT, SERVER, WORKER_PRELUDE, FakeControl
+from tests.unit.checkpoint.helpers import write_checkpoint
 
 DEADLINE_S = 60.0
 
@@ -37,7 +37,7 @@ class Launcher:
         self.out = self.err = ""
 
     def __call__(self, script: str, workers: int = 1, servers: int = 1, **options: Any) -> int:
-        (self.folder / "train.py").write_text(SAY + script)
+        (self.folder / "train.py").write_text(WORKER_PRELUDE + script)
         config = {"workers": workers, "servers": servers, "timeout_s": 1.0, **options.pop("config", {})}
         settings = {"log_dir": str(self.folder / "logs"), "server": SERVER, **options}
         server = settings.pop("server")
@@ -200,10 +200,10 @@ def test_server_crash_restarts_run_from_newest_checkpoint(
 ) -> None:
     """A run that has written no checkpoint restarts from the one it resumed from. The dashboard shows the restart."""
     event = Mock()
-    monkeypatch.setattr(Board, "event", event)
-    series, resumed_from = Series(Store(str(tmp_path / "checkpoints"))), []
+    monkeypatch.setattr(DashboardState, "add_event", event)
+    series, resumed_from = CheckpointSeries(CheckpointStore(str(tmp_path / "checkpoints"))), []
     for clock in (5, 9):
-        checkpoint(series, {"w": np.zeros(3)}, clock=clock)
+        write_checkpoint(series, {"w": np.zeros(3)}, clock=clock)
 
     class CheckpointingControl(FakeControl):
         def __init__(self, config: RunConfig) -> None:
@@ -214,7 +214,7 @@ def test_server_crash_restarts_run_from_newest_checkpoint(
             latest = {"number": 2, "clock": 9, "bytes": 24, "seconds": 0.1} if writes_checkpoint else None
             return super().status() | {"checkpoint": latest, "checkpoint_error": ""}
 
-    (tmp_path / "train.py").write_text(SAY + 'send("clock", 1); until_stopped()')
+    (tmp_path / "train.py").write_text(WORKER_PRELUDE + 'send("clock", 1); until_stopped()')
     crashing_server = (sys.executable, "-c", "import os; os.kill(os.getpid(), 9)")
     config = {"workers": 1, "timeout_s": 1.0, "checkpoint_dir": str(tmp_path / "checkpoints"), "resume": "1"}
     extra_options = {"log_dir": str(tmp_path), "grace_s": 2.0, "http": "127.0.0.1:0"}
@@ -368,11 +368,11 @@ def test_save_survives_first_signal_and_second_leaves_no_file(
 def test_interrupt_during_startup_stops_launching_workers(launch: Launcher) -> None:
     started: list[str] = []
 
-    def place(name: str) -> Place:
+    def place(name: str) -> ProcessPlacement:
         started.append(name)
         if name == "worker 1":
             os.kill(os.getpid(), signal.SIGINT)
-        return Place()
+        return ProcessPlacement()
 
     assert launch("signal.pause()", workers=9, place=place) == 130
     assert launch.log_rows[-1]["interrupted"]
@@ -386,7 +386,9 @@ def test_module_with_relative_imports_runs_with_dash_m(
     package.mkdir()
     (package / "__init__.py").touch()
     (package / "settings.py").write_text("LOSS = 0.5\n")
-    (package / "train.py").write_text(f'from .settings import LOSS\n{SAY}\nsend("log loss", LOSS); send("done")')
+    (package / "train.py").write_text(
+        f'from .settings import LOSS\n{WORKER_PRELUDE}\nsend("log loss", LOSS); send("done")'
+    )
     monkeypatch.chdir(launch.folder)
     config = {"workers": 2, "timeout_s": 1.0}
     run_options = RunOptions("project.train", ("--x",), config, module=True, stop_when="loss<=0.5", log_dir="logs")
@@ -431,7 +433,9 @@ sys.exit(run_cluster(options, make_control=FakeControl, server=SERVER))
 def test_interrupt_stops_all_processes(tmp_path: Path, times: int) -> None:
     """The first signal allows the grace period. A second signal kills the processes immediately."""
     ignores = "signal.signal(15, signal.SIG_IGN)" if times == 2 else ""
-    (tmp_path / "train.py").write_text(f"{SAY}\n{ignores}\nsend('clock', 1); print(os.getpid())\nsignal.pause()")
+    (tmp_path / "train.py").write_text(
+        f"{WORKER_PRELUDE}\n{ignores}\nsend('clock', 1); print(os.getpid())\nsignal.pause()"
+    )
     command = [sys.executable, "-c", LAUNCHER_SCRIPT, str(tmp_path / "train.py"), str(tmp_path), "60"]
     env = {**os.environ, "PYTHONPATH": str(CHECKOUT)}
     with subprocess.Popen(
@@ -453,8 +457,8 @@ def test_interrupt_stops_all_processes(tmp_path: Path, times: int) -> None:
 def test_run_fails_if_it_ends_before_all_faults_are_injected(launch: Launcher, tmp_path: Path) -> None:
     happened = tmp_path / "happened"
     faults = (
-        Deed(5, "cut at clock 5", lambda _: happened.touch()),
-        Deed(500, "kill at clock 500", lambda _: pytest.fail("too late")),
+        ScheduledFault(5, "cut at clock 5", lambda _: happened.touch()),
+        ScheduledFault(500, "kill at clock 500", lambda _: pytest.fail("too late")),
     )
     script = 'send("clock", 60)\nwhile not os.path.exists(sys.argv[1]): send("states?")\nsend("done")\n'
     assert launch(script, args=(str(happened),), faults=faults, quiet=True) == 1

@@ -14,22 +14,22 @@ import pytest
 
 from ps.errors import ConfigError
 from ps.launch.job import sink_fanout
-from ps.launch.job.sink_fanout import Journal
+from ps.launch.job.sink_fanout import SinkFanout
 from ps.launch.options import RunOptions
 from ps.launch.run import run_cluster
-from ps.launch.sinks import SINKS, Sink, Started, sinks_of
+from ps.launch.sinks import SINKS, Sink, Started, create_sinks
 from ps.launch.sinks.mlflow import METRICS_MAX
-from ps.launch.sinks.queued import Call, Queued
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.sinks.queued import QueuedSink, SinkCall
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 from tests.integration.launch.fake_controller import CHECKOUT
 
 START_TIME = 1_700_000_000.0
 REPORTS = [
-    Report(0.5, 0, 1, "loss", 0.75),
-    Report(0.5, 0, 1, "loss", 0.5),  # twice in one clock
-    Report(0.75, 1, 3, "loss", 0.25),
-    Report(1.0, 0, 2, "loss", 0.125),  # a clock that another worker has passed
-    Report(1.0, RUN, 2, "ps/staleness_mean", 1.5),
+    MetricReport(0.5, 0, 1, "loss", 0.75),
+    MetricReport(0.5, 0, 1, "loss", 0.5),  # twice in one clock
+    MetricReport(0.75, 1, 3, "loss", 0.25),
+    MetricReport(1.0, 0, 2, "loss", 0.125),  # a clock that another worker has passed
+    MetricReport(1.0, RUN_RANK, 2, "ps/staleness_mean", 1.5),
 ]
 OUTCOME = {"reason": "all workers are done", "exit_code": 0, "seconds": 2.0, "clocks": [2, 3], "restarts": {}}
 
@@ -41,11 +41,11 @@ def long_flush_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run_sinks(
-    sinks: Mapping[str, Sink], folder: Path | None, reports: Iterable[Report] = REPORTS, code: int = 0
+    sinks: Mapping[str, Sink], folder: Path | None, reports: Iterable[MetricReport] = REPORTS, code: int = 0
 ) -> list[str]:
     """Send a complete run through `sinks` and return the warnings."""
     warnings: list[str] = []
-    fanout = Journal(sinks, warnings.append)
+    fanout = SinkFanout(sinks, warnings.append)
     fanout.start(Started("now-abc", folder, "train.py", ("--fast",), {"workers": 2, "seed": None}, START_TIME))
     fanout.submitted("other.py", ["--slow"], "host")
     fanout.logged(list(reports))
@@ -58,7 +58,7 @@ class RecordingSink(Sink):
 
     def __init__(self, on_call: Callable[[str], None] = lambda _: None) -> None:
         self.on_call, self.calls = on_call, list[str]()
-        self.reports: list[Report] = []
+        self.reports: list[MetricReport] = []
 
     def start(self, run: Started) -> None:
         self._record("start")
@@ -66,7 +66,7 @@ class RecordingSink(Sink):
     def submitted(self, script: str, args: tuple[str, ...], by: str) -> None:
         self._record("submitted")
 
-    def logged(self, reports: Iterable[Report]) -> None:
+    def logged(self, reports: Iterable[MetricReport]) -> None:
         self._record("logged")
         self.reports += reports
 
@@ -82,24 +82,24 @@ class RecordingSink(Sink):
 
 
 def test_jsonl(tmp_path: Path) -> None:
-    assert run_sinks(sinks_of("jsonl"), tmp_path) == []
+    assert run_sinks(create_sinks("jsonl"), tmp_path) == []
     first, second, *rows, last = (json.loads(line) for line in (tmp_path / "run.jsonl").read_text().splitlines())
     assert first["event"] == "start" and first["config"] == {"workers": 2, "seed": None} and first["args"] == ["--fast"]
     assert second == {"event": "submitted", "script": "other.py", "args": ["--slow"], "by": "host"}
     actual = [(row["time"], row["rank"], row["clock"], row["name"], row["value"]) for row in rows]
-    assert actual == [(t, None if rank == RUN else rank, *rest) for t, rank, *rest in REPORTS]
+    assert actual == [(t, None if rank == RUN_RANK else rank, *rest) for t, rank, *rest in REPORTS]
     assert last == {"event": "end", **OUTCOME}
 
 
 def test_tensorboard_has_a_run_for_each_worker(tmp_path: Path) -> None:
     event_accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
-    assert run_sinks(sinks_of("tensorboard"), tmp_path) == []
+    assert run_sinks(create_sinks("tensorboard"), tmp_path) == []
     assert {path.name for path in (tmp_path / "tensorboard").iterdir()} == {"run", "worker_0", "worker_1"}
 
     def read(name: str, folder: Path = tmp_path) -> Any:
         return event_accumulator.EventAccumulator(str(folder / "tensorboard" / name)).Reload()
 
-    for rank, name in ((0, "worker_0"), (1, "worker_1"), (RUN, "run")):
+    for rank, name in ((0, "worker_0"), (1, "worker_1"), (RUN_RANK, "run")):
         events = read(name)
         actual = [(e.wall_time, e.step, tag, e.value) for tag in events.Tags()["scalars"] for e in events.Scalars(tag)]
         assert actual == [
@@ -109,7 +109,7 @@ def test_tensorboard_has_a_run_for_each_worker(tmp_path: Path) -> None:
     assert json.loads(config.tensor_proto.string_val[0]) == {"workers": 2, "seed": None}
     assert json.loads(outcome.tensor_proto.string_val[0]) == OUTCOME
 
-    live = sinks_of("tensorboard")["tensorboard"]
+    live = create_sinks("tensorboard")["tensorboard"]
     live.start(Started("now-abc", tmp_path / "live", "", (), {}, START_TIME))
     live.logged(REPORTS)
     assert [e.value for e in read("worker_1", tmp_path / "live").Scalars("loss")] == [0.25], (
@@ -133,8 +133,8 @@ def mlflow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 def test_mlflow_file_store_round_trip(tmp_path: Path, mlflow: Any) -> None:
-    many = [Report(2.0, 0, clock, "odd#name", float(clock)) for clock in range(METRICS_MAX)]
-    assert run_sinks(sinks_of("mlflow"), tmp_path, [*REPORTS, *many], code=1) == []
+    many = [MetricReport(2.0, 0, clock, "odd#name", float(clock)) for clock in range(METRICS_MAX)]
+    assert run_sinks(create_sinks("mlflow"), tmp_path, [*REPORTS, *many], code=1) == []
     client = mlflow.MlflowClient()
     (run,) = client.search_runs([client.get_experiment_by_name("ps").experiment_id])
     assert (run.info.run_name, run.info.status, run.data.tags["reason"]) == ("now-abc", "FAILED", OUTCOME["reason"])
@@ -142,7 +142,7 @@ def test_mlflow_file_store_round_trip(tmp_path: Path, mlflow: Any) -> None:
     for name in ("loss/worker_0", "loss/worker_1", "ps/staleness_mean"):
         rows = [(m.step, m.value, m.timestamp) for m in client.get_metric_history(run.info.run_id, name)]
         plain, _, rank = name.partition("/worker_")
-        expected = [r for r in REPORTS if r.name == plain and r.rank == (int(rank) if rank else RUN)]
+        expected = [r for r in REPORTS if r.name == plain and r.rank == (int(rank) if rank else RUN_RANK)]
         assert sorted(rows) == sorted((r.clock, r.value, round(1000 * (START_TIME + r.seconds))) for r in expected)
     history = client.get_metric_history(run.info.run_id, "odd_name/worker_0")
     assert sorted(m.value for m in history) == [float(clock) for clock in range(METRICS_MAX)]
@@ -164,8 +164,8 @@ def test_mlflow_file_store_round_trip(tmp_path: Path, mlflow: Any) -> None:
     ],
 )
 def test_mlflow_metric_names_are_sanitized(name: str, expected: str | None, tmp_path: Path, mlflow: Any) -> None:
-    reports = [Report(0.5, rank, 1, metric, float(rank)) for rank in (0, 1) for metric in (name, "x" + name)]
-    assert run_sinks(sinks_of("mlflow"), tmp_path, reports) == []
+    reports = [MetricReport(0.5, rank, 1, metric, float(rank)) for rank in (0, 1) for metric in (name, "x" + name)]
+    assert run_sinks(create_sinks("mlflow"), tmp_path, reports) == []
     client = mlflow.MlflowClient()
     (run,) = client.search_runs([client.get_experiment_by_name("ps").experiment_id])
     assert len(run.data.metrics) == 4, "sanitized names must stay distinct"
@@ -182,7 +182,7 @@ def test_wandb_offline_writes_run_and_leaves_no_process(tmp_path: Path, monkeypa
     for name in ("CONFIG", "CACHE", "DATA"):
         monkeypatch.setenv(f"WANDB_{name}_DIR", str(tmp_path / name))
     before = children()
-    assert run_sinks(sinks_of("wandb"), tmp_path) == []
+    assert run_sinks(create_sinks("wandb"), tmp_path) == []
     (path,) = tmp_path.glob("wandb/offline-run-*/*.wandb")
     records = [pb.Record.FromString(raw) for raw in wandb_records(path.read_bytes())]
     history = [
@@ -191,7 +191,7 @@ def test_wandb_offline_writes_run_and_leaves_no_process(tmp_path: Path, monkeypa
         if record.WhichOneof("record_type") == "history"
     ]
     assert [{k: v for k, v in row.items() if not k.startswith("_")} for row in history] == [
-        {name if rank == RUN else f"{name}/worker_{rank}": value, "clock": clock}
+        {name if rank == RUN_RANK else f"{name}/worker_{rank}": value, "clock": clock}
         for _, rank, clock, name, value in REPORTS
     ]
     summary = {item.key: json.loads(item.value_json) for r in records for item in r.summary.update}
@@ -265,7 +265,7 @@ def test_blocked_sink_does_not_block_others(monkeypatch: pytest.MonkeyPatch) -> 
     assert ended.wait(20), "the unblocked sink must receive the remaining calls"
 
 
-def make_log_call(report: Report) -> Call:
+def make_log_call(report: MetricReport) -> SinkCall:
     return lambda sink: sink.logged([report])
 
 
@@ -276,29 +276,29 @@ def test_full_queue_drops_and_counts_values() -> None:
         unblock.wait()
 
     sink = RecordingSink(on_call)
-    queue = Queued("slow", sink, values_max=3)
+    queue = QueuedSink("slow", sink, values_max=3)
     for report in REPORTS:
         queue.put(make_log_call(report), 1)
     queue.put(lambda sink: sink.end(OUTCOME), last=True)
-    (warning,) = queue.warnings()
+    (warning,) = queue.take_warnings()
     assert warning.startswith("--log-to slow: The sink is too slow, ")
     unblock.set()
     queue.close(time.monotonic() + 20)
-    assert queue.warnings() == ["--log-to slow: 2 values were dropped."]
+    assert queue.take_warnings() == ["--log-to slow: 2 values were dropped."]
     assert sink.reports == REPORTS[:3] and sink.calls[-1] == "end"
 
 
 def test_full_disk_disables_only_jsonl(tmp_path: Path) -> None:
     (tmp_path / "run.jsonl").symlink_to("/dev/full")
     good = RecordingSink()
-    assert run_sinks({**sinks_of("jsonl"), "good": good}, tmp_path) == [
+    assert run_sinks({**create_sinks("jsonl"), "good": good}, tmp_path) == [
         "--log-to jsonl: [Errno 28] No space left on device. The run continues without this sink."
     ]
     assert good.reports == REPORTS
 
 
 def test_missing_log_directory_warns_only_for_tensorboard() -> None:
-    (warning,) = run_sinks(sinks_of("jsonl,tensorboard"), None)
+    (warning,) = run_sinks(create_sinks("jsonl,tensorboard"), None)
     assert warning.startswith("--log-to tensorboard: The run has no log directory. ")
 
 
@@ -312,7 +312,7 @@ def test_missing_log_directory_warns_only_for_tensorboard() -> None:
 )
 def test_invalid_sink_list_is_rejected(text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=f"^--log-to: {message}$"):
-        sinks_of(text)
+        create_sinks(text)
 
 
 @pytest.mark.parametrize("name", [name for name, kind in SINKS.items() if kind.package])
@@ -335,4 +335,4 @@ def test_plain_directory_does_not_count_as_installed_package(tmp_path: Path, mon
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
     monkeypatch.delitem(sys.modules, "wandb", raising=False)
     with pytest.raises(ConfigError, match="wandb needs the package wandb, which is not installed"):
-        sinks_of("wandb")
+        create_sinks("wandb")

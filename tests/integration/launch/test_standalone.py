@@ -45,7 +45,7 @@ with ps.connect() as client:
 """
 
 
-class Place:
+class ManualCluster:
     """A working directory with a training script, and the processes started in it."""
 
     def __init__(self, folder: Path) -> None:
@@ -67,7 +67,7 @@ class Place:
     def controller(self, *flags: str) -> subprocess.Popen[str]:
         """Start a controller, wait until it listens and store its address."""
         process = self.psctl("controller", "--port", "0", *flags)
-        self.address = words(process, r"PS_CONTROLLER=(\S+) PS_JOB=[0-9a-f]{32}\n")
+        self.address = read_until(process, r"PS_CONTROLLER=(\S+) PS_JOB=[0-9a-f]{32}\n")
         return process
 
     def server(self, **env: str) -> subprocess.Popen[str]:
@@ -77,7 +77,7 @@ class Place:
         return self.psctl("worker", "--controller", self.address, "train.py", *args)
 
 
-def words(process: subprocess.Popen[str], pattern: str) -> str:
+def read_until(process: subprocess.Popen[str], pattern: str) -> str:
     """Read output until a line matches `pattern` and return the first group."""
     assert process.stdout is not None
     skipped = []
@@ -88,52 +88,52 @@ def words(process: subprocess.Popen[str], pattern: str) -> str:
     raise AssertionError(f"no {pattern!r} in {skipped}")
 
 
-def end(process: subprocess.Popen[str]) -> tuple[int, str]:
+def wait_for_result(process: subprocess.Popen[str]) -> tuple[int, str]:
     """Wait for a process and return its exit code and remaining output."""
     out, _ = process.communicate(timeout=DEADLINE_S)
     return process.returncode, out
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Place]:
-    manual_cluster = Place(tmp_path)
+def cluster(tmp_path: Path) -> Iterator[ManualCluster]:
+    manual_cluster = ManualCluster(tmp_path)
     yield manual_cluster
     for process in manual_cluster.started:
         process.kill()
         process.communicate()
 
 
-def test_manually_started_cluster_completes(cluster: Place) -> None:
+def test_manually_started_cluster_completes(cluster: ManualCluster) -> None:
     controller = cluster.controller("--servers", "2", "--workers", "2")
     servers, workers = (
         [cluster.server(PS_SHARD=str(1 - i)) for i in range(2)],
         [cluster.worker("--servers", "x"), cluster.worker()],
     )
-    results = [end(process) for process in workers]
+    results = [wait_for_result(process) for process in workers]
     assert sorted(results) == [(0, "rank 0 ['--servers', 'x']\n"), (0, "rank 1 []\n")] or sorted(results) == [
         (0, "rank 0 []\n"),
         (0, "rank 1 ['--servers', 'x']\n"),
     ]
-    assert [end(process) for process in servers] == [(0, "psctl server: all workers are done\n")] * 2
-    code, out = end(controller)
+    assert [wait_for_result(process) for process in servers] == [(0, "psctl server: all workers are done\n")] * 2
+    code, out = wait_for_result(controller)
     assert code == 0 and out.endswith("ps: Job ended: all workers are done\n"), out
     assert "ps: All servers and workers have joined.\n" in out or "Waiting for" not in out
 
 
-def test_worker_failure_fails_all_processes(cluster: Place) -> None:
+def test_worker_failure_fails_all_processes(cluster: ManualCluster) -> None:
     controller = cluster.controller()
     server, worker = cluster.server(), cluster.worker("fails")
-    code, out = end(worker)
+    code, out = wait_for_result(worker)
     assert code == 1 and out.endswith("ValueError: on purpose\n")
-    code, out = end(controller)
+    code, out = wait_for_result(controller)
     assert code == 1 and "ps: Job failed: worker 0 failed at clock 3:" in out
-    assert end(server)[0] == 1
+    assert wait_for_result(server)[0] == 1
 
 
 COMMAND = 'echo from sh: $PS_CONTROLLER $OMP_NUM_THREADS $*; exec {} train.py "$@"'
 
 
-def test_worker_runs_arbitrary_command(cluster: Place) -> None:
+def test_worker_runs_arbitrary_command(cluster: ManualCluster) -> None:
     """`psctl` executes the command in place, so exit code, output and signals belong to the command."""
     controller = cluster.controller("--workers", "2")
     server = cluster.server()
@@ -141,14 +141,14 @@ def test_worker_runs_arbitrary_command(cluster: Place) -> None:
     shell = ["--", "sh", "-c", COMMAND.format(sys.executable), "sh"]
     worker = cluster.psctl("worker", "--controller", cluster.address, *shell, "--", "-x", OMP_NUM_THREADS="3")
     other = cluster.psctl("worker", *shell, PS_CONTROLLER=cluster.address)  # OMP_NUM_THREADS must stay unset
-    for code, out in (end(worker), end(other)):
+    for code, out in (wait_for_result(worker), wait_for_result(other)):
         assert code == 0
         assert re.fullmatch(rf"from sh: {cluster.address}( 3 -- -x)?\nrank [01] (\['--', '-x'\]|\[\])\n", out), out
-    assert end(server)[0] == 0 and end(controller)[0] == 0
+    assert wait_for_result(server)[0] == 0 and wait_for_result(controller)[0] == 0
 
 
 @pytest.mark.parametrize(("extra_env", "code"), [({}, 0), ({"PS_LEAVES": "143"}, 143)])
-def test_worker_leaves_gracefully_on_sigterm(cluster: Place, extra_env: dict[str, str], code: int) -> None:
+def test_worker_leaves_gracefully_on_sigterm(cluster: ManualCluster, extra_env: dict[str, str], code: int) -> None:
     """The job fails because its only worker left. PS_LEAVES sets a nonzero code, so a scheduler restarts the worker."""
     script = TRAIN.replace("import ps\n", "import ps\nimport atexit\natexit.register(print, 'all is written')\n")
     (cluster.folder / "train.py").write_text(script)
@@ -157,25 +157,25 @@ def test_worker_leaves_gracefully_on_sigterm(cluster: Place, extra_env: dict[str
     worker = cluster.psctl(
         "worker", "--controller", cluster.address, "--", sys.executable, "train.py", "endless", **extra_env
     )
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     worker.send_signal(signal.SIGTERM)
-    exit_code, out = end(worker)
+    exit_code, out = wait_for_result(worker)
     assert exit_code == code and out.endswith("all is written\n")
-    assert end(controller)[0] == 1 and end(server)[0] == 1
+    assert wait_for_result(controller)[0] == 1 and wait_for_result(server)[0] == 1
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
-def test_signal_to_controller_stops_job(cluster: Place, number: signal.Signals) -> None:
+def test_signal_to_controller_stops_job(cluster: ManualCluster, number: signal.Signals) -> None:
     controller = cluster.controller()
     server, worker = cluster.server(), cluster.worker("endless")
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     controller.send_signal(number)
-    assert end(worker)[0] == 0 and end(server)[0] == 0
-    code, out = end(controller)
+    assert wait_for_result(worker)[0] == 0 and wait_for_result(server)[0] == 0
+    code, out = wait_for_result(controller)
     assert code == 0 and out.endswith(f"ps: Job ended: interrupted by {number.name} to the controller\n"), out
 
 
-def test_second_signal_stops_waiting_for_workers(cluster: Place) -> None:
+def test_second_signal_stops_waiting_for_workers(cluster: ManualCluster) -> None:
     (cluster.folder / "train.py").write_text(
         TRAIN.replace("    for clock", "    input() or sys.stdin.read()\n    for clock")
     )
@@ -186,39 +186,39 @@ def test_second_signal_stops_waiting_for_workers(cluster: Place) -> None:
         stdin=read, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=cluster.env, cwd=cluster.folder,
     )  # fmt: skip
     cluster.started.append(worker)
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     controller.send_signal(signal.SIGTERM)
     wait_until("the job is stopping", lambda: fetch_status(cluster.address)["stopped"] is not None)
     controller.send_signal(signal.SIGTERM)
-    code, out = end(controller)
+    code, out = wait_for_result(controller)
     assert "ps: No longer waiting for worker 0.\n" in out and code == 0
-    assert end(server)[0] == 0
+    assert wait_for_result(server)[0] == 0
     os.close(write)
     os.close(read)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.soak)])
-def test_signaled_server_reports_sender_and_lost_slices(cluster: Place, number: signal.Signals) -> None:
+def test_signaled_server_reports_sender_and_lost_slices(cluster: ManualCluster, number: signal.Signals) -> None:
     controller = cluster.controller()
     server, worker = cluster.server(), cluster.worker("endless")
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     wait_until("the worker has pushed", lambda: fetch_status(cluster.address)["workers"][0]["clock"] >= 3)
     server.send_signal(number)
     sender = rf"{number.name} from pid {os.getpid()} \(.+\) on {os.uname().nodename}"
     lost = rf"server 0 was lost \(it was asked to stop by {sender}\) with the only copy of 'w'; restart the job\n"
-    code, out = end(server)
+    code, out = wait_for_result(server)
     assert code == 128 + number and re.fullmatch(f"psctl server: {lost}", out), out
-    code, out = end(controller)
+    code, out = wait_for_result(controller)
     assert code == 1 and re.search(f"ps: Job failed: {lost}", out), out
-    code, out = end(worker)
+    code, out = wait_for_result(worker)
     assert code == 0 or "it was asked to stop by" in out, out  # it either sees should_stop or raises
 
 
-def test_controller_saves_parameters_and_logs_metrics(cluster: Place) -> None:
+def test_controller_saves_parameters_and_logs_metrics(cluster: ManualCluster) -> None:
     controller = cluster.controller("--save", "model.st", "--log-dir", "logs")
     (cluster.folder / "server.toml").write_text(f'controller = "{cluster.address}"\nlisten = "127.0.0.1:0"\n')
     server, worker = cluster.psctl("server", "--config", "server.toml"), cluster.worker("logs")
-    assert [end(process)[0] for process in (worker, controller, server)] == [0, 0, 0]
+    assert [wait_for_result(process)[0] for process in (worker, controller, server)] == [0, 0, 0]
     assert load_file(cluster.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
     (log_file,) = cluster.folder.glob("logs/*/run.jsonl")
     first, *logged, last = (json.loads(line) for line in log_file.read_text().splitlines())
@@ -228,52 +228,52 @@ def test_controller_saves_parameters_and_logs_metrics(cluster: Place) -> None:
     ]
 
 
-def test_parameters_are_saved_when_all_processes_get_sigterm(cluster: Place) -> None:
+def test_parameters_are_saved_when_all_processes_get_sigterm(cluster: ManualCluster) -> None:
     """This emulates a scheduler that signals the controller last."""
     controller = cluster.controller("--save", "model.st")
     server, worker = cluster.server(), cluster.worker("endless")
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     wait_until("the worker has pushed", lambda: fetch_status(cluster.address)["workers"][0]["clock"] >= 3)
     for process in (worker, server, controller):
         process.send_signal(signal.SIGTERM)
-    code, out = end(controller)
+    code, out = wait_for_result(controller)
     assert code == 0 and "ps: Parameters saved to model.st\n" in out, out
     assert load_file(cluster.folder / "model.st")["w"].tolist() == pytest.approx([-0.3] * 4)
-    assert [end(process)[0] for process in (worker, server)] == [0, 128 + signal.SIGTERM]
+    assert [wait_for_result(process)[0] for process in (worker, server)] == [0, 128 + signal.SIGTERM]
 
 
-def test_save_error_fails_job(cluster: Place) -> None:
+def test_save_error_fails_job(cluster: ManualCluster) -> None:
     (cluster.folder / "models").mkdir()
     controller, server = cluster.controller("--save", "models/model.st"), cluster.server()
     worker = cluster.worker("endless")
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     (cluster.folder / "models").rmdir()
     ask_stop(cluster.address, "enough")
-    code, out = end(controller)
+    code, out = wait_for_result(controller)
     assert code == 1 and "ps: Job failed: Could not save the parameters\n" in out, out
     assert out.splitlines()[-1].startswith("save: models/model.st: "), out
-    assert end(worker)[0] == 0 and end(server)[0] == 0
+    assert wait_for_result(worker)[0] == 0 and wait_for_result(server)[0] == 0
 
 
-def test_controller_applies_stop_rules(cluster: Place) -> None:
+def test_controller_applies_stop_rules(cluster: ManualCluster) -> None:
     controller = cluster.controller("--stop-after", "5clocks")
     _, worker = cluster.server(), cluster.worker("endless")
-    assert end(worker)[0] == 0
-    code, out = end(controller)
+    assert wait_for_result(worker)[0] == 0
+    code, out = wait_for_result(controller)
     assert code == 0 and out.endswith("ps: Job ended: --stop-after 5clocks is reached\n")
 
 
-def test_server_exits_without_controller_and_workers(cluster: Place) -> None:
+def test_server_exits_without_controller_and_workers(cluster: ManualCluster) -> None:
     controller = cluster.controller("--timeout-s", "0.5")
     server = cluster.server()
     # Metrics prove that the server has finished joining. Before that, it would try to reconnect.
     wait_until("the server reports metrics", lambda: bool(fetch_status(cluster.address)["metrics"]), DEADLINE_S)
     controller.kill()
-    code, out = end(server)
+    code, out = wait_for_result(server)
     assert code == 1 and re.search(CONTROLLER_LOST, out)
 
 
-def test_worker_and_server_finish_after_controller_dies(cluster: Place) -> None:
+def test_worker_and_server_finish_after_controller_dies(cluster: ManualCluster) -> None:
     train = TRAIN.replace('    while "endless"', '    sys.stdin.readline()\n    while "endless"').replace("(3)", "(1)")
     (cluster.folder / "train.py").write_text(train)
     controller, server = cluster.controller("--timeout-s", "30"), cluster.server()
@@ -283,10 +283,10 @@ def test_worker_and_server_finish_after_controller_dies(cluster: Place) -> None:
         env=cluster.env, cwd=cluster.folder,
     )  # fmt: skip
     cluster.started.append(worker)
-    words(worker, "(rank 0)")
+    read_until(worker, "(rank 0)")
     controller.kill()
-    words(server, CONTROLLER_LOST)
+    read_until(server, CONTROLLER_LOST)
     assert worker.stdin is not None
     out, _ = worker.communicate("go on\n", timeout=DEADLINE_S)
     assert worker.returncode == 0, out
-    assert end(server)[0] == 1  # without waiting for the timeout, because all workers have left
+    assert wait_for_result(server)[0] == 1  # without waiting for the timeout, because all workers have left

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.launch.process.supervisor import Exit, Supervisor
+from ps.launch.process.supervisor import ProcessExit, Supervisor
 from tests.integration.launch.fake_controller import CHECKOUT
 
 DEADLINE_S = 60.0
@@ -22,9 +22,9 @@ def python(code: str) -> list[str]:
     return [sys.executable, "-S", "-c", code]
 
 
-def wait_for_exits(supervisor: Supervisor, count: int = 1) -> list[Exit]:
+def wait_for_exits(supervisor: Supervisor, count: int = 1) -> list[ProcessExit]:
     """Wait for the next `count` exits and return them."""
-    exits: list[Exit] = []
+    exits: list[ProcessExit] = []
     deadline = time.monotonic() + DEADLINE_S
     while len(exits) < count:
         remaining_s = deadline - time.monotonic()
@@ -90,8 +90,8 @@ def test_exit_codes_and_descriptions(tmp_path: Path) -> None:
         supervisor.start("b", python("import os; os.kill(os.getpid(), 9)"), os.environ)
         supervisor.start("c", ["/no/such/program"], os.environ)
         exits = {exit.name: exit for exit in wait_for_exits(supervisor, 3)}
-    assert (exits["a"].words, exits["a"].shell_code, exits["a"].asked) == ("exit code 7", 7, False)
-    assert (exits["b"].words, exits["b"].shell_code) == ("killed by SIGKILL", 137)
+    assert (exits["a"].description, exits["a"].shell_code, exits["a"].requested) == ("exit code 7", 7, False)
+    assert (exits["b"].description, exits["b"].shell_code) == ("killed by SIGKILL", 137)
     assert exits["c"].code == 127 and "cannot start /no/such/program: " in exits["c"].tail[0]
     assert exits["a"].cpu_s > 0
 
@@ -124,8 +124,8 @@ def test_sigterm_then_sigkill_after_the_grace_time() -> None:
             wait_for_output(output, supervisor, name)
         supervisor.terminate()
         exits = {exit.name: exit for exit in wait_for_exits(supervisor, 2)}
-    assert exits["cooperative"].words == "killed by SIGTERM" and exits["cooperative"].asked
-    assert exits["stubborn"].words == "killed by SIGKILL"
+    assert exits["cooperative"].description == "killed by SIGTERM" and exits["cooperative"].requested
+    assert exits["stubborn"].description == "killed by SIGKILL"
 
 
 def test_terminate_resumes_stopped_child() -> None:
@@ -136,7 +136,7 @@ def test_terminate_resumes_stopped_child() -> None:
         os.kill(pid, signal.SIGSTOP)
         os.waitid(os.P_PID, pid, os.WSTOPPED | os.WNOWAIT)
         supervisor.terminate()
-        assert wait_for_exits(supervisor)[0].words == "killed by SIGTERM"
+        assert wait_for_exits(supervisor)[0].description == "killed by SIGTERM"
 
 
 def test_grandchildren_are_killed_with_their_group() -> None:

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.processes.helpers import Stage
+from tests.integration.processes.helpers import ProcessHarness
 
 
 @pytest.fixture
-def harness(tmp_path: Path) -> Iterator[Stage]:
-    instance = Stage(tmp_path)
+def harness(tmp_path: Path) -> Iterator[ProcessHarness]:
+    instance = ProcessHarness(tmp_path)
     try:
         yield instance
     finally:

@@ -22,7 +22,7 @@ import numpy as np
 
 from ps.control import control_pb2 as pb
 from ps.control.rpc import SERVICE, channel
-from ps.transport.fabric import PROVIDER
+from ps.transport.fabric import PROVIDER_ENV
 from ps.transport.key import Key
 
 CHECKOUT = Path(__file__).resolve().parents[3]
@@ -34,11 +34,11 @@ Arrays = dict[str, np.ndarray[Any, Any]]
 
 def environment(**extra: str) -> dict[str, str]:
     """Return this process's environment without the PS_* variables of any outer cluster, plus `extra`."""
-    clean = {name: value for name, value in os.environ.items() if not name.startswith("PS_") or name == PROVIDER}
+    clean = {name: value for name, value in os.environ.items() if not name.startswith("PS_") or name == PROVIDER_ENV}
     return {**clean, "PYTHONPATH": str(CHECKOUT), "TERM": "dumb", **extra}
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit code and output of a finished command."""
 
     code: int
@@ -46,7 +46,7 @@ class Ended(NamedTuple):
     err: str
 
 
-class Running:
+class RunningCommand:
     """A running command whose output is written to files."""
 
     def __init__(self, argv: Sequence[object], folder: Path, env: dict[str, str] | None = None) -> None:
@@ -66,19 +66,19 @@ class Running:
     def pid(self) -> int:
         return self.process.pid
 
-    def said(self) -> str:
+    def output(self) -> str:
         """Return everything that the command has printed so far."""
         return f"--- stdout\n{self._out.read_text()}--- stderr\n{self._err.read_text()}"
 
-    def wait(self, deadline_s: float = DEADLINE_S) -> Ended:
+    def wait(self, deadline_s: float = DEADLINE_S) -> CommandResult:
         """Wait for the command and return its result. On timeout, fail the test with the command's output."""
         try:
             code = self.process.wait(deadline_s)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"Still running after {deadline_s:g} s:\n{self.said()}") from None
-        return Ended(code, self._out.read_text(), self._err.read_text())
+            raise AssertionError(f"Still running after {deadline_s:g} s:\n{self.output()}") from None
+        return CommandResult(code, self._out.read_text(), self._err.read_text())
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the command and all of its descendants."""
         for pid in [*descendants(self.pid), self.pid] if self.process.poll() is None else []:
             with suppress(ProcessLookupError):
@@ -86,27 +86,27 @@ class Running:
         self.process.wait()
 
 
-class Stage:
+class ProcessHarness:
     """The processes of one test, and the directory through which they exchange events, gates and results."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self._running: list[Running] = []
+        self._running: list[RunningCommand] = []
         self._gates: dict[str, int] = {}
         os.mkfifo(folder / "events")
         self._event_fd = os.open(folder / "events", os.O_RDWR | os.O_NONBLOCK)  # O_RDWR prevents EOF between writers
         self._rest = b""
-        self.signs: list[str] = []  # in order of arrival
+        self.events: list[str] = []  # in order of arrival
 
     # ---- processes --------------------------------------------------------------------------------------------------
 
-    def start(self, name: str, argv: Sequence[object], env: dict[str, str] | None = None) -> Running:
+    def start(self, name: str, argv: Sequence[object], env: dict[str, str] | None = None) -> RunningCommand:
         """Start a command in the subdirectory `name`."""
-        running = Running(argv, self.folder / name, env)
+        running = RunningCommand(argv, self.folder / name, env)
         self._running.append(running)
         return running
 
-    def psctl(self, script: str | Path, *args: object, **flags: object) -> Running:
+    def psctl(self, script: str | Path, *args: object, **flags: object) -> RunningCommand:
         """Start `psctl run --FLAG VALUE ... SCRIPT FOLDER ARGS`. `script` is a name in `scripts/` or a path."""
         argv: list[object] = [sys.executable, "-m", "ps.cli.main", "run"]
         for flag, value in {"timeout_s": 20.0, **flags}.items():
@@ -117,29 +117,31 @@ class Stage:
     def close(self) -> None:
         """Kill all processes and close the FIFOs."""
         for running in self._running:
-            running.end()
+            running.kill()
         for fd in (self._event_fd, *self._gates.values()):
             os.close(fd)
 
     # ---- events and gates -------------------------------------------------------------------------------------------
 
-    def sign(self, prefix: str, running: Running, deadline_s: float = DEADLINE_S) -> list[str]:
+    def wait_for_event(self, prefix: str, running: RunningCommand, deadline_s: float = DEADLINE_S) -> list[str]:
         """Wait for an event that starts with `prefix` and return its remaining fields."""
         deadline = time.monotonic() + deadline_s
         with _pidfd(running.pid) as pidfd:
             while True:
-                for event in self.signs:
+                for event in self.events:
                     if f"{event} ".startswith(f"{prefix} "):
                         return event[len(prefix) :].split()
                 ready, _, _ = select.select([self._event_fd, pidfd], [], [], max(0.0, deadline - time.monotonic()))
                 if self._event_fd in ready:
                     *lines, self._rest = (self._rest + os.read(self._event_fd, 65536)).split(b"\n")
-                    self.signs += [line.decode() for line in lines]
+                    self.events += [line.decode() for line in lines]
                 else:
                     description = "the process exited" if ready else f"timed out after {deadline_s:g} s"
-                    raise AssertionError(f"No event {prefix!r}: {description}. Received {self.signs}\n{running.said()}")
+                    raise AssertionError(
+                        f"No event {prefix!r}: {description}. Received {self.events}\n{running.output()}"
+                    )
 
-    def gate(self, name: str) -> None:
+    def create_gate(self, name: str) -> None:
         """Create a gate at which scripts can block. Call this before starting them."""
         os.mkfifo(self.folder / f"gate-{name}")
         self._gates[name] = os.open(self.folder / f"gate-{name}", os.O_RDWR | os.O_NONBLOCK)
@@ -183,7 +185,7 @@ def is_server(pid: int) -> bool:
     return False
 
 
-def wait_ended(pids: Sequence[int], deadline_s: float) -> list[int]:
+def wait_for_exit(pids: Sequence[int], deadline_s: float) -> list[int]:
     """Wait for processes, which need not be children, and return those still running at the deadline."""
     deadline = time.monotonic() + deadline_s
     survivors = []

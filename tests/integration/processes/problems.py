@@ -28,17 +28,17 @@ def start_values() -> dict[str, Array]:
     return {name: np.zeros(shape, np.float32) for name, shape in SHAPES.items()}
 
 
-def integers(rank: int, clock: int) -> dict[str, Array]:
+def integer_update(rank: int, clock: int) -> dict[str, Array]:
     """Return a worker's update for one clock. Small integers sum exactly in any order."""
     rng = np.random.default_rng([SEED, rank, clock])
     return {name: rng.integers(-8, 9, shape).astype(np.float32) for name, shape in SHAPES.items()}
 
 
-def total(clocks: dict[int, int]) -> dict[str, Array]:
+def expected_sum(clocks: dict[int, int]) -> dict[str, Array]:
     """Return the expected parameters after each rank has completed the given number of clocks."""
     values = start_values()
     for rank, count in clocks.items():
         for clock in range(count):
-            for name, update in integers(rank, clock).items():
+            for name, update in integer_update(rank, clock).items():
                 values[name] += update
     return values

@@ -15,14 +15,14 @@ FOLDER = Path(sys.argv[1])
 POLL_S = 0.1
 
 
-def say(*fields: object) -> None:
+def send_event(*fields: object) -> None:
     """Send an event to the test as one atomic line."""
     fd = os.open(FOLDER / "events", os.O_WRONLY)
     os.write(fd, (" ".join(map(str, fields)) + "\n").encode())
     os.close(fd)
 
 
-def wait_at(gate: str, meanwhile: Callable[[], None] | None = None) -> None:
+def wait_at_gate(gate: str, meanwhile: Callable[[], None] | None = None) -> None:
     """Block until the test opens `gate`, calling `meanwhile` periodically."""
     fd = os.open(FOLDER / f"gate-{gate}", os.O_RDONLY)
     while meanwhile is not None and not select.select([fd], [], [], POLL_S)[0]:
@@ -31,6 +31,6 @@ def wait_at(gate: str, meanwhile: Callable[[], None] | None = None) -> None:
     os.close(fd)
 
 
-def leave(name: str, **arrays: np.ndarray[Any, Any]) -> None:
+def save_result(name: str, **arrays: np.ndarray[Any, Any]) -> None:
     """Save arrays for the test to load."""
     np.savez(FOLDER / f"{name}.npz", **arrays)  # type: ignore[arg-type]

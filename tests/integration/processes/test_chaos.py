@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.chaos import counted, same_bytes
-from benchmarks.chaos_worker import name_of
+from benchmarks.chaos import bitwise_equal, count_pushes
+from benchmarks.chaos_worker import counter_name
 from tests.integration.processes.helpers import CHECKOUT, environment
 
 
@@ -33,13 +33,13 @@ def test_random_kills_and_pauses_do_not_change_result(tmp_path: Path, consistenc
 
     def count_after(*changes: tuple[int, int, int]) -> tuple[int, int]:
         """Corrupt worker 2's push counts on server 1 (clocks below 1000) and return the detected (lost, doubled)."""
-        table = original[name_of(1)].copy()
+        table = original[counter_name(1)].copy()
         for clock, column, delta in changes:
             table[2, column, clock] += delta
-        np.savez(folder / "values.npz", **{**original, name_of(1): table})
-        return counted(folder)["lost"], counted(folder)["doubled"]
+        np.savez(folder / "values.npz", **{**original, counter_name(1): table})
+        return count_pushes(folder)["lost"], count_pushes(folder)["doubled"]
 
     assert count_after((7, 0, -1), (0, 1, -1)) == (1, 0)
     assert count_after((7, 0, 1), (0, 1, 1)) == (0, 1)
     assert count_after((7, 0, -1), (8, 0, 1)) == (1, 1)
-    assert not same_bytes(folder, tmp_path / "calm") or consistency != "bsp"
+    assert not bitwise_equal(folder, tmp_path / "calm") or consistency != "bsp"

@@ -6,11 +6,11 @@ import pytest
 
 import ps
 from tests.integration.processes.factor_problem import expected_bytes, train
-from tests.integration.processes.helpers import Stage, assert_bytes_equal
+from tests.integration.processes.helpers import ProcessHarness, assert_bytes_equal
 
 
 @pytest.mark.parametrize("servers", [pytest.param(1, marks=pytest.mark.soak), 2])
-def test_factored_gradients_match_in_process_run_bitwise(harness: Stage, servers: int) -> None:
+def test_factored_gradients_match_in_process_run_bitwise(harness: ProcessHarness, servers: int) -> None:
     run = harness.psctl("factors.py", workers=2, servers=servers, optimizer="momentum:lr=0.1,decay=0.8")
     with ps.LocalCluster(servers, 2, optimizer="momentum:lr=0.1,decay=0.8", seed=1) as cluster:
         expected = cluster.run(train, timeout=60.0)
@@ -22,7 +22,7 @@ def test_factored_gradients_match_in_process_run_bitwise(harness: Stage, servers
         assert_bytes_equal(values, expected[rank])
 
 
-def test_factor_broadcast_matches_in_process_run_bitwise(harness: Stage) -> None:
+def test_factor_broadcast_matches_in_process_run_bitwise(harness: ProcessHarness) -> None:
     options = {"servers": 2, "workers": 3, "optimizer": "adam:lr=0.01"}
     run = harness.psctl("factors.py", factors="workers", **options)
     with ps.LocalCluster(**options, seed=1) as cluster:

@@ -13,13 +13,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.integration.processes.helpers import CHECKOUT, SCRIPTS, Stage, descendants, is_server, status, wait_until
+from tests.integration.processes.helpers import (
+    CHECKOUT,
+    SCRIPTS,
+    ProcessHarness,
+    descendants,
+    is_server,
+    status,
+    wait_until,
+)
 
 WORKERS, UNTIL = 2, 1500
 
 
 @pytest.mark.parametrize("consistency", ["async", pytest.param("bsp", marks=pytest.mark.soak)])
-def test_training_survives_killed_and_hung_servers(harness: Stage, consistency: str) -> None:
+def test_training_survives_killed_and_hung_servers(harness: ProcessHarness, consistency: str) -> None:
     (harness.folder / "until").write_text(str(UNTIL))
     flags = {"workers": WORKERS, "servers": 2, "replicas": 2, "consistency": consistency, "optimizer": "add"}
     run = harness.psctl("counts.py", **flags)
@@ -27,7 +35,7 @@ def test_training_survives_killed_and_hung_servers(harness: Stage, consistency: 
     def servers() -> list[int]:
         return [pid for pid in descendants(run.pid) if is_server(pid)]
 
-    harness.sign("begins 0 0", run, 60.0)
+    harness.wait_for_event("begins 0 0", run, 60.0)
     environment = Path(f"/proc/{servers()[0]}/environ").read_bytes().split(b"\0")
     [address] = [entry.partition(b"=")[2].decode() for entry in environment if entry.startswith(b"PS_CONTROLLER=")]
 
@@ -49,21 +57,21 @@ def test_training_survives_killed_and_hung_servers(harness: Stage, consistency: 
             np.testing.assert_array_equal(array, WORKERS * UNTIL * (UNTIL + 1) / 2, err_msg=name)
 
 
-def test_killed_controller_resumes_from_state_file(harness: Stage) -> None:
+def test_killed_controller_resumes_from_state_file(harness: ProcessHarness) -> None:
     """Workers reach their final barrier while the controller is down and must wait for it."""
     (harness.folder / "until").write_text("200")
     psctl = [sys.executable, "-m", "ps.cli.main"]
     flags = ["--state", harness.folder / "state", "--workers", WORKERS, "--optimizer", "add", "--port"]
     first = harness.start("controller", [*psctl, "controller", *flags, 0])
-    wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in first.said())
-    [address] = re.findall(r"PS_CONTROLLER=(\S+)", first.said())
+    wait_until("the controller is listening", lambda: "PS_CONTROLLER=" in first.output())
+    [address] = re.findall(r"PS_CONTROLLER=(\S+)", first.output())
     command = [*psctl, "server", "--controller", address]
     others = [harness.start("server", command)]
     for rank in range(WORKERS):
         script = [SCRIPTS / "counts.py", harness.folder]
         others.append(harness.start(f"worker {rank}", [*psctl, "worker", "--controller", address, *script]))
-    harness.sign("begins 1 0", first, 60.0)
-    first.end()
+    harness.wait_for_event("begins 1 0", first, 60.0)
+    first.kill()
     restarted = harness.start("again", [*psctl, "controller", *flags, 0])
     ends = [running.wait(60.0) for running in (restarted, *others)]
     assert [end.code for end in ends] == [0] * (WORKERS + 2), "\n".join(map(str, ends))

@@ -20,21 +20,21 @@ from zmq.utils.monitor import recv_monitor_message
 from ps import wire
 from ps.control.rpc import SERVICE, grpc
 from ps.messages import Join, Pull, Push, Rejected
-from ps.transport.curve import unlock
+from ps.transport.curve import configure_client
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.packing import packed, unpacked
+from ps.transport.packing import pack_frames, unpack_frames
 from ps.transport.zmq import FRAME_BYTES_MAX
 from ps.types import Clock, WorkerId
 from tests.integration.processes.helpers import (
-    Running,
-    Stage,
+    ProcessHarness,
+    RunningCommand,
     assert_bytes_equal,
     descendants,
     is_server,
     status,
     wait_until,
 )
-from tests.integration.processes.problems import CLOCKS, total
+from tests.integration.processes.problems import CLOCKS, expected_sum
 
 GREETING = b"\xff" + bytes(8) + b"\x7f" + b"\x03\x00" + b"NULL".ljust(20, b"\0") + b"\0" + bytes(31)
 CURVE_GREETING = GREETING.replace(b"NULL", b"CURV").replace(b"CURV\0", b"CURVE")
@@ -62,12 +62,12 @@ GARBAGE: list[list[bytes]] = [
 class Target:
     """A run whose worker 0 is blocked in clock 2, with the addresses of its server and controller."""
 
-    def __init__(self, harness: Stage, key: Key | None = None) -> None:
+    def __init__(self, harness: ProcessHarness, key: Key | None = None) -> None:
         self.harness, self.key = harness, key
-        harness.gate("0")
+        harness.create_gate("0")
         flags = dict(workers=2, consistency="ssp:staleness=1", optimizer="add", **({"key": key.path} if key else {}))
-        self.run: Running = harness.psctl("sums.py", CLOCKS, "0:2:before", **flags)
-        _, self.controller, job = harness.sign("held 0", self.run)
+        self.run: RunningCommand = harness.psctl("sums.py", CLOCKS, "0:2:before", **flags)
+        _, self.controller, job = harness.wait_for_event("held 0", self.run)
         self.job = bytes.fromhex(job)
         self.endpoint: str = status(self.controller, self.key)["servers"][0]["address"]
         host, _, port = self.endpoint.removeprefix("tcp://").rpartition(":")
@@ -96,10 +96,10 @@ class Target:
         self.harness.open_gate("0")
         code, _, err = self.run.wait()
         assert code == 0, err
-        assert_bytes_equal(self.harness.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+        assert_bytes_equal(self.harness.result("sum"), expected_sum({0: CLOCKS, 1: CLOCKS}))
 
 
-def new_key(harness: Stage, name: str) -> Key:
+def new_key(harness: ProcessHarness, name: str) -> Key:
     make_key(path := str(harness.folder / name))
     return read_key(path)
 
@@ -113,7 +113,7 @@ def dealer(endpoint: str, routing_id: bytes, key: Key | None = None) -> Iterator
         peer.setsockopt(zmq.SNDTIMEO, int(ANSWER_S * 1e3))
         peer.setsockopt(zmq.RCVTIMEO, int(ANSWER_S * 1e3))
         if key is not None:
-            unlock(peer, key)
+            configure_client(peer, key)
         peer.connect(endpoint)
         yield peer
 
@@ -126,7 +126,7 @@ def resident_mb(pid: int) -> float:
 
 def receive_rejection(peer: zmq.Socket[bytes]) -> Rejected:
     """Receive and decode a rejection, whatever job id it carries."""
-    header = unpacked(peer.recv(), []).header
+    header = unpack_frames(peer.recv(), []).header
     (body,) = wire.decode(header, msgpack.unpackb(header)[1])
     assert isinstance(body, Rejected), body
     return body
@@ -146,7 +146,7 @@ def send_random_bytes(stack: ExitStack, target: Target, *greetings: bytes) -> No
         stack.enter_context(target.open_connection()).sendall(first + rng.bytes(5000))
 
 
-def test_invalid_messages_are_rejected_and_counted(harness: Stage) -> None:
+def test_invalid_messages_are_rejected_and_counted(harness: ProcessHarness) -> None:
     """All cases share one run, which is paused midway."""
     target = Target(harness)
     with ExitStack() as stack:
@@ -200,7 +200,7 @@ def impersonate_worker(target: Target) -> None:
     for routing_id in (b"worker:0", other_job + b"worker:0", b"stranger:00", b"server:0"):
         with dealer(target.endpoint, routing_id) as peer:
             for body in bodies:
-                peer.send_multipart([bytes(frame) for frame in packed(wire.encode(other_job, body), [])])
+                peer.send_multipart([bytes(frame) for frame in pack_frames(wire.encode(other_job, body), [])])
                 reply = receive_rejection(peer)
                 assert "job id" in reply.reason and "another job" in reply.reason and not reply.fenced
     target.expect_rejected(4 * len(bodies))
@@ -210,7 +210,7 @@ def check_job_id_is_not_leaked(target: Target) -> None:
     """Check that a rejection does not reveal the job id, which would allow impersonating a worker."""
     with dealer(target.endpoint, b"stranger") as peer:
         peer.send(b"")
-        header = unpacked(peer.recv(), []).header
+        header = unpack_frames(peer.recv(), []).header
     assert target.job not in header and target.job.hex() not in header.decode("latin-1")
     target.expect_rejected(1)
 
@@ -223,7 +223,7 @@ def flood(stack: ExitStack, target: Target) -> None:
     target.expect_rejected(FLOOD, deadline_s=60.0)
 
 
-def test_peer_without_key_cannot_connect_or_affect_run(harness: Stage) -> None:
+def test_peer_without_key_cannot_connect_or_affect_run(harness: ProcessHarness) -> None:
     """All cases share one run, which is paused midway."""
     target = Target(harness, new_key(harness, "key"))
     (server,) = filter(is_server, descendants(target.run.pid))
@@ -274,7 +274,7 @@ def try_invalid_handshakes(stack: ExitStack, target: Target) -> None:
         assert recv_monitor_message(events)["event"] & FAILURE_EVENTS
 
 
-def test_random_bytes_at_server_and_controller_ports_are_harmless(harness: Stage) -> None:
+def test_random_bytes_at_server_and_controller_ports_are_harmless(harness: ProcessHarness) -> None:
     """Some inputs parse as messages of an old ZMTP version, which the server rejects. Most form no message."""
     target = Target(harness)
     with ExitStack() as stack:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.integration.processes.helpers import Stage
+from tests.integration.processes.helpers import ProcessHarness
 from tests.integration.test_mnist import SOFTMAX, activations
 
 SEED = 1
@@ -45,7 +45,9 @@ def mnist(data_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("async", SOFTMAX.expected - 0.005),
     ],
 )
-def test_mnist_reaches_reference_accuracy(harness: Stage, mnist: Path, consistency: str, expected: float) -> None:
+def test_mnist_reaches_reference_accuracy(
+    harness: ProcessHarness, mnist: Path, consistency: str, expected: float
+) -> None:
     flags = dict(workers=4, servers=2, consistency=consistency, optimizer=f"sgd:lr={SOFTMAX.lr}", seed=SEED)
     code, _, err = harness.psctl("mnist.py", mnist, SOFTMAX.epochs, BATCH, **flags).wait()
     assert code == 0, err

@@ -12,8 +12,8 @@ import pytest
 
 import ps
 from tests.cases import use_fabric
-from tests.integration.processes.helpers import Stage, assert_bytes_equal, status
-from tests.integration.processes.problems import SEED, bsp_problem, total
+from tests.integration.processes.helpers import ProcessHarness, assert_bytes_equal, status
+from tests.integration.processes.problems import SEED, bsp_problem, expected_sum
 
 MOMENTUM, ADAM = "momentum:lr=0.1,decay=0.8", "adam:lr=0.03"
 
@@ -31,7 +31,7 @@ def in_one_process(workers: int, optimizer: str) -> list[dict[str, Any]]:
     [(2, 3, MOMENTUM, "auto"), (4, 1, ADAM, "auto"), (2, 3, MOMENTUM, "zmq"), (2, 3, MOMENTUM, "fabric")],
 )
 def test_bsp_matches_in_process_run_bitwise(
-    harness: Stage, workers: int, servers: int, optimizer: str, transport: str, monkeypatch: pytest.MonkeyPatch
+    harness: ProcessHarness, workers: int, servers: int, optimizer: str, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Compare every pull of every worker, for both single-chunk and multi-chunk parameters."""
     if transport == "fabric":
@@ -56,16 +56,18 @@ def test_bsp_matches_in_process_run_bitwise(
         pytest.param("async", 100, marks=pytest.mark.soak),
     ],
 )
-def test_worker_lead_reaches_but_never_exceeds_staleness_bound(harness: Stage, consistency: str, lead: int) -> None:
+def test_worker_lead_reaches_but_never_exceeds_staleness_bound(
+    harness: ProcessHarness, consistency: str, lead: int
+) -> None:
     """Worker 0 is held at clock 1 until worker 1 blocks or, under async, finishes. Each push counts exactly once."""
     clocks, held = 6, 1
-    harness.gate("0")
+    harness.create_gate("0")
     run = harness.psctl(
         "sums.py", clocks, f"0:{held}:before", workers=2, servers=2, consistency=consistency, optimizer="add"
     )
-    harness.sign("0 reads 1", run)
+    harness.wait_for_event("0 reads 1", run)
     first_blocked = held + lead + 1
-    harness.sign("1 finished" if first_blocked >= clocks else f"1 reads {first_blocked}", run)
+    harness.wait_for_event("1 finished" if first_blocked >= clocks else f"1 reads {first_blocked}", run)
     harness.open_gate("0")
     code, _, err = run.wait()
     assert code == 0, err
@@ -77,14 +79,14 @@ def test_worker_lead_reaches_but_never_exceeds_staleness_bound(harness: Stage, c
         assert (np.diff(min_clock) >= 0).all() and (np.diff(versions, axis=0) >= 0).all(), "pulls must be monotonic"
         leads.append(int((clock - min_clock).max()))
     assert leads[1] == min(lead, clocks - 1 - held) and leads[0] <= lead, leads
-    assert_bytes_equal(harness.result("sum"), total({0: clocks, 1: clocks}))
+    assert_bytes_equal(harness.result("sum"), expected_sum({0: clocks, 1: clocks}))
 
 
-def test_colocated_servers_match_in_process_run_bitwise(harness: Stage) -> None:
+def test_colocated_servers_match_in_process_run_bitwise(harness: ProcessHarness) -> None:
     """`--servers colocated` starts one shard per worker on Unix sockets and otherwise behaves like `--servers 3`."""
-    harness.gate("1")
+    harness.create_gate("1")
     run = harness.psctl("bsp.py", 3, 1, 2, workers=3, servers="colocated", optimizer=MOMENTUM, seed=SEED)
-    pid = int(harness.sign("held 1", run)[0])
+    pid = int(harness.wait_for_event("held 1", run)[0])
     controller = dict(line.split("=", 1) for line in Path(f"/proc/{pid}/environ").read_text().split("\0") if line)
     servers = status(controller["PS_CONTROLLER"])["servers"]
     harness.open_gate("1")

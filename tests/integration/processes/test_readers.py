@@ -6,16 +6,16 @@ import os
 import signal
 from typing import Any
 
-from tests.integration.processes.helpers import SCRIPTS, Stage, status, wait_until
+from tests.integration.processes.helpers import SCRIPTS, ProcessHarness, status, wait_until
 
 
-def test_evaluator_reads_final_parameters_despite_failover(harness: Stage) -> None:
-    harness.gate("half")
+def test_evaluator_reads_final_parameters_despite_failover(harness: ProcessHarness) -> None:
+    harness.create_gate("half")
     flags = {"workers": 2, "servers": 2, "replicas": 2, "consistency": "async", "optimizer": "add"}
     run = harness.psctl("two_phases.py", evaluator=SCRIPTS / "evaluator.py", **flags)
     for rank in range(2):
-        (controller,) = harness.sign(f"half {rank}", run)
-    wait_until("the evaluator has seen the first half", lambda: "[evaluator] sees 40.0\n" in run.said())
+        (controller,) = harness.wait_for_event(f"half {rank}", run)
+    wait_until("the evaluator has seen the first half", lambda: "[evaluator] sees 40.0\n" in run.output())
     for shard in range(2):
 
         def primary(shard: int = shard) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from tests.integration.processes.helpers import Ended, Stage, descendants, environment, is_server
+from tests.integration.processes.helpers import CommandResult, ProcessHarness, descendants, environment, is_server
 from tests.integration.processes.problems import CLOCKS
 from tests.integration.processes.test_models import MOMENTUM
 
@@ -22,24 +22,24 @@ EQUAL = re.compile(
 
 
 @pytest.fixture
-def recording(harness: Stage) -> Path:
+def recording(harness: ProcessHarness) -> Path:
     return harness.folder / "tape"
 
 
-def replay(harness: Stage, recording: Path, *flags: object) -> Ended:
+def replay(harness: ProcessHarness, recording: Path, *flags: object) -> CommandResult:
     """Replay with the NumPy reference kernels, although the servers recorded with native kernels if available."""
     argv = [sys.executable, "-m", "ps.cli.main", "replay", recording, *flags]
     return harness.start("replay", argv, environment(PS_KERNELS="twin")).wait()
 
 
 @pytest.mark.parametrize("compression", [pytest.param("none", marks=pytest.mark.soak), "onebit"])
-def test_run_with_restarted_worker_replays_bitwise(harness: Stage, recording: Path, compression: str) -> None:
+def test_run_with_restarted_worker_replays_bitwise(harness: ProcessHarness, recording: Path, compression: str) -> None:
     """With asynchronous momentum updates, the result depends on an order that only the recording captures."""
-    harness.gate("1")
+    harness.create_gate("1")
     flags = dict(workers=2, servers=2, consistency="async", optimizer=MOMENTUM, compression=compression, max_restarts=1)
     saved = harness.folder / "run.safetensors"
     run = harness.psctl("sums.py", CLOCKS, "1:2:before", **flags, record=recording, save=saved)
-    os.kill(int(harness.sign("held 1", run)[0]), signal.SIGKILL)
+    os.kill(int(harness.wait_for_event("held 1", run)[0]), signal.SIGKILL)
     code, _, err = run.wait()
     assert code == 0 and "restart 1 of 1" in err, err
     replayed = harness.folder / "again.safetensors"
@@ -54,11 +54,11 @@ def test_run_with_restarted_worker_replays_bitwise(harness: Stage, recording: Pa
     assert not expected
 
 
-def test_killed_server_leaves_replayable_prefix(harness: Stage, recording: Path) -> None:
-    harness.gate("1")
+def test_killed_server_leaves_replayable_prefix(harness: ProcessHarness, recording: Path) -> None:
+    harness.create_gate("1")
     run = harness.psctl("sums.py", CLOCKS, "1:2:before", workers=2, servers=1, consistency="async", record=recording)
-    harness.sign("held 1", run)
-    harness.sign("0 finished", run)
+    harness.wait_for_event("held 1", run)
+    harness.wait_for_event("0 finished", run)
     (server,) = [pid for pid in descendants(run.pid) if is_server(pid)]
     os.kill(server, signal.SIGKILL)
     assert run.wait().code == 128 + signal.SIGKILL
@@ -67,7 +67,7 @@ def test_killed_server_leaves_replayable_prefix(harness: Stage, recording: Path)
     assert re.search(r"server 0: .* commits in .*; recording truncated after record \d+", out), out
 
 
-def test_full_disk_warns_once_and_training_continues(harness: Stage, recording: Path) -> None:
+def test_full_disk_warns_once_and_training_continues(harness: ProcessHarness, recording: Path) -> None:
     """A 1 MiB file size limit emulates a full disk."""
     script = harness.folder / "train.py"
     script.write_text(
@@ -87,7 +87,7 @@ def test_full_disk_warns_once_and_training_continues(harness: Stage, recording: 
     assert code == 0 and "2 commits in" in out and "recording truncated" in out, out + err
 
 
-def test_existing_directory_is_rejected_before_launch(harness: Stage, recording: Path) -> None:
+def test_existing_directory_is_rejected_before_launch(harness: ProcessHarness, recording: Path) -> None:
     recording.mkdir()
     (recording / "server-0.record").write_text("existing")
     code, out, err = harness.psctl("sums.py", 1, record=recording).wait()

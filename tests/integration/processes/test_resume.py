@@ -8,32 +8,32 @@ import signal
 import numpy as np
 import pytest
 
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
-from tests.integration.processes.helpers import Running, Stage, descendants, is_server, wait_until
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
+from tests.integration.processes.helpers import ProcessHarness, RunningCommand, descendants, is_server, wait_until
 
 WORKERS = 2
 
 
 @pytest.mark.parametrize("consistency", ["async", pytest.param("bsp", marks=pytest.mark.soak)])
-def test_rerunning_command_resumes_from_checkpoint(harness: Stage, consistency: str) -> None:
+def test_rerunning_command_resumes_from_checkpoint(harness: ProcessHarness, consistency: str) -> None:
     folder = harness.folder / "checkpoints"
-    series = Series(Store(str(folder)))
+    series = CheckpointSeries(CheckpointStore(str(folder)))
 
-    def command() -> Running:
+    def command() -> RunningCommand:
         flags = {"workers": WORKERS, "servers": 2, "consistency": consistency, "optimizer": "add"}
         return harness.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="20clocks")
 
     (harness.folder / "until").write_text(str(10**9))
     first = command()
     wait_until("there are two checkpoints", lambda: len(series.numbers()) >= 2, 60.0)
-    first.end()  # SIGKILL to all processes
+    first.kill()  # SIGKILL to all processes
 
     resume_point, _ = series.newest()
     assert resume_point is not None
     second = command()
     for rank in range(WORKERS):
-        assert harness.sign(f"begins {rank} {resume_point.clocks[rank]}", second) == []
+        assert harness.wait_for_event(f"begins {rank} {resume_point.clocks[rank]}", second) == []
     wait_until("there is a newer checkpoint", lambda: max(series.numbers()) > resume_point.number, 60.0)
     os.kill(second.pid, signal.SIGINT)
     code, _, err = second.wait(60.0)
@@ -50,9 +50,9 @@ def test_rerunning_command_resumes_from_checkpoint(harness: Stage, consistency: 
             np.testing.assert_array_equal(array, WORKERS * until * (until + 1) / 2, err_msg=name)
 
 
-def test_server_crash_restarts_run_from_checkpoint(harness: Stage) -> None:
+def test_server_crash_restarts_run_from_checkpoint(harness: ProcessHarness) -> None:
     folder = harness.folder / "checkpoints"
-    series = Series(Store(str(folder)))
+    series = CheckpointSeries(CheckpointStore(str(folder)))
     (harness.folder / "until").write_text("400")
     flags = {"workers": WORKERS, "servers": 2, "consistency": "async", "optimizer": "add", "max_restarts": 1}
     run = harness.psctl("counts.py", **flags, checkpoint_dir=folder, checkpoint_every="10clocks")

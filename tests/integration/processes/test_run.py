@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ps.cli.main import main
-from tests.integration.processes.helpers import DEADLINE_S, SCRIPTS, Stage, assert_bytes_equal, environment
-from tests.integration.processes.problems import CLOCKS, total
+from tests.integration.processes.helpers import DEADLINE_S, SCRIPTS, ProcessHarness, assert_bytes_equal, environment
+from tests.integration.processes.problems import CLOCKS, expected_sum
 
 TRAIN_SCRIPT = """
 import ps, numpy as np
@@ -33,7 +33,7 @@ def train(tmp_path: Path) -> Path:
     return tmp_path / "train.py"
 
 
-def test_worker_traceback_is_printed_last(harness: Stage, train: Path) -> None:
+def test_worker_traceback_is_printed_last(harness: ProcessHarness, train: Path) -> None:
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "assert (step, client.rank) != (2, 1), 'a mistake in step 3'"))
     code, out, err = harness.psctl(train, workers=2, servers=2, optimizer="add").wait(30.0)
     assert code == 1
@@ -56,7 +56,7 @@ class Raises(Optimizer):
 """
 
 
-def test_server_traceback_is_printed_last(harness: Stage, train: Path) -> None:
+def test_server_traceback_is_printed_last(harness: ProcessHarness, train: Path) -> None:
     """The exception comes from a custom optimizer in the working directory."""
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "pass"))
     (_make_dir(harness.folder / "run") / "own_optimizer.py").write_text(FAILING_OPTIMIZER)
@@ -67,7 +67,7 @@ def test_server_traceback_is_printed_last(harness: Stage, train: Path) -> None:
     assert err.endswith("\nZeroDivisionError: injected\n")
 
 
-def test_successful_run_writes_logs_and_metrics(harness: Stage, train: Path) -> None:
+def test_successful_run_writes_logs_and_metrics(harness: ProcessHarness, train: Path) -> None:
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "pass"))
     run = harness.psctl(train, workers=2, optimizer="add", log_dir=harness.folder / "logs")
     code, out, err = run.wait()
@@ -84,7 +84,7 @@ def test_successful_run_writes_logs_and_metrics(harness: Stage, train: Path) -> 
         )
 
 
-def test_uncreatable_log_directory_warns_once(harness: Stage, train: Path) -> None:
+def test_uncreatable_log_directory_warns_once(harness: ProcessHarness, train: Path) -> None:
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "print('x' * 1000)"))
     (harness.folder / "occupied").write_text("a file")
     code, out, err = harness.psctl(train, optimizer="add", log_dir=harness.folder / "occupied").wait()
@@ -95,7 +95,7 @@ def test_uncreatable_log_directory_warns_once(harness: Stage, train: Path) -> No
     assert err.count("Log files are disabled") == 1, err
 
 
-def test_full_disk_warns_once_per_log(harness: Stage, train: Path) -> None:
+def test_full_disk_warns_once_per_log(harness: ProcessHarness, train: Path) -> None:
     """An 8 KiB file size limit emulates a full disk."""
     train.write_text(TRAIN_SCRIPT.replace("INSERT", "print('x' * 4000)"))
     limited = ["bash", "-c", 'ulimit -f 8; exec "$@"', "limited", sys.executable, "-m", "ps.cli.main", "run"]
@@ -107,32 +107,32 @@ def test_full_disk_warns_once_per_log(harness: Stage, train: Path) -> None:
     assert err == f"ps: Cannot write {worker_log}: File too large. The run continues without this log.\n"
 
 
-def test_concurrent_clusters_on_one_host_are_isolated(harness: Stage, tmp_path: Path) -> None:
-    clusters = [harness, Stage(_make_dir(tmp_path / "other"))]
+def test_concurrent_clusters_on_one_host_are_isolated(harness: ProcessHarness, tmp_path: Path) -> None:
+    clusters = [harness, ProcessHarness(_make_dir(tmp_path / "other"))]
     try:
         runs = []
         for cluster in clusters:
-            cluster.gate("1")
+            cluster.create_gate("1")
             flags = dict(workers=2, consistency="async", optimizer="add")
             runs.append(cluster.psctl("sums.py", CLOCKS, "1:2:after", **flags))
-        jobs = {cluster.sign("held 1", run)[2] for cluster, run in zip(clusters, runs, strict=True)}
+        jobs = {cluster.wait_for_event("held 1", run)[2] for cluster, run in zip(clusters, runs, strict=True)}
         assert len(jobs) == 2
         for cluster, run in zip(clusters, runs, strict=True):
             cluster.open_gate("1")
             code, _, err = run.wait()
             assert code == 0, err
-            assert_bytes_equal(cluster.result("sum"), total({0: CLOCKS, 1: CLOCKS}))
+            assert_bytes_equal(cluster.result("sum"), expected_sum({0: CLOCKS, 1: CLOCKS}))
     finally:
         clusters[1].close()
 
 
-def test_script_without_psctl_runs_as_single_worker_with_notice(harness: Stage) -> None:
+def test_script_without_psctl_runs_as_single_worker_with_notice(harness: ProcessHarness) -> None:
     env = environment(PS_OPTIMIZER="add", PS_CONSISTENCY="ssp:staleness=1")
     run = harness.start("alone", [sys.executable, SCRIPTS / "sums.py", harness.folder, CLOCKS], env)
     code, _, err = run.wait(DEADLINE_S)
     assert code == 0, err
     assert "one-worker" in err or "one worker" in err, err
-    assert_bytes_equal(harness.result("sum"), total({0: CLOCKS}))
+    assert_bytes_equal(harness.result("sum"), expected_sum({0: CLOCKS}))
 
 
 @pytest.mark.parametrize(

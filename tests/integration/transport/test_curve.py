@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.testing.peers import SERVER, WORKER, Releases, receive, send, send_until_unreachable
+from ps.testing.peers import SERVER, WORKER, ReleaseCounter, receive, send, send_until_unreachable
 from ps.transport.base import Message
 from ps.transport.key import Key, make_key, read_key
 from ps.transport.zmq import ZmqTransport
@@ -48,12 +48,12 @@ def test_mismatched_or_missing_key_is_rejected(keys: list[Key], server: int | No
     server_key, client_key = (None if number is None else keys[number] for number in (server, worker))
     with closing(ZmqTransport(SERVER, JOB, key=server_key)) as listener:
         endpoint = {SERVER: listener.listen("tcp://127.0.0.1:0")}
-        releases = Releases()
+        releases = ReleaseCounter()
         with closing(ZmqTransport(WORKER, JOB, endpoint.get, key=client_key)) as client:
             send_until_unreachable(client, releases)
             with pytest.raises(Exception, match="same key" if client_key else "has not responded at"):
                 client.send_nowait(SERVER, Message(b"again"))
-        releases.wait_for_one_each()
+        releases.assert_each_released_once()
         assert listener.recv(0.0) is None
 
 

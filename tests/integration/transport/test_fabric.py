@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from ps.errors import ConfigError
-from ps.testing.peers import DEADLINE_S, SERVER, attempts, number_of, numbered, receive, send
+from ps.testing.peers import DEADLINE_S, SERVER, attempts, number_of, numbered_message, receive, send
 from ps.transport import fabric
 from ps.transport.zmq import ZmqTransport
 from ps.types import PeerId
@@ -25,11 +25,11 @@ JOB = bytes(16)
 OTHER = PeerId("worker:1")
 ECHO_SCRIPT = """
 import sys
-from ps.testing.peers import SERVER, numbered, receive, send
+from ps.testing.peers import SERVER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
 transport = ZmqTransport("worker:1", bytes(16), lambda to: sys.argv[1])
-transport.share(True)
-send(transport, SERVER, numbered(0))
+transport.enable_zero_copy(True)
+send(transport, SERVER, numbered_message(0))
 while True:
     send(transport, SERVER, receive(transport)[1])
 """
@@ -43,14 +43,14 @@ def _software_provider(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def server() -> Iterator[ZmqTransport]:
     with closing(ZmqTransport(SERVER, JOB)) as transport:
-        transport.share(has_card=True)
+        transport.enable_zero_copy(use_rdma=True)
         yield transport
 
 
 def wait_for_handshake(server: ZmqTransport) -> None:
     for _ in attempts("the RDMA handshake completes"):
         server.recv(0.0)
-        if server.is_read_by(OTHER):
+        if server.is_zero_copy_reader(OTHER):
             return
 
 
@@ -69,7 +69,11 @@ def test_messages_arrive_intact_and_in_order(server: ZmqTransport) -> None:
             for number in range(20):
                 large = number % 3 != 0  # small messages must wait behind RDMA reads in progress
                 release = lambda number=number: released.append(number)  # noqa: E731
-                send(server, OTHER, shared_message(server, number, release) if large else numbered(number, (), release))
+                send(
+                    server,
+                    OTHER,
+                    shared_message(server, number, release) if large else numbered_message(number, (), release),
+                )
             for number in range(20):
                 _, answer = receive(server)
                 assert number_of(answer) == number
@@ -81,8 +85,8 @@ def test_messages_arrive_intact_and_in_order(server: ZmqTransport) -> None:
 
 
 def test_buffers_sent_to_killed_process_are_released(server: ZmqTransport, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fabric, "ASK_S", 0.05)
-    monkeypatch.setattr(fabric, "GONE_S", 0.2)
+    monkeypatch.setattr(fabric, "PROBE_INTERVAL_S", 0.05)
+    monkeypatch.setattr(fabric, "PEER_TIMEOUT_S", 0.2)
     endpoint, released = server.listen("tcp://127.0.0.1:0"), list[int]()
     with subprocess.Popen([sys.executable, "-c", ECHO_SCRIPT, endpoint]) as child:
         try:
@@ -95,19 +99,19 @@ def test_buffers_sent_to_killed_process_are_released(server: ZmqTransport, monke
             child.kill()
             child.wait(DEADLINE_S)
     wait_for_release(server, released, [0, 1, 2])
-    assert not server.is_read_by(OTHER)
+    assert not server.is_zero_copy_reader(OTHER)
 
 
 def test_lost_acknowledgment_is_requested_again(server: ZmqTransport, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fabric, "ASK_S", 0.05)
+    monkeypatch.setattr(fabric, "PROBE_INTERVAL_S", 0.05)
     endpoint, released = server.listen("tcp://127.0.0.1:0"), list[int]()
     with closing(ZmqTransport(OTHER, JOB, lambda to: endpoint)) as worker:
-        worker.share(has_card=True)
-        send(worker, SERVER, numbered(0))
+        worker.enable_zero_copy(use_rdma=True)
+        send(worker, SERVER, numbered_message(0))
         for _ in attempts("the handshake completes"):
             worker.recv(0.0)
             server.recv(0.0)
-            if server.is_read_by(OTHER):
+            if server.is_zero_copy_reader(OTHER):
                 break
         with monkeypatch.context() as patch:
             patch.setattr(worker, "_send_control", lambda *_: None)
@@ -123,20 +127,20 @@ def test_lost_acknowledgment_is_requested_again(server: ZmqTransport, monkeypatc
 def connect_peer(server: ZmqTransport, endpoint: str, address: PeerId = OTHER) -> ZmqTransport:
     """Return a client that has completed the RDMA handshake with the server in both directions."""
     transport = ZmqTransport(address, JOB, lambda to: endpoint)
-    transport.share(has_card=True)
-    send(transport, SERVER, numbered(0))
+    transport.enable_zero_copy(use_rdma=True)
+    send(transport, SERVER, numbered_message(0))
     for _ in attempts("the handshake completes"):
         transport.recv(0.0)
         server.recv(0.0)
-        if server.is_read_by(address) and transport.is_read_by(SERVER):
+        if server.is_zero_copy_reader(address) and transport.is_zero_copy_reader(SERVER):
             break
     return transport
 
 
-def rdma_peer(server: ZmqTransport, name: PeerId) -> fabric.Far:
+def rdma_peer(server: ZmqTransport, name: PeerId) -> fabric.RdmaPeer:
     assert server._zero_copy is not None
-    peer = server._zero_copy.at(name)
-    assert isinstance(peer, fabric.Far)
+    peer = server._zero_copy.best_path(name)
+    assert isinstance(peer, fabric.RdmaPeer)
     return peer
 
 
@@ -146,9 +150,9 @@ def test_revoked_buffer_is_not_delivered(server: ZmqTransport) -> None:
     with closing(connect_peer(server, endpoint)) as worker:
         send(server, OTHER, message := shared_message(server, 1))
         array = message.buffers[0]
-        rdma_peer(server, OTHER).end()
+        rdma_peer(server, OTHER).disconnect()
         array[:] = 2
-        send(server, OTHER, numbered(3))
+        send(server, OTHER, numbered_message(3))
         assert number_of(receive(worker)[1]) == 3, "the revoked message must be dropped"
 
 
@@ -157,9 +161,9 @@ def test_revoking_one_peer_does_not_affect_others(server: ZmqTransport) -> None:
     with closing(connect_peer(server, endpoint)) as revoked, closing(connect_peer(server, endpoint, third)) as healthy:
         for name in (OTHER, third):
             send(server, name, shared_message(server, 1))
-        rdma_peer(server, OTHER).end()
+        rdma_peer(server, OTHER).disconnect()
         assert number_of(receive(healthy)[1]) == 1
-        assert server.is_read_by(third) and not server.is_read_by(OTHER)
+        assert server.is_zero_copy_reader(third) and not server.is_zero_copy_reader(OTHER)
         send(server, OTHER, shared_message(server, 2))  # sent through the socket
         assert number_of(receive(revoked)[1]) == 2
 
@@ -167,13 +171,13 @@ def test_revoking_one_peer_does_not_affect_others(server: ZmqTransport) -> None:
 def test_registration_failure_drops_message_without_corruption(
     server: ZmqTransport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail_registration(self: fabric.Card, offset: int) -> tuple[int, int]:
+    def fail_registration(self: fabric.RdmaDevice, offset: int) -> tuple[int, int]:
         raise RuntimeError("fi_mr_reg: Cannot allocate memory")
 
     endpoint = server.listen("tcp://127.0.0.1:0")
     with closing(connect_peer(server, endpoint)) as worker:
         send(server, OTHER, shared_message(server, 1))
-        monkeypatch.setattr(fabric.Card, "place", fail_registration)
+        monkeypatch.setattr(fabric.RdmaDevice, "register", fail_registration)
         send(server, OTHER, shared_message(server, 2))  # registration now fails on both sides, so this uses the socket
         _, message = receive(worker)
         assert number_of(message) == 2 and (message.buffers[0].view(np.int64) == 2).all()
@@ -206,6 +210,6 @@ def test_closing_in_forked_child_keeps_parent_endpoint_open(server: ZmqTransport
 
 
 def test_missing_rdma_device_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(fabric.PROVIDER, "no such provider")
+    monkeypatch.setenv(fabric.PROVIDER_ENV, "no such provider")
     with closing(ZmqTransport(SERVER, JOB)) as transport, pytest.raises(ConfigError, match="No RDMA device found"):
-        transport.share(has_card=True)
+        transport.enable_zero_copy(use_rdma=True)

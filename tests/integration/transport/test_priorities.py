@@ -8,11 +8,11 @@ from threading import Event
 import numpy as np
 import pytest
 
-from ps.testing.peers import SERVER, WORKER, number_of, numbered, receive, receive_numbers, send
+from ps.testing.peers import SERVER, WORKER, number_of, numbered_message, receive, receive_numbers, send
 from ps.transport.base import Message
 from ps.transport.priorities import Backlog
 from ps.transport.zmq import ZmqTransport
-from ps.wire import PART_BYTES
+from ps.wire import CHUNK_BYTES
 
 MB = 1 << 20
 
@@ -24,10 +24,10 @@ def test_urgent_messages_overtake_backlog() -> None:
         endpoint = server.listen("tcp://127.0.0.1:0")
         with closing(ZmqTransport(WORKER, bytes(16), {SERVER: endpoint}.get)) as worker:
             for number in range(count):
-                message = numbered(number, [np.full(2 * MB, number, np.uint8)])
+                message = numbered_message(number, [np.full(2 * MB, number, np.uint8)])
                 message.priority = count - number
                 send(worker, SERVER, message)
-            send(worker, SERVER, numbered(count))
+            send(worker, SERVER, numbered_message(count))
             received = []
             for _ in range(count + 1):
                 message = receive(server)[1]
@@ -53,10 +53,10 @@ def test_message_backlogged_while_last_send_completes_is_still_sent(monkeypatch:
     with closing(ZmqTransport(SERVER, bytes(16))) as server:
         endpoint = server.listen("tcp://127.0.0.1:0")
         with closing(ZmqTransport(WORKER, bytes(16), {SERVER: endpoint}.get)) as worker:
-            send(worker, SERVER, numbered(0))
+            send(worker, SERVER, numbered_message(0))
             receive(server)
             for number in range(3):
-                message = numbered(number, [np.zeros(PART_BYTES, np.uint8)])
+                message = numbered_message(number, [np.zeros(CHUNK_BYTES, np.uint8)])
                 message.priority, message.on_sent = 1, completed.set
                 send(server, WORKER, message)
             assert receive_numbers(worker, 3) == {SERVER: [0, 1, 2]}

@@ -14,14 +14,14 @@ def test_release_in_forked_child_has_no_effect(sides: tuple[Side, Side]) -> None
     released: list[int] = []
     in_flight: list[Message] = []
     send_filled(sender, 1, in_flight.append, released)
-    received = receiver.peer.take(in_flight[0])
+    received = receiver.peer.receive(in_flight[0])
     assert received is not None
     if (child := os.fork()) == 0:
         received.release()
         os._exit(0)
     os.waitpid(child, 0)
-    sender.peer.look()
+    sender.peer.poll_acks()
     assert released == []
     received.release()
-    sender.peer.look()
+    sender.peer.poll_acks()
     assert released == [1]

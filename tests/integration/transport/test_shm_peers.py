@@ -11,9 +11,9 @@ from contextlib import closing, contextmanager
 import numpy as np
 import pytest
 
-from ps.testing.peers import DEADLINE_S, SERVER, Releases, attempts, number_of, numbered, receive, send
+from ps.testing.peers import DEADLINE_S, SERVER, ReleaseCounter, attempts, number_of, numbered_message, receive, send
 from ps.transport.base import Message
-from ps.transport.shm_region import PLACED_BYTES
+from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
 from ps.transport.zmq import ZmqTransport
 from ps.types import PeerId
 
@@ -23,15 +23,15 @@ OTHER = PeerId("worker:1")
 HOLDER_SCRIPT = """
 import sys
 import numpy as np
-from ps.testing.peers import SERVER, numbered, receive, send
+from ps.testing.peers import SERVER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
 transport = ZmqTransport("worker:1", bytes(16), lambda to: sys.argv[1])
-transport.share()
+transport.enable_zero_copy()
 number, held = 0, []
 while True:
     array = transport.empty(1 << 16, "int64")
     array[:] = number
-    send(transport, SERVER, numbered(number, [array]))
+    send(transport, SERVER, numbered_message(number, [array]))
     held.append(receive(transport))
     number += 1
 """
@@ -40,7 +40,7 @@ while True:
 @pytest.fixture
 def server() -> Iterator[ZmqTransport]:
     transport = ZmqTransport(SERVER, JOB)
-    transport.share()
+    transport.enable_zero_copy()
     yield transport
     transport.close()
 
@@ -55,9 +55,9 @@ def holder(server: ZmqTransport, endpoint: str) -> Iterator[subprocess.Popen[byt
 
 
 def shared_message(server: ZmqTransport, number: int, release: Callable[[], None] | None = None) -> Message:
-    array = server.empty(PLACED_BYTES, "int64")
+    array = server.empty(ZERO_COPY_MIN_BYTES, "int64")
     array[:] = number
-    return numbered(number, [array], release)
+    return numbered_message(number, [array], release)
 
 
 def test_killed_peer_releases_held_buffers_and_its_messages_stay_valid(server: ZmqTransport) -> None:
@@ -73,7 +73,7 @@ def test_killed_peer_releases_held_buffers_and_its_messages_stay_valid(server: Z
                 release_counts[number] += 1
 
             send(server, OTHER, shared_message(server, number, release))
-        assert server.is_read_by(OTHER)
+        assert server.is_zero_copy_reader(OTHER)
         receive(server)  # confirms that the child received the fifth message
         assert server.recv(0.0) is None
         held = release_counts.count(0)
@@ -84,7 +84,7 @@ def test_killed_peer_releases_held_buffers_and_its_messages_stay_valid(server: Z
         assert server.recv(0.0) is None
         if release_counts == [1] * 5:
             break
-    assert not server.is_read_by(OTHER)
+    assert not server.is_zero_copy_reader(OTHER)
     for number, message in enumerate(received):
         assert (message.buffers[0].view(np.int64) == number).all()
 
@@ -101,34 +101,34 @@ def test_restarted_peer_can_exchange_messages_immediately(server: ZmqTransport) 
 
 
 def test_peer_without_shared_memory_receives_copies(server: ZmqTransport) -> None:
-    endpoint, releases = server.listen("tcp://127.0.0.1:0"), Releases()
+    endpoint, releases = server.listen("tcp://127.0.0.1:0"), ReleaseCounter()
     worker = ZmqTransport(PeerId("worker:0"), JOB, lambda to: endpoint)
     try:
         for sender, receiver in ((worker, server), (server, worker)):
-            send(sender, receiver.address, numbered(0, [np.arange(1 << 16)]))
+            send(sender, receiver.address, numbered_message(0, [np.arange(1 << 16)]))
             assert (receive(receiver)[1].buffers[0].view(np.int64) == np.arange(1 << 16)).all()
         send(server, worker.address, releases.message())
         receive(worker)[1].release()
-        releases.wait_for_one_each(server)
-        assert not (server.is_read_by(PeerId("worker:0")) or worker.is_read_by(SERVER))
+        releases.assert_each_released_once(server)
+        assert not (server.is_zero_copy_reader(PeerId("worker:0")) or worker.is_zero_copy_reader(SERVER))
     finally:
         worker.close()
 
 
 def open_peer(address: str, endpoint: str) -> ZmqTransport:
     transport = ZmqTransport(PeerId(address), JOB, lambda to: endpoint)
-    transport.share()
+    transport.enable_zero_copy()
     return transport
 
 
 def handshake(server: ZmqTransport, worker: ZmqTransport, shares: bool = True) -> None:
     """Poll both transports until the handshake has reached the expected result."""
-    send(worker, SERVER, numbered(0))
+    send(worker, SERVER, numbered_message(0))
     receive(server)
     for _ in attempts("the handshake completes"):
         worker.recv(0.0)
         server.recv(0.0)
-        if worker.is_read_by(SERVER) is server.is_read_by(worker.address) is shares:
+        if worker.is_zero_copy_reader(SERVER) is server.is_zero_copy_reader(worker.address) is shares:
             return
 
 
@@ -142,7 +142,7 @@ def test_replacement_of_hung_peer_falls_back_to_socket(
         if reason == "cannot share":
             monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
         else:
-            monkeypatch.setattr("ps.transport.shm_peers.mapped", lambda *_: None)
+            monkeypatch.setattr("ps.transport.shm_peers.map_peer_region", lambda *_: None)
         with closing(open_peer("worker:1", endpoint)) as successor:
             handshake(server, successor, shares=False)
             send(server, OTHER, shared_message(server, 7))
@@ -162,7 +162,7 @@ def test_closed_peers_leak_no_file_descriptors(server: ZmqTransport) -> None:
         assert server.recv(0.0) is None
         if len(os.listdir("/proc/self/fd")) <= before + 1:  # the last `reader` object still holds its eventfd
             break
-    assert server.neighbours == 0
+    assert server.zero_copy_readers == 0
 
 
 def test_misaddressed_descriptor_triggers_new_handshake(server: ZmqTransport) -> None:

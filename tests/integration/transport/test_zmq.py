@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import zmq
 
-from ps.testing.peers import DEADLINE_S, SERVER, WORKER, number_of, numbered, receive, receive_numbers, send
+from ps.testing.peers import DEADLINE_S, SERVER, WORKER, number_of, numbered_message, receive, receive_numbers, send
 from ps.transport.base import Message
 from ps.transport.zmq import FRAME_BYTES_MAX, ZmqTransport
 from ps.types import PeerId
@@ -48,12 +48,12 @@ def test_busy_worker_receives_all_queued_messages(server: ZmqTransport) -> None:
     """The server queues more than the connection can buffer, then makes thousands of round trips with another peer."""
     endpoint, count = server.listen("tcp://127.0.0.1:0"), 60
     with closing(open_client(WORKER, endpoint)) as busy, closing(open_client(OTHER, endpoint)) as other:
-        send(busy, SERVER, numbered(0))
+        send(busy, SERVER, numbered_message(0))
         receive(server)
         for number in range(count):
-            send(server, WORKER, numbered(number, [np.full(1 << 20, number, np.uint8)]))
+            send(server, WORKER, numbered_message(number, [np.full(1 << 20, number, np.uint8)]))
         for number in range(3000):
-            send(other, SERVER, numbered(number))
+            send(other, SERVER, numbered_message(number))
             send(server, *receive(server))
             assert number_of(receive(other)[1]) == number
         assert receive_numbers(busy, count) == {SERVER: list(range(count))}
@@ -80,7 +80,7 @@ def test_tcp_keepalive_is_enabled_on_both_ends(server: ZmqTransport) -> None:
     """libzmq relies on the kernel to detect a dead host."""
     endpoint = server.listen("tcp://127.0.0.1:0")
     with closing(open_client(WORKER, endpoint)) as worker:
-        send(worker, SERVER, numbered(0))
+        send(worker, SERVER, numbered_message(0))
         send(server, *receive(server))
         receive(worker)
         assert timers(int(endpoint.rpartition(":")[2])) == [KEEPALIVE] * 2

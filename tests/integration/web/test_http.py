@@ -17,7 +17,7 @@ import pytest
 
 from ps.errors import ConfigError
 from ps.web import http as web
-from ps.web.http import HttpServer, Reply, Request, said
+from ps.web.http import HttpServer, Reply, Request, text_reply
 
 DEADLINE_S = 30.0
 
@@ -25,7 +25,7 @@ DEADLINE_S = 30.0
 def echo(request: Request) -> Reply:
     if request.path == "/broken":
         raise ZeroDivisionError
-    return said(f"{request.path} {sorted(request.query.items())}")
+    return text_reply(f"{request.path} {sorted(request.query.items())}")
 
 
 @pytest.fixture
@@ -145,8 +145,8 @@ def test_probe_is_answered_during_interpreter_shutdown() -> None:
     """Executor threads have exited by then, but a worker may still be flushing its last pushes."""
     script = """
 import atexit, http.client
-from ps.web.http import HttpServer, said
-server = HttpServer("127.0.0.1:0", lambda request: said("yes"))
+from ps.web.http import HttpServer, text_reply
+server = HttpServer("127.0.0.1:0", lambda request: text_reply("yes"))
 atexit.register(server.close)
 def ask():
     connection = http.client.HTTPConnection("127.0.0.1", server.port)

@@ -28,9 +28,9 @@ Values = dict[str, Array]
 BUNDLE: dict[str, tuple[int, ...]] = {"w": (3, 4), "b": (5,), "scale": (), "none": (0, 3)}  # one slice
 DOUBLE: dict[str, tuple[int, ...]] = {"double.w": (7, 2), "double.b": (3,)}  # one float64 slice
 LARGE: dict[str, tuple[int, ...]] = {"whole": (41, 100)}  # one slice; 16,400 bytes is too large to bundle
-CUT: dict[str, tuple[int, ...]] = {"cut": (70, 101)}  # split between rows
+ROW_SPLIT: dict[str, tuple[int, ...]] = {"cut": (70, 101)}  # split between rows
 WIDE: dict[str, tuple[int, ...]] = {"wide": (2, 4500)}  # split within rows
-GROUPS = (BUNDLE, DOUBLE, LARGE, CUT, WIDE)  # the parameters of a group are pushed together
+GROUPS = (BUNDLE, DOUBLE, LARGE, ROW_SPLIT, WIDE)  # the parameters of a group are pushed together
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class Problem:
             client.tick()
         return [*reads, client.pull()]
 
-    def one_process(self, spec: str, schedule_spec: str = "constant") -> list[Values]:
+    def reference_bsp(self, spec: str, schedule_spec: str = "constant") -> list[Values]:
         """Compute BSP in a single process, and return the parameters at every clock.
 
         Each clock takes one optimizer step per parameter with g = sum(dtype(weight) * g_k) / dtype(sum of weights),
@@ -149,7 +149,7 @@ class Problem:
             history.append(values)
         return history
 
-    def sequential(self, spec: str, schedule_spec: str = "constant") -> list[Values]:
+    def reference_sequential(self, spec: str, schedule_spec: str = "constant") -> list[Values]:
         """Compute sequential training for worker 0, one step per push, and return the parameters at every clock."""
         values, factor = self.initial(), schedule(schedule_spec).factor
         steps = {name: make_step(spec, value, self.options.get(name, Options())) for name, value in values.items()}

@@ -11,7 +11,7 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.keyspace import Options
 from ps.sim.links import LinkFaults
-from tests.sim.helpers import APPLY_S, FAULTS, same_bytes, simulate
+from tests.sim.helpers import APPLY_S, FAULTS, assert_bitwise_equal, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 
 OPTIMIZERS = (
@@ -44,10 +44,10 @@ def test_single_worker_matches_sequential_training_bitwise(seed: int, model: str
         faults=FAULTS if rng.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if rng.random() < 0.8 else 0.0,
         schedule="inverse_sqrt" if rng.random() < 0.3 and model == "async" else "constant",
     )  # fmt: skip
-    expected = problem.sequential(rule, run.sim.config.schedule)
+    expected = problem.reference_sequential(rule, run.sim.config.schedule)
     for clock, got in enumerate(run.results[0]):
-        same_bytes(run, got, expected[clock], f"read at clock {clock}")
-    same_bytes(run, run.final(), expected[-1], "servers")
+        assert_bitwise_equal(run, got, expected[clock], f"read at clock {clock}")
+    assert_bitwise_equal(run, run.final(), expected[-1], "servers")
 
 
 @pytest.mark.parametrize("rule", ["dcasgd:lam=0.5+sgd:lr=0.1", "staleness+momentum:lr=0.1,decay=0.8"])
@@ -56,7 +56,7 @@ def test_staleness_wrappers_do_not_affect_single_worker(seed: int, rule: str) ->
     """With one push per clock on fresh values, there is no staleness or drift to correct."""
     problem = Problem(seed, workers=1, clocks=6)
     run = simulate(problem.train, seed=seed, workers=1, consistency="async", optimizer=rule)
-    same_bytes(run, run.final(), problem.sequential(rule.partition("+")[2])[-1], "servers")
+    assert_bitwise_equal(run, run.final(), problem.reference_sequential(rule.partition("+")[2])[-1], "servers")
 
 
 def measure_staleness(seed: int, workers: int) -> list[int]:
@@ -95,8 +95,8 @@ def test_stalled_worker_does_not_block_others(seed: int) -> None:
             client.spend(1e5 if client.rank == 1 and clock == 2 else 0.01)
             client.push({"w": np.ones(3, np.float32)})
             client.tick()
-        return client._worker.port.now()
+        return client._worker.driver.now()
 
     run = simulate(train, seed=seed, consistency="async")
-    assert max(run.results[0], run.results[2]) < 10, run.say(f"finish times: {run.results}")
-    assert len(run.commits(0)) == 15, run.say(f"{len(run.commits(0))} commits")
+    assert max(run.results[0], run.results[2]) < 10, run.describe(f"finish times: {run.results}")
+    assert len(run.commits(0)) == 15, run.describe(f"{len(run.commits(0))} commits")

@@ -13,8 +13,8 @@ from ps.keyspace import Options
 from ps.optim import OPTIMIZERS, WRAPPERS
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from tests.cases import spread
-from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, same_bytes, simulate
+from tests.cases import sampled_product
+from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 
 # Cluster optimizer spec -> reference optimizer spec. Wrappers have no effect, because BSP has no staleness or drift.
@@ -43,15 +43,15 @@ def _small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace, "SLICE_ELEMENTS_MAX", SLICE_ELEMENTS)
 
 
-def check(run: Run, problem: Problem, spec: str, schedule: str = "constant") -> None:
+def check(run: SimulationResult, problem: Problem, spec: str, schedule: str = "constant") -> None:
     """Assert that every pull and the final server values match the reference bitwise."""
-    expected = problem.one_process(spec, schedule)
+    expected = problem.reference_bsp(spec, schedule)
     for rank, reads in enumerate(run.results):
         for clock, got in enumerate(reads):
             names = problem.pulls(rank, clock) if clock < problem.clocks else list(expected[-1])
             wanted = {name: expected[clock][name] for name in names}
-            same_bytes(run, got, wanted, f"worker {rank} at clock {clock}")
-    same_bytes(run, run.final(), expected[-1], "servers")
+            assert_bitwise_equal(run, got, wanted, f"worker {rank} at clock {clock}")
+    assert_bitwise_equal(run, run.final(), expected[-1], "servers")
 
 
 def test_cases_cover_every_optimizer_and_wrapper() -> None:
@@ -59,7 +59,7 @@ def test_cases_cover_every_optimizer_and_wrapper() -> None:
     assert names == {*OPTIMIZERS, *WRAPPERS}
 
 
-@pytest.mark.parametrize(("repeat", "rule", "workers"), spread(5, range(2), RULES, WORKERS))
+@pytest.mark.parametrize(("repeat", "rule", "workers"), sampled_product(5, range(2), RULES, WORKERS))
 def test_bsp_matches_single_process_bitwise(repeat: int, rule: str, workers: int) -> None:
     seed = (repeat * len(RULES) + list(RULES).index(rule)) * len(WORKERS) + WORKERS.index(workers)
     rng = np.random.default_rng(seed)
@@ -76,7 +76,7 @@ def test_bsp_matches_single_process_bitwise(repeat: int, rule: str, workers: int
         faults=FAULTS if rng.random() < 0.8 else LinkFaults(), apply_s=APPLY_S if rng.random() < 0.8 else 0.0,
     )  # fmt: skip
     check(run, problem, RULES[rule], schedule)
-    assert run.slices >= 9, run.say("expected the large parameters in several slices")
+    assert run.slices >= 9, run.describe("expected the large parameters in several slices")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -85,12 +85,12 @@ def test_bsp_commits_once_per_clock(seed: int) -> None:
     run = simulate(problem.train, seed=seed, optimizer="momentum:lr=0.1,decay=0.8")
     for slice_id in range(run.slices):
         commits = run.commits(slice_id)
-        assert [c.version for c in commits] == list(range(1, 7)), run.say(f"versions of slice {slice_id}")
+        assert [c.version for c in commits] == list(range(1, 7)), run.describe(f"versions of slice {slice_id}")
         for clock, commit in enumerate(commits):
             ranks = [push.worker for push in commit.contributions]
             expected = [rank for rank in range(3) for _ in problem.pushes(rank, clock)]
-            assert ranks == expected, run.say(f"slice {slice_id}, clock {clock}: contributions of {ranks}")
-            assert commit.staleness == 0 and not commit.late, run.say(f"slice {slice_id}, clock {clock}: {commit}")
+            assert ranks == expected, run.describe(f"slice {slice_id}, clock {clock}: contributions of {ranks}")
+            assert commit.staleness == 0 and not commit.late, run.describe(f"slice {slice_id}, clock {clock}: {commit}")
 
 
 def logistic_gradient(w: Array, x: Array, y: Array) -> Array:
@@ -124,4 +124,6 @@ def test_committed_gradient_matches_full_batch_gradient(seed: int) -> None:
     reads = run.results[0]
     for clock, (before, after) in enumerate(itertools.pairwise(reads)):
         want = before.astype(np.float64) - logistic_gradient(before, x, y)
-        assert relative(after, want) < 1e-6, run.say(f"clock {clock}: off by {relative(after, want):g} of its norm")
+        assert relative_error(after, want) < 1e-6, run.describe(
+            f"clock {clock}: off by {relative_error(after, want):g} of its norm"
+        )

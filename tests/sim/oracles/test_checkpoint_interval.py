@@ -11,19 +11,19 @@ import pytest
 
 import ps
 from ps.checkpoint.manifest import Manifest
-from ps.checkpoint.series import Series
+from ps.checkpoint.series import CheckpointSeries
 
 
 @pytest.fixture
 def checkpoint_clocks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The clock of every completed checkpoint, including those that are pruned later."""
-    clocks, finish = list[int](), Series.finish
+    clocks, finish = list[int](), CheckpointSeries.finish
 
-    def record(series: Series, manifest: Manifest) -> None:
+    def record(series: CheckpointSeries, manifest: Manifest) -> None:
         clocks.append(manifest.clock)
         finish(series, manifest)
 
-    monkeypatch.setattr(Series, "finish", record)
+    monkeypatch.setattr(CheckpointSeries, "finish", record)
     monkeypatch.setattr(os, "fsync", lambda handle: None)
     return clocks
 

@@ -13,8 +13,8 @@ from ps.client.client import Client
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array, worker_peer
-from tests.cases import spread
-from tests.sim.helpers import MODELS, ROUGH, Run, restart, simulate
+from tests.cases import sampled_product
+from tests.sim.helpers import HEAVY_FAULTS, MODELS, SimulationResult, restart, simulate
 
 EXAMPLES, EPOCHS, BATCH = 50, 3, 4
 NO_FAULTS = LinkFaults()
@@ -34,7 +34,7 @@ class CountingWorkload:
     def train(self, client: Client) -> Array:
         client.register({"count": np.zeros(EXAMPLES, np.float32), "small": np.zeros(1, np.float32)})
         for indices in ps.data.leased(EXAMPLES, client, batch=BATCH, epochs=EPOCHS, lease=3 * BATCH):
-            self.step_times.setdefault(client.rank, []).append(client._worker.port.now())
+            self.step_times.setdefault(client.rank, []).append(client._worker.driver.now())
             client.pull()
             client.spend(self.step_s(client.rank))
             grad = np.zeros(EXAMPLES, np.float32)
@@ -58,9 +58,9 @@ class CountingWorkload:
         self.step_s = paced
 
 
-def is_exhausted(run: Run) -> bool:
-    data = run.sim.controller.core.leases.sets["data"]
-    return data.is_over and data.examples * data.epochs == EXAMPLES * EPOCHS
+def is_exhausted(run: SimulationResult) -> bool:
+    data = run.sim.controller.core.leases.datasets["data"]
+    return data.is_complete and data.examples * data.epochs == EXAMPLES * EPOCHS
 
 
 @pytest.mark.parametrize("length", [0.05, 0.3])
@@ -94,12 +94,12 @@ def test_workers_end_at_same_clock_despite_outage(at: float, length: float) -> N
 ADDITIVE_MODELS = [model for model in MODELS if "local" not in model and "quorum" not in model]
 
 
-def check_counts(run: Run, deaths: int = 0) -> None:
+def check_counts(run: SimulationResult, deaths: int = 0) -> None:
     """Assert that every example counts once per epoch, allowing a bounded number of repeats for each failure."""
     count = np.rint(run.final()["count"])
-    assert count.min() >= EPOCHS, run.say(f"missed examples: {count}")
-    assert count.sum() <= EXAMPLES * EPOCHS + deaths * REPEATS_MAX, run.say(f"{count.sum()}: {count}")
-    assert is_exhausted(run), run.say("the dataset was not exhausted")
+    assert count.min() >= EPOCHS, run.describe(f"missed examples: {count}")
+    assert count.sum() <= EXAMPLES * EPOCHS + deaths * REPEATS_MAX, run.describe(f"{count.sum()}: {count}")
+    assert is_exhausted(run), run.describe("the dataset was not exhausted")
 
 
 @pytest.mark.parametrize("model", ADDITIVE_MODELS)
@@ -117,10 +117,10 @@ def test_faster_worker_takes_more_examples(model: str) -> None:
     run = simulate(workload.train, seed=1, workers=2, consistency=model, optimizer="add", faults=NO_FAULTS, apply_s=0)
     check_counts(run)
     if model != "ssp:staleness=3":  # SSP bounds the fast worker's lead
-        assert workload.processed[0] > 2.5 * workload.processed[1], run.say(f"{workload.processed}")
+        assert workload.processed[0] > 2.5 * workload.processed[1], run.describe(f"{workload.processed}")
 
 
-@pytest.mark.parametrize(("seed", "notice", "model"), spread(2, range(3), [True, False], ADDITIVE_MODELS))
+@pytest.mark.parametrize(("seed", "notice", "model"), sampled_product(2, range(3), [True, False], ADDITIVE_MODELS))
 def test_killed_workers_leases_are_reassigned(seed: int, notice: bool, model: str) -> None:
     """This includes a failure near the end, when the other workers have run out of examples."""
     workload, dead = CountingWorkload(), seed % 3
@@ -132,7 +132,9 @@ def test_killed_workers_leases_are_reassigned(seed: int, notice: bool, model: st
     check_counts(run, deaths=1)
 
 
-def run_with_restarts(workload: CountingWorkload, seed: int, model: str, on_worker_loss: str, deaths: int = 4) -> Run:
+def run_with_restarts(
+    workload: CountingWorkload, seed: int, model: str, on_worker_loss: str, deaths: int = 4
+) -> SimulationResult:
     """Run a job whose workers restart at random times, usually with pushes and ticks in flight."""
     rng = np.random.default_rng(seed)
 
@@ -141,19 +143,21 @@ def run_with_restarts(workload: CountingWorkload, seed: int, model: str, on_work
             restart(sim, int(rng.integers(3)), workload.train, at=0.4 * float(at), after=0.01)
 
     return simulate(
-        workload.train, seed=seed, consistency=model, optimizer="add", faults=ROUGH, apply_s=0.02,
+        workload.train, seed=seed, consistency=model, optimizer="add", faults=HEAVY_FAULTS, apply_s=0.02,
         on_worker_loss=on_worker_loss, plan=plan,
     )  # fmt: skip
 
 
 @pytest.mark.parametrize(
-    ("seed", "on_worker_loss", "model"), spread(5, range(SEEDS), ["drop", "wait"], ADDITIVE_MODELS)
+    ("seed", "on_worker_loss", "model"), sampled_product(5, range(SEEDS), ["drop", "wait"], ADDITIVE_MODELS)
 )
 def test_no_example_is_lost_under_random_restarts(seed: int, on_worker_loss: str, model: str) -> None:
     check_counts(run_with_restarts(CountingWorkload(), seed, model, on_worker_loss), deaths=4)
 
 
-@pytest.mark.parametrize(("seed", "on_worker_loss", "model"), spread(3, range(5), ["drop", "wait"], ADDITIVE_MODELS))
+@pytest.mark.parametrize(
+    ("seed", "on_worker_loss", "model"), sampled_product(3, range(5), ["drop", "wait"], ADDITIVE_MODELS)
+)
 def test_restarted_worker_resumes_leasing(seed: int, on_worker_loss: str, model: str) -> None:
     workload, dead = CountingWorkload(), seed % 3
 
@@ -165,7 +169,7 @@ def test_restarted_worker_resumes_leasing(seed: int, on_worker_loss: str, model:
         workload.train, seed=seed, consistency=model, optimizer="add", on_worker_loss=on_worker_loss, plan=plan
     )
     check_counts(run, deaths=1)
-    assert all(result is not None for result in run.results), run.say("a worker did not finish")
+    assert all(result is not None for result in run.results), run.describe("a worker did not finish")
 
 
 @pytest.mark.parametrize("model", [model for model in MODELS if model not in ADDITIVE_MODELS])
@@ -213,7 +217,7 @@ def test_idle_workers_do_not_fill_quorum(seed: int) -> None:
             client.tick()
 
     run = simulate(train, seed=seed, consistency="quorum:n=2", optimizer="add")
-    assert (np.rint(run.final()["count"]) == 1).all(), run.say(f"{run.final()['count']}")
+    assert (np.rint(run.final()["count"]) == 1).all(), run.describe(f"{run.final()['count']}")
 
 
 def test_weights_keep_mean_exact_for_short_batches() -> None:

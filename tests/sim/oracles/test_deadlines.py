@@ -12,13 +12,13 @@ import pytest
 import ps
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from tests.sim.helpers import Run, simulate
+from tests.sim.helpers import SimulationResult, simulate
 
 ONE: dict[str, Array] = {"w": np.ones(3, np.float32)}
 Train = Callable[[ps.Client], Any]
 
 
-def run(train: Train, **options: Any) -> Run:
+def run(train: Train, **options: Any) -> SimulationResult:
     defaults: dict[str, Any] = {"seed": 1, "workers": 3, "faults": LinkFaults(), "timeout_s": 5.0, "resend_s": 1.0}
     return simulate(train, **(defaults | options))
 

@@ -15,8 +15,8 @@ from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.sim.script_threads import Script
 from ps.types import Array, PeerId
-from tests.cases import spread
-from tests.sim.helpers import Run, restart, simulate
+from tests.cases import sampled_product
+from tests.sim.helpers import SimulationResult, restart, simulate
 
 ONE = np.ones(3, np.float32)
 LOCAL2 = "local:every=2,local_lr=1"
@@ -104,7 +104,7 @@ def test_overflowed_cache_is_reset_to_server_values(model: str) -> None:
         return float(client.pull()["a"].max())
 
     run = simulate(train, seed=1, workers=1, consistency=f"{model},local_lr=10", optimizer="sgd:lr=1")
-    assert run.results == [1.0] and (run.final()["a"] == 1).all(), run.say(f"{run.results}, {run.final()}")
+    assert run.results == [1.0] and (run.final()["a"] == 1).all(), run.describe(f"{run.results}, {run.final()}")
 
 
 @pytest.mark.filterwarnings("ignore:overflow encountered")
@@ -139,7 +139,7 @@ def test_barriers_open_after_a_restart() -> None:
         train, seed=1, on_worker_loss="wait", faults=LinkFaults(), timeout_s=20.0,
         plan=lambda sim: restart(sim, 1, train, at=0.3),
     )  # fmt: skip
-    assert run.results == [8, 8, 8], run.say(f"clocks {run.results}")
+    assert run.results == [8, 8, 8], run.describe(f"clocks {run.results}")
 
 
 def test_quorum_barrier_does_not_starve_slow_worker() -> None:
@@ -150,7 +150,7 @@ def test_quorum_barrier_does_not_starve_slow_worker() -> None:
         return make_train(15, lambda client, clock: client.barrier() if clock % 5 == 4 else client.spend(0.3))(client)
 
     run = simulate({0: train, 1: train, 2: slow}, seed=1, consistency="quorum:n=2", faults=LinkFaults(), timeout_s=20.0)
-    assert run.results == [15] * 3, run.say(f"clocks {run.results}")
+    assert run.results == [15] * 3, run.describe(f"clocks {run.results}")
 
 
 def test_late_joiner_learns_finished_epochs() -> None:
@@ -168,7 +168,7 @@ def test_late_joiner_learns_finished_epochs() -> None:
         sim.run_worker(3, train)
 
     run = simulate(train, seed=1, faults=LinkFaults(), plan=lambda sim: sim.spawn(PeerId("plan:0"), partial(join, sim)))
-    assert ended == dict.fromkeys(range(4), True), run.say(f"epoch 0 has ended for {ended}")
+    assert ended == dict.fromkeys(range(4), True), run.describe(f"epoch 0 has ended for {ended}")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -186,7 +186,7 @@ def test_set_lr_defaults_to_callers_clock(seed: int) -> None:
 
     run = simulate(train, seed=seed, faults=LinkFaults())
     rates = [commit.lr for commit in run.commits(0)]
-    assert rates == [0.1] * 3 + [0.5] * 3, run.say(f"rates {rates}")
+    assert rates == [0.1] * 3 + [0.5] * 3, run.describe(f"rates {rates}")
 
 
 def test_another_worker_initializes_when_rank_zero_dies() -> None:
@@ -197,7 +197,7 @@ def test_another_worker_initializes_when_rank_zero_dies() -> None:
             train, seed=step, servers=1, faults=LinkFaults(), timeout_s=5.0,
             plan=lambda sim, at=step * 5e-4: sim.at(at, lambda: sim.kill_worker(0)),  # type: ignore[misc]
         )  # fmt: skip
-        assert run.results[1:] == [3, 3], run.say(f"clocks {run.results}")
+        assert run.results[1:] == [3, 3], run.describe(f"clocks {run.results}")
 
 
 def test_fenced_worker_stops_job_even_if_error_is_caught() -> None:
@@ -208,7 +208,7 @@ def test_fenced_worker_stops_job_even_if_error_is_caught() -> None:
         for clock in range(5):
             client.pull()
             if (client.rank, clock) == (1, 2):
-                client._worker.pushing.push({"a": np.nan * ONE}, 1.0, True, 1.0)
+                client._worker.pusher.push({"a": np.nan * ONE}, 1.0, True, 1.0)
                 client.tick()
                 with pytest.raises(PeerError):
                     client.pull()
@@ -216,11 +216,11 @@ def test_fenced_worker_stops_job_even_if_error_is_caught() -> None:
             client.push({"a": ONE})
             client.tick()
 
-    run: Run = simulate(train, seed=1, faults=LinkFaults(), timeout_s=5.0, fails=True)
+    run: SimulationResult = simulate(train, seed=1, faults=LinkFaults(), timeout_s=5.0, fails=True)
     errors: list[BaseException | None] = [run.scripts[rank].error for rank in (0, 2)]
-    assert all(isinstance(error, StoppedError) for error in errors), run.say(f"{errors}")
+    assert all(isinstance(error, StoppedError) for error in errors), run.describe(f"{errors}")
     values: Array = run.final()["a"]
-    assert np.isfinite(values).all(), run.say(f"{values}")
+    assert np.isfinite(values).all(), run.describe(f"{values}")
 
 
 def test_restart_during_enrollment_gets_new_incarnation() -> None:
@@ -234,7 +234,9 @@ def test_restart_during_enrollment_gets_new_incarnation() -> None:
     simulate(train, seed=1, workers=1, on_worker_loss="wait", faults=LinkFaults(), plan=plan)
 
 
-@pytest.mark.parametrize(("seed", "model"), spread(3, range(8), ["async", "ssp:staleness=1", "downpour:push_every=2"]))
+@pytest.mark.parametrize(
+    ("seed", "model"), sampled_product(3, range(8), ["async", "ssp:staleness=1", "downpour:push_every=2"])
+)
 def test_restarted_worker_applies_each_clock_once(seed: int, model: str) -> None:
     """Includes a crash between an applied push and its tick. Each clock increments a separate element."""
     clocks = 6
@@ -258,4 +260,4 @@ def test_restarted_worker_applies_each_clock_once(seed: int, model: str) -> None
 
     run = simulate(train, seed=seed, optimizer="add", consistency=model, on_worker_loss="wait", plan=plan)
     for name, value in run.final().items():
-        assert (value == 1).all(), run.say(f"{name}: clocks counted {value.tolist()}")
+        assert (value == 1).all(), run.describe(f"{name}: clocks counted {value.tolist()}")

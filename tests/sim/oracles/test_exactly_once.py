@@ -16,8 +16,8 @@ from ps.client.client import Client
 from ps.sim.loop import Simulator
 from ps.transport.base import Message
 from ps.types import CONTROLLER, Array, PeerId
-from tests.cases import spread
-from tests.sim.helpers import MODELS, ROUGH, record_key, simulate
+from tests.cases import sampled_product
+from tests.sim.helpers import HEAVY_FAULTS, MODELS, record_key, simulate
 from tests.sim.oracles.problem import BUNDLE, DOUBLE, SLICE_ELEMENTS, Problem, Values
 
 OPTIMIZERS = ("sgd:lr=0.1", "momentum:lr=0.1,decay=0.8", "adam:lr=0.03", "dcasgd:lam=0.5+adagrad:lr=0.1")
@@ -38,7 +38,7 @@ def with_random_delays(problem: Problem, seed: int) -> Callable[[Client], list[V
     return train
 
 
-@pytest.mark.parametrize(("model", "optimizer"), spread(2, MODELS, OPTIMIZERS))
+@pytest.mark.parametrize(("model", "optimizer"), sampled_product(2, MODELS, OPTIMIZERS))
 def test_every_push_is_applied_once_under_heavy_faults(model: str, optimizer: str) -> None:
     """`simulate` checks push results, followers and buffers; this test adds the push counts."""
     seed = MODELS.index(model)
@@ -49,7 +49,7 @@ def test_every_push_is_applied_once_under_heavy_faults(model: str, optimizer: st
         servers=1 + seed % 2,
         consistency=model,
         optimizer=optimizer,
-        faults=ROUGH,
+        faults=HEAVY_FAULTS,
     )
     applied = Counter(
         (push.worker, push.seq, slice_id)
@@ -57,7 +57,7 @@ def test_every_push_is_applied_once_under_heavy_faults(model: str, optimizer: st
         for commit in run.commits(slice_id)
         for push in commit.contributions
     )
-    assert set(applied.values()) == {1}, run.say(f"applied: {applied.most_common(3)}")
+    assert set(applied.values()) == {1}, run.describe(f"applied: {applied.most_common(3)}")
     if model.partition(":")[0] in ("bsp", "ssp", "async"):
         pushed = Counter(
             (rank, slice_id)
@@ -68,7 +68,7 @@ def test_every_push_is_applied_once_under_heavy_faults(model: str, optimizer: st
             if set(group) <= set(push.names)
         )
         arrived = Counter((worker, slice_id) for worker, _, slice_id in applied)
-        assert arrived == pushed, run.say(f"pushed {pushed}, applied {arrived}")
+        assert arrived == pushed, run.describe(f"pushed {pushed}, applied {arrived}")
 
 
 @dataclass
@@ -110,14 +110,18 @@ def test_replaying_all_messages_changes_nothing(seed: int, model: str, optimizer
     ledgers = [server.shard.ledger.state() for server in run.servers]
     records = [len(log) for log in run.log]
     recorder.play(Random(seed))
-    assert [server.values.contents() for server in run.servers] == values, run.say("values changed by a replay")
-    assert [server.shard.ledger.state() for server in run.servers] == ledgers, run.say("ledger changed by a replay")
+    assert [server.values.contents() for server in run.servers] == values, run.describe("values changed by a replay")
+    assert [server.shard.ledger.state() for server in run.servers] == ledgers, run.describe(
+        "ledger changed by a replay"
+    )
     if "dcasgd" not in optimizer:  # dcasgd logs its reply to a duplicate pull, which changes no values
-        assert [len(log) for log in run.log] == records, run.say("records written by a replay")
-    assert not any(server._frames for server in run.servers), run.say("frames leaked by a replay")
+        assert [len(log) for log in run.log] == records, run.describe("records written by a replay")
+    assert not any(server._frames for server in run.servers), run.describe("frames leaked by a replay")
 
 
-@pytest.mark.parametrize(("model", "optimizer"), spread(2, ["async", "ssp:staleness=1", "bsp"], ["add", "sgd:lr=0.5"]))
+@pytest.mark.parametrize(
+    ("model", "optimizer"), sampled_product(2, ["async", "ssp:staleness=1", "bsp"], ["add", "sgd:lr=0.5"])
+)
 def test_additive_updates_are_order_independent(model: str, optimizer: str) -> None:
     """Multiples of 1/32 and power-of-two learning rates make sums exact, so all schedules agree bitwise."""
 
@@ -134,7 +138,7 @@ def test_additive_updates_are_order_independent(model: str, optimizer: str) -> N
     seeds_by_result: dict[bytes, list[int]] = {}
     orders: set[tuple[Any, ...]] = set()
     for seed in range(4):
-        run = simulate(train, seed=seed, workers=4, consistency=model, optimizer=optimizer, faults=ROUGH)
+        run = simulate(train, seed=seed, workers=4, consistency=model, optimizer=optimizer, faults=HEAVY_FAULTS)
         seeds_by_result.setdefault(b"".join(value.tobytes() for value in run.final().values()), []).append(seed)
         orders.add(tuple((c.slice, p.worker, p.seq) for c in run.all_commits for p in c.contributions))
     assert len(seeds_by_result) == 1, f"{model}, {optimizer}: seeds grouped by result: {list(seeds_by_result.values())}"
@@ -163,12 +167,12 @@ def test_reply_versions_and_clocks_are_monotonic(seed: int, model: str) -> None:
             client.tick()
         return violations
 
-    run = simulate(train, seed=seed, workers=4, consistency=model, faults=ROUGH)
-    assert run.results == [0] * 4, run.say(f"violations per worker: {run.results}")
+    run = simulate(train, seed=seed, workers=4, consistency=model, faults=HEAVY_FAULTS)
+    assert run.results == [0] * 4, run.describe(f"violations per worker: {run.results}")
 
 
 @pytest.mark.parametrize(
-    ("model", "optimizer"), spread(2, MODELS, ["momentum:lr=0.1,decay=0.8", "dcasgd:lam=0.5+sgd:lr=0.1"])
+    ("model", "optimizer"), sampled_product(2, MODELS, ["momentum:lr=0.1,decay=0.8", "dcasgd:lam=0.5+sgd:lr=0.1"])
 )
 def test_same_seed_reproduces_log_and_values(model: str, optimizer: str) -> None:
     seed = MODELS.index(model)

@@ -11,26 +11,26 @@ import pytest
 
 from ps.client.client import Client
 from ps.cluster.local import LocalCluster
-from ps.compression.cost import SCHEMES, Machine, factor_bytes, step_s
-from ps.compression.factor_step import told_bytes
+from ps.compression.cost import SCHEMES, HardwareProfile, factor_bytes, step_s
+from ps.compression.factor_step import descriptor_bytes
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
-from ps.messages import Factored
+from ps.messages import PeerFactors
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.sim.network import Host, Network
 from ps.types import Array, Clock, WorkerId, worker_peer
 from ps.worker.core.actions import PushEntry
-from ps.worker.encoding.factor_choice import DenseOrFactors
-from ps.worker.io.factor_broadcast import Broadcast
-from tests.cases import spread
-from tests.sim.helpers import ROUGH, Run, restart, same_bytes, simulate
+from ps.worker.encoding.factor_choice import SchemeSelector
+from ps.worker.io.factor_broadcast import FactorBroadcast
+from tests.cases import sampled_product
+from tests.sim.helpers import HEAVY_FAULTS, SimulationResult, assert_bitwise_equal, restart, simulate
 
 SHAPES = {"in": (96, 64), "out": (80, 96)}  # a slice each
 CLOCKS = 8
-SLOW = Machine(link_bytes_per_s=1e5, server_flops=float("inf"))  # makes the cost model minimize bytes
+SLOW = HardwareProfile(link_bytes_per_s=1e5, server_flops=float("inf"))  # makes the cost model minimize bytes
 NO_FAULTS = LinkFaults()
-LINKS = {"calm": NO_FAULTS, "rough": ROUGH}
+LINKS = {"calm": NO_FAULTS, "rough": HEAVY_FAULTS}
 OPTIMIZERS = ["sgd:lr=0.1,weight_decay=0.01", "momentum:lr=0.05,decay=0.9", "adam:lr=0.01", "add"]
 Values = dict[str, Array]
 
@@ -58,29 +58,29 @@ def train(client: Client, clocks: int = CLOCKS) -> list[Values]:
     return seen
 
 
-def assert_same(run: Run, baseline: Run, label: str) -> None:
-    same_bytes(run, run.final(), baseline.final(), label)
+def assert_same(run: SimulationResult, baseline: SimulationResult, label: str) -> None:
+    assert_bitwise_equal(run, run.final(), baseline.final(), label)
     for rank, seen in enumerate(run.results):
         for values, expected in zip(reversed(seen), reversed(baseline.results[rank]), strict=False):
-            same_bytes(run, values, expected, f"{label}, worker {rank}")
+            assert_bitwise_equal(run, values, expected, f"{label}, worker {rank}")
 
 
 @pytest.fixture
 def steps(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """A list that records the slice id of every commit that a worker reproduces locally."""
     slice_ids: list[int] = []
-    step = Broadcast.step
+    step = FactorBroadcast.step
 
-    def recording_step(self: Broadcast, slice_id: int, frame: Array) -> Any:
+    def recording_step(self: FactorBroadcast, slice_id: int, frame: Array) -> Any:
         slice_ids.append(slice_id)
         return step(self, slice_id, frame)
 
-    monkeypatch.setattr(Broadcast, "step", recording_step)
+    monkeypatch.setattr(FactorBroadcast, "step", recording_step)
     return slice_ids
 
 
 @pytest.mark.parametrize(
-    ("links", "optimizer", "servers", "workers"), spread(2, ["calm", "rough"], OPTIMIZERS, [1, 3], [2, 4])
+    ("links", "optimizer", "servers", "workers"), sampled_product(2, ["calm", "rough"], OPTIMIZERS, [1, 3], [2, 4])
 )
 def test_broadcast_matches_server_path_bitwise(
     links: str, optimizer: str, servers: int, workers: int, steps: list[int]
@@ -109,9 +109,9 @@ def test_factors_from_dead_incarnation_are_not_reused(
 
     After the restart, it reuses the sequence number for different factors, whose broadcast is lost.
     """
-    share = Broadcast.share
+    share = FactorBroadcast.share
 
-    def drop_after_restart(self: Broadcast, entry: PushEntry) -> None:
+    def drop_after_restart(self: FactorBroadcast, entry: PushEntry) -> None:
         if self._worker.incarnation == 1:
             share(self, entry)
 
@@ -126,7 +126,7 @@ def test_factors_from_dead_incarnation_are_not_reused(
             seen.append(client.pull())
         return seen
 
-    monkeypatch.setattr(Broadcast, "share", drop_after_restart)
+    monkeypatch.setattr(FactorBroadcast, "share", drop_after_restart)
     plan = partial(restart, rank=1, train=train_differently_after_restart, at=1.0)
     run = simulate(
         train_differently_after_restart,
@@ -138,7 +138,7 @@ def test_factors_from_dead_incarnation_are_not_reused(
         plan=plan,
     )
     for seen in run.results:
-        same_bytes(run, seen[-1], run.final(), "values")
+        assert_bitwise_equal(run, seen[-1], run.final(), "values")
 
 
 def test_training_continues_after_permanent_worker_loss(steps: list[int]) -> None:
@@ -148,7 +148,7 @@ def test_training_continues_after_permanent_worker_loss(steps: list[int]) -> Non
     first, lost, last = run.results
     assert lost is None and steps
     for seen in (first, last):
-        same_bytes(run, seen[-1], run.final(), "values")
+        assert_bitwise_equal(run, seen[-1], run.final(), "values")
 
 
 def test_late_joiner_takes_part_in_broadcast(steps: list[int]) -> None:
@@ -161,7 +161,7 @@ def test_late_joiner_takes_part_in_broadcast(steps: list[int]) -> None:
     joined = run.results[2]
     assert len(joined) > 3 and steps
     for seen in run.results:
-        same_bytes(run, seen[-1], run.final(), "values")
+        assert_bitwise_equal(run, seen[-1], run.final(), "values")
 
 
 def test_malformed_factors_raise_descriptive_error() -> None:
@@ -170,7 +170,7 @@ def test_malformed_factors_raise_descriptive_error() -> None:
     def send_malformed(client: Client) -> str:
         client.register({"in": np.zeros(SHAPES["in"], np.float32)})
         if client.rank == 0:
-            body = Factored(WorkerId(0), 1, Clock(0), [0], [1], [1])
+            body = PeerFactors(WorkerId(0), 1, Clock(0), [0], [1], [1])
             client._worker.outbox.send(worker_peer(1), body, [np.zeros(9, np.uint8)] * 2, lambda: None)
             client._worker.outbox.flush()
             return ""
@@ -213,7 +213,7 @@ def test_traffic_matches_cost_formulas(servers: int, workers: int) -> None:
     for totals in run.results:
         assert totals[0].tolist() == [pushed, others, others, 3 * dense_bytes]
         for before, after in pairwise(totals):
-            assert (after - before).tolist() == [pushed, others, others, 2 * told_bytes(workers)]
+            assert (after - before).tolist() == [pushed, others, others, 2 * descriptor_bytes(workers)]
 
 
 @pytest.mark.parametrize(("k", "workers", "servers"), [(4, 2, 1), (4, 4, 2), (64, 4, 4), (200, 6, 3)])
@@ -230,14 +230,14 @@ def test_cost_model_selects_fastest_scheme(k: int, workers: int, servers: int, m
         return client.now - started_at
 
     def seconds(scheme: str) -> float:
-        monkeypatch.setattr(DenseOrFactors, "_cheapest_scheme", lambda *_: (scheme, "forced by the test"))
+        monkeypatch.setattr(SchemeSelector, "_cheapest_scheme", lambda *_: (scheme, "forced by the test"))
         options: dict[str, Any] = {"slice_elements": side * side // servers, "factors": "workers"}
         network = Network(worker=Host(rate), server=Host(rate))
         with LocalCluster(servers, workers, seed=1, network=network, **options) as cluster:
             return max(cluster.run(step))
 
     measured = {scheme: seconds(scheme) for scheme in SCHEMES}
-    link = Machine(rate / max(1, workers / servers), float("inf"))
+    link = HardwareProfile(rate / max(1, workers / servers), float("inf"))
     predicted = step_s(
         k, side, side, workers=workers, shards=servers, slices=servers, dense_bytes=4 * side**2, machine=link
     )
@@ -250,7 +250,7 @@ def test_slow_link_extends_wait_for_factors() -> None:
 
     def step(client: Client) -> Array:
         client.register({"w": np.zeros((2048, 64), np.float32)})
-        client._worker.link = 1e6  # stand-in for the bandwidth probe
+        client._worker.bandwidth = 1e6  # stand-in for the bandwidth probe
         client._worker.schemes.machine = SLOW
         u, v = (np.ones((16, n), np.float32) for n in (2048, 64))
         for _ in range(4):
@@ -260,4 +260,4 @@ def test_slow_link_extends_wait_for_factors() -> None:
 
     options: dict[str, Any] = {"slice_elements": 1 << 14, "factors": "workers", "resend_s": 0.05}
     with LocalCluster(8, 4, seed=1, network=Network(worker=Host(1e6), server=Host(1e6)), **options) as cluster:
-        assert [nbytes[-1] for nbytes in cluster.run(step)] == [8 * told_bytes(4)] * 4
+        assert [nbytes[-1] for nbytes in cluster.run(step)] == [8 * descriptor_bytes(4)] * 4

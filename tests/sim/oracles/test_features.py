@@ -8,7 +8,17 @@ import numpy as np
 import pytest
 
 from ps.client.client import Client
-from ps.messages import Factored, Leased, Mail, MailHad, Partner, PartnerOver, Place, Values, Withheld
+from ps.messages import (
+    LeaseDeferred,
+    LeaseGranted,
+    P2PAck,
+    P2PMessage,
+    PeerEnded,
+    PeerFactors,
+    PeerStarted,
+    PlaceSlices,
+    PullReply,
+)
 from tests.sim.helpers import simulate
 
 
@@ -22,8 +32,8 @@ def registered(client: Client) -> tuple[set[type], int]:
     ("options", "handled", "timers"),
     [
         ({}, set(), 0),
-        ({"parts": 2}, {Partner, PartnerOver, Place, Mail, MailHad}, 1),
-        ({"factors": "workers"}, {Partner, PartnerOver, Values, Factored}, 1),
+        ({"parts": 2}, {PeerStarted, PeerEnded, PlaceSlices, P2PMessage, P2PAck}, 1),
+        ({"factors": "workers"}, {PeerStarted, PeerEnded, PullReply, PeerFactors}, 1),
     ],
 )
 def test_only_configured_features_are_registered(options: dict[str, Any], handled: set[type], timers: int) -> None:
@@ -38,4 +48,4 @@ def test_probe_unregisters_and_datasets_share_lease_handlers() -> None:
             assert client.leases(name, 100, 1, size).take(5.0) == (0, size)
         return registered(client)
 
-    assert simulate(train, seed=1, workers=1).results == [({Leased, Withheld}, 0)]
+    assert simulate(train, seed=1, workers=1).results == [({LeaseGranted, LeaseDeferred}, 0)]

@@ -13,8 +13,8 @@ from ps.client.client import Client
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array
-from tests.cases import spread
-from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, restart, same_bytes, simulate
+from tests.cases import sampled_product
+from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, restart, simulate
 
 # one slice each, assigned to fragments round-robin
 SHAPES = {"a": (3, 4), "b": (5,), "c": (2, 2), "d": (7,), "e": (1,)}
@@ -83,7 +83,7 @@ class Problem:
         reads[client.clock] = client.pull()
         return reads
 
-    def run(self, **options: object) -> Run:
+    def run(self, **options: object) -> SimulationResult:
         return simulate(
             self.train, seed=self.seed, workers=len(self.clocks), consistency=self.consistency,
             optimizer=f"nesterov:lr={OUTER},decay={MU}", **options,  # type: ignore[arg-type]
@@ -158,17 +158,17 @@ class Reference:
             self.anchor[rank][name] = values
 
 
-def check(run: Run, reference: Reference, results: Sequence[dict[int, Values]]) -> None:
+def check(run: SimulationResult, reference: Reference, results: Sequence[dict[int, Values]]) -> None:
     for rank, reads in enumerate(results):
         for clock, values in reads.items():
             assert_close(run, values, reference.reads[rank][clock], f"worker {rank} at clock {clock}")
     assert_close(run, run.final(), reference.theta, "servers")
 
 
-def assert_close(run: Run, got: Values, want: Values, where: str) -> None:
+def assert_close(run: SimulationResult, got: Values, want: Values, where: str) -> None:
     for name in SHAPES:
-        error = relative(got[name], want[name])
-        assert error < 1e-12, run.say(f"{where}: {name}: off by {error:g}")
+        error = relative_error(got[name], want[name])
+        assert error < 1e-12, run.describe(f"{where}: {name}: off by {error:g}")
 
 
 # ---- reference runs - -----------------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ def test_slow_worker_takes_fraction_of_steps(problem: Problem) -> None:
     run = problem.run(faults=FAULTS)
     check(run, Reference(problem), run.results)
     steps = [len(reads) - 1 for reads in run.results]
-    assert min(steps) < 16 and max(steps) == 16, run.say(f"steps: {steps}")
+    assert min(steps) < 16 and max(steps) == 16, run.describe(f"steps: {steps}")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -238,13 +238,13 @@ def test_single_fragment_without_overlap_matches_diloco_bitwise(seed: int) -> No
         problem.train, seed=seed, workers=2, consistency=f"local:every=4,local_lr={LR}",
         optimizer=f"nesterov:lr={OUTER},decay={MU}",
     )  # fmt: skip
-    same_bytes(run, run.final(), diloco.final(), "servers")
+    assert_bitwise_equal(run, run.final(), diloco.final(), "servers")
 
 
 # ---- restarts -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("overlap", "crash_clock", "servers"), spread(3, [0, 1], [2, 5, 7, 8], [1, 2, 3]))
+@pytest.mark.parametrize(("overlap", "crash_clock", "servers"), sampled_product(3, [0, 1], [2, 5, 7, 8], [1, 2, 3]))
 def test_restarted_worker_resumes_from_last_exchange(overlap: int, crash_clock: int, servers: int) -> None:
     """The worker's local steps in all unfinished rounds are lost, because no server has them."""
     problem = Problem(crash_clock, (12, 12, 12), every=8, fragments=4, overlap=overlap, mix=0.5 * overlap)

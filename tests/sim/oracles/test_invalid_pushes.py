@@ -48,15 +48,17 @@ def test_nonfinite_push_is_dropped_and_reported(
     with caplog.at_level(logging.WARNING, "ps"):
         run = simulate(train, seed=seed, workers=workers, consistency=model, optimizer="add")
     results, counts = zip(*run.results, strict=True)
-    assert counts == (0, 1), run.say(f"counted {counts}")
-    assert isinstance(results[1][0], Refused) and "b" in results[1][0].reason, run.say(f"result {results[1]}")
-    assert "worker 1" in caplog.text and "clock 2" in caplog.text and " b" in caplog.text, run.say(caplog.text)
-    assert run.counted("nonfinite_pushes") == 0, run.say("the non-finite push reached a server")
+    assert counts == (0, 1), run.describe(f"counted {counts}")
+    assert isinstance(results[1][0], Refused) and "b" in results[1][0].reason, run.describe(f"result {results[1]}")
+    assert "worker 1" in caplog.text and "clock 2" in caplog.text and " b" in caplog.text, run.describe(caplog.text)
+    assert run.counter_total("nonfinite_pushes") == 0, run.describe("the non-finite push reached a server")
     if model.partition(":")[0] in ("bsp", "ssp", "async"):
         expected = np.ones((workers, clocks), np.float32)
         expected[1, 2] = 0
-        assert (run.final()["w"] == expected).all(), run.say(f"updates: {run.final()['w']}")
-    assert all(np.isfinite(value).all() for value in run.final().values()), run.say("non-finite values on a server")
+        assert (run.final()["w"] == expected).all(), run.describe(f"updates: {run.final()['w']}")
+    assert all(np.isfinite(value).all() for value in run.final().values()), run.describe(
+        "non-finite values on a server"
+    )
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "ssp:staleness=1", "quorum:n=1"])
@@ -69,7 +71,7 @@ def test_server_rejects_nonfinite_frame_and_fences_worker(model: str) -> None:
         for clock in range(4):
             client.pull()
             if (client.rank, clock) == (1, 2):
-                client._worker.pushing.push({"w": np.full(5, np.nan, np.float32)}, 1.0, True, 1.0)
+                client._worker.pusher.push({"w": np.full(5, np.nan, np.float32)}, 1.0, True, 1.0)
                 client.tick()
                 with pytest.raises(PeerError) as caught:
                     client.pull()
@@ -79,10 +81,10 @@ def test_server_rejects_nonfinite_frame_and_fences_worker(model: str) -> None:
             client.tick()
 
     run = simulate(train, seed=3, workers=2, consistency=model, optimizer="add", faults=LinkFaults(), fails=True)
-    assert run.counted("nonfinite_pushes") == 1, run.say(f"counted {run.counted('nonfinite_pushes')}")
-    assert "worker 1" in errors[0] and "'w'" in errors[0] and "fenced" in errors[0], run.say(errors[0])
-    assert np.isfinite(run.final()["w"]).all(), run.say(f"values {run.final()['w']}")
-    assert not run.scripts[0].error or "worker 1" in str(run.scripts[0].error), run.say(str(run.scripts[0].error))
+    assert run.counter_total("nonfinite_pushes") == 1, run.describe(f"counted {run.counter_total('nonfinite_pushes')}")
+    assert "worker 1" in errors[0] and "'w'" in errors[0] and "fenced" in errors[0], run.describe(errors[0])
+    assert np.isfinite(run.final()["w"]).all(), run.describe(f"values {run.final()['w']}")
+    assert not run.scripts[0].error or "worker 1" in str(run.scripts[0].error), run.describe(str(run.scripts[0].error))
 
 
 def test_malformed_frames_from_unknown_peer_are_harmless() -> None:
@@ -119,6 +121,8 @@ def test_malformed_frames_from_unknown_peer_are_harmless() -> None:
     run = simulate(
         {0: train}, seed=1, workers=1, servers=1, consistency="async", optimizer="add", faults=LinkFaults(), plan=plan
     )
-    assert (run.final()["w"] == 5).all(), run.say(f"values {run.final()['w']}")
-    assert run.counted("rejected_messages") >= 3, run.say(f"{run.counted('rejected_messages')} rejected")
+    assert (run.final()["w"] == 5).all(), run.describe(f"values {run.final()['w']}")
+    assert run.counter_total("rejected_messages") >= 3, run.describe(
+        f"{run.counter_total('rejected_messages')} rejected"
+    )
     assert run.sim.scripts[worker_peer(0)].error is None

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 import ps
-from ps.server.lbfgs import Vectors
+from ps.server.lbfgs import LbfgsVectors
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.transport.base import Message
 from ps.types import Array, PeerId
-from tests.minimising import ROWS, SHAPES, SIZE, Loss, by_name, flat, logistic, reference
-from tests.sim.helpers import ROUGH, Plan, Run, restart, simulate
+from tests.lbfgs_reference import ROWS, SHAPES, SIZE, Loss, flatten, logistic, reference_lbfgs, unflatten
+from tests.sim.helpers import HEAVY_FAULTS, Plan, SimulationResult, restart, simulate
 
 FROZEN = {"frozen": ps.Options(frozen=True)}
 
@@ -33,17 +33,19 @@ class Workload:
     def train(self, client: ps.Client) -> tuple[Any, Array]:
         def gradient(values: dict[str, Array], rows: Array) -> tuple[float, dict[str, Array]]:
             client.spend(0.5 if client.rank == self.slow else 0.01)
-            point = flat(values)
+            point = flatten(values)
             self.points.setdefault(point.tobytes(), point)
             total, grad = self.loss(point, rows)
-            return total, by_name(grad)
+            return total, unflatten(grad)
 
-        client.register(by_name(np.zeros(SIZE)), dict.fromkeys(SHAPES, ps.Options(slice_elements=1024)))
+        client.register(unflatten(np.zeros(SIZE)), dict.fromkeys(SHAPES, ps.Options(slice_elements=1024)))
         minimum = client.minimise(gradient, ROWS, **self.options)
-        return minimum, flat(client.pull())
+        return minimum, flatten(client.pull())
 
 
-def run(seed: int, slow: int = -1, options: dict[str, Any] | None = None, **sim_options: Any) -> tuple[Run, Workload]:
+def run(
+    seed: int, slow: int = -1, options: dict[str, Any] | None = None, **sim_options: Any
+) -> tuple[SimulationResult, Workload]:
     workload = Workload(
         logistic(seed), {"steps": 12, "tolerance": 0.0, "portion": 17, "memory": 4, **(options or {})}, slow
     )
@@ -53,7 +55,7 @@ def run(seed: int, slow: int = -1, options: dict[str, Any] | None = None, **sim_
 @pytest.mark.parametrize(("servers", "workers", "slow"), [(1, 1, -1), (3, 1, -1), (1, 4, -1), (3, 4, -1), (3, 4, 1)])
 def test_iterates_match_single_machine_reference(servers: int, workers: int, slow: int) -> None:
     result, workload = run(3, slow, servers=servers, workers=workers)
-    points, losses = reference(workload.loss, 12, 4)
+    points, losses = reference_lbfgs(workload.loss, 12, 4)
     assert len(workload.points) == len(points) > 13, "the problem must trigger backtracking"
     for actual, expected in zip(workload.points.values(), points, strict=True):
         np.testing.assert_allclose(actual, expected, rtol=1e-6, atol=1e-9)
@@ -78,14 +80,14 @@ def test_result_is_bitwise_independent_of_work_assignment() -> None:
     short = {"steps": 6}
     baseline, workload = run(5, options=short)
     cases: list[tuple[Plan | None, dict[str, Any]]] = [
-        (None, {"faults": ROUGH}), (None, {"slow": 0}), (None, {"workers": 1}),
+        (None, {"faults": HEAVY_FAULTS}), (None, {"slow": 0}), (None, {"workers": 1}),
         (kill, {}), (restart_worker, {}), (restart_worker, {"on_worker_loss": "wait"}), (join, {}),
     ]  # fmt: skip
     for plan, sim_options in cases:
         result, workload = run(5, options=short, plan=plan, **sim_options)
         (minimum, pulled), (first, expected) = result.results[0], baseline.results[0]
         assert result.sim.now > 1.2 or plan is None, "the run ended before the planned event"
-        assert (minimum, pulled.tobytes()) == (first, expected.tobytes()), result.say(f"{plan}, {sim_options}")
+        assert (minimum, pulled.tobytes()) == (first, expected.tobytes()), result.describe(f"{plan}, {sim_options}")
 
 
 def test_controller_receives_no_vectors() -> None:
@@ -112,13 +114,13 @@ def test_straggler_does_not_delay_single_work_item() -> None:
 
 
 def test_worker_fetches_each_point_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent, send = list[tuple[PeerId, int, int]](), Vectors._send
+    sent, send = list[tuple[PeerId, int, int]](), LbfgsVectors._send
 
-    def recording_send(self: Vectors, to: PeerId, point: int) -> None:
+    def recording_send(self: LbfgsVectors, to: PeerId, point: int) -> None:
         sent.append((to, point, self._shard))
         send(self, to, point)
 
-    monkeypatch.setattr(Vectors, "_send", recording_send)
+    monkeypatch.setattr(LbfgsVectors, "_send", recording_send)
     _, workload = run(1, faults=LinkFaults(), options={"portion": 5})
     assert len(set(sent)) == len(sent) > 2 * len(workload.points)
 
@@ -164,7 +166,7 @@ def test_stopped_run_keeps_best_point() -> None:
         sim.at(1.5, lambda: sim.stop("enough", failed=False))
 
     result, workload = run(4, options={"steps": 1000}, plan=stop)
-    points, losses = reference(workload.loss, 12, 4)
+    points, losses = reference_lbfgs(workload.loss, 12, 4)
     for minimum, pulled in result.results:
         assert minimum.why == "the run was stopped" and 0 < minimum.steps < 12
         assert minimum.loss == pytest.approx(losses[minimum.steps])
@@ -182,23 +184,23 @@ def test_interrupted_call_can_be_retried() -> None:
             work_items.append(int(rows[0]))
             if len(work_items) == 20:
                 raise InterruptedError
-            total, grad = loss(flat(values), rows)
-            return total, by_name(grad)
+            total, grad = loss(flatten(values), rows)
+            return total, unflatten(grad)
 
         loss = logistic(2)
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         with pytest.raises(InterruptedError):
             client.minimise(gradient, ROWS, steps=3, portion=17, tolerance=0)
         minimum = client.minimise(gradient, ROWS, steps=3, portion=17, tolerance=0)
         return minimum.loss
 
-    _, losses = reference(logistic(2), 3, 10)
+    _, losses = reference_lbfgs(logistic(2), 3, 10)
     assert simulate(train, seed=3, workers=1).results == [pytest.approx(losses[-1])]
 
 
 def test_minimization_continues_after_worker_leaves() -> None:
     def leave(sim: Simulator) -> None:
-        sim.at(1.0, lambda: setattr(clients[1]._worker, "leaves", True))  # as the SIGTERM handler does
+        sim.at(1.0, lambda: setattr(clients[1]._worker, "is_leaving", True))  # as the SIGTERM handler does
 
     def train(client: ps.Client) -> Any:
         clients[client.rank] = client
@@ -206,7 +208,7 @@ def test_minimization_continues_after_worker_leaves() -> None:
 
     clients, workload = dict[int, ps.Client](), Workload(logistic(5), {"steps": 6, "tolerance": 0.0, "portion": 17})
     result = simulate(train, seed=5, plan=leave)
-    _, losses = reference(workload.loss, 6, 10)
+    _, losses = reference_lbfgs(workload.loss, 6, 10)
     assert [minimum.why for minimum, _ in result.results] == [
         "reached the limit of 6 steps", "this worker was asked to leave", "reached the limit of 6 steps",
     ]  # fmt: skip
@@ -235,23 +237,23 @@ def test_losing_all_workers_fails_job() -> None:
 
 def test_resume_restarts_unfinished_minimization(tmp_path: Path) -> None:
     def train(client: ps.Client, points_max: int = 1000) -> tuple[Any, bytes]:
-        client.register(by_name(np.zeros(SIZE)))
+        client.register(unflatten(np.zeros(SIZE)))
         while client.clock < 3:
-            client.push_pull(by_name(np.full(SIZE, 0.01)))
+            client.push_pull(unflatten(np.full(SIZE, 0.01)))
         points = set[bytes]()
 
         def gradient(values: dict[str, Array], rows: Array) -> tuple[float, dict[str, Array]]:
             client.spend(0.01)
-            points.add(flat(values).tobytes())
+            points.add(flatten(values).tobytes())
             if len(points) > points_max:
                 raise InterruptedError
-            total, grad = loss(flat(values), rows)
-            return total, by_name(grad)
+            total, grad = loss(flatten(values), rows)
+            return total, unflatten(grad)
 
         loss = logistic(1)
         minimum = client.minimise(gradient, ROWS, steps=6, portion=20)
-        client.push_pull(by_name(np.zeros(SIZE)))
-        return minimum, flat(client.pull()).tobytes()
+        client.push_pull(unflatten(np.zeros(SIZE)))
+        return minimum, flatten(client.pull()).tobytes()
 
     options: dict[str, Any] = {"workers": 2, "seed": 1, "checkpoint_every": "1clock"}
     with ps.LocalCluster(**options, checkpoint_dir=str(tmp_path / "one")) as cluster:

@@ -9,7 +9,7 @@ from ps.client.client import Client
 from ps.server.core.log_records import LrChanged
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from tests.sim.helpers import APPLY_S, FAULTS, Run, same_bytes, simulate
+from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, simulate
 from tests.sim.oracles.problem import BUNDLE, DOUBLE, Problem, Values, combine
 
 LR = 0.02
@@ -26,7 +26,7 @@ MODELS = {  # model -> server optimizer
 }
 
 
-def quadratic(model: str, seed: int, workers: int, clocks: int, far: float) -> tuple[Run, Array, Array]:
+def quadratic(model: str, seed: int, workers: int, clocks: int, far: float) -> tuple[SimulationResult, Array, Array]:
     """Minimize a unit-curvature quadratic with one target per worker. Return the run, the start and the mean target."""
     rng = np.random.default_rng(seed)
     points = rng.standard_normal((workers, 20)).astype(np.float32)
@@ -55,7 +55,7 @@ def test_error_shrinks_by_one_minus_lr_per_clock(seed: int, workers: int, model:
     run, start, optimum = quadratic(model, seed, workers, clocks, far=100)
     remaining = np.linalg.norm(run.final()["w"] - optimum) / np.linalg.norm(start - optimum)
     rate = 1 - float(remaining) ** (1 / clocks)
-    assert rate == pytest.approx(LR, rel=0.05), run.say(f"the error shrinks by {rate:.5f} per clock, not {LR}")
+    assert rate == pytest.approx(LR, rel=0.05), run.describe(f"the error shrinks by {rate:.5f} per clock, not {LR}")
 
 
 @pytest.mark.parametrize("model", [m for m in MODELS if not m.startswith(("downpour", "quorum"))])
@@ -63,7 +63,7 @@ def test_error_shrinks_by_one_minus_lr_per_clock(seed: int, workers: int, model:
 def test_equal_workers_converge_to_mean_of_optima(seed: int, workers: int, model: str) -> None:
     run, _, optimum = quadratic(model, seed, workers, 200, far=2)
     error = float(np.abs(run.final()["w"] - optimum).max())
-    assert error < 0.1, run.say(f"off the mean of the optima by {error:.3f}")
+    assert error < 0.1, run.describe(f"off the mean of the optima by {error:.3f}")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -90,11 +90,13 @@ def test_set_lr_takes_effect_exactly_at_its_clock(seed: int) -> None:
                     grads[name].append((push.weight, grad))
         velocity = {n: np.asarray(v * v.dtype.type(0.8) + combine(grads[n])) for n, v in velocity.items()}
         values = {n: np.asarray(w - velocity[n] * w.dtype.type(lr)) for n, w in values.items()}
-    same_bytes(run, run.final(), values, "servers")
+    assert_bitwise_equal(run, run.final(), values, "servers")
     for slice_id in range(run.slices):
         logged = [commit.lr for commit in run.commits(slice_id)]
-        assert logged == rates, run.say(f"slice {slice_id}: rates {logged}")
-    assert all(sum(isinstance(r, LrChanged) for r in log) == 3 for log in run.log), run.say("a shard missed a change")
+        assert logged == rates, run.describe(f"slice {slice_id}: rates {logged}")
+    assert all(sum(isinstance(r, LrChanged) for r in log) == 3 for log in run.log), run.describe(
+        "a shard missed a change"
+    )
 
 
 @pytest.mark.parametrize("model", ["async", "ssp:staleness=2"])
@@ -125,12 +127,14 @@ def test_schedule_and_set_lr_follow_the_slowest_worker(seed: int, model: str) ->
         return 0.75 if clock >= 7 else 0.8 * 0.5 ** (clock // 2)
 
     for reported in run.results:
-        assert [lr for _, lr in reported] == [rate(clock) for clock, _ in reported], run.say(f"reported {reported}")
+        assert [lr for _, lr in reported] == [rate(clock) for clock, _ in reported], run.describe(
+            f"reported {reported}"
+        )
     finished = [0, 0]
     for record in run.log[0]:
         match type(record).__name__:
-            case "Finished":
+            case "ClockFinished":
                 finished[record.worker] = record.clock  # type: ignore[union-attr]
             case "Commit":
                 wanted = {rate(clock) / 2 for clock in range(max(min(finished) - 1, 0), min(finished) + 1)}
-                assert record.lr in wanted, run.say(f"{record} at clocks {finished}, expected one of {wanted}")  # type: ignore[union-attr]
+                assert record.lr in wanted, run.describe(f"{record} at clocks {finished}, expected one of {wanted}")  # type: ignore[union-attr]

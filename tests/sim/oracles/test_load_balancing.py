@@ -12,7 +12,7 @@ import ps
 from ps.client.client import Client
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from tests.sim.helpers import Run, simulate
+from tests.sim.helpers import SimulationResult, simulate
 
 EXAMPLES, EPOCHS, BATCH = 2000, 4, 8
 COST_S = (16e-3, 16e-3, 8e-3, 4e-3)  # seconds per example, for a speed ratio of 1:1:2:4
@@ -41,7 +41,7 @@ class Descent:
             steps.append((client.clock, i))
             client.push({"x": np.mean(CURVATURE[i] * (x["x"] - TARGET[i]), keepdims=True)}, weight=len(i))
             client.tick()
-        self.ends.append(client._worker.port.now())
+        self.ends.append(client._worker.driver.now())
         return client.pull()["x"]
 
     def sizes(self, rank: int) -> list[int]:
@@ -49,7 +49,7 @@ class Descent:
         return [len(i) for _, i in self.steps[rank]]
 
 
-def run(descent: Descent, consistency: str) -> Run:
+def run(descent: Descent, consistency: str) -> SimulationResult:
     return simulate(
         descent.train, seed=3, workers=4, servers=1, consistency=consistency, optimizer=f"sgd:lr={LR}",
         faults=NO_FAULTS, apply_s=1e-4,
@@ -57,14 +57,16 @@ def run(descent: Descent, consistency: str) -> Run:
 
 
 @pytest.fixture(scope="module")
-def bsp_run() -> tuple[Descent, Run]:
+def bsp_run() -> tuple[Descent, SimulationResult]:
     """A balanced BSP run that several tests share."""
     descent = Descent(True)
     return descent, run(descent, "bsp")
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=3"])
-def test_balanced_workers_approach_combined_throughput(consistency: str, bsp_run: tuple[Descent, Run]) -> None:
+def test_balanced_workers_approach_combined_throughput(
+    consistency: str, bsp_run: tuple[Descent, SimulationResult]
+) -> None:
     balanced, unbalanced = bsp_run[0] if consistency == "bsp" else Descent(True), Descent(False)
     for descent in (balanced, unbalanced):
         if not descent.ends:
@@ -74,13 +76,13 @@ def test_balanced_workers_approach_combined_throughput(consistency: str, bsp_run
     assert rates[1] < 0.55 * RATE, "without balancing, the slowest worker limits throughput to half"
 
 
-def test_batch_sizes_are_proportional_to_speed_with_requested_mean(bsp_run: tuple[Descent, Run]) -> None:
+def test_batch_sizes_are_proportional_to_speed_with_requested_mean(bsp_run: tuple[Descent, SimulationResult]) -> None:
     descent, _ = bsp_run
     assert [int(np.median(descent.sizes(rank))) for rank in range(4)] == [4, 4, 8, 16]
     assert all(descent.sizes(rank)[:8] == [BATCH] * 8 for rank in range(4)), "batches should start equal"
 
 
-def test_balanced_run_matches_single_process_on_same_batches(bsp_run: tuple[Descent, Run]) -> None:
+def test_balanced_run_matches_single_process_on_same_batches(bsp_run: tuple[Descent, SimulationResult]) -> None:
     """Weighting by batch size keeps the fixed point independent of worker speeds."""
     descent, result = bsp_run
     x = result.final()["x"].item()
@@ -128,13 +130,13 @@ class LocalSgd:
             steps.append((client.clock, i))
             client.push({"x": np.mean(CURVATURE[i] * (x["x"] - TARGET[i]), keepdims=True)}, weight=len(i))
             client.tick()
-        self.ends.append(client._worker.port.now())
+        self.ends.append(client._worker.driver.now())
         values = client.pull()["x"]
         client.barrier()
         return values
 
 
-def run_local(rounds: LocalSgd, consistency: str) -> Run:
+def run_local(rounds: LocalSgd, consistency: str) -> SimulationResult:
     return simulate(
         rounds.train, seed=3, workers=4, servers=1, consistency=f"{consistency}:every={H},local_lr={LOCAL_LR}",
         optimizer=f"sgd:lr={OUTER}", faults=NO_FAULTS, apply_s=1e-4,

@@ -13,10 +13,10 @@ from ps.client.client import Client
 from ps.sim.links import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Accumulated
-from tests.sim.helpers import APPLY_S, FAULTS, Run, relative, same_bytes, simulate
-from tests.sim.oracles.problem import BUNDLE, CUT, DOUBLE, SLICE_ELEMENTS, Values, combine, make_step
+from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, simulate
+from tests.sim.oracles.problem import BUNDLE, DOUBLE, ROW_SPLIT, SLICE_ELEMENTS, Values, combine, make_step
 
-SHAPES = {**BUNDLE, **CUT, **DOUBLE}
+SHAPES = {**BUNDLE, **ROW_SPLIT, **DOUBLE}
 
 
 @pytest.fixture(autouse=True)
@@ -91,10 +91,10 @@ class Problem:
         return reads
 
 
-def check_reads(run: Run, expected: list[list[Values]]) -> None:
+def check_reads(run: SimulationResult, expected: list[list[Values]]) -> None:
     for rank, (got, wanted) in enumerate(zip(run.results, expected, strict=True)):
         for clock, (values, want) in enumerate(zip(got, wanted, strict=True)):
-            same_bytes(run, values, want, f"worker {rank} at clock {clock}")
+            assert_bitwise_equal(run, values, want, f"worker {rank} at clock {clock}")
 
 
 @pytest.mark.parametrize("outer", ["sgd:lr=1", "nesterov:lr=0.7,decay=0.9", "adam:lr=0.1", "momentum:lr=1,decay=0.5"])
@@ -109,12 +109,12 @@ def test_local_sgd_matches_reference_bitwise(seed: int, workers: int, every: int
         consistency=f"local:every={every},local_lr=0.125", apply_s=APPLY_S if seed % 2 else 0.0,
     )  # fmt: skip
     check_reads(run, problem.rounds(every, 0.125, outer))
-    assert all(len(run.commits(slice_id)) == 3 for slice_id in range(run.slices)), run.say("one commit per round")
+    assert all(len(run.commits(slice_id)) == 3 for slice_id in range(run.slices)), run.describe("one commit per round")
 
 
-def slice_values(run: Run, slice_id: int, values: Values) -> Array:
+def slice_values(run: SimulationResult, slice_id: int, values: Values) -> Array:
     """Return the elements of `values` that belong to a slice."""
-    keyspace = run.sim.controller.core.batches.keyspace
+    keyspace = run.sim.controller.core.registry.keyspace
     pieces = keyspace.slices[slice_id].pieces
     return np.concatenate([values[keyspace.parameters[p.parameter].name].reshape(-1)[p.start : p.stop] for p in pieces])
 
@@ -153,9 +153,11 @@ def test_async_local_sgd_matches_reference_in_log_order(seed: int, workers: int,
             assert commit.lr == pytest.approx(lr / workers, rel=1e-15)
             history.append(step(history[-1], np.asarray(base - local_model), commit.lr / lr))
             stale += commit.staleness
-        assert len(history) == 1 + workers * 4, run.say("one commit per worker and round")
-        same_bytes(run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
-    assert stale or workers == 1, run.say("expected at least one stale commit")
+        assert len(history) == 1 + workers * 4, run.describe("one commit per worker and round")
+        assert_bitwise_equal(
+            run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}"
+        )
+    assert stale or workers == 1, run.describe("expected at least one stale commit")
 
 
 @pytest.mark.parametrize(("seed", "workers", "every"), [(0, 1, 2), (1, 2, 1), (2, 3, 3), (3, 4, 2)])
@@ -192,16 +194,18 @@ def test_elastic_averaging_matches_reference_in_log_order(seed: int, workers: in
             local_models[push.worker] = w - d
             history.append(history[-1] + d)
             stale += commit.staleness
-        assert len(history) == 1 + workers * 4, run.say("one exchange per worker and round")
-        same_bytes(run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}")
+        assert len(history) == 1 + workers * 4, run.describe("one exchange per worker and round")
+        assert_bitwise_equal(
+            run, {"": slice_values(run, slice_id, run.final())}, {"": history[-1]}, f"slice {slice_id}"
+        )
         for rank, values in enumerate(run.results):
-            same_bytes(
+            assert_bitwise_equal(
                 run,
                 {"": slice_values(run, slice_id, values)},
                 {"": local_models[rank]},
                 f"slice {slice_id} of worker {rank}",
             )
-    assert stale or workers == 1, run.say("expected at least one stale commit")
+    assert stale or workers == 1, run.describe("expected at least one stale commit")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -217,8 +221,8 @@ def test_averaging_yields_weighted_mean_of_models(seed: int) -> None:
                 w = w - 0.25 * problem.gradient(rank, name, w)
             models.append(w)
         mean = np.average(models, axis=0, weights=problem.weights)
-        error = relative(run.final()[name], mean) if start.size else 0.0
-        assert error < 1e-6, run.say(f"{name}: off by {error:g}")
+        error = relative_error(run.final()[name], mean) if start.size else 0.0
+        assert error < 1e-6, run.describe(f"{name}: off by {error:g}")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -230,7 +234,7 @@ def test_single_local_step_matches_bsp_bitwise_with_exact_arithmetic(seed: int) 
     local = simulate(
         problem.train, seed=seed, workers=workers, optimizer="sgd:lr=1", consistency="local:every=1,local_lr=0.25"
     )
-    same_bytes(local, local.final(), bsp.final(), "local, every=1, and bsp")
+    assert_bitwise_equal(local, local.final(), bsp.final(), "local, every=1, and bsp")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -239,8 +243,8 @@ def test_single_local_step_approximates_bsp(seed: int) -> None:
     bsp = simulate(problem.train, seed=seed, optimizer="sgd:lr=0.1")
     local = simulate(problem.train, seed=seed, optimizer="sgd:lr=1", consistency="local:every=1,local_lr=0.1")
     for name, want in bsp.final().items():
-        error = relative(local.final()[name], want) if want.size else 0.0
-        assert error < 1e-6, local.say(f"{name}: off by {error:g}")
+        error = relative_error(local.final()[name], want) if want.size else 0.0
+        assert error < 1e-6, local.describe(f"{name}: off by {error:g}")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -252,7 +256,7 @@ def test_local_sgd_sends_one_push_and_one_pull_per_round(seed: int) -> None:
             problem.train, seed=seed, workers=2, servers=1, optimizer="sgd:lr=1", faults=LinkFaults(), resend_s=10.0,
             consistency=f"local:every={every},local_lr=0.1",
         )  # fmt: skip
-        sent[every] = (run.counted("push_messages"), run.counted("pull_messages"))
+        sent[every] = (run.counter_total("push_messages"), run.counter_total("pull_messages"))
     assert sent == {1: (24, 26), 4: (6, 8)}, f"seed {seed}: messages by H: {sent}"
 
 
@@ -285,15 +289,14 @@ def test_single_worker_downpour_matches_reference_bitwise(
     run = simulate(problem.train, seed=seed, workers=1, servers=1 + seed % 3, consistency=spec, optimizer=outer)
     servers = problem.initial
     steps = {name: make_step(outer, value) for name, value in servers.items()}
-    local_steps = {
-        name: make_step(outer, value) for name, value in servers.items()
-    }  # the worker has its own optimizer state
+    # the worker has its own optimizer state
+    local_steps = {name: make_step(outer, value) for name, value in servers.items()}
     w, weight = servers, problem.weights[0]
     summed = {name: np.zeros_like(value) for name, value in servers.items()}
     for clock in range(12):
         if clock % pull_every == 0:
             w = servers
-        same_bytes(run, run.results[0][clock], w, f"read at clock {clock}")
+        assert_bitwise_equal(run, run.results[0][clock], w, f"read at clock {clock}")
         for name, value in w.items():
             scale, grad = value.dtype.type, problem.gradient(0, name, value)
             if push_every == 1:
@@ -308,7 +311,7 @@ def test_single_worker_downpour_matches_reference_bitwise(
             w = {n: np.asarray(v - problem.gradient(0, n, v) * v.dtype.type(local_lr)) for n, v in w.items()}
         elif not outer.startswith("adam"):
             w = {n: local_steps[n](v, problem.gradient(0, n, v), 1.0) for n, v in w.items()}
-    same_bytes(run, run.final(), servers, "servers")
+    assert_bitwise_equal(run, run.final(), servers, "servers")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -332,9 +335,9 @@ def test_downpour_loses_no_gradient(seed: int) -> None:
     run = simulate(
         train, seed=seed, faults=FAULTS, consistency="downpour:push_every=3,pull_every=4,local_lr=0.1", optimizer="add"
     )
-    assert (run.final()["w"] == 1).all(), run.say(f"updates: {run.final()['w']}")
+    assert (run.final()["w"] == 1).all(), run.describe(f"updates: {run.final()['w']}")
     for local in run.results:
-        assert all(local), run.say(f"accumulated at clocks: {local}")
+        assert all(local), run.describe(f"accumulated at clocks: {local}")
 
 
 def test_downpour_warm_start_runs_first_worker_alone() -> None:
@@ -350,4 +353,4 @@ def test_downpour_warm_start_runs_first_worker_alone() -> None:
         return first
 
     run = simulate(train, seed=1, consistency="downpour:warm_start=6")
-    assert run.results[0] == 0 and min(run.results[1:]) >= 6, run.say(f"first versions read: {run.results}")
+    assert run.results[0] == 0 and min(run.results[1:]) >= 6, run.describe(f"first versions read: {run.results}")

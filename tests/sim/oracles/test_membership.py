@@ -12,15 +12,25 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.consistency import Gather
 from ps.errors import StoppedError
-from ps.server.core.log_records import Joined, Left
+from ps.server.core.log_records import WorkerJoined, WorkerLeft
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array, worker_peer
-from tests.cases import spread
-from tests.sim.helpers import FAULTS, MODELS, ROUGH, Run, restart, same_bytes, simulate
-from tests.sim.oracles.problem import BUNDLE, CUT, DOUBLE, SLICE_ELEMENTS, Problem, Push, Values, combine, make_step
+from tests.cases import sampled_product
+from tests.sim.helpers import FAULTS, HEAVY_FAULTS, MODELS, SimulationResult, assert_bitwise_equal, restart, simulate
+from tests.sim.oracles.problem import (
+    BUNDLE,
+    DOUBLE,
+    ROW_SPLIT,
+    SLICE_ELEMENTS,
+    Problem,
+    Push,
+    Values,
+    combine,
+    make_step,
+)
 
-GROUPS = (BUNDLE, DOUBLE, CUT)
+GROUPS = (BUNDLE, DOUBLE, ROW_SPLIT)
 COMPUTE_S_MAX = 0.02  # maximum compute time per clock
 
 
@@ -39,20 +49,20 @@ def with_random_delays(problem: Problem) -> Callable[[Client], list[Values]]:
     return train
 
 
-def check_reads(run: Run, problem: Problem, expected: list[Values]) -> None:
+def check_reads(run: SimulationResult, problem: Problem, expected: list[Values]) -> None:
     """Compare the final values and each last incarnation's pulls with the reference, aligned at the end."""
     for rank, read in enumerate(run.results):
         first = len(expected) - len(read)
         for at, got in enumerate(read):
-            same_bytes(run, got, expected[first + at], f"worker {rank} at clock {first + at}")
-    same_bytes(run, run.final(), expected[-1], "servers")
+            assert_bitwise_equal(run, got, expected[first + at], f"worker {rank} at clock {first + at}")
+    assert_bitwise_equal(run, run.final(), expected[-1], "servers")
 
 
 # ---- failures and restarts ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("seed", "optimizer"), spread(2, range(12), ["sgd:lr=0.1", "momentum:lr=0.1,decay=0.8", "adam:lr=0.03"])
+    ("seed", "optimizer"), sampled_product(2, range(12), ["sgd:lr=0.1", "momentum:lr=0.1,decay=0.8", "adam:lr=0.03"])
 )
 def test_bsp_with_restarts_matches_uninterrupted_run_bitwise(seed: int, optimizer: str) -> None:
     """Workers restart at arbitrary times, including rank 0 during registration."""
@@ -68,12 +78,12 @@ def test_bsp_with_restarts_matches_uninterrupted_run_bitwise(seed: int, optimize
 
     run = simulate(
         train, seed=seed, workers=workers, servers=1 + seed % 4, optimizer=optimizer, on_worker_loss="wait",
-        plan=plan, faults=ROUGH if seed % 4 == 0 else FAULTS,
+        plan=plan, faults=HEAVY_FAULTS if seed % 4 == 0 else FAULTS,
     )  # fmt: skip
-    check_reads(run, problem, problem.one_process(optimizer))
+    check_reads(run, problem, problem.reference_bsp(optimizer))
 
 
-@pytest.mark.parametrize("seed", spread(2, range(40)))
+@pytest.mark.parametrize("seed", sampled_product(2, range(40)))
 def test_stale_replies_do_not_reach_new_incarnation(seed: int) -> None:
     """Every message is duplicated up to 0.3 s later, so old replies overlap with the new incarnation's requests."""
     problem = Problem(seed, workers=3, clocks=8, groups=(BUNDLE,))
@@ -82,7 +92,7 @@ def test_stale_replies_do_not_reach_new_incarnation(seed: int) -> None:
         faults=LinkFaults(repeat=1.0, reorder=0.3, reorder_s=0.3),
         plan=lambda sim: restart(sim, 1, problem.train, at=0.02 + seed % 20 * 0.01),
     )  # fmt: skip
-    check_reads(run, problem, problem.one_process("sgd:lr=0.1"))
+    check_reads(run, problem, problem.reference_bsp("sgd:lr=0.1"))
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -107,7 +117,7 @@ def test_dead_incarnations_uncommitted_push_is_discarded(seed: int) -> None:
         train, seed=seed, workers=2, servers=1, optimizer="add", on_worker_loss="wait", plan=sims.append,
         faults=LinkFaults(repeat=0.5, reorder=0.7, reorder_s=0.2), resend_s=0.5,
     )  # fmt: skip
-    assert (run.final()["w"] == 12).all(), run.say(f"values {run.final()['w']}, not 12")
+    assert (run.final()["w"] == 12).all(), run.describe(f"values {run.final()['w']}, not 12")
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -118,7 +128,7 @@ def test_empty_shard_does_not_rewind_restarted_worker(seed: int) -> None:
         problem.train, seed=seed + 12, servers=3, faults=LinkFaults(drop=0.3), on_worker_loss="wait",
         plan=lambda sim: restart(sim, 1, problem.train, at=0.1 + seed % 10 * 0.02),
     )  # fmt: skip
-    check_reads(run, problem, problem.one_process("sgd:lr=0.1"))
+    check_reads(run, problem, problem.reference_bsp("sgd:lr=0.1"))
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -135,10 +145,10 @@ def test_local_sgd_with_restarts_matches_uninterrupted_run_bitwise(seed: int) ->
 
     baseline = simulate(problem.train, seed=seed, faults=LinkFaults(), on_worker_loss="wait", **options)  # type: ignore[arg-type]
     run = simulate(train, seed=seed, plan=plan, on_worker_loss="wait", **options)  # type: ignore[arg-type]
-    same_bytes(run, run.final(), baseline.final(), "servers")
+    assert_bitwise_equal(run, run.final(), baseline.final(), "servers")
 
 
-@pytest.mark.parametrize(("seed", "model"), spread(2, range(3), MODELS))
+@pytest.mark.parametrize(("seed", "model"), sampled_product(2, range(3), MODELS))
 def test_restarts_do_not_deadlock_any_model(seed: int, model: str) -> None:
     """All three workers restart. `simulate` checks that they finish and that followers and logs are consistent."""
     problem = Problem(seed, workers=3, clocks=8, groups=(BUNDLE, DOUBLE))
@@ -150,7 +160,7 @@ def test_restarts_do_not_deadlock_any_model(seed: int, model: str) -> None:
             restart(sim, rank, train, at=float(rng.random()) * 0.3, after=float(rng.random()) * 0.1)
 
     run = simulate(train, seed=seed, consistency=model, optimizer="adam:lr=0.03", on_worker_loss="wait", plan=plan)
-    assert all(np.isfinite(value).all() for value in run.final().values()), run.say("non-finite values")
+    assert all(np.isfinite(value).all() for value in run.final().values()), run.describe("non-finite values")
 
 
 def test_missing_restart_stops_job_and_names_worker() -> None:
@@ -161,8 +171,8 @@ def test_missing_restart_stops_job_and_names_worker() -> None:
     )  # fmt: skip
     for rank in (0, 1):
         error = run.scripts[rank].error
-        assert isinstance(error, StoppedError) and "worker 2" in str(error), run.say(f"worker {rank}: {error!r}")
-    assert run.sim.now < 10, run.say(f"stopped too late, at {run.sim.now:.1f} s")
+        assert isinstance(error, StoppedError) and "worker 2" in str(error), run.describe(f"worker {rank}: {error!r}")
+    assert run.sim.now < 10, run.describe(f"stopped too late, at {run.sim.now:.1f} s")
 
 
 # ---- on_worker_loss=drop, joining and leaving -----------------------------------------------------------------------
@@ -207,13 +217,15 @@ class RecordingWorkload:
             ]
             self.pushed[client.rank, slice_id, int(seq_S[slice_id])] = (push.weight, np.concatenate(parts))
 
-    def check(self, run: Run, spec: str) -> None:
+    def check(self, run: SimulationResult, spec: str) -> None:
         """Assert that replaying the commit log reproduces the servers' values bitwise."""
         final, initial = run.final(), self.problem.initial()
         is_synchronous = isinstance(run.sim.config.model().commit(1), Gather)
         rate = run.sim.config.rule().lr  # a power of two: the quotient below is exact
-        for slice_id, item in enumerate(run.sim.controller.core.batches.keyspace.slices):
-            names = [run.sim.controller.core.batches.keyspace.parameters[piece.parameter].name for piece in item.pieces]
+        for slice_id, item in enumerate(run.sim.controller.core.registry.keyspace.slices):
+            names = [
+                run.sim.controller.core.registry.keyspace.parameters[piece.parameter].name for piece in item.pieces
+            ]
             named_pieces = list(zip(names, item.pieces, strict=True))
             w = np.concatenate([initial[name].reshape(-1)[piece.start : piece.stop] for name, piece in named_pieces])
             got = np.concatenate([final[name].reshape(-1)[piece.start : piece.stop] for name, piece in named_pieces])
@@ -223,7 +235,7 @@ class RecordingWorkload:
                 if contributions:  # an asynchronous commit has one gradient, so it needs no averaging
                     grad = combine(contributions) if is_synchronous else contributions[0][1]
                     w = step(w, grad, commit.lr / rate)
-            same_bytes(run, {"w": got}, {"w": w}, f"slice {slice_id} against its log")
+            assert_bitwise_equal(run, {"w": got}, {"w": w}, f"slice {slice_id} against its log")
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -237,16 +249,18 @@ def test_training_continues_without_dropped_worker(seed: int) -> None:
     )  # fmt: skip
     workload.check(run, "momentum:lr=0.125,decay=0.8")
     others = {rank for rank in range(workers) if rank != dead}
-    assert {run.results[rank] for rank in others} == {clocks}, run.say(f"clocks at the end: {run.results}")
+    assert {run.results[rank] for rank in others} == {clocks}, run.describe(f"clocks at the end: {run.results}")
     for slice_id in range(run.slices):
         sets = [{push.worker for push in commit.contributions} for commit in run.commits(slice_id)]
-        assert len(sets) == clocks and all(others <= ranks for ranks in sets), run.say(f"slice {slice_id}: {sets}")
-        assert sets[0] == {*others, dead} and sets[-1] == others, run.say(f"slice {slice_id}: contributors {sets}")
-    lost = [any(isinstance(r, Left) and r.worker == dead for r in log) for log in run.log]
-    assert all(lost), run.say("the loss is not in every log")
+        assert len(sets) == clocks and all(others <= ranks for ranks in sets), run.describe(f"slice {slice_id}: {sets}")
+        assert sets[0] == {*others, dead} and sets[-1] == others, run.describe(f"slice {slice_id}: contributors {sets}")
+    lost = [any(isinstance(r, WorkerLeft) and r.worker == dead for r in log) for log in run.log]
+    assert all(lost), run.describe("the loss is not in every log")
 
 
-@pytest.mark.parametrize(("seed", "model"), spread(2, range(4), ["bsp", "async", "ssp:staleness=1", "quorum:n=2"]))
+@pytest.mark.parametrize(
+    ("seed", "model"), sampled_product(2, range(4), ["bsp", "async", "ssp:staleness=1", "quorum:n=2"])
+)
 def test_dropped_worker_can_rejoin(seed: int, model: str) -> None:
     clocks, dead = 12, seed % 3
     workload = RecordingWorkload(Problem(seed, 3, clocks, groups=(BUNDLE, DOUBLE)))
@@ -256,13 +270,15 @@ def test_dropped_worker_can_rejoin(seed: int, model: str) -> None:
 
     run = simulate(workload.train, seed=seed, consistency=model, optimizer="sgd:lr=0.125", plan=plan)
     workload.check(run, "sgd:lr=0.125")
-    assert run.results == [clocks] * 3, run.say(f"clocks {run.results}")
+    assert run.results == [clocks] * 3, run.describe(f"clocks {run.results}")
     for log in run.log:
-        incarnations = [r.incarnation for r in log if isinstance(r, Joined) and r.worker == dead]
-        assert incarnations == [1, 2], run.say(f"joined as {incarnations}")
+        incarnations = [r.incarnation for r in log if isinstance(r, WorkerJoined) and r.worker == dead]
+        assert incarnations == [1, 2], run.describe(f"joined as {incarnations}")
 
 
-@pytest.mark.parametrize(("seed", "model"), spread(2, range(4), ["bsp", "async", "ssp:staleness=1", "quorum:n=2"]))
+@pytest.mark.parametrize(
+    ("seed", "model"), sampled_product(2, range(4), ["bsp", "async", "ssp:staleness=1", "quorum:n=2"])
+)
 def test_late_joiner_starts_at_current_clock_and_contributes(seed: int, model: str) -> None:
     """Two extra workers join. `simulate` checks that clocks stay monotonic."""
     clocks = 12
@@ -277,13 +293,13 @@ def test_late_joiner_starts_at_current_clock_and_contributes(seed: int, model: s
     )
     workload.check(run, "momentum:lr=0.125,decay=0.8")
     starts = workload.started
-    assert starts[0] == starts[1] == 0, run.say(f"clocks at the start: {starts}")
-    assert run.results == [clocks] * 4, run.say(f"clocks at the end: {run.results}")
+    assert starts[0] == starts[1] == 0, run.describe(f"clocks at the start: {starts}")
+    assert run.results == [clocks] * 4, run.describe(f"clocks at the end: {run.results}")
     if model == "bsp":
-        assert starts[2] >= 2 and starts[3] >= 4, run.say(f"clocks at the start: {starts}")
+        assert starts[2] >= 2 and starts[3] >= 4, run.describe(f"clocks at the start: {starts}")
         for slice_id in range(run.slices):
             sizes = [len({push.worker for push in commit.contributions}) for commit in run.commits(slice_id)]
-            assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (2, 4), run.say(f"contributors: {sizes}")
+            assert sizes == sorted(sizes) and (sizes[0], sizes[-1]) == (2, 4), run.describe(f"contributors: {sizes}")
 
 
 @pytest.mark.parametrize("optimizer", ["sgd:lr=0.1", "adam:lr=0.03"])
@@ -313,7 +329,7 @@ def test_early_leaver_counts_up_to_its_last_push(seed: int, optimizer: str) -> N
         return None
 
     run = simulate(train, seed=seed, workers=4, optimizer=optimizer)
-    same_bytes(run, run.final(), problem.one_process(optimizer)[-1], "servers")
+    assert_bitwise_equal(run, run.final(), problem.reference_bsp(optimizer)[-1], "servers")
 
 
 @pytest.mark.parametrize("model", ["bsp", "ssp:staleness=1", "quorum:n=3", "async"])
@@ -325,7 +341,7 @@ def test_lease_expiry_detects_unreported_failure(model: str) -> None:
         plan=lambda sim: workload.at_clock(1, 4, lambda: sim.kill_worker(1, notice=False)),
     )  # fmt: skip
     workload.check(run, "sgd:lr=0.125")
-    assert (run.results[0], run.results[2]) == (10, 10), run.say(f"clocks {run.results}")
+    assert (run.results[0], run.results[2]) == (10, 10), run.describe(f"clocks {run.results}")
 
 
 # ---- late registration -------- -------------------------------------------------------------------------------------
@@ -385,9 +401,9 @@ def test_parameters_registered_mid_run_are_trained(seed: int, dies: bool) -> Non
         growing.train, seed=seed, servers=1 + seed % 3, optimizer="adam:lr=0.03", on_worker_loss="wait", plan=plan
     )
     expected = growing.one_process("adam:lr=0.03")
-    same_bytes(run, run.final(), expected, "servers")
+    assert_bitwise_equal(run, run.final(), expected, "servers")
     for rank, got in enumerate(run.results):
-        same_bytes(run, got, expected, f"worker {rank}")
+        assert_bitwise_equal(run, got, expected, f"worker {rank}")
 
 
 # quorum:n=2 could deadlock: two workers wait for rank 0 to register, while it needs one of them for a commit.
@@ -395,10 +411,12 @@ def test_parameters_registered_mid_run_are_trained(seed: int, dies: bool) -> Non
 @pytest.mark.parametrize("seed", range(2))
 def test_late_registration_works_with_every_model(seed: int, model: str) -> None:
     growing = GrowingModel(Problem(seed, 3, clocks=9, groups=GROUPS))
-    run = simulate(growing.train, seed=seed, consistency=model, optimizer="momentum:lr=0.05,decay=0.5", faults=ROUGH)
+    run = simulate(
+        growing.train, seed=seed, consistency=model, optimizer="momentum:lr=0.05,decay=0.5", faults=HEAVY_FAULTS
+    )
     initial = growing.problem.initial()
     for name, value in run.final().items():
-        assert np.isfinite(value).all() and (value != initial[name]).all(), run.say(f"{name} was not trained")
+        assert np.isfinite(value).all() and (value != initial[name]).all(), run.describe(f"{name} was not trained")
 
 
 # ---- barriers and epochs --- ----------------------------------------------------------------------------------------
@@ -420,21 +438,23 @@ def test_barrier_makes_earlier_pushes_visible(seed: int, model: str) -> None:
             one_hot[client.rank, clock] = 1
             client.push({"w": one_hot})
             client.tick()
-            arrived = client._worker.port.now()
+            arrived = client._worker.driver.now()
             client.barrier()
-            times.append([clock, arrived, client._worker.port.now()])
+            times.append([clock, arrived, client._worker.driver.now()])
             seen.append(client.pull()["w"])
         return seen
 
     run = simulate(train, seed=seed, consistency=model, optimizer="add")
     for clock in range(6):
         intervals = [(arrived, left) for at, arrived, left in times if at == clock]
-        assert min(left for _, left in intervals) >= max(arrived for arrived, _ in intervals), run.say(
+        assert min(left for _, left in intervals) >= max(arrived for arrived, _ in intervals), run.describe(
             f"barrier {clock}: {intervals}"
         )
         if model in ("bsp", "ssp:staleness=0", "async"):
             for rank, seen in enumerate(run.results):
-                assert (seen[clock][:, : clock + 1] == 1).all(), run.say(f"worker {rank} after barrier {clock}: {seen}")
+                assert (seen[clock][:, : clock + 1] == 1).all(), run.describe(
+                    f"worker {rank} after barrier {clock}: {seen}"
+                )
 
 
 @pytest.mark.parametrize(("share", "last"), [(0.75, 3), (0.5, 2), (1.0, 4)])
@@ -459,19 +479,19 @@ def test_epoch_ends_when_enough_workers_finish(share: float, last: int) -> None:
                 client.epoch_done(epoch)
             while not client.epoch_ended(epoch):
                 client.spend(0.01)
-            ends.append((client._worker.port.now(), done))
+            ends.append((client._worker.driver.now(), done))
         return ends
 
     run = simulate(train, seed=1, workers=4, consistency="async", epoch_share=share, faults=LinkFaults())
     for epoch in range(3):
         for rank, ends in enumerate(run.results):
             at, done = ends[epoch]
-            assert abs(at - last * (epoch + 1)) < 0.5 * (epoch + 1), run.say(
+            assert abs(at - last * (epoch + 1)) < 0.5 * (epoch + 1), run.describe(
                 f"worker {rank}, epoch {epoch}: at {at:.2f} s"
             )
-            assert (done == batches) == (rank < last), run.say(f"worker {rank}, epoch {epoch}: {done} batches")
+            assert (done == batches) == (rank < last), run.describe(f"worker {rank}, epoch {epoch}: {done} batches")
     skipped = [3 * batches - sum(done for _, done in ends) for ends in run.results]
-    assert sum(run.sim.controller.core.skipped.values()) == sum(skipped), run.say(f"left out {skipped}")
+    assert sum(run.sim.controller.core.skipped.values()) == sum(skipped), run.describe(f"left out {skipped}")
 
 
 def test_barrier_does_not_wait_for_dropped_worker() -> None:
@@ -481,8 +501,8 @@ def test_barrier_does_not_wait_for_dropped_worker() -> None:
         client.pull()
         client.spend(100.0 if client.rank == 1 else 0.1)
         client.barrier()
-        return client._worker.port.now()
+        return client._worker.driver.now()
 
     run = simulate(train, seed=1, plan=lambda sim: sim.at(2.0, lambda: sim.kill_worker(1)))
     assert run.sim.scripts[worker_peer(1)].is_killed
-    assert 2.0 < run.results[0] < 3.0, run.say(f"barriers open at {run.results}")
+    assert 2.0 < run.results[0] < 3.0, run.describe(f"barriers open at {run.results}")

@@ -26,10 +26,10 @@ def step_s(network: Network, workers: int, servers: int, consistency: str = "bsp
         grads: dict[str, Array] = {f"w{i}": np.ones(size, np.float32) for i in range(slices)}
         client.pull()
         client.barrier()
-        times[client.rank] = [client._worker.port.now()]
+        times[client.rank] = [client._worker.driver.now()]
         for _ in range(CLOCKS):
             client.push_pull(grads)
-            times[client.rank].append(client._worker.port.now())
+            times[client.rank].append(client._worker.driver.now())
 
     with ps.LocalCluster(
         servers, workers, consistency=consistency, seed=1, network=network, timeout_s=1e6, resend_s=1e6
@@ -98,7 +98,7 @@ def test_network_model_is_deterministic_and_requires_seed() -> None:
         for _ in range(5):
             client.push({"w": client.pull()["w"] * (1 + client.rank)})
             client.tick()
-        return client._worker.port.now()
+        return client._worker.driver.now()
 
     seen = set()
     for _ in range(2):

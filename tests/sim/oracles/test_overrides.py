@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 import ps
-from ps.record.reader import recordings
-from ps.record.replay import Changes, Replay, final_values
+from ps.record.reader import open_recordings
+from ps.record.replay import Replay, ReplayOptions, final_values
 from ps.sim.links import LinkFaults
 from ps.types import Array
-from tests.recorded import record, replayed
-from tests.sim.helpers import MODELS, Run, restart, simulate
+from tests.recording_helpers import record, replay_all
+from tests.sim.helpers import MODELS, SimulationResult, restart, simulate
 
 SHAPES = {"a": (3,), "b": (2, 5), "c": (), "large": (40, 30)}
 CLOCKS = 12
@@ -86,7 +86,9 @@ def test_concurrent_overrides_keep_followers_consistent(consistency: str, compre
             client.tick()
 
     run = simulate(train, seed=5, consistency=consistency, compression=compression)
-    rates = {rule.lr for server in run.servers for groups in server.values.stepping.values() for rule in groups.rule_M}
+    rates = {
+        rule.lr for server in run.servers for groups in server.values.param_groups.values() for rule in groups.rule_M
+    }
     assert rates == {0.1 / CLOCKS}
 
 
@@ -100,11 +102,11 @@ def test_overrides_are_replayed(tmp_path: Path) -> None:
             client.push({name: np.full(shape, 0.5, np.float32) for name, shape in SHAPES.items()})
             client.tick()
 
-    assert record(tmp_path / "tape", train) == replayed(tmp_path / "tape")[1]
+    assert record(tmp_path / "tape", train) == replay_all(tmp_path / "tape")[1]
 
 
-@pytest.mark.parametrize("changes", [Changes(lr=1.0), Changes(optimizer="sgd:lr=1")])
-def test_replay_with_new_lr_scales_overrides(tmp_path: Path, changes: Changes) -> None:
+@pytest.mark.parametrize("changes", [ReplayOptions(lr=1.0), ReplayOptions(optimizer="sgd:lr=1")])
+def test_replay_with_new_lr_scales_overrides(tmp_path: Path, changes: ReplayOptions) -> None:
     def train(client: ps.Client) -> None:
         client.register({"a": np.zeros(4)})
         for clock in range(3):
@@ -112,18 +114,18 @@ def test_replay_with_new_lr_scales_overrides(tmp_path: Path, changes: Changes) -
             client.push_pull({"a": np.ones(4)})
 
     record(tmp_path / "tape", train, optimizer="sgd:lr=0.5", workers=1, servers=1)
-    (recording,) = recordings(tmp_path / "tape")
+    (recording,) = open_recordings(tmp_path / "tape")
     replay = Replay(recording, changes)
     replay.run()
     np.testing.assert_allclose(final_values([replay])["a"], -(1 + 1 / 2 + 1 / 3))
 
 
-def final_learning_rates(run: Run) -> list[float]:
+def final_learning_rates(run: SimulationResult) -> list[float]:
     """Return the overridden learning rates in effect at the end of a run."""
     return [
         rule.lr
         for server in run.servers
-        for groups in server.values.stepping.values()
+        for groups in server.values.param_groups.values()
         for rule in groups.rule_M
         if rule
     ]

@@ -16,7 +16,7 @@ from ps.errors import ConfigError, StoppedError
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array
-from tests.sim.helpers import ROUGH, restart, simulate
+from tests.sim.helpers import HEAVY_FAULTS, restart, simulate
 
 CLOCKS, ROWS, MICRO = 12, 6, 3
 LR = 0.05
@@ -79,12 +79,12 @@ def assert_same(got: dict[str, Array], expected: dict[str, Array], label: str) -
         np.testing.assert_allclose(got[name], want, rtol=1e-11, atol=1e-12, err_msg=f"{label}: {name}")
 
 
-@pytest.mark.parametrize("faults", [LinkFaults(), ROUGH], ids=["calm", "rough"])
+@pytest.mark.parametrize("faults", [LinkFaults(), HEAVY_FAULTS], ids=["calm", "rough"])
 @pytest.mark.parametrize("pipelines", [1, 2])
 def test_pipeline_matches_single_process(pipelines: int, faults: LinkFaults) -> None:
     for seed in range(3):
         run = simulate(train, seed=seed, workers=3 * pipelines, parts=3, optimizer=f"sgd:lr={LR}", faults=faults)
-        assert_same(run.final(), reference(pipelines), run.say("values"))
+        assert_same(run.final(), reference(pipelines), run.describe("values"))
         for rank, params in enumerate(run.results):
             assert list(params) == [f"layer{rank % 3}"]
 
@@ -96,7 +96,7 @@ def test_stage_restart_does_not_change_result(rank: int) -> None:
         options = {"parts": 3, "on_worker_loss": "wait", "optimizer": f"sgd:lr={LR}"}
         at = 0.02 + 0.03 * seed
         run = simulate(train, seed=seed, workers=6, plan=partial(restart, rank=rank, train=train, at=at), **options)
-        assert_same(run.final(), reference(2), run.say(f"values, with worker {rank} killed at {at:g} s"))
+        assert_same(run.final(), reference(2), run.describe(f"values, with worker {rank} killed at {at:g} s"))
 
 
 @pytest.mark.parametrize(
@@ -109,7 +109,7 @@ def test_stage_restarted_between_exchanges_repeats_local_steps(consistency: str,
     for seed in range(8):
         plan = partial(restart, rank=seed % 3, train=train, at=0.02 + 0.03 * seed)
         run = simulate(train, seed=seed, workers=3, plan=plan, **options)
-        assert_same(run.final(), expected, run.say("values"))
+        assert_same(run.final(), expected, run.describe("values"))
 
 
 @pytest.mark.parametrize("loss", ["wait", "drop"])
@@ -135,7 +135,7 @@ def test_slow_stage_does_not_time_out(loss: str) -> None:
 def test_unread_arrays_are_discarded_with_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("ps.client.p2p.MAIL_BYTES_MAX", 100)
+    monkeypatch.setattr("ps.client.p2p.UNCONSUMED_BYTES_MAX", 100)
 
     def leave_unread(client: Client) -> int:
         params = client.register({f"p{client.part}": np.zeros(2)})
@@ -156,13 +156,15 @@ def test_unread_arrays_are_discarded_with_warning(
 def test_sent_arrays_are_released_despite_lost_acks(loss: str) -> None:
     def count_retained(client: Client) -> tuple[int, int]:
         train(client, 40)
-        p2p = client._worker.mail
-        return sum(map(len, p2p._sent.values())), sum(p2p.waiting_bytes.values())
+        p2p = client._worker.p2p
+        return sum(map(len, p2p._sent.values())), sum(p2p.unconsumed_bytes.values())
 
     for seed in range(3):
-        run = simulate(count_retained, seed=seed, workers=3, parts=3, on_worker_loss=loss, faults=ROUGH)
+        run = simulate(count_retained, seed=seed, workers=3, parts=3, on_worker_loss=loss, faults=HEAVY_FAULTS)
         messages, nbytes = np.max(run.results, axis=0)
-        assert messages <= 4 * MICRO and nbytes <= 4 * MICRO * 80, run.say(f"{messages} arrays, {nbytes} bytes kept")
+        assert messages <= 4 * MICRO and nbytes <= 4 * MICRO * 80, run.describe(
+            f"{messages} arrays, {nbytes} bytes kept"
+        )
 
 
 def train_on_shards(client: Client) -> int:
@@ -188,7 +190,7 @@ def test_restarted_stage_gets_same_batches_as_peers(consistency: str, rank: int)
         plan = partial(restart, rank=rank, train=train_on_shards, at=at)
         options = {"consistency": consistency, "parts": 2, "on_worker_loss": "wait", "optimizer": "sgd:lr=1"}
         run = simulate(train_on_shards, seed=1, workers=4, plan=plan, **options)
-        assert min(run.results) == 9, run.say(f"clocks {run.results}, with worker {rank} killed at {at:g} s")
+        assert min(run.results) == 9, run.describe(f"clocks {run.results}, with worker {rank} killed at {at:g} s")
 
 
 def forward_only(client: Client, evaluates: bool) -> int:
@@ -232,7 +234,7 @@ def test_restarted_stage_learns_of_finished_peers() -> None:
     options = {"consistency": "async", "parts": 2, "on_worker_loss": "wait"}
     plan = partial(restart, rank=1, train=uneven, at=1.0)
     run = simulate(uneven, seed=1, workers=2, plan=plan, fails=True, **options)
-    assert "worker 0: it finished training at clock 1" in str(run.scripts[1].error), run.say(f"{run.sim.now} s")
+    assert "worker 0: it finished training at clock 1" in str(run.scripts[1].error), run.describe(f"{run.sim.now} s")
 
 
 def train_until_stopped(client: Client) -> int:
@@ -251,8 +253,8 @@ def test_permanent_stage_loss_ends_its_pipeline_only(rank: int) -> None:
 
         run = simulate(train_until_stopped, seed=seed, workers=6, parts=3, plan=plan)
         clocks = run.results
-        assert clocks[:3] == [CLOCKS] * 3 and clocks[rank] is None, run.say(f"clocks {clocks}")
-        assert all(clock is None or clock < CLOCKS for clock in clocks[3:]), run.say(f"clocks {clocks}")
+        assert clocks[:3] == [CLOCKS] * 3 and clocks[rank] is None, run.describe(f"clocks {clocks}")
+        assert all(clock is None or clock < CLOCKS for clock in clocks[3:]), run.describe(f"clocks {clocks}")
 
 
 def test_leaving_stage_finishes_its_clock() -> None:
@@ -264,7 +266,7 @@ def test_leaving_stage_finishes_its_clock() -> None:
             client.spend(1.0)
             client.send("forward", np.ones(2), 1)
             return []
-        client._worker.leaves = True  # as the SIGTERM handler does
+        client._worker.is_leaving = True  # as the SIGTERM handler does
         return client.receive("forward").tolist()
 
     assert simulate(leave_mid_clock, seed=1, workers=2, parts=2).results == [[], [1.0, 1.0]]
@@ -278,7 +280,9 @@ def test_stage_loss_during_registration_is_reported() -> None:
 
         run = simulate(train_until_stopped, seed=1, workers=3, parts=3, plan=plan, fails=True)
         error = str(run.scripts[0].error or "")
-        assert run.sim.now < 5 and ("all workers of pipeline stage 1" in error or not error), run.say(f"{at}: {error}")
+        assert run.sim.now < 5 and ("all workers of pipeline stage 1" in error or not error), run.describe(
+            f"{at}: {error}"
+        )
 
 
 def test_mismatched_registration_counts_are_reported() -> None:

@@ -9,11 +9,11 @@ import pytest
 
 from ps.client.client import Client
 from ps.keyspace import Options
-from ps.server.core.log_records import Commit, Joined, Left, Record
+from ps.server.core.log_records import Commit, Record, WorkerJoined, WorkerLeft
 from ps.sim.links import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Applied, PushFuture, Refused, Verdict
-from tests.sim.helpers import Run, simulate
+from tests.sim.helpers import SimulationResult, simulate
 
 NAMES = ("one", "two", "three")  # different options put each in its own slice
 SCALES = {name: Options(lr_scale=2.0**-k) for k, name in enumerate(NAMES)}
@@ -74,7 +74,7 @@ class Recorder:
         return rejected
 
 
-def quorum_run(recorder: Recorder, n: int, optimizer: str = "add", error_feedback: bool = True) -> Run:
+def quorum_run(recorder: Recorder, n: int, optimizer: str = "add", error_feedback: bool = True) -> SimulationResult:
     return simulate(
         recorder.train, seed=recorder.seed, workers=recorder.workers, servers=1 + recorder.seed % 3,
         consistency=f"quorum:n={n}", optimizer=optimizer,
@@ -87,9 +87,9 @@ def commits_and_live(log: list[Record], workers: int) -> list[tuple[Commit, int]
     live, commits = set(range(workers)), []
     for record in log:
         match record:
-            case Joined():
+            case WorkerJoined():
                 live.add(record.worker)
-            case Left():
+            case WorkerLeft():
                 live.discard(record.worker)
             case Commit():
                 commits.append((record, len(live)))
@@ -105,7 +105,7 @@ def test_every_commit_has_n_workers_on_current_version(seed: int, workers: int, 
         ids = run.sim.servers[shard].shard.ledger.ids_S
         for commit, live in commits_and_live(log, workers):
             name = NAMES[int(ids[commit.slice])]
-            context = run.say(f"{name}, version {commit.version}, {live} live")
+            context = run.describe(f"{name}, version {commit.version}, {live} live")
             delivered = set(commit.finished)
             assert len(delivered) >= min(n, live), f"{context}: delivered by {delivered}"
             if live == workers:
@@ -124,8 +124,8 @@ def test_commit_has_exactly_n_contributors_while_all_push(seed: int) -> None:
     for slice_id in range(run.slices):
         commits = [c for c in run.commits(slice_id) if all(push.seq < CLOCKS for push in c.contributions)]
         counts = [len({push.worker for push in commit.contributions}) for commit in commits[: CLOCKS // 2]]
-        assert counts == [3] * len(counts), run.say(f"slice {slice_id}: contributors {counts}")
-    assert sum(run.results) > 0, run.say("expected at least one late push")
+        assert counts == [3] * len(counts), run.describe(f"slice {slice_id}: contributors {counts}")
+    assert sum(run.results) > 0, run.describe("expected at least one late push")
 
 
 @pytest.mark.parametrize("optimizer", ["add", "sgd:lr=0.5"])
@@ -137,9 +137,9 @@ def test_push_results_match_commit_log(seed: int, optimizer: str) -> None:
     for slice_id, name in enumerate(NAMES):
         for commit in run.commits(slice_id):
             logged.update({(push.worker, name, push.seq): commit.version for push in commit.contributions})
-    assert len(recorder.verdicts) == 4 * CLOCKS * len(NAMES), run.say("a push has no result")
+    assert len(recorder.verdicts) == 4 * CLOCKS * len(NAMES), run.describe("a push has no result")
     for key, result in recorder.verdicts.items():
-        context = run.say(f"push {key}: {result}")
+        context = run.describe(f"push {key}: {result}")
         match result:
             case Applied(version):
                 assert logged[key] == version == recorder.base[key] + 1, context
@@ -149,7 +149,7 @@ def test_push_results_match_commit_log(seed: int, optimizer: str) -> None:
             case _:
                 raise AssertionError(context)
     rejected = sum(isinstance(result, Refused) for result in recorder.verdicts.values())
-    assert rejected == sum(run.results) > 0, run.say(f"{rejected} refused")
+    assert rejected == sum(run.results) > 0, run.describe(f"{rejected} refused")
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
@@ -160,8 +160,8 @@ def test_error_feedback_conserves_rejected_gradients(seed: int, workers: int) ->
     run = quorum_run(recorder, max(workers - 2, 1))
     for name, value in run.final().items():
         difference = value + recorder.residuals[name] - recorder.pushed[name]
-        assert not difference.any(), run.say(f"{name}: applied + residual - pushed = {difference.reshape(-1)[:6]}")
-    assert sum(run.results) > 0, run.say("expected at least one late push")
+        assert not difference.any(), run.describe(f"{name}: applied + residual - pushed = {difference.reshape(-1)[:6]}")
+    assert sum(run.results) > 0, run.describe("expected at least one late push")
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -173,8 +173,8 @@ def test_without_error_feedback_only_applied_pushes_count(seed: int) -> None:
         if isinstance(result, Applied):
             expected[name] += recorder.gradient(rank, number - 1, name)
     for name, value in run.final().items():
-        assert (value == expected[name]).all(), run.say(f"{name}: {value - expected[name]}")
-    assert all(not residual.any() for residual in recorder.residuals.values()), run.say(
+        assert (value == expected[name]).all(), run.describe(f"{name}: {value - expected[name]}")
+    assert all(not residual.any() for residual in recorder.residuals.values()), run.describe(
         "a residual without error feedback"
     )
 
@@ -197,5 +197,5 @@ def test_late_worker_skips_to_newest_version(seed: int) -> None:
     # message loss would also slow the fast workers
     run = simulate(train, seed=seed, consistency="quorum:n=2", faults=LinkFaults())
     steps = np.diff(run.results[2])
-    assert (steps >= 0).all() and steps.max() > 1, run.say(f"the slow worker read versions {run.results[2]}")
-    assert (np.diff(run.results[0]) == 1).all(), run.say(f"a fast worker read versions {run.results[0]}")
+    assert (steps >= 0).all() and steps.max() > 1, run.describe(f"the slow worker read versions {run.results[2]}")
+    assert (np.diff(run.results[0]) == 1).all(), run.describe(f"a fast worker read versions {run.results[0]}")

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 import ps
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
-from ps.checkpoint.writer import Writer
-from tests.cases import spread
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.writer import CheckpointWriter
+from tests.cases import sampled_product
 from tests.sim.helpers import restart, simulate
 
 SHAPES = {"w": (40, 30), "b": (7,), "x": (2500,)}  # a matrix, a bundle member and a multi-slice vector
@@ -58,7 +58,7 @@ def run(train: Train, **options: Any) -> tuple[str, list[Any]]:
 
 def newest_clock(folder: Path) -> int:
     """Return the clock of the newest checkpoint."""
-    manifest, problems = Series(Store(str(folder))).newest()
+    manifest, problems = CheckpointSeries(CheckpointStore(str(folder))).newest()
     assert manifest is not None and not problems
     return manifest.clock
 
@@ -151,7 +151,7 @@ def test_resume_preserves_error_feedback_residuals(model: str, tmp_path: Path) -
 
     with ps.LocalCluster(2, checkpoint_every="5clocks", **options) as cluster:
         cluster.run(train)
-    first, *_ = Series(Store(str(tmp_path))).numbers()
+    first, *_ = CheckpointSeries(CheckpointStore(str(tmp_path))).numbers()
     with ps.LocalCluster(2, resume=str(first), **options) as cluster:
         residuals = cluster.run(train)
         arrived = cluster.pull()["x"]
@@ -174,7 +174,7 @@ def test_finished_worker_repeats_no_work(tmp_path: Path) -> None:
     options: dict[str, Any] = {"consistency": "async", "optimizer": "add", "checkpoint_dir": str(tmp_path), "seed": 1}
     with ps.LocalCluster(1, 2, checkpoint_every="4clocks", **options) as cluster:
         cluster.run(train)
-    manifest, _ = Series(Store(str(tmp_path))).newest()
+    manifest, _ = CheckpointSeries(CheckpointStore(str(tmp_path))).newest()
     assert manifest is not None and list(manifest.clocks) == [0]
     with ps.LocalCluster(1, 2, **options) as cluster:
         cluster.run(train)
@@ -182,7 +182,7 @@ def test_finished_worker_repeats_no_work(tmp_path: Path) -> None:
     assert start_clocks == {0: manifest.clock, 1: 20}
 
 
-@pytest.mark.parametrize(("workers", "model"), spread(2, [2, 5], MODELS))
+@pytest.mark.parametrize(("workers", "model"), sampled_product(2, [2, 5], MODELS))
 def test_resume_with_different_worker_count(model: str, workers: int, tmp_path: Path) -> None:
     """New ranks start at the checkpoint's clock, and the updates of removed ranks are preserved."""
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": 1}
@@ -229,8 +229,8 @@ def register_twice(clocks: int, second: int) -> Train:
 @pytest.mark.parametrize("second", [3, 4, 5])
 def test_resume_with_mid_run_registration(second: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The registration may happen during a checkpoint whose server files do not contain the new parameter."""
-    take_done = Writer.take_done
-    monkeypatch.setattr(Writer, "take_done", lambda writer: take_done(writer) if should_report() else [])
+    take_done = CheckpointWriter.take_finished
+    monkeypatch.setattr(CheckpointWriter, "take_finished", lambda writer: take_done(writer) if should_report() else [])
     calls = iter(range(10**9))
 
     def should_report() -> bool:  # delay the reports of finished writes
@@ -240,7 +240,7 @@ def test_resume_with_mid_run_registration(second: int, tmp_path: Path, monkeypat
     expected = run(register_twice(30, second), optimizer="adam:lr=0.01")
     run(register_twice(27, second), **options)
     assert newest_clock(tmp_path) > second
-    for number in Series(Store(str(tmp_path))).numbers():
+    for number in CheckpointSeries(CheckpointStore(str(tmp_path))).numbers():
         assert run(register_twice(30, second), **options | {"checkpoint_every": "1h"}, resume=str(number)) == expected
 
 
@@ -256,7 +256,7 @@ def test_checkpoint_survives_restart_of_only_worker(tmp_path: Path) -> None:
 
     simulate(train, seed=1, workers=1, on_worker_loss="wait", optimizer="add", **checkpointing,
              plan=lambda sim: restart(sim, 0, train, at=1.75, after=0.1))  # fmt: skip
-    manifest, _ = Series(Store(str(tmp_path))).newest()
+    manifest, _ = CheckpointSeries(CheckpointStore(str(tmp_path))).newest()
     assert manifest is not None and manifest.clocks[0] > 10 and list(manifest.workers) == [0]
 
 
@@ -296,10 +296,10 @@ def test_worker_states_are_captured_between_same_barriers(
             if client.clock % 10 == 0 and last:
                 client.barrier()
 
-    monkeypatch.setattr("ps.controller.checkpoint_io.KEPT", 100)
+    monkeypatch.setattr("ps.controller.checkpoint_io.CHECKPOINTS_KEPT", 100)
     options: dict[str, Any] = {"consistency": "ssp:staleness=3", "optimizer": "add", "checkpoint_dir": str(tmp_path)}
     run(train, **options, checkpoint_every="1clocks")
-    numbers = Series(Store(str(tmp_path))).numbers()
+    numbers = CheckpointSeries(CheckpointStore(str(tmp_path))).numbers()
     assert len(numbers) > 5
     for number in numbers:
         run(train, **options, resume=str(number))
@@ -359,7 +359,7 @@ def test_completed_examples_are_not_leased_again(model: str, workers: int, tmp_p
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": 1, "checkpoint_dir": str(tmp_path)}
     with ps.LocalCluster(2, 3, checkpoint_every="5clocks", **options) as cluster:
         cluster.run(count_examples)
-    for number in Series(Store(str(tmp_path))).numbers():
+    for number in CheckpointSeries(CheckpointStore(str(tmp_path))).numbers():
         with ps.LocalCluster(2, workers, resume=str(number), **options) as cluster:
             cluster.run(count_examples)
             repeats = cluster.pull()["w"] - EPOCHS
@@ -382,7 +382,7 @@ def test_data_shards_resume_at_saved_position(share: float, workers: int, tmp_pa
     options["consistency"] = "bsp" if share == 1 else "async"
     with ps.LocalCluster(2, 3, checkpoint_every="5clocks", **options) as cluster:
         cluster.run(train)
-    for number in Series(Store(str(tmp_path))).numbers():
+    for number in CheckpointSeries(CheckpointStore(str(tmp_path))).numbers():
         with ps.LocalCluster(2, workers, resume=str(number), **options) as cluster:
             cluster.run(train)
             repeats = cluster.pull()["w"] - EPOCHS
@@ -393,14 +393,14 @@ def test_data_shards_resume_at_saved_position(share: float, workers: int, tmp_pa
 
 
 def test_training_continues_after_checkpoint_write_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    put, failures_left = Store.put, [1, 1]
+    put, failures_left = CheckpointStore.put, [1, 1]
 
-    def failing_put(store: Store, name: str, chunks: Any) -> tuple[int, int]:
+    def failing_put(store: CheckpointStore, name: str, chunks: Any) -> tuple[int, int]:
         if "shard" in name and failures_left:
             raise OSError(f"{name}: No space left on device {failures_left.pop()}")
         return put(store, name, chunks)
 
-    monkeypatch.setattr(Store, "put", failing_put)
+    monkeypatch.setattr(CheckpointStore, "put", failing_put)
     options: dict[str, Any] = {"optimizer": "add", "checkpoint_dir": str(tmp_path), "checkpoint_every": "5clocks"}
     errors = set()
 
@@ -434,7 +434,7 @@ def test_superseded_run_stops_checkpointing_and_reports_it(tmp_path: Path) -> No
     with ps.LocalCluster(workers=1, seed=1, **folder) as cluster:
         cluster.run(replaced)
     assert "here, so this run will write no more checkpoints" in errors[0]
-    newest, _ = Series(Store(str(tmp_path))).newest()
+    newest, _ = CheckpointSeries(CheckpointStore(str(tmp_path))).newest()
     assert newest is not None and newest.config["workers"] == 3
 
 

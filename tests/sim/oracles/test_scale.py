@@ -15,7 +15,7 @@ import ps
 from ps import wire
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.messages import Ask, Leave, LeaveDone, Pull, Push, Tick, Ticked, Values, Verdicts
+from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck
 from ps.server.core.log_records import Record
 from ps.sim.loop import JOB
 from ps.sim.network import Host, Network
@@ -65,7 +65,7 @@ def with_payload(config: RunConfig, network: Network) -> NDArray[np.float64]:
     grads = {name: np.full(shape, 1e-6, np.float32) for name, shape in PARAMETERS.items()}
 
     def train(client: ps.Client) -> None:
-        rank, random, now = client.rank, random_of(SEED, client.rank), client._worker.port.now
+        rank, random, now = client.rank, random_of(SEED, client.rank), client._worker.driver.now
         client.register({name: np.zeros(shape, np.float32) for name, shape in PARAMETERS.items()})
         client.barrier()
         started_at = 1e3  # all startup traffic has finished by then
@@ -125,10 +125,10 @@ def test_header_sizes_match_wire_format(number: int) -> None:
         rank, clock, ids_E, codes = WorkerId(number), Clock(other), list(range(count)), [1] * count
         for bodies in (
             [Tick(rank, 1, clock, ids_E, ids_E, ids_E), Push(rank, 1, clock, 1.0, ids_E, ids_E, ids_E)],
-            [Pull(rank, 1, 1 << 32, 1 << 32, clock, False, ids_E, ids_E), Ask(rank, 1, ids_E, ids_E)],
+            [Pull(rank, 1, 1 << 32, 1 << 32, clock, False, ids_E, ids_E), PushStatusRequest(rank, 1, ids_E, ids_E)],
             [Pull(rank, 1, 1 << 32, 1 << 32, clock, False, ids_E, ids_E, ids_E), Leave(rank, 1)],
-            [Verdicts(1, ids_E, ids_E, codes, ids_E), Ticked(1, clock, True), LeaveDone(1)],
-            [Values(1 << 32, ids_E, ids_E, ids_E, 0.1, 1.0)],
+            [PushResults(1, ids_E, ids_E, codes, ids_E), TickAck(1, clock, True), LeaveDone(1)],
+            [PullReply(1 << 32, ids_E, ids_E, ids_E, 0.1, 1.0)],
         ):
             assert cluster._header_bytes(bodies) == len(wire.encode(JOB, *bodies)), bodies
 

@@ -15,7 +15,7 @@ from ps.keyspace import Options
 from ps.sim.links import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Applied
-from tests.sim.helpers import MODELS, same_bytes, simulate
+from tests.sim.helpers import MODELS, assert_bitwise_equal, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Values
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
@@ -62,12 +62,12 @@ def test_shapes_and_dtypes_round_trip(servers: int, model: str) -> None:
     run = simulate(train, seed=servers, workers=1, servers=servers, consistency=model, optimizer="add")
     for name, value in ARRAYS.items():
         want = value.astype(value.dtype.newbyteorder("="))
-        same_bytes(run, {name: run.results[0][name]}, {name: want}, "pulled")
+        assert_bitwise_equal(run, {name: run.results[0][name]}, {name: want}, "pulled")
     steps = 0.1 * 2  # local_lr times two gradients; elastic averaging applies 0.3 of that, with the opposite sign
     expected_change = {"local": steps, "async_local": steps, "easgd": -0.3 * steps}.get(model.partition(":")[0], 2.0)
     for name, got in run.final().items():
         error = np.abs(got - ARRAYS[name].astype(got.dtype) - expected_change).max(initial=0)
-        assert error < 1e-5, run.say(f"{name}: off by {error}")
+        assert error < 1e-5, run.describe(f"{name}: off by {error}")
 
 
 @pytest.mark.parametrize("name", ["half", "bfloat", "large half"])
@@ -85,8 +85,8 @@ def test_half_precision_parameters_use_float32_master_copy(name: str) -> None:
     run = simulate(train, seed=1, workers=1, optimizer="add", faults=LinkFaults(), apply_s=0.0)
     master = np.full(ARRAYS[name].shape, 1 + 100 * 2.0**-12, np.float32)
     assert run.results[0].dtype == ARRAYS[name].dtype
-    assert run.results[0].tobytes() == master.astype(ARRAYS[name].dtype).tobytes(), run.say(str(run.results[0]))
-    same_bytes(run, run.final(), {name: master}, "servers")
+    assert run.results[0].tobytes() == master.astype(ARRAYS[name].dtype).tobytes(), run.describe(str(run.results[0]))
+    assert_bitwise_equal(run, run.final(), {name: master}, "servers")
 
 
 INTEGERS = {kind: np.arange(7).astype(kind) for n in (8, 16, 32, 64) for kind in (f"int{n}", f"uint{n}")}
@@ -112,7 +112,7 @@ def test_integer_and_frozen_parameters_are_stored_but_reject_pushes(model: str) 
 
     run = simulate(train, seed=2, workers=2, consistency=model, optimizer="adam:lr=0.1")
     for rank, got in enumerate(run.results):
-        same_bytes(run, got, {**INTEGERS, **extreme, **frozen}, f"worker {rank}")
+        assert_bitwise_equal(run, got, {**INTEGERS, **extreme, **frozen}, f"worker {rank}")
 
 
 @pytest.mark.parametrize("copy", [True, False])
@@ -136,8 +136,8 @@ def test_push_does_not_modify_callers_arrays(model: str, copy: bool) -> None:
 
     run = simulate(train, seed=5, workers=1, consistency=model, optimizer="sgd:lr=0.5")
     values = run.final()
-    assert values["w"].tobytes() == values["swapped"].tobytes(), run.say("the byte order was not converted")
+    assert values["w"].tobytes() == values["swapped"].tobytes(), run.describe("the byte order was not converted")
     if model in ("bsp", "async"):
-        assert (values["w"] == -2).all(), run.say(f"values {values['w'][:3]}")
+        assert (values["w"] == -2).all(), run.describe(f"values {values['w'][:3]}")
         for clock, results in enumerate(run.results[0]):
-            assert set(results) == {Applied(clock + 1)}, run.say(f"results of clock {clock}: {results}")
+            assert set(results) == {Applied(clock + 1)}, run.describe(f"results of clock {clock}: {results}")

@@ -15,7 +15,7 @@ from ps.config import RunConfig
 from ps.errors import ConfigError, DeadlineError
 from ps.keyspace import Options, Piece
 from ps.server.core.log_records import Commit
-from ps.server.storage.values import Values
+from ps.server.storage.values import ParameterStore
 from ps.sim.links import LinkFaults
 from ps.sim.loop import JOB, Simulator
 from ps.sim.script_threads import Script
@@ -37,7 +37,7 @@ class ReaderCluster:
 
     def __init__(self, seed: int, faults: LinkFaults = FAULTS, copies: bool = False, **options: Any) -> None:
         config = RunConfig.check({"workers": 2, "servers": 2, "resend_s": 0.05, "optimizer": "add", **options})
-        self.sim = Simulator(config, faults, seed=seed, apply_s=APPLY_S, copies=copies)
+        self.sim = Simulator(config, faults, seed=seed, apply_s=APPLY_S, failover=copies)
 
     def run(self, train: Any, read: Any) -> Any:
         """Run `read(reader, script)` while the workers train, and return its result."""
@@ -66,13 +66,13 @@ def committed_bytes(monkeypatch: pytest.MonkeyPatch) -> dict[tuple[Piece, int], 
     If a version is committed twice, the later one counts, because the first was lost with its server.
     """
     committed: dict[tuple[Piece, int], bytes] = {}
-    step = Values.step
+    step = ParameterStore.step
 
-    def recording_step(self: Values, commit: Commit, *args: Any, **kwargs: Any) -> None:
+    def recording_step(self: ParameterStore, commit: Commit, *args: Any, **kwargs: Any) -> None:
         step(self, commit, *args, **kwargs)
         committed[self.slices[commit.slice].pieces[0], commit.version] = self.current[commit.slice].array.tobytes()
 
-    monkeypatch.setattr(Values, "step", recording_step)
+    monkeypatch.setattr(ParameterStore, "step", recording_step)
     return committed
 
 
@@ -124,7 +124,7 @@ def test_snapshot_slices_match_committed_versions(
         return slice_bytes(reader, INITIAL), [item.pieces[0] for item in reader._keyspace.slices]
 
     initial, pieces = cluster.run(train, read)
-    assert not dies or (cluster.sim.copies is not None and cluster.sim.copies.failovers > 1)
+    assert not dies or (cluster.sim.replication is not None and cluster.sim.replication.failovers > 1)
     assert len(seen) > 15, len(seen)
     assert {len(snapshot.values) for snapshot, _, _ in seen} == {3, 4}
     for snapshot, slices, versions in seen:

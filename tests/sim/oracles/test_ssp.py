@@ -19,7 +19,7 @@ from ps.server.core.log_records import Commit
 from ps.sim.links import LinkFaults
 from ps.sim.loop import Simulator
 from ps.types import Array, Int64
-from tests.sim.helpers import FAULTS, Run, simulate
+from tests.sim.helpers import FAULTS, SimulationResult, simulate
 
 CLOCKS = 8
 NAMES = ("one", "two", "three")  # different options put each in its own slice
@@ -88,7 +88,7 @@ class Recorder:
 
 def run_ssp(
     recorder: Recorder, seed: int, staleness: int, optimizer: str, faults: LinkFaults = FAULTS, servers: int = 2
-) -> Run:
+) -> SimulationResult:
     return simulate(
         recorder.train, seed=seed, workers=recorder.workers, servers=servers, faults=faults, plan=recorder.bind,
         consistency=f"ssp:staleness={staleness}", optimizer=optimizer,
@@ -117,11 +117,11 @@ def test_every_read_satisfies_ssp_guarantees(seed: int, optimizer: str) -> None:
     staleness, workers = int(rng.integers(0, 4)), int(rng.choice([2, 3, 4]))
     recorder = Recorder(workers, random_pace(seed, workers))
     run = run_ssp(recorder, seed, staleness, optimizer, servers=1 + seed % 3)
-    assert run.results == [CLOCKS] * workers, run.say(f"clocks at the end: {run.results}")
-    assert recorder.lead <= staleness + 1, run.say(f"worker clocks {recorder.lead} apart")
+    assert run.results == [CLOCKS] * workers, run.describe(f"clocks at the end: {run.results}")
+    assert recorder.lead <= staleness + 1, run.describe(f"worker clocks {recorder.lead} apart")
     logged = [updates_by_version(run, slice_id, workers) for slice_id in range(run.slices)]
     for read in recorder.reads:
-        context = run.say(f"worker {read.rank} at clock {read.clock}")
+        context = run.describe(f"worker {read.rank} at clock {read.clock}")
         assert (read.clock - read.min_clock_S <= staleness).all(), f"{context}: min_clock {read.min_clock_S}"
         assert (read.true_clock_S >= read.min_clock_S).all(), f"{context}: min_clock is ahead of the servers"
         for slice_id, name in enumerate(NAMES):
@@ -142,7 +142,7 @@ def test_every_read_satisfies_ssp_guarantees(seed: int, optimizer: str) -> None:
             )
 
 
-def updates_by_version(run: Run, slice_id: int, workers: int) -> list[Array]:
+def updates_by_version(run: SimulationResult, slice_id: int, workers: int) -> list[Array]:
     """Return the (worker, clock) mask of each logged version of a slice. Sequence number n belongs to clock n - 1."""
     included = np.zeros((workers, CLOCKS), np.bool_)
     versions = [included.copy()]
@@ -158,9 +158,9 @@ def test_clock_gap_reaches_exactly_staleness_plus_one(staleness: int) -> None:
     """A worker that has ticked and is blocked is one clock beyond the bound for reads."""
     recorder = Recorder(3, lambda rank, clock: 0.5 if rank == 2 else 0.001)
     run = run_ssp(recorder, 1, staleness, "sgd:lr=0.5")
-    assert recorder.lead == staleness + 1, run.say(f"worker clocks at most {recorder.lead} apart")
+    assert recorder.lead == staleness + 1, run.describe(f"worker clocks at most {recorder.lead} apart")
     max_staleness = max(read.clock - int(read.true_clock_S.min()) for read in recorder.reads)
-    assert max_staleness == staleness, run.say(f"maximum read staleness was {max_staleness}")
+    assert max_staleness == staleness, run.describe(f"maximum read staleness was {max_staleness}")
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 5])
@@ -170,7 +170,7 @@ def test_slowest_worker_never_waits(staleness: int) -> None:
     times = [read.at for read in recorder.reads if read.rank == 0]
     for clock, (before, after) in enumerate(itertools.pairwise(times)):
         elapsed_s = after - before
-        assert elapsed_s < 0.5 + 0.01, run.say(f"clock {clock} of the slowest took {elapsed_s:.3f} s")
+        assert elapsed_s < 0.5 + 0.01, run.describe(f"clock {clock} of the slowest took {elapsed_s:.3f} s")
 
 
 @pytest.mark.parametrize("staleness", [CLOCKS, 2**31, 2**62, 2**63 - 1, 2**70])
@@ -179,7 +179,7 @@ def test_huge_staleness_bound_never_blocks(staleness: int) -> None:
     run = run_ssp(recorder, 3, staleness, "sgd:lr=0.5")
     for rank in (0, 2):
         last = max(read.at for read in recorder.reads if read.rank == rank)
-        assert last < 10, run.say(f"worker {rank} read for the last time at {last:.1f} s")
+        assert last < 10, run.describe(f"worker {rank} read for the last time at {last:.1f} s")
 
 
 @pytest.mark.parametrize("staleness", [2, 3, 5])
@@ -189,7 +189,7 @@ def test_cache_saves_pulls_when_update_is_reproducible(staleness: int) -> None:
     for optimizer in ("sgd:lr=0.5", "momentum:lr=0.5,decay=0.25"):
         recorder = Recorder(2, lambda rank, clock: 0.02)
         run = run_ssp(recorder, 4, staleness, optimizer, LinkFaults(jitter_s=0), servers=1)
-        pulls[optimizer] = run.counted("pull_messages")
+        pulls[optimizer] = run.counter_total("pull_messages")
     with_cache, without = pulls.values()
     assert without == 2 * CLOCKS, f"seed 4: momentum: {pulls}"
     # Values pulled at clock c have min_clock >= c - 1 here, and serve reads up to min_clock + staleness.
@@ -212,7 +212,7 @@ def test_unpushed_slices_are_served_from_cache(seed: int) -> None:
         train, seed=seed, workers=1, servers=1, consistency="ssp:staleness=100", optimizer="momentum:lr=0.5",
         faults=LinkFaults(),
     )  # fmt: skip
-    assert run.results == [3 * 12 + (CLOCKS - 1) * 12], run.say(f"pulled bytes {run.results}")
+    assert run.results == [3 * 12 + (CLOCKS - 1) * 12], run.describe(f"pulled bytes {run.results}")
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -220,7 +220,7 @@ def test_pushes_commit_individually_at_lr_divided_by_live_workers(seed: int) -> 
     recorder = Recorder(4, random_pace(seed, 4))
     run = run_ssp(recorder, seed, 2, "sgd:lr=0.5")
     commits: list[Commit] = run.all_commits
-    assert len(commits) == 4 * CLOCKS * len(NAMES), run.say(f"{len(commits)} commits")
-    assert all(len(commit.contributions) == 1 for commit in commits), run.say("a commit of several pushes")
+    assert len(commits) == 4 * CLOCKS * len(NAMES), run.describe(f"{len(commits)} commits")
+    assert all(len(commit.contributions) == 1 for commit in commits), run.describe("a commit of several pushes")
     rates = {commit.lr for commit in commits}
-    assert rates == {0.125}, run.say(f"rates {rates}")
+    assert rates == {0.125}, run.describe(f"rates {rates}")

@@ -11,7 +11,7 @@ import pytest
 from ps.client.client import Client
 from ps.keyspace import SLICE_ELEMENTS_MIN, Options
 from ps.types import Array
-from tests.sim.helpers import MODELS, Run, restart, same_bytes, simulate
+from tests.sim.helpers import MODELS, SimulationResult, assert_bitwise_equal, restart, simulate
 
 COMPARABLE = [name for name in MODELS if "fragments" not in name]  # fragment schedules depend on the slicing
 SHAPES = {"a": (3,), "b": (2, 5), "c": (), "d": (7,), "e": (1,), "large": (40, 30)}
@@ -56,13 +56,13 @@ def make_train(options: dict[str, Options]) -> Callable[[Client], Arrays]:
     return train
 
 
-def assert_bundling_invariant(run: Callable[[dict[str, Options]], Run]) -> None:
+def assert_bundling_invariant(run: Callable[[dict[str, Options]], SimulationResult]) -> None:
     """Assert that bundled and unbundled runs end with bitwise identical values on workers and servers."""
     bundled, separate = run({}), run(unbundled_options())
     assert bundled.slices < separate.slices
-    same_bytes(bundled, bundled.final(), separate.final(), "servers")
+    assert_bitwise_equal(bundled, bundled.final(), separate.final(), "servers")
     for rank, (got, want) in enumerate(zip(bundled.results, separate.results, strict=True)):
-        same_bytes(bundled, got, want, f"worker {rank}")
+        assert_bitwise_equal(bundled, got, want, f"worker {rank}")
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_restarted_worker_repeats_same_subsets() -> None:
     config: dict[str, Any] = {"seed": 6, "workers": 2, "optimizer": ADAM, "on_worker_loss": "wait"}
     baseline = simulate(make_train({}), **config)
     restarted = simulate(make_train({}), plan=lambda sim: restart(sim, 1, make_train({}), at=0.05), **config)
-    same_bytes(restarted, restarted.final(), baseline.final(), "after a restart")
+    assert_bitwise_equal(restarted, restarted.final(), baseline.final(), "after a restart")
 
 
 @pytest.mark.parametrize("error_feedback", [False, True])
@@ -117,7 +117,7 @@ def test_rejected_partial_bundle_is_resent_with_same_members(error_feedback: boo
         train, seed=7, workers=2, servers=1, consistency="quorum:n=1", push_compression=codec, optimizer="sgd:lr=1"
     )
     expected = {"a": np.full(2, -2.0 if error_feedback else -1.0, np.float32), "b": np.full(2, -2.0, np.float32)}
-    same_bytes(run, run.final(), expected, "servers")
+    assert_bitwise_equal(run, run.final(), expected, "servers")
 
 
 @pytest.mark.parametrize("consistency", MODELS)
@@ -147,5 +147,5 @@ def test_per_parameter_pushes_match_single_push(consistency: str, pulls: bool) -
         pytest.skip("under quorum, each pull flushes the bundle, which exceeds the in-flight limit")
     config: dict[str, Any] = {"seed": 8, "workers": 1, "consistency": consistency}
     got, want = simulate(train(one_by_one), **config), simulate(train(lambda client: client.push(grads)), **config)
-    same_bytes(got, got.results[0], want.results[0], "pulled")
-    same_bytes(got, got.final(), want.final(), "servers")
+    assert_bitwise_equal(got, got.results[0], want.results[0], "pulled")
+    assert_bitwise_equal(got, got.final(), want.final(), "servers")

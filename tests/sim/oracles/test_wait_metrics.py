@@ -22,7 +22,7 @@ def test_wait_time_equals_stragglers_compute_time() -> None:
     def train(client: Client) -> None:
         client.register({"w": np.zeros(4, np.float32)})
         client.barrier()
-        started_at, busy = client._worker.port.now(), client.busy_s
+        started_at, busy = client._worker.driver.now(), client.busy_s
         waited_before = client.metrics.snapshot().histograms[series("wait")].sum
         for _ in range(CLOCKS):
             client.pull()
@@ -30,7 +30,7 @@ def test_wait_time_equals_stragglers_compute_time() -> None:
             client.push({"w": np.ones(4, np.float32)})
             client.tick()
         client.barrier()
-        elapsed = client._worker.port.now() - started_at
+        elapsed = client._worker.driver.now() - started_at
         waited = client.metrics.snapshot().histograms[series("wait")].sum - waited_before
         assert waited == pytest.approx(elapsed - (client.busy_s - busy))
         seen[client.rank] = waited, client.busy_s - busy
@@ -56,7 +56,7 @@ def test_run_timer_starts_at_first_tick_and_steps_span_ticks() -> None:
             client.log(loss=1.0)
             client.push({"w": np.ones(300_000, np.float32)})
             client.tick()
-            tick_times.append(client._worker.port.now())
+            tick_times.append(client._worker.driver.now())
             client.pull()
         histogram = client.metrics.snapshot().histograms[series("loop")]
         assert histogram.n == CLOCKS - 1 and histogram.sum == pytest.approx(tick_times[-1] - tick_times[0])
@@ -65,4 +65,6 @@ def test_run_timer_starts_at_first_tick_and_steps_span_ticks() -> None:
     simulator.run()
     assert script.error is None and script.is_over
     assert tick_times[0] > 5 * (tick_times[1] - tick_times[0]), "the first clock should be much longer"
-    assert simulator.controller.core.began_at == pytest.approx(tick_times[0], abs=2e-3), "off by more than a latency"
+    assert simulator.controller.core.first_clock_at == pytest.approx(tick_times[0], abs=2e-3), (
+        "off by more than a latency"
+    )

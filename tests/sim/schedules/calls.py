@@ -25,10 +25,11 @@ from tests.sim.schedules.test_schedules import MODELS
 
 SEEDS, KILLS = range(4), 2
 WATCHED: dict[type[Any], tuple[str, ...]] = {
-    Shard: ("handle", "go_on", "on_applied", "on_bad_payload", "on_init", "read", "take_over"),
+    Shard: ("handle", "end_batch", "on_applied", "on_bad_payload", "on_init", "read", "take_over"),
     Session: (
-        "place", "join", "init", "push", "tick", "pull", "take_back", "leave", "moved", "handle", "on_timer",
-        "skip_to_travelling_clock",
+        "add_slices", "join", "init", "push", "tick", "pull",
+        "reopen_pull", "leave", "on_failover", "handle", "on_timer",
+        "skip_to_exchange",
     ),
 }  # fmt: skip
 

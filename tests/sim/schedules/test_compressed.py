@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from ps.testing.pull_delta_model import Views
-from ps.testing.schedules import Run, check_schedules, draw_schedule
+from ps.testing.pull_delta_model import ViewModel
+from ps.testing.schedules import ScheduleRun, check_schedules, draw_schedule
 
 MODELS = {
     "bsp": "bsp",
@@ -67,20 +67,20 @@ def test_push_only_codecs(push: str) -> None:
 def test_schedules_exercise_compression(monkeypatch: pytest.MonkeyPatch) -> None:
     """Guard against vacuous tests: most eligible frames must be compressed, in both directions."""
     pulls: Counter[int] = Counter()
-    received = Views.received
+    received = ViewModel.received
 
-    def count_and_receive(self: Views, worker: int, slice_id: int, version: int, frame: Any) -> Any:
+    def count_and_receive(self: ViewModel, worker: int, slice_id: int, version: int, frame: Any) -> Any:
         pulls[frame.codec] += self.codec(slice_id) is not None
         return received(self, worker, slice_id, version, frame)
 
-    monkeypatch.setattr(Views, "received", count_and_receive)
+    monkeypatch.setattr(ViewModel, "received", count_and_receive)
     pushes: Counter[int] = Counter()
     spec = CODECS["onebit"]
     for seed in range(20):
-        run = Run(draw_schedule(seed, "async", push=spec, pull=spec), "async")
+        run = ScheduleRun(draw_schedule(seed, "async", push=spec, pull=spec), "async")
         run.run()
-        for (_, slice_id), by_seq in run.witness.pushes.items():
-            if run.witness.keyspace.slices[slice_id].size > 40 and by_seq:
+        for (_, slice_id), by_seq in run.checker.pushes.items():
+            if run.checker.keyspace.slices[slice_id].size > 40 and by_seq:
                 pushes.update(push.codec for push in by_seq.values())
     assert set(pulls) == {0, 1} and pulls[1] > 100
     assert set(pushes) == {1}

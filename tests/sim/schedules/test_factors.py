@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from ps.compression.codecs import FACTORS, RAW
-from ps.messages import Code
-from ps.testing.schedules import Run, check_schedules, draw_schedule
+from ps.messages import PushStatus
+from ps.testing.schedules import ScheduleRun, check_schedules, draw_schedule
 from ps.types import Array, Float
 from ps.worker.encoding.encoder import Encoder
-from ps.worker.io.factor_broadcast import Broadcast
+from ps.worker.io.factor_broadcast import FactorBroadcast
 
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "bsp, wait": ("bsp", {"on_worker_loss": "wait"}),
@@ -58,24 +58,22 @@ def test_random_schedules_soak(name: str, first: int) -> None:
     check_schedules(model, range(first, first + SOAK_CHUNK), factors=True, **options)
 
 
-def count_matrix_pushes(model: str, seeds: range, **options: Any) -> Counter[tuple[int, Code | None]]:
+def count_matrix_pushes(model: str, seeds: range, **options: Any) -> Counter[tuple[int, PushStatus | None]]:
     """Count the matrix parameter's pushes by (codec, push result)."""
-    counts: Counter[tuple[int, Code | None]] = Counter()
+    counts: Counter[tuple[int, PushStatus | None]] = Counter()
     for seed in seeds:
-        run = Run(draw_schedule(seed, model, factors=True, **options), model)
+        run = ScheduleRun(draw_schedule(seed, model, factors=True, **options), model)
         run.run()
-        for (_, slice_id), by_seq in run.witness.pushes.items():
-            if run.witness.keyspace.slices[slice_id].size == 48:
-                counts.update(
-                    (push.codec, None if push.verdict is None else push.verdict[0]) for push in by_seq.values()
-                )
+        for (_, slice_id), by_seq in run.checker.pushes.items():
+            if run.checker.keyspace.slices[slice_id].size == 48:
+                counts.update((push.codec, None if push.result is None else push.result[0]) for push in by_seq.values())
     return counts
 
 
 def test_schedules_exercise_factored_gradients() -> None:
     counts = count_matrix_pushes("async", range(20))
-    assert counts[FACTORS, Code.APPLIED] > 100 and counts[RAW, Code.APPLIED] > 10
-    assert counts.keys() <= {(FACTORS, Code.APPLIED), (RAW, Code.APPLIED), (FACTORS, None), (RAW, None)}
+    assert counts[FACTORS, PushStatus.APPLIED] > 100 and counts[RAW, PushStatus.APPLIED] > 10
+    assert counts.keys() <= {(FACTORS, PushStatus.APPLIED), (RAW, PushStatus.APPLIED), (FACTORS, None), (RAW, None)}
 
 
 def test_pushes_are_dense_when_worker_updates_its_cache() -> None:
@@ -86,7 +84,7 @@ def test_pushes_are_dense_when_worker_updates_its_cache() -> None:
 def test_missing_refund_of_late_factors_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"push": "none:error_feedback=true"}
     counts = count_matrix_pushes("quorum:n=2", range(30), **options)
-    assert counts[FACTORS, Code.LATE] > 10
+    assert counts[FACTORS, PushStatus.LATE] > 10
     refund = Encoder.refund
 
     def skip_factor_refund(self: Encoder, slice_id: int, packed: Any, lr: float) -> None:
@@ -99,12 +97,12 @@ def test_missing_refund_of_late_factors_is_detected(monkeypatch: pytest.MonkeyPa
 
 
 def test_wrong_local_step_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    steps, step = [0], Broadcast.step
+    steps, step = [0], FactorBroadcast.step
 
-    def skip_later_steps(self: Broadcast, slice_id: int, frame: Array) -> Float:
+    def skip_later_steps(self: FactorBroadcast, slice_id: int, frame: Array) -> Float:
         steps[0] += 1
         return self._worker.arrays.view[slice_id] if steps[0] > 50 else step(self, slice_id, frame)
 
-    monkeypatch.setattr(Broadcast, "step", skip_later_steps)
+    monkeypatch.setattr(FactorBroadcast, "step", skip_later_steps)
     with pytest.raises(AssertionError, match="values: worker"):
         check_schedules("bsp", range(100), factors=True, between=True)

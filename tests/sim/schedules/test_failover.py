@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 
 import ps
-from ps.server.core.log_records import Stays
+from ps.server.core.log_records import PendingPushes
 from ps.server.core.membership import Membership
 from ps.server.core.shard import Shard
 from ps.testing import schedules
 from ps.testing.schedules import check_schedule, check_schedules, draw_schedule, run_schedule
 from ps.transport.outbox import Outbox
 from ps.worker.core.session import Session
-from tests.cases import spread
+from tests.cases import sampled_product
 from tests.sim.schedules.test_schedules import MODELS
 
 KILLS = 3  # per schedule
@@ -27,24 +27,26 @@ SEEDS, CHUNK = 640, 10  # 10,240 schedules in `make soak`; a normal run covers o
 @pytest.fixture(autouse=True)
 def _incremental_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Force an incremental initial sync. These tiny models would otherwise be synced in a single burst."""
-    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
+    monkeypatch.setattr("ps.server.replication.stream.SYNC_WINDOW_BYTES", 1)
 
 
-@pytest.mark.parametrize(("first", "name"), spread(20, range(0, SEEDS, CHUNK), MODELS))
+@pytest.mark.parametrize(("first", "name"), sampled_product(20, range(0, SEEDS, CHUNK), MODELS))
 def test_random_schedules_with_server_crashes(first: int, name: str) -> None:
     model, options = MODELS[name]
     check_schedules(model, range(first, first + CHUNK), kills=KILLS, **options)
 
 
-def skip_tick_resend(self: Session, shard: int, now: float, moved: Callable[..., None] = Session.moved) -> None:
+def skip_tick_resend(self: Session, shard: int, now: float, moved: Callable[..., None] = Session.on_failover) -> None:
     """Bug: do not resend the last tick, although the gathered pushes that closed it died with the server."""
     self._last_tick.pop(shard, None)
     moved(self, shard, now)
 
 
-def report_open_clock(self: Membership, worker: int, stays: Callable[..., Stays] = Membership.stays) -> Stays:
+def report_open_clock(
+    self: Membership, worker: int, stays: Callable[..., PendingPushes] = Membership.pending_pushes
+) -> PendingPushes:
     """Bug: report a clock as finished to a new follower while its tick still waits for a lost push."""
-    return replace(stays(self, worker), clock=self.desk.members[worker].clock)
+    return replace(stays(self, worker), clock=self.context.members[worker].clock)
 
 
 def do_nothing(*_: Any) -> None:

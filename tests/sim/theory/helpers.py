@@ -80,7 +80,7 @@ def round_robin(
     return np.array(rows)
 
 
-def imposed(
+def run_with_staleness(
     gradient: Callable[[F64], F64],
     x0_N: F64,
     commits: int,

@@ -10,8 +10,8 @@ import pytest
 
 import ps
 from ps.errors import ConfigError
-from ps.sim.staleness import delays
-from tests.sim.theory.helpers import F64, imposed
+from ps.sim.staleness import parse_delays
+from tests.sim.theory.helpers import F64, run_with_staleness
 from tests.sim.theory.test_begets_momentum import A_N, COMMITS, WORKERS, heavy_ball
 from tests.sim.theory.test_noise_floor import BURN_IN, LR, SIGMA, closed_form
 from tests.sim.theory.test_stability import LIMIT_CASES, growth, optimizer, settling, window_and_distance
@@ -31,7 +31,7 @@ def test_stability_limit_matches_theory(tau: int, mu: float, limit: float) -> No
     window, distance = window_and_distance(tau, mu, limit)
     a_N = limit * np.array([0.99, 1.01])
     commits = settling(tau) + window + distance
-    x_TN, observed = imposed(lambda x_N: a_N * x_N, np.ones(2), commits, f"constant:{tau}", optimizer(1, mu))
+    x_TN, observed = run_with_staleness(lambda x_N: a_N * x_N, np.ones(2), commits, f"constant:{tau}", optimizer(1, mu))
     assert observed == [min(t, tau) for t in range(commits)]
     shrinks, grows = growth(x_TN, window, distance)
     assert shrinks < 0 < grows, f"growth of log|x| at 0.99 and 1.01 of {limit}: {shrinks}, {grows}"
@@ -44,7 +44,7 @@ def test_bisecting_lr_finds_stability_limit() -> None:
     while high > 1.005 * low:
         lr = (low + high) / 2
         commits = settling(tau) + window + distance
-        x_TN, _ = imposed(lambda x_N: x_N, np.ones(1), commits, f"constant:{tau}", f"sgd:lr={lr!r}")
+        x_TN, _ = run_with_staleness(lambda x_N: x_N, np.ones(1), commits, f"constant:{tau}", f"sgd:lr={lr!r}")
         low, high = (lr, high) if growth(x_TN, window, distance)[0] < 0 else (low, lr)
     assert (low + high) / 2 == pytest.approx(limit, rel=0.01)
 
@@ -52,7 +52,7 @@ def test_bisecting_lr_finds_stability_limit() -> None:
 def test_noise_floor_with_staleness_one_matches_closed_form() -> None:
     random, steps, repeats, commits = np.random.default_rng(3), (0.1, 0.3, 0.6), 20_000, 300
     lambda_AR = np.repeat(np.array(steps) / LR, repeats).reshape(len(steps), repeats)
-    square_TA, _ = imposed(
+    square_TA, _ = run_with_staleness(
         lambda x_AR: lambda_AR * x_AR + SIGMA * random.standard_normal(x_AR.shape),
         np.zeros(lambda_AR.shape),
         commits,
@@ -68,7 +68,7 @@ def test_trace_is_followed_exactly_and_repeats(tmp_path: Path) -> None:
     ages = [0, 3, 1, 7, 2]
     (tmp_path / "ages.txt").write_text("0 3 1\n7 2\n")
     a_N = np.linspace(0.01, 0.2, 7)
-    x_TN, observed = imposed(lambda x_N: a_N * x_N, np.ones(7), 17, f"trace:{tmp_path}/ages.txt", "sgd:lr=1")
+    x_TN, observed = run_with_staleness(lambda x_N: a_N * x_N, np.ones(7), 17, f"trace:{tmp_path}/ages.txt", "sgd:lr=1")
     requested = [ages[t % 5] for t in range(17)]
     assert observed == [min(t, age) for t, age in enumerate(requested)]
     assert x_TN.tobytes() == delayed_descent(a_N, requested).tobytes()
@@ -76,22 +76,24 @@ def test_trace_is_followed_exactly_and_repeats(tmp_path: Path) -> None:
 
 def test_geometric_staleness_begets_momentum() -> None:
     """The run matches the recursion bitwise, and the recursion's mean over delay draws is heavy-ball momentum."""
-    x_TN, observed = imposed(lambda x_N: A_N * x_N, np.ones_like(A_N), 300, f"geometric:mean={WORKERS - 1}", "sgd:lr=1")
+    x_TN, observed = run_with_staleness(
+        lambda x_N: A_N * x_N, np.ones_like(A_N), 300, f"geometric:mean={WORKERS - 1}", "sgd:lr=1"
+    )
     assert x_TN.tobytes() == delayed_descent(A_N, observed).tobytes()
     assert max(observed) > WORKERS and np.mean(observed) == pytest.approx(WORKERS - 1, rel=0.25)
-    draw, runs = delays(f"geometric:mean={WORKERS - 1}", Random(84)).draw, 5000
+    draw, runs = parse_delays(f"geometric:mean={WORKERS - 1}", Random(84)).draw, 5000
     sample_N = A_N[::64]
     sum_TN = sum(delayed_descent(sample_N, [draw() for _ in range(COMMITS)]) for _ in range(runs))
     assert abs(np.asarray(sum_TN) / runs - heavy_ball()[:, ::64]).max() < 0.01
 
 
 def test_geometric_delays_have_expected_distribution() -> None:
-    draw = delays("geometric:mean=8", Random(1)).draw
+    draw = parse_delays("geometric:mean=8", Random(1)).draw
     ages = np.array([draw() for _ in range(50_000)])
     assert ages.mean() == pytest.approx(8, rel=0.02)
     share_L = np.bincount(ages, minlength=30)[:30] / len(ages)
     assert abs(share_L - (1 / 9) * (8 / 9) ** np.arange(30)).max() < 0.005
-    assert {delays("geometric:mean=0", Random(1)).draw() for _ in range(9)} == {0}
+    assert {parse_delays("geometric:mean=0", Random(1)).draw() for _ in range(9)} == {0}
 
 
 def test_staleness_is_consistent_across_servers_and_reproducible() -> None:

@@ -7,32 +7,32 @@ from pathlib import Path
 import pytest
 from obstore.store import MemoryStore
 
-from ps.checkpoint.store import Store
+from ps.checkpoint.store import CheckpointStore
 
 
-def bucket_in_memory() -> Store:
+def bucket_in_memory() -> CheckpointStore:
     """Return an s3:// store that is backed by memory."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("ps.checkpoint.object_store.from_url", lambda url, **options: MemoryStore())
-        return Store("s3://bucket/runs/a")
+        return CheckpointStore("s3://bucket/runs/a")
 
 
 @pytest.fixture
-def bucket() -> Store:
+def bucket() -> CheckpointStore:
     """Return an empty in-memory object store."""
     return bucket_in_memory()
 
 
 @pytest.fixture(scope="module")
-def scratch() -> Store:
+def scratch() -> CheckpointStore:
     """Return a shared in-memory store, so that property tests do not sync hundreds of files to disk."""
     return bucket_in_memory()
 
 
 @pytest.fixture(params=["folder", "bucket"])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> CheckpointStore:
     """Run the test once with a directory and once with an object store."""
     if request.param == "folder":
-        return Store(str(tmp_path / "größe 1/..b"))
-    object_store: Store = request.getfixturevalue("bucket")
+        return CheckpointStore(str(tmp_path / "größe 1/..b"))
+    object_store: CheckpointStore = request.getfixturevalue("bucket")
     return object_store

@@ -6,18 +6,20 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from ps.checkpoint.manifest import Manifest, SlicePlace, values_name
-from ps.checkpoint.process_files import write_part
-from ps.checkpoint.series import Series, shard_file, worker_file
+from ps.checkpoint.manifest import Manifest, SliceLocation, values_name
+from ps.checkpoint.process_files import write_checkpoint_file
+from ps.checkpoint.series import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.state_encoding import write_state
 from ps.keyspace import Keyspace, Parameter, numpy_dtype
 from ps.types import Array
 
 
-def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, shards: int = 2) -> Manifest:
+def write_checkpoint(
+    series: CheckpointSeries, values: Mapping[str, Array], *, clock: int = 0, shards: int = 2
+) -> Manifest:
     """Write a checkpoint with `values` and one worker state, assigning slices to shards round-robin."""
-    keyspace, number = Keyspace(), series.next()
-    parameters = [Parameter.of(name, array) for name, array in values.items()]
+    keyspace, number = Keyspace(), series.reserve_number()
+    parameters = [Parameter.from_array(name, array) for name, array in values.items()]
     keyspace.extend(parameters)
     arrays: Sequence[dict[str, Array]] = [{} for _ in range(shards)]
     for slice_id, item in enumerate(keyspace.slices):
@@ -25,7 +27,7 @@ def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, s
         for index, start, stop, offset in item.pieces:
             flat[offset : offset + stop - start] = values[parameters[index].name].reshape(-1)[start:stop]
         arrays[slice_id % shards][values_name(slice_id)] = flat
-    files = [write_part(series.store, shard_file(number, shard), arrays[shard]) for shard in range(shards)]
+    files = [write_checkpoint_file(series.store, shard_file(number, shard), arrays[shard]) for shard in range(shards)]
     files.append(write_state(series.store, worker_file(number, 0), {"rng": {"at": clock}}))
     manifest = Manifest(
         number=number,
@@ -34,7 +36,7 @@ def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, s
         config={"servers": shards},
         parameters=(tuple(parameters),),
         slices=tuple(
-            SlicePlace(part=shard_file(number, slice_id % shards), pieces=item.pieces)
+            SliceLocation(part=shard_file(number, slice_id % shards), pieces=item.pieces)
             for slice_id, item in enumerate(keyspace.slices)
         ),
         parts=tuple(files),
@@ -44,7 +46,7 @@ def checkpoint(series: Series, values: Mapping[str, Array], *, clock: int = 0, s
     return manifest
 
 
-def some_values(seed: int = 0) -> dict[str, Array]:
+def sample_parameters(seed: int = 0) -> dict[str, Array]:
     """Return parameters of several dtypes and layouts: split across slices, bundled, empty and scalar."""
     rng = np.random.default_rng(seed)
     return {

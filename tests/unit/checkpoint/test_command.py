@@ -8,22 +8,22 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from ps.checkpoint.series import Series, shard_file
-from ps.checkpoint.store import Store
-from tests.unit.checkpoint.helpers import checkpoint, some_values
+from ps.checkpoint.series import CheckpointSeries, shard_file
+from ps.checkpoint.store import CheckpointStore
+from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint
 from tests.unit.cli.test_cli import psctl
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> str:
     """Create three finished checkpoints, of which the second is corrupt, and one unfinished checkpoint."""
-    store = Store(str(tmp_path / "runs/a"))
-    series = Series(store)
-    manifests = [checkpoint(series, some_values(clock), clock=clock) for clock in (1000, 2000, 3000)]
+    store = CheckpointStore(str(tmp_path / "runs/a"))
+    series = CheckpointSeries(store)
+    manifests = [write_checkpoint(series, sample_parameters(clock), clock=clock) for clock in (1000, 2000, 3000)]
     data = bytearray(store.get(manifests[1].parts[0].name))
     data[-1] ^= 1
     store.put(manifests[1].parts[0].name, [bytes(data)])
-    store.put(shard_file(series.next(), 0), [b"half of it"])
+    store.put(shard_file(series.reserve_number(), 0), [b"half of it"])
     return store.url
 
 
@@ -51,7 +51,7 @@ def test_parameters_are_exported(capsys: pytest.CaptureFixture[str], directory: 
         assert (
             code == 0 and out == f"{target}: Exported the parameters of checkpoint {clock // 1000} (clock {clock}).\n"
         )
-        assert load_file(target)["steps"].tolist() == some_values(clock)["steps"].tolist()
+        assert load_file(target)["steps"].tolist() == sample_parameters(clock)["steps"].tolist()
     code, _, err = psctl(capsys, "checkpoints", directory, "--export", str(target), "--number", "2")
     assert code == 2 and "00000002/shard-0.safetensors: expected the checksum" in err
 

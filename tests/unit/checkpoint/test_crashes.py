@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
-from tests.unit.checkpoint.helpers import checkpoint, some_values
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
+from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint
 
-VALUES = {"bias": some_values()["bias"]}
+VALUES = {"bias": sample_parameters()["bias"]}
 
 
 class Crash(BaseException):
     """A simulated SIGKILL, which ordinary exception handlers do not catch."""
 
 
-class CrashingStore(Store):
+class CrashingStore(CheckpointStore):
     """A store that crashes after `remaining` writes and deletions."""
 
     remaining: int
@@ -39,19 +39,19 @@ class CrashingStore(Store):
             super().delete([name])
 
 
-def test_last_good_checkpoint_survives_crash_at_any_step(store: Store) -> None:
-    series = Series(store)
+def test_last_good_checkpoint_survives_crash_at_any_step(store: CheckpointStore) -> None:
+    series = CheckpointSeries(store)
     for clock in range(4):
-        checkpoint(series, VALUES, clock=clock)
+        write_checkpoint(series, VALUES, clock=clock)
     steps = 0
     for operations in range(100):
         crashing = CrashingStore.__new__(CrashingStore)
         crashing.__dict__.update(store.__dict__, remaining=operations)
         before = series.numbers()
         try:
-            checkpoint(Series(crashing), VALUES, clock=100 + operations)
+            write_checkpoint(CheckpointSeries(crashing), VALUES, clock=100 + operations)
             written = True
-            Series(crashing).prune()
+            CheckpointSeries(crashing).prune()
         except Crash:
             steps += 1
             written = series.numbers()[-1] > before[-1]

@@ -9,15 +9,15 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from ps.checkpoint.export import export
-from ps.checkpoint.series import Series
-from ps.checkpoint.store import Store
+from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
-from tests.unit.checkpoint.helpers import checkpoint, some_values
+from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint
 
 
-def test_export_is_readable_by_safetensors(store: Store, tmp_path: Path) -> None:
-    values = some_values()
-    manifest = checkpoint(Series(store), values)
+def test_export_is_readable_by_safetensors(store: CheckpointStore, tmp_path: Path) -> None:
+    values = sample_parameters()
+    manifest = write_checkpoint(CheckpointSeries(store), values)
     # Some parameters are split, and some are bundled into one slice.
     assert len(manifest.slices) > len({piece.parameter for item in manifest.slices for piece in item.pieces[:1]})
     assert any(len(item.pieces) > 1 for item in manifest.slices)
@@ -31,8 +31,8 @@ def test_export_is_readable_by_safetensors(store: Store, tmp_path: Path) -> None
         assert file.metadata()["format"] == "pt"  # accelerate and transformers reject the format "np"
 
 
-def test_incomplete_checkpoint_fails_and_keeps_old_export(store: Store, tmp_path: Path) -> None:
-    manifest = checkpoint(Series(store), some_values())
+def test_incomplete_checkpoint_fails_and_keeps_old_export(store: CheckpointStore, tmp_path: Path) -> None:
+    manifest = write_checkpoint(CheckpointSeries(store), sample_parameters())
     target = tmp_path / "model.safetensors"
     target.write_bytes(b"old")
     lost = (manifest.slices[0].model_copy(update={"pieces": ()}), *manifest.slices[1:])

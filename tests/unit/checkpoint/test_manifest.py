@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from ps.checkpoint.manifest import Manifest, SlicePlace, parsed
-from ps.checkpoint.process_files import Part
+from ps.checkpoint.manifest import Manifest, SliceLocation, parse_manifest
+from ps.checkpoint.process_files import CheckpointFile
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Options, Parameter, Piece
@@ -24,31 +24,31 @@ MANIFEST = Manifest(
         (Parameter("größe/../w 1", (2, 3), "bfloat16"),),
         (Parameter("b", (), "float64", Options(lr_scale=0.5, push_compression="topk:ratio=0.1", frozen=True)),),
     ),
-    slices=(SlicePlace(part="00000012/a", pieces=(Piece(0, 0, 6, 0), Piece(1, 0, 1, 6))),),
-    parts=(Part("00000012/a", 1 << 40, 0xFFFFFFFF),),
+    slices=(SliceLocation(part="00000012/a", pieces=(Piece(0, 0, 6, 0), Piece(1, 0, 1, 6))),),
+    parts=(CheckpointFile("00000012/a", 1 << 40, 0xFFFFFFFF),),
     workers={3: "00000012/w"},
     job={"epochs": [1, 2], "leases": {"a": None}},
 )
 
 
 def test_manifest_round_trips_as_strict_json() -> None:
-    loaded = parsed(MANIFEST.text(), "x")
+    loaded = parse_manifest(MANIFEST.serialize(), "x")
     assert loaded.model_dump(exclude={"config"}) == MANIFEST.model_dump(exclude={"config"})
     assert RunConfig(**loaded.config) == CONFIG  # includes an infinite lease duration
-    plain = json.loads(MANIFEST.text(), parse_constant=pytest.fail)
+    plain = json.loads(MANIFEST.serialize(), parse_constant=pytest.fail)
     assert plain["clocks"] == {"0": 500, "3": 502} and plain["written"].endswith("+00:00")
     assert plain["slices"] == [{"part": "00000012/a", "pieces": [[0, 0, 6, 0], [1, 0, 1, 6]]}]
 
 
 def test_any_corruption_or_truncation_is_detected() -> None:
-    intact = MANIFEST.text()
+    intact = MANIFEST.serialize()
     for offset in range(len(intact)):
         changed = bytearray(intact)
         changed[offset] ^= 1 << offset % 8
         for raw in (bytes(changed), intact[:offset]):
             if raw.rstrip() != intact.rstrip():
                 with pytest.raises(ConfigError, match=r"^a/manifest.json: The manifest"):
-                    parsed(raw, "a/manifest.json")
+                    parse_manifest(raw, "a/manifest.json")
 
 
 @pytest.mark.parametrize(
@@ -63,11 +63,11 @@ def test_any_corruption_or_truncation_is_detected() -> None:
 )
 def test_invalid_manifest_error_names_the_problem(raw: bytes, expected: str) -> None:
     with pytest.raises(ConfigError, match=f"^x: .*{re.escape(expected)}"):
-        parsed(raw, "x")
+        parse_manifest(raw, "x")
 
 
 def test_unknown_fields_from_newer_release_are_ignored() -> None:
     class NewerManifest(Manifest, frozen=True):
         color: str = "blue"
 
-    assert parsed(NewerManifest(**dict(MANIFEST)).text(), "x").clock == 500
+    assert parse_manifest(NewerManifest(**dict(MANIFEST)).serialize(), "x").clock == 500

@@ -15,14 +15,16 @@ from hypothesis.extra import numpy as hnp
 from safetensors import safe_open
 from safetensors.numpy import load_file, save
 
-from ps.checkpoint.process_files import PartReader, checksum, write_part
-from ps.checkpoint.store import Store
-from ps.checkpoint.tensors import NAMES
+from ps.checkpoint.process_files import CheckpointFileReader, checksum, write_checkpoint_file
+from ps.checkpoint.safetensors_format import SAFETENSORS_DTYPES
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
 from ps.types import Array
 
-SPECS = st.tuples(st.sampled_from(sorted(NAMES)), hnp.array_shapes(min_dims=0, max_dims=3, min_side=0, max_side=4))
+SPECS = st.tuples(
+    st.sampled_from(sorted(SAFETENSORS_DTYPES)), hnp.array_shapes(min_dims=0, max_dims=3, min_side=0, max_side=4)
+)
 
 
 def random_array(spec: tuple[str, tuple[int, ...]], seed: int) -> Array:
@@ -41,10 +43,10 @@ def assert_same(actual: dict[str, Array], expected: dict[str, Array]) -> None:
 
 @given(st.dictionaries(st.text(st.characters(codec="utf-8"), max_size=5), SPECS, max_size=5), st.integers(0, 1 << 32))
 def test_files_round_trip_through_safetensors_package(
-    scratch: Store, tmp_path_factory: pytest.TempPathFactory, specs: dict[str, Any], seed: int
+    scratch: CheckpointStore, tmp_path_factory: pytest.TempPathFactory, specs: dict[str, Any], seed: int
 ) -> None:
     arrays = {name: random_array(spec, seed + index) for index, (name, spec) in enumerate(specs.items())}
-    file_info = write_part(scratch, "a", arrays, {"k": "ü"})
+    file_info = write_checkpoint_file(scratch, "a", arrays, {"k": "ü"})
     raw = bytes(scratch.get("a"))
     assert (file_info.nbytes, file_info.crc32) == (len(raw), zlib.crc32(raw)) and checksum(
         scratch, "a"
@@ -52,31 +54,33 @@ def test_files_round_trip_through_safetensors_package(
     path = tmp_path_factory.getbasetemp() / "copy"
     path.write_bytes(raw)
     assert_same(load_file(path), arrays)
-    reader = PartReader(scratch, "a")
-    assert_same({name: reader.array(name) for name in reader.names}, arrays)
+    reader = CheckpointFileReader(scratch, "a")
+    assert_same({name: reader.read_array(name) for name in reader.names}, arrays)
     scratch.put("b", [save(arrays)])
-    reader = PartReader(scratch, "b")
-    assert_same({name: reader.array(name) for name in reader.names}, arrays)
+    reader = CheckpointFileReader(scratch, "b")
+    assert_same({name: reader.read_array(name) for name in reader.names}, arrays)
 
 
 def test_names_and_metadata_are_preserved(tmp_path: Path) -> None:
     arrays = {name: np.arange(3.0) for name in ("../größe 1", "/a", "a/b", "", "\\", "x\n\t")}
-    write_part(Store(str(tmp_path)), "1/a b.safetensors", arrays, {"ledger": '{"ü": 1}'})
+    write_checkpoint_file(CheckpointStore(str(tmp_path)), "1/a b.safetensors", arrays, {"ledger": '{"ü": 1}'})
     with safe_open(tmp_path / "1/a b.safetensors", framework="numpy") as file:
         assert set(file.keys()) == arrays.keys() and file.metadata() == {"ledger": '{"ü": 1}'}
 
 
 def test_noncontiguous_and_big_endian_arrays_are_written_correctly(tmp_path: Path) -> None:
-    store, plain = Store(str(tmp_path)), np.arange(12.0).reshape(3, 4)
-    write_part(store, "a", {"transposed": plain.T, "strided": plain[:, ::2], "big_endian": plain.astype(">f8")})
-    reader = PartReader(store, "a")
+    store, plain = CheckpointStore(str(tmp_path)), np.arange(12.0).reshape(3, 4)
+    write_checkpoint_file(
+        store, "a", {"transposed": plain.T, "strided": plain[:, ::2], "big_endian": plain.astype(">f8")}
+    )
+    reader = CheckpointFileReader(store, "a")
     for name, expected in (("transposed", plain.T), ("strided", plain[:, ::2]), ("big_endian", plain)):
-        assert np.array_equal(reader.array(name), expected) and reader.array(name).dtype == np.float64
+        assert np.array_equal(reader.read_array(name), expected) and reader.read_array(name).dtype == np.float64
 
 
-def test_arrays_are_aligned_for_mmap(store: Store) -> None:
+def test_arrays_are_aligned_for_mmap(store: CheckpointStore) -> None:
     kinds = ("int8", "float64", "bfloat16", "float32", "bool", "int64")
-    write_part(store, "a", {name: np.ones(3, numpy_dtype(name)) for name in kinds})
+    write_checkpoint_file(store, "a", {name: np.ones(3, numpy_dtype(name)) for name in kinds})
     raw = bytes(store.get("a"))
     length = int.from_bytes(raw[:8], "little")
     for name, entry in json.loads(raw[8 : 8 + length]).items():
@@ -84,25 +88,27 @@ def test_arrays_are_aligned_for_mmap(store: Store) -> None:
             assert (8 + length + entry["data_offsets"][0]) % numpy_dtype(name).itemsize == 0, name
 
 
-def test_reader_fetches_only_requested_array_as_writable(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_part(store, "a", {"big": np.zeros(1 << 20), "small": np.arange(4.0)})
-    reader, read, get = PartReader(store, "a"), [], Store.get
+def test_reader_fetches_only_requested_array_as_writable(
+    store: CheckpointStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_checkpoint_file(store, "a", {"big": np.zeros(1 << 20), "small": np.arange(4.0)})
+    reader, read, get = CheckpointFileReader(store, "a"), [], CheckpointStore.get
 
-    def recording_get(self: Store, name: str, start: int = 0, stop: int | None = None) -> memoryview:
+    def recording_get(self: CheckpointStore, name: str, start: int = 0, stop: int | None = None) -> memoryview:
         read.append(get(self, name, start, stop))
         return read[-1]
 
-    monkeypatch.setattr(Store, "get", recording_get)
-    array = reader.array("small")
+    monkeypatch.setattr(CheckpointStore, "get", recording_get)
+    array = reader.read_array("small")
     array += 1
     assert array.tolist() == [1, 2, 3, 4] and [len(data) for data in read] == [32]
 
 
-def test_unsupported_tensor_is_rejected_before_writing(store: Store) -> None:
+def test_unsupported_tensor_is_rejected_before_writing(store: CheckpointStore) -> None:
     with pytest.raises(ConfigError, match=r"1/a: expected an array of bool, .*, got complex128"):
-        write_part(store, "1/a", {"x": np.ones(2), "z": np.ones(2, complex)})
+        write_checkpoint_file(store, "1/a", {"x": np.ones(2), "z": np.ones(2, complex)})
     with pytest.raises(ConfigError, match=r"1/a: Cannot write .* no tensor may be named __metadata__"):
-        write_part(store, "1/a", {"__metadata__": np.ones(2)})
+        write_checkpoint_file(store, "1/a", {"__metadata__": np.ones(2)})
     assert store.names() == {}
 
 
@@ -116,17 +122,17 @@ def test_unsupported_tensor_is_rejected_before_writing(store: Store) -> None:
         (b"\x0b" + bytes(7) + b'{"a":{"x":1', "a header that cannot be read"),
     ],
 )
-def test_invalid_header_error_names_the_problem(store: Store, raw: bytes, got: str) -> None:
+def test_invalid_header_error_names_the_problem(store: CheckpointStore, raw: bytes, got: str) -> None:
     store.put("1/x", [raw])
     with pytest.raises(ConfigError, match=rf"/1/x: expected a safetensors file, got {got}.* Use another checkpoint\.$"):
-        PartReader(store, "1/x")
+        CheckpointFileReader(store, "1/x")
 
 
-def test_truncated_file_and_missing_array_are_reported(store: Store) -> None:
-    file_info = write_part(store, "1/x", {"a": np.ones(100)})
+def test_truncated_file_and_missing_array_are_reported(store: CheckpointStore) -> None:
+    file_info = write_checkpoint_file(store, "1/x", {"a": np.ones(100)})
     store.put("1/x", [bytes(store.get("1/x", 0, file_info.nbytes - 10))])
     expected = rf"/1/x: expected {file_info.nbytes} bytes, got {file_info.nbytes - 10}\. Use another checkpoint\.$"
     with pytest.raises(ConfigError, match=expected):
-        PartReader(store, "1/x").array("a")
+        CheckpointFileReader(store, "1/x").read_array("a")
     with pytest.raises(ConfigError, match=r"/1/x: expected an array 'b', got none"):
-        PartReader(store, "1/x").array("b")
+        CheckpointFileReader(store, "1/x").read_array("b")

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from safetensors.numpy import load
 
 from ps.checkpoint.state_encoding import read_state, write_state
-from ps.checkpoint.store import Store
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
 
@@ -31,12 +31,12 @@ class Level(enum.IntEnum):
 
 
 @given(st.dictionaries(st.text(), TREES, max_size=3))
-def test_nested_values_round_trip(scratch: Store, state: dict[str, Any]) -> None:
+def test_nested_values_round_trip(scratch: CheckpointStore, state: dict[str, Any]) -> None:
     write_state(scratch, "state", state)
     assert repr(read_state(scratch, "state")) == repr(state)  # repr distinguishes 1, 1.0 and True, and matches NaN
 
 
-def test_random_generator_states_round_trip(store: Store) -> None:
+def test_random_generator_states_round_trip(store: CheckpointStore) -> None:
     python_rng, numpy_rng, legacy_rng = random.Random(1), np.random.default_rng(2), np.random.RandomState(3)
     write_state(
         store, "a", {"a": python_rng.getstate(), "b": numpy_rng.bit_generator.state, "c": legacy_rng.get_state()}
@@ -49,7 +49,7 @@ def test_random_generator_states_round_trip(store: Store) -> None:
     assert (python_rng.random(), numpy_rng.random(), legacy_rng.random_sample()) == drawn
 
 
-def test_numpy_arrays_and_scalars_round_trip(store: Store) -> None:
+def test_numpy_arrays_and_scalars_round_trip(store: CheckpointStore) -> None:
     values = [
         *(np.arange(6).astype(numpy_dtype(name)).reshape(2, 3) for name in ("float32", "bfloat16", "bool", "uint8")),
         *(
@@ -67,18 +67,18 @@ def test_numpy_arrays_and_scalars_round_trip(store: Store) -> None:
         assert loaded.tobytes() == value.tobytes()
 
 
-def test_residuals_are_stored_as_ordinary_tensors(store: Store) -> None:
+def test_residuals_are_stored_as_ordinary_tensors(store: CheckpointStore) -> None:
     write_state(store, "a", {"ps.compression": {"'w'[0:4]": {"residual": np.arange(4, dtype=np.float32)}}})
     assert [0, 1, 2, 3] in [array.tolist() for array in load(bytes(store.get("a"))).values()]
 
 
-def test_subclasses_are_stored_as_base_types(store: Store) -> None:
+def test_subclasses_are_stored_as_base_types(store: CheckpointStore) -> None:
     write_state(store, "a", {"x": [collections.OrderedDict(a=1), collections.defaultdict(int, b=2), Level.LOW]})
     assert read_state(store, "a") == {"x": [{"a": 1}, {"b": 2}, 1]}
 
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, [np.array([None])], {"f": len}])
-def test_unsupported_type_error_names_the_entry(store: Store, value: object) -> None:
+def test_unsupported_type_error_names_the_entry(store: CheckpointStore, value: object) -> None:
     with pytest.raises(ConfigError, match=r"^state 'custom': expected .*, got "):
         write_state(store, "a", {"fine": 1, "custom": value})
     assert store.names() == {}

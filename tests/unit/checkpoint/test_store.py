@@ -17,13 +17,13 @@ from obstore.exceptions import GenericError
 
 from ps.checkpoint import object_store
 from ps.checkpoint import store as stores
-from ps.checkpoint.store import Store
+from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 
 
-def test_file_is_read_whole_and_in_ranges(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_is_read_whole_and_in_ranges(store: CheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores, "BLOCK_BYTES", 7)  # forces split blocks and multipart uploads
-    monkeypatch.setattr(object_store, "PART_BYTES", 10)
+    monkeypatch.setattr(object_store, "UPLOAD_CHUNK_BYTES", 10)
     data = bytes(range(100))
     chunks: list[bytes | memoryview] = [data[:3], b"", memoryview(data)[3:60], np.frombuffer(data, np.uint8)[60:].data]
     assert store.put("00000001/a b.x", chunks) == (100, zlib.crc32(data))
@@ -32,7 +32,7 @@ def test_file_is_read_whole_and_in_ranges(store: Store, monkeypatch: pytest.Monk
         assert bytes(store.get("00000001/a b.x", start, stop)) == data[start:stop]
 
 
-def test_listing_returns_sizes_sorted_by_name(store: Store) -> None:
+def test_listing_returns_sizes_sorted_by_name(store: CheckpointStore) -> None:
     for name in ("2/b", "10/ü ~.json", "2/a", "top"):
         store.put(name, [name.encode()])
     assert list(store.names().items()) == [(name, len(name.encode())) for name in ("10/ü ~.json", "2/a", "2/b", "top")]
@@ -41,19 +41,19 @@ def test_listing_returns_sizes_sorted_by_name(store: Store) -> None:
     assert list(store.names()) == ["2/b", "top"]
 
 
-def test_empty_file_round_trips(store: Store) -> None:
+def test_empty_file_round_trips(store: CheckpointStore) -> None:
     assert store.put("a", []) == (0, 0)
     assert store.names() == {"a": 0} and bytes(store.get("a")) == bytes(store.get("a", 0, 8)) == b""
 
 
-def test_create_never_replaces(store: Store) -> None:
+def test_create_never_replaces(store: CheckpointStore) -> None:
     store.create("1/manifest.json", b"first")
     with pytest.raises(FileExistsError, match=r"1/manifest.json already exists."):
         store.create("1/manifest.json", b"second")
     assert store.names() == {"1/manifest.json": 5} and bytes(store.get("1/manifest.json")) == b"first"
 
 
-def test_put_replaces_atomically(store: Store) -> None:
+def test_put_replaces_atomically(store: CheckpointStore) -> None:
     def failing_chunks() -> Iterator[bytes]:
         yield b"half"
         raise OSError("the source is gone")
@@ -66,13 +66,13 @@ def test_put_replaces_atomically(store: Store) -> None:
     assert bytes(store.get("a")) == b"new"
 
 
-def test_missing_file_error_names_the_file(store: Store) -> None:
+def test_missing_file_error_names_the_file(store: CheckpointStore) -> None:
     with pytest.raises(FileNotFoundError, match="1/nothing"):
         store.get("1/nothing", 0, 8)
 
 
 def test_file_is_synced_before_it_becomes_visible(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     calls = []
     real = {name: getattr(os, name) for name in ("fsync", "replace", "link")}
 
@@ -99,7 +99,7 @@ def test_create_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.Mon
         raise OSError(errno.EPERM, "Operation not permitted")
 
     monkeypatch.setattr(os, "link", fail)
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     store.create("a", b"first")
     with pytest.raises(FileExistsError):
         store.create("a", b"second")
@@ -108,7 +108,7 @@ def test_create_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_listing_skips_unreadable_unrelated_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An unreadable lost+found is normal at a mount point, but an unreadable checkpoint is an error."""
-    store, scandir = Store(str(tmp_path)), os.scandir
+    store, scandir = CheckpointStore(str(tmp_path)), os.scandir
     for name in ("lost+found/#1", "00000001/a", "b"):
         store.put(name, [b""])
 
@@ -136,7 +136,7 @@ def test_unsupported_directory_sync_is_tolerated(tmp_path: Path, monkeypatch: py
 
     code = errno.EINVAL
     monkeypatch.setattr(os, "fsync", fail)
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     store.put("1/a", [b"x"])
     assert store.names() == {"1/a": 1}
     code = errno.EIO
@@ -148,7 +148,7 @@ def test_full_disk_error_names_the_file(tmp_path: Path, monkeypatch: pytest.Monk
     def fail_with_full_disk(handle: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     monkeypatch.setattr(os, "fsync", fail_with_full_disk)
     with pytest.raises(OSError, match=rf"No space left on device: '{tmp_path}/a'$"):
         store.put("a", [b"x"])
@@ -156,7 +156,7 @@ def test_full_disk_error_names_the_file(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_directory_is_removed_with_its_last_file(tmp_path: Path) -> None:
-    store = Store(str(tmp_path))
+    store = CheckpointStore(str(tmp_path))
     store.put("1/a", [b""])
     store.put("1/b", [b""])
     store.delete(["1/a"])
@@ -166,7 +166,7 @@ def test_directory_is_removed_with_its_last_file(tmp_path: Path) -> None:
 
 
 def test_file_url_is_decoded_to_path(tmp_path: Path) -> None:
-    Store(f"file://{tmp_path}/a%20b").put("x", [b"1"])
+    CheckpointStore(f"file://{tmp_path}/a%20b").put("x", [b"1"])
     assert (tmp_path / "a b/x").read_bytes() == b"1"
 
 
@@ -182,7 +182,7 @@ def test_file_url_is_decoded_to_path(tmp_path: Path) -> None:
 )
 def test_invalid_url_error_is_one_line(url: str, expected: str) -> None:
     with pytest.raises(ConfigError, match=f"^{re.escape(url)}: .*{re.escape(expected)}") as error:
-        Store(url)
+        CheckpointStore(url)
     assert "\n" not in str(error.value)
 
 
@@ -191,15 +191,15 @@ def test_unusable_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(
         ConfigError, match=r"file/a: Cannot create or write to the checkpoint directory \(File exists: .*/file\)\.$"
     ):
-        Store(str(tmp_path / "file/a"))
+        CheckpointStore(str(tmp_path / "file/a"))
     with pytest.raises(ConfigError, match="The checkpoint location is empty"):
-        Store("")
+        CheckpointStore("")
     with pytest.raises(ConfigError, match=r"none: The checkpoint directory does not exist"):
-        Store(str(tmp_path / "none"), make=False)
+        CheckpointStore(str(tmp_path / "none"), create=False)
     assert [path.name for path in tmp_path.iterdir()] == ["file"]
 
 
-def test_object_store_error_is_one_line_with_url(bucket: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_object_store_error_is_one_line_with_url(bucket: CheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*args: object, **options: object) -> None:
         raise GenericError("Generic S3 error: 503\n\nDebug source:\nGeneric {...}")
 

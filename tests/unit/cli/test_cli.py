@@ -9,7 +9,7 @@ import pytest
 import ps
 from ps.cli import main as cli
 from ps.cli import run as command
-from ps.config import SPELLED, RunConfig
+from ps.config import FLAG_OPTIONS, RunConfig
 from ps.launch.options import RunOptions
 
 
@@ -73,8 +73,8 @@ def test_psctl_flag_after_script_warns(
 
 
 def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_calls: list[RunOptions]) -> None:
-    assert set(command.CONFIG_HELP) == set(SPELLED)
-    config = {name: f"<{name}>" for name in SPELLED}
+    assert set(command.CONFIG_HELP) == set(FLAG_OPTIONS)
+    config = {name: f"<{name}>" for name in FLAG_OPTIONS}
     flags = [part for name, text in config.items() for part in (f"--{name.replace('_', '-')}", text)]
     assert psctl(capsys, "run", *flags, "train.py")[0] == 7
     assert run_calls[0].config == config and run_calls[0] == RunOptions(script="train.py", config=config)
@@ -169,7 +169,7 @@ def test_misspelled_script_gets_suggestion(capsys: pytest.CaptureFixture[str], t
 def test_help_and_version(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = psctl(capsys, "run", "--help")
     assert code == 0 and out.count("  psctl run --") == 2
-    for name in SPELLED:
+    for name in FLAG_OPTIONS:
         info = RunConfig.model_fields[name]
         assert f"--{name.replace('_', '-')} " in out
         assert info.default is None or isinstance(info.default, (bool, float)) or f"{info.default}]" in out

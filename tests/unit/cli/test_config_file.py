@@ -14,7 +14,7 @@ from ps.cli import run as command
 from ps.config import RunConfig
 from ps.control.handshake import LinkEnd
 from ps.keyspace import Options
-from ps.launch.config_file import RunFile, read_file
+from ps.launch.config_file import RunFile, read_config_file
 from ps.launch.controller import ControllerOptions
 from ps.launch.options import RunOptions
 from ps.launch.stop_rules import StopAfter
@@ -63,7 +63,7 @@ def test_run_flags_override_file(
             stop_after="5clocks",
             max_restarts=0,
             log_dir="elsewhere",
-            places={"consistency": f"{path}:3", "stop_after": f"{path}:5"},
+            locations={"consistency": f"{path}:3", "stop_after": f"{path}:5"},
         )
     ]
 
@@ -134,7 +134,7 @@ def test_invalid_path_in_file_is_reported_with_location(
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_file_may_start_with_byte_order_mark(path: Path, encoding: str) -> None:
     path.write_bytes(FILE.replace("\n", "\r\n").encode(encoding))
-    options, locations = read_file(str(path), RunFile)
+    options, locations = read_config_file(str(path), RunFile)
     assert (options["servers"], options["log_dir"], locations["log_dir"]) == (3, "logs", f"{path}:6")
 
 
@@ -167,7 +167,7 @@ def test_server_reads_config_file(
 
     def serve(listen: str, advertise: str, signals: object) -> LinkEnd:
         calls.append((os.environ["PS_CONTROLLER"], listen, advertise))
-        return LinkEnd("all workers are done", failed=False, gone=False)
+        return LinkEnd("all workers are done", failed=False, lost=False)
 
     monkeypatch.setattr("ps.launch.server.serve", serve)
     path.write_text(SERVER)

@@ -40,7 +40,7 @@ def test_element_indices_match_slice_layout() -> None:
     owners = np.concatenate([np.full(size, position) for position, size in enumerate(SIZES)])
     for positions in ([0], [3, 4], [1, 5, 8], [2], list(range(9))):
         expected = np.flatnonzero(np.isin(owners, positions))
-        assert bundles.elements(bundle(), np.array(positions)).tolist() == expected.tolist()
+        assert bundles.element_indices(bundle(), np.array(positions)).tolist() == expected.tolist()
 
 
 def test_partial_bundles_are_detected_from_pushed_names() -> None:
@@ -51,10 +51,10 @@ def test_partial_bundles_are_detected_from_pushed_names() -> None:
     keyspace.extend([Parameter(name, (2,), "float32") for name in "cd"])
     partial = {
         slice_id: positions.tolist()
-        for slice_id, positions in bundles.incomplete(keyspace, ["d", "b", "big", "a"]).items()
+        for slice_id, positions in bundles.find_partial(keyspace, ["d", "b", "big", "a"]).items()
     }
     assert partial == {2: [1]}
-    assert bundles.incomplete(keyspace, ["b", "a", "c", "d"]) == {}
+    assert bundles.find_partial(keyspace, ["b", "a", "c", "d"]) == {}
 
 
 VALID_FRAME = bundles.encode(bundle(), np.array([1, 4]), np.ones(3, np.float32), np.ones(2))

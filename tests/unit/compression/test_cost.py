@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ps.compression.cost import (
-    Machine,
+    HardwareProfile,
     best_scheme,
     factor_bytes,
-    link_s,
     multiply_s,
     step_s,
+    transfer_s,
 )
 
 SIDE = st.integers(1, 1 << 14)
@@ -34,8 +34,8 @@ def test_factor_bytes_equals_sum_over_shards(k: int, m: int, n: int, shards: int
 
 
 def test_transfer_and_multiplication_times() -> None:
-    machine = Machine(link_bytes_per_s=1e8, server_flops=1e9)
-    assert link_s(50_000_000, machine.link_bytes_per_s) == 0.5
+    machine = HardwareProfile(link_bytes_per_s=1e8, server_flops=1e9)
+    assert transfer_s(50_000_000, machine.link_bytes_per_s) == 0.5
     assert multiply_s(10, 1000, 1000, 2, machine) == 0.01
 
 
@@ -46,7 +46,7 @@ def test_transfer_and_multiplication_times() -> None:
 def test_best_scheme_minimizes_time(
     k: int, m: int, n: int, shards: int, extra: int, share: float, link: float, flops: float
 ) -> None:
-    dense_bytes, machine = int(4 * m * n * share), Machine(link, flops)
+    dense_bytes, machine = int(4 * m * n * share), HardwareProfile(link, flops)
     choice = best_scheme(k, m, n, shards=shards, slices=shards + extra, dense_bytes=dense_bytes, machine=machine)
     seconds = {
         "dense": dense_bytes / link,
@@ -63,14 +63,14 @@ def test_single_server_choice_matches_project_adam_rule(k: int, m: int, n: int) 
     """Evaluates 4 (M N - K (M + N)) / BW > 2 K M N / F, adjusted for the header, in exact integer arithmetic."""
     bandwidth, flops = 1 << 27, 1 << 33
     choice = best_scheme(
-        k, m, n, shards=1, slices=1, dense_bytes=4 * m * n, machine=Machine(float(bandwidth), float(flops))
+        k, m, n, shards=1, slices=1, dense_bytes=4 * m * n, machine=HardwareProfile(float(bandwidth), float(flops))
     )
     wins = (4 * (m * n - k * (m + n)) - 16) * flops > 2 * k * m * n * bandwidth
     assert (choice.scheme == "factors") == wins
 
 
 def test_tie_selects_dense() -> None:
-    free_compute = Machine(server_flops=float("inf"))
+    free_compute = HardwareProfile(server_flops=float("inf"))
     nbytes = factor_bytes(1, 8, 8, 1, 1)
     assert best_scheme(1, 8, 8, shards=1, slices=1, dense_bytes=nbytes, machine=free_compute).scheme == "dense"
     assert best_scheme(1, 8, 8, shards=1, slices=1, dense_bytes=nbytes + 1, machine=free_compute).scheme == "factors"
@@ -81,7 +81,7 @@ def test_empty_batch_selects_factors() -> None:
 
 
 def reference_step_s(
-    k: int, m: int, n: int, workers: int, shards: int, slices: int, machine: Machine
+    k: int, m: int, n: int, workers: int, shards: int, slices: int, machine: HardwareProfile
 ) -> dict[str, float]:
     """Compute each scheme's step time by summing every message's bytes per NIC and direction."""
     flops, servers = machine.server_flops, [f"server {s}" for s in range(shards)]
@@ -114,7 +114,7 @@ def reference_step_s(
 def test_step_times_match_per_message_calculation(
     k: int, m: int, n: int, workers: int, shards: int, frames: int, link: float, flops: float
 ) -> None:
-    m, slices, machine = m * shards, frames * shards, Machine(link, flops)
+    m, slices, machine = m * shards, frames * shards, HardwareProfile(link, flops)
     step = step_s(k, m, n, workers=workers, shards=shards, slices=slices, dense_bytes=4 * m * n, machine=machine)
     seconds = reference_step_s(k, m, n, workers, shards, slices, machine)
     assert step._asdict() == pytest.approx(seconds)
@@ -123,7 +123,7 @@ def test_step_times_match_per_message_calculation(
 
 def test_broadcast_wins_up_to_64_workers() -> None:
     """For a 4096 x 4096 matrix, K = 32 and one server per worker, K (P - 1) (M + N) < M N holds up to P = 64."""
-    free_compute = Machine(server_flops=float("inf"))
+    free_compute = HardwareProfile(server_flops=float("inf"))
 
     def scheme(p: int) -> str:
         return step_s(32, 4096, 4096, workers=p, shards=p, slices=p, dense_bytes=4 << 24, machine=free_compute).scheme

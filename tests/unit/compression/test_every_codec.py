@@ -149,7 +149,7 @@ def test_tile_size_does_not_change_results(spec: str, monkeypatch: pytest.Monkey
 
     expected = run()
     for module in TILED_MODULES:
-        monkeypatch.setattr(module, "PIECE", 64)
+        monkeypatch.setattr(module, "TILE_ELEMENTS", 64)
     if codec.ID != 8:  # threshold's clipped total is a float64 sum over tiles
         assert run() == expected
     else:

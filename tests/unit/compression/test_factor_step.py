@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.compression.factor_step import Summand, Told, decode, encode, told_bytes
+from ps.compression.factor_step import StepDescriptor, Summand, decode, descriptor_bytes, encode
 from ps.errors import FrameError
 from ps.optim.base import Step
 
@@ -22,10 +22,14 @@ SUMMANDS = st.lists(st.builds(Summand, NUMBER, NUMBER, st.integers(0, 2**64 - 1)
 def test_descriptor_round_trips(
     summands: list[Summand], total: float, lr: float, decay: float, number: int, spec: str
 ) -> None:
-    descriptor = Told(summands, total, Step(lr, decay, number), spec)
+    descriptor = StepDescriptor(summands, total, Step(lr, decay, number), spec)
     frame = encode(descriptor)
     assert decode(frame) == descriptor
-    assert frame.nbytes == told_bytes(len(summands), len(spec.encode())) == 40 + 24 * len(summands) + len(spec.encode())
+    assert (
+        frame.nbytes
+        == descriptor_bytes(len(summands), len(spec.encode()))
+        == 40 + 24 * len(summands) + len(spec.encode())
+    )
 
 
 @pytest.mark.parametrize(
@@ -38,7 +42,7 @@ def test_descriptor_round_trips(
     ],
 )
 def test_invalid_header_field_is_named_in_error(offset: int, patch: bytes, text: str) -> None:
-    frame = encode(Told([Summand(0, 1, 1, 1.0), Summand(1, 1, 1, 1.0)], 2.0, Step(0.1))).copy()
+    frame = encode(StepDescriptor([Summand(0, 1, 1, 1.0), Summand(1, 1, 1, 1.0)], 2.0, Step(0.1))).copy()
     frame[offset : offset + len(patch)] = np.frombuffer(patch, np.uint8)
     with pytest.raises(FrameError, match=text):
         decode(frame)

@@ -83,7 +83,7 @@ def test_non_finite_or_overflowing_factors_are_unsafe(bad: float, attribute: str
 
 
 def make_frame(k: int = 3, first: int = 1, last: int = 5) -> tuple[UInt8, Float32]:
-    return factors.encode(random_factors(k), first, last), factors.shared(random_factors(k))
+    return factors.encode(random_factors(k), first, last), factors.shared_buffer(random_factors(k))
 
 
 @pytest.mark.parametrize("k", [0, 1, 3])
@@ -100,7 +100,7 @@ def test_frame_layout_and_round_trip(k: int) -> None:
 
 def test_shared_factor_is_copied() -> None:
     gradient = random_factors()
-    v = factors.shared(gradient)
+    v = factors.shared_buffer(gradient)
     gradient.v.fill(np.nan)
     assert np.isfinite(v).all()
 

@@ -44,7 +44,7 @@ def test_signed_zero_padding_does_not_change_sum() -> None:
 @pytest.mark.parametrize("n", [0, 1, 511, 512, 513, 100_000])
 @pytest.mark.parametrize("group", [1, 5, 512, 70_000])
 def test_tiles_partition_elements_at_group_boundaries(n: int, group: int) -> None:
-    spans = list(groups.pieces(n, group))
+    spans = list(groups.tiles(n, group))
     assert [i for e, _ in spans for i in (e.start, e.stop)] == sorted(i for e, _ in spans for i in (e.start, e.stop))
     assert sum(e.stop - e.start for e, _ in spans) == n
     assert sum(g.stop - g.start for _, g in spans) == -(-n // group)

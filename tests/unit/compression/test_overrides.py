@@ -7,45 +7,59 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from ps.compression.overrides import HEAD, Rule, clash, rules_frame, rules_of
+from ps.compression.overrides import (
+    OVERRIDE_HEADER,
+    OptimizerOverride,
+    decode_overrides,
+    encode_overrides,
+    find_write_conflict,
+)
 from ps.errors import FrameError
 from ps.keyspace import Keyspace, Options, Parameter
 
 MEMBERS = 5
-OVERRIDES = [Rule("sgd:lr=1", 0.5), None, Rule("adam:lr=1", 0.0, 2), Rule("sgd:lr=1", 0.5), None]
+OVERRIDES = [
+    OptimizerOverride("sgd:lr=1", 0.5),
+    None,
+    OptimizerOverride("adam:lr=1", 0.0, 2),
+    OptimizerOverride("sgd:lr=1", 0.5),
+    None,
+]
 
 
 @pytest.fixture(scope="module")
 def keyspace() -> Keyspace:
     result = Keyspace()
-    result.extend([Parameter.of(f"p{position}", np.zeros(3, np.float32), Options()) for position in range(MEMBERS)])
+    result.extend(
+        [Parameter.from_array(f"p{position}", np.zeros(3, np.float32), Options()) for position in range(MEMBERS)]
+    )
     return result
 
 
 def test_optimizer_overrides_round_trip(keyspace: Keyspace) -> None:
-    decoded: list[Rule | None] = [None] * MEMBERS
-    for positions, override in rules_of(keyspace.slices[0], rules_frame(OVERRIDES)):
+    decoded: list[OptimizerOverride | None] = [None] * MEMBERS
+    for positions, override in decode_overrides(keyspace.slices[0], encode_overrides(OVERRIDES)):
         for position in positions.tolist():
             decoded[position] = override
     assert decoded == OVERRIDES
 
 
 def test_corrupt_frame_raises_only_frame_error(keyspace: Keyspace) -> None:
-    rng, frame = np.random.default_rng(1), rules_frame(OVERRIDES)
+    rng, frame = np.random.default_rng(1), encode_overrides(OVERRIDES)
     for _ in range(1000):
         bad = frame[: rng.integers(len(frame) + 1)].copy() if rng.random() < 0.5 else frame.copy()
         positions = rng.integers(max(len(bad), 1), size=rng.integers(4))
         bad[positions[: len(bad)]] = rng.integers(256, size=len(positions[: len(bad)]))
         with suppress(FrameError):
-            rules_of(keyspace.slices[0], bad)
+            decode_overrides(keyspace.slices[0], bad)
 
 
 @pytest.mark.parametrize(("lr", "owner"), [(-1.0, 0), (np.nan, 0), (np.inf, 0), (1.0, -1)])
 def test_invalid_learning_rate_or_owner_is_rejected(keyspace: Keyspace, lr: float, owner: int) -> None:
     spec = b"sgd:lr=1"
-    frame = np.ones(MEMBERS, "<u4").tobytes() + HEAD.pack(lr, owner, len(spec)) + spec
+    frame = np.ones(MEMBERS, "<u4").tobytes() + OVERRIDE_HEADER.pack(lr, owner, len(spec)) + spec
     with pytest.raises(FrameError, match="override: expected a finite learning rate >= 0 and an owner >= 0"):
-        rules_of(keyspace.slices[0], np.frombuffer(frame, np.uint8))
+        decode_overrides(keyspace.slices[0], np.frombuffer(frame, np.uint8))
 
 
 def test_write_conflict_reports_both_workers_and_values() -> None:
@@ -56,5 +70,5 @@ def test_write_conflict_reports_both_workers_and_values() -> None:
         (1, np.array([nan, 6.0])),
         (3, np.array([2.0, 6.0])),
     ]
-    assert clash(written[:3]) is None, "one worker may write twice"
-    assert clash(written) == ((0, 1.0), (3, 2.0))
+    assert find_write_conflict(written[:3]) is None, "one worker may write twice"
+    assert find_write_conflict(written) == ((0, 1.0), (3, 2.0))

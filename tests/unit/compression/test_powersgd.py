@@ -96,7 +96,7 @@ def test_tile_size_affects_only_encoder_rounding(
     codec, c_N = make_codec("powersgd:rank=3"), normal(M * N)
     frame, memory = encode_first(codec, c_N, M)
     got_N = decoded(codec, frame, M * N)
-    monkeypatch.setattr(lowrank, "PIECE", 64)
+    monkeypatch.setattr(lowrank, "TILE_ELEMENTS", 64)
     assert np.array_equal(decoded(codec, frame, M * N), got_N)
     again, memory_again = encode_first(codec, c_N, M)
     assert np.allclose(again[16:].view(np.float32), frame[16:].view(np.float32), atol=1e-5)

@@ -27,9 +27,8 @@ def test_qsgd_is_unbiased(spec: str) -> None:
     draw_TN = draws(spec, grad_N, 400).astype(np.float64)
     unit = float(encode_first(codec, grad_N)[0][16:20].view(np.float32)[0])
     probability_N = np.abs(grad_N, dtype=np.float64) / unit % 1
-    testable_N = (400 * probability_N > 5) & (
-        400 * (1 - probability_N) > 5
-    )  # the normal approximation fails for rarer events
+    # the normal approximation fails for rarer events
+    testable_N = (400 * probability_N > 5) & (400 * (1 - probability_N) > 5)
     sigma_N = unit * np.sqrt(probability_N * (1 - probability_N) / 400)
     z_N = ((draw_TN.mean(axis=0) - grad_N) / np.maximum(sigma_N, 1e-30))[testable_N]
     assert z_N.size > 600 and np.abs(z_N).max() <= 5

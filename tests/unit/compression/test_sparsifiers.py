@@ -109,7 +109,7 @@ def test_dgc_warms_up_in_five_stages() -> None:
         frame = encode(codec, normal(10_000, step), memory)
         counts.append(int(frame[4:8].view(np.uint32)[0]))
     assert counts == [k for k in (2500, 625, 157, 40, 10) for _ in range(3)]  # 75, 93.75, 98.4, 99.6, 99.9 %
-    assert Dgc(stage=0).share(0) == 0.001
+    assert Dgc(stage=0).density(0) == 0.001
 
 
 def test_dgc_rejects_server_optimizers_with_momentum() -> None:

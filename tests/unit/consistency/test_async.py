@@ -7,7 +7,7 @@ import pytest
 
 from ps.consistency import Cadence, OnArrival, consistency
 from ps.errors import ConfigError
-from tests.scenarios.drive import Drive
+from tests.scenarios.drive import ShardDriver
 
 
 def is_answered(lines: list[str], worker: int) -> bool:
@@ -21,14 +21,14 @@ def test_cadence_commit_policy_and_gate() -> None:
 
 
 def test_reads_never_block() -> None:
-    shard = Drive("async", workers=3)
+    shard = ShardDriver("async", workers=3)
     for _ in range(10):
         shard.step(0)
         assert is_answered(shard.pull(0), 0)
 
 
 def test_pushes_commit_in_arrival_order_with_their_staleness() -> None:
-    shard = Drive("async", workers=3)
+    shard = ShardDriver("async", workers=3)
     lines = shard.push(2) + shard.push(0) + shard.push(1) + shard.settle()
     assert [line for line in lines if line.startswith("apply")] == [
         "apply 0 -> v1: worker 2#1; lr 0.0333333",
@@ -44,7 +44,7 @@ def test_downpour_is_async_with_a_cadence() -> None:
 
 
 def test_warm_start_blocks_all_but_first_worker() -> None:
-    shard = Drive("downpour:warm_start=2", workers=3)
+    shard = ShardDriver("downpour:warm_start=2", workers=3)
     assert is_answered(shard.pull(0), 0)
     assert shard.pull(1) == [] and shard.pull(2) == []
     assert not is_answered(shard.step(0), 1)
@@ -53,7 +53,7 @@ def test_warm_start_blocks_all_but_first_worker() -> None:
 
 
 def test_next_rank_continues_warm_start_when_first_worker_leaves() -> None:
-    shard = Drive("downpour:warm_start=2", workers=3)
+    shard = ShardDriver("downpour:warm_start=2", workers=3)
     shard.pull(1)
     shard.pull(2)
     lines = shard.leave(0)

@@ -7,7 +7,7 @@ import pytest
 
 from ps.consistency import CONSISTENCY, Cadence, Gather, OnArrival, consistency
 from ps.errors import ConfigError
-from tests.scenarios.drive import Drive
+from tests.scenarios.drive import ShardDriver
 
 
 def test_cadence_commit_policy_and_gate() -> None:
@@ -42,7 +42,7 @@ def test_mix_defaults_to_half_with_overlap() -> None:
 
 
 def test_slice_commits_at_end_of_its_fragment_round() -> None:
-    shard = Drive("local:every=4,fragments=2,local_lr=0.1", slices=2)
+    shard = ShardDriver("local:every=4,fragments=2,local_lr=0.1", slices=2)
     for worker in (0, 1):
         lines = shard.push(worker, slices=[1], clock=1) + shard.tick(worker, clock=1)
     assert lines[-1] == "apply 1 -> v1: worker 0#1, worker 1#1; lr 0.1"
@@ -55,7 +55,7 @@ def test_slice_commits_at_end_of_its_fragment_round() -> None:
 
 
 def test_rejoining_worker_resumes_from_last_exchange() -> None:
-    shard = Drive("local:every=4,fragments=2,local_lr=0.1", slices=2, keep=True)
+    shard = ShardDriver("local:every=4,fragments=2,local_lr=0.1", slices=2, keep=True)
     shard.tick(0, clock=1)
     assert shard.join(0, incarnation=2)[-1] == "worker:0 <- welcome, clock 2: 0#0 clock 0, 1#0 clock 2"
 
@@ -68,7 +68,7 @@ def test_asynchronous_local_steps_differ_in_gate_and_commit_only() -> None:
 
 
 def test_version_advances_once_per_round() -> None:
-    shard = Drive("local:every=3,local_lr=0.1")
+    shard = ShardDriver("local:every=3,local_lr=0.1")
     for worker in (0, 1):
         lines = shard.push(worker, clock=2) + shard.tick(worker, clock=2)
     assert lines[-1] == "apply 0 -> v1: worker 0#1, worker 1#1; lr 0.1"
@@ -77,7 +77,7 @@ def test_version_advances_once_per_round() -> None:
 
 
 def test_async_local_commits_without_waiting_for_idle_worker() -> None:
-    shard = Drive("async_local:every=3,local_lr=0.1")
+    shard = ShardDriver("async_local:every=3,local_lr=0.1")
     for version in (1, 2):
         lines = shard.push(0, clock=3 * version - 1)
         assert lines[-1] == f"apply 0 -> v{version}: worker 0#{version}; lr 0.05"
@@ -88,7 +88,7 @@ def test_async_local_commits_without_waiting_for_idle_worker() -> None:
 
 
 def test_learning_rate_changes_count_clocks_not_rounds() -> None:
-    shard = Drive("local:every=10,local_lr=0.1", workers=1)
+    shard = ShardDriver("local:every=10,local_lr=0.1", workers=1)
     shard.set_lr(0.5, clock=10)
     for clock, rate in ((9, 0.1), (19, 0.5)):
         lines = shard.push(0, clock=clock) + shard.tick(0, clock=clock)

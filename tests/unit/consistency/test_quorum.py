@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ps.consistency import Gather, consistency
 from ps.server.core.log_records import Commit
-from tests.scenarios.drive import Drive
+from tests.scenarios.drive import ShardDriver
 
 
 def test_cadence_commit_policy_and_gate() -> None:
@@ -21,7 +21,7 @@ def test_cadence_commit_policy_and_gate() -> None:
 
 
 def test_first_n_pushes_commit_and_later_ones_are_rejected() -> None:
-    shard = Drive("quorum:n=2", workers=3)
+    shard = ShardDriver("quorum:n=2", workers=3)
     shard.step(2)
     assert "apply 0 -> v1: worker 0#1, worker 2#1; lr 0.1" in shard.step(0)
     assert "worker:1 <- verdicts 0#1 late v1" in shard.push(1)
@@ -29,7 +29,7 @@ def test_first_n_pushes_commit_and_later_ones_are_rejected() -> None:
 
 def test_push_without_tick_does_not_count_toward_quorum() -> None:
     """Until a worker ticks, its contribution may be incomplete, so the commit rejects it."""
-    shard = Drive("quorum:n=2", workers=3)
+    shard = ShardDriver("quorum:n=2", workers=3)
     shard.push(1)
     shard.step(0)
     lines = shard.step(2)
@@ -39,7 +39,7 @@ def test_push_without_tick_does_not_count_toward_quorum() -> None:
 
 
 def test_late_worker_skips_to_newest_version() -> None:
-    shard = Drive("quorum:n=2", workers=3)
+    shard = ShardDriver("quorum:n=2", workers=3)
     for _ in range(4):
         for worker in (0, 2):
             shard.step(worker)
@@ -52,7 +52,7 @@ def test_late_worker_skips_to_newest_version() -> None:
 
 
 def test_push_during_commit_is_rejected_after_commit_finishes() -> None:
-    shard = Drive("quorum:n=1", workers=2)
+    shard = ShardDriver("quorum:n=1", workers=2)
     shard.push(0)
     shard.tick(0)
     assert shard.push(1) == ["keep worker 1: 0#1"], "no push result may be sent until the commit finishes"
@@ -64,7 +64,7 @@ def test_push_during_commit_is_rejected_after_commit_finishes() -> None:
 
 def test_pull_after_late_tick_bypasses_gate() -> None:
     """Otherwise, two workers could deadlock by waiting for each other's pushes on different slices."""
-    shard = Drive("quorum:n=2", workers=2)
+    shard = ShardDriver("quorum:n=2", workers=2)
     shard.step(0)
     assert shard.pull(0, id=1) == [], "worker 1 is missing in this round"
     lines = shard.pull(0, id=1, late=True)
@@ -72,20 +72,20 @@ def test_pull_after_late_tick_bypasses_gate() -> None:
 
 
 def test_quorum_shrinks_to_number_of_live_workers() -> None:
-    shard = Drive("quorum:n=2", workers=2)
+    shard = ShardDriver("quorum:n=2", workers=2)
     shard.step(0)
     assert "apply 0 -> v1: worker 0#1; lr 0.1" in shard.leave(1)
 
 
 def test_two_clocks_in_one_open_round_add_up_and_count_as_one_worker() -> None:
-    shard = Drive("quorum:n=2", workers=3)
+    shard = ShardDriver("quorum:n=2", workers=3)
     shard.step(0)
     assert not [line for line in shard.step(0) if line.startswith("apply")]
     assert "apply 0 -> v1: worker 0#1, worker 0#2, worker 1#1; lr 0.1" in shard.step(1)
 
 
 def test_slices_advance_independently() -> None:
-    shard = Drive("quorum:n=1", workers=2, slices=2)
+    shard = ShardDriver("quorum:n=1", workers=2, slices=2)
     shard.push(0)
     shard.tick(0, number=[1, 2])
     shard.settle()
@@ -96,7 +96,7 @@ def test_slices_advance_independently() -> None:
 @given(n=st.integers(1, 4), seed=st.integers(0, 10**6))
 def test_every_commit_has_n_distinct_workers_and_no_staleness(n: int, seed: int) -> None:
     random = Random(seed)
-    shard = Drive(f"quorum:n={n}", workers=4)
+    shard = ShardDriver(f"quorum:n={n}", workers=4)
     phase = dict.fromkeys(range(4), "read")
     for _ in range(120):
         worker = random.randrange(4)

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from ps.consistency import OnArrival, consistency
 from ps.errors import ConfigError
 from ps.server.core.log_records import Commit
-from tests.scenarios.drive import Drive
+from tests.scenarios.drive import ShardDriver
 
 
 def is_answered(lines: list[str], worker: int = 0) -> bool:
     return any(line.startswith(f"worker:{worker} <- values") for line in lines)
 
 
-def ticks(shard: Drive, worker: int, clocks: int) -> list[str]:
+def ticks(shard: ShardDriver, worker: int, clocks: int) -> list[str]:
     """Advance a worker by `clocks` clocks without pushing."""
     return [line for _ in range(clocks) for line in shard.tick(worker)]
 
@@ -34,7 +34,7 @@ def test_cadence_commit_policy_and_gate() -> None:
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
 def test_fast_worker_blocks_until_slowest_catches_up(staleness: int) -> None:
-    shard = Drive(f"ssp:staleness={staleness}", workers=2, slices=3)
+    shard = ShardDriver(f"ssp:staleness={staleness}", workers=2, slices=3)
     ticks(shard, worker=0, clocks=staleness)
     assert is_answered(shard.pull(0, slices=[0, 2])), "a lead equal to the bound is allowed"
     ticks(shard, worker=0, clocks=1)
@@ -43,21 +43,21 @@ def test_fast_worker_blocks_until_slowest_catches_up(staleness: int) -> None:
 
 
 def test_slowest_worker_never_blocks() -> None:
-    shard = Drive("ssp:staleness=0", workers=3)
+    shard = ShardDriver("ssp:staleness=0", workers=3)
     ticks(shard, worker=0, clocks=9)
     ticks(shard, worker=1, clocks=4)
     assert is_answered(shard.pull(2), worker=2)
 
 
 def test_large_bound_never_blocks() -> None:
-    shard = Drive(f"ssp:staleness={2**62}")
+    shard = ShardDriver(f"ssp:staleness={2**62}")
     ticks(shard, worker=0, clocks=50)
     assert is_answered(shard.pull(0))
 
 
 def test_zero_staleness_differs_from_bsp() -> None:
     """Pushes still commit individually, so a read can include pushes from the reader's current clock."""
-    shard = Drive("ssp:staleness=0")
+    shard = ShardDriver("ssp:staleness=0")
     shard.step(0)
     shard.push(1)
     assert shard.settle() == ["log commit 0 v2", "worker:1 <- verdicts 0#1 applied v2"]
@@ -65,7 +65,7 @@ def test_zero_staleness_differs_from_bsp() -> None:
 
 
 def test_clock_finishes_only_after_its_pushes_are_applied() -> None:
-    shard = Drive("ssp:staleness=0")
+    shard = ShardDriver("ssp:staleness=0")
     shard.step(0)
     shard.pull(0)
     shard.push(1)
@@ -74,7 +74,7 @@ def test_clock_finishes_only_after_its_pushes_are_applied() -> None:
 
 
 def test_clocks_are_tracked_per_slice() -> None:
-    shard = Drive("ssp:staleness=0", slices=2)
+    shard = ShardDriver("ssp:staleness=0", slices=2)
     shard.step(0)
     shard.tick(1, number=[0, 1])
     assert is_answered(shard.pull(0, slices=[0]))
@@ -91,7 +91,7 @@ def test_negative_staleness_is_rejected() -> None:
 def test_read_includes_all_guaranteed_updates(staleness: int, seed: int) -> None:
     """A read at clock c includes all updates up to clock c - s - 1, and the reader's own (Ho et al., section 3)."""
     random = Random(seed)
-    shard = Drive(f"ssp:staleness={staleness}", workers=3)
+    shard = ShardDriver(f"ssp:staleness={staleness}", workers=3)
     clock_of: dict[tuple[int, int], int] = {}  # (worker, push number) -> clock of the update
     waiting: dict[int, int] = {}  # reader -> its clock
     reads = 0
@@ -102,7 +102,9 @@ def test_read_includes_all_guaranteed_updates(staleness: int, seed: int) -> None
             clock = waiting.pop(reader)
             reads += 1
             assert clock - int(shard.shard.ledger.min_clock_S()[0]) <= staleness
-            commits = [record for record in shard.records if isinstance(record, Commit)][: shard.books[reader].base[0]]
+            commits = [record for record in shard.records if isinstance(record, Commit)][
+                : shard.workers[reader].base[0]
+            ]
             included = {(push.worker, push.seq) for commit in commits for push in commit.contributions}
             required = {
                 push
@@ -118,7 +120,7 @@ def test_read_includes_all_guaranteed_updates(staleness: int, seed: int) -> None
             check_reads(shard.applied())
             continue
         worker = random.choice(runnable)
-        worker_state = shard.books[worker]
+        worker_state = shard.workers[worker]
         for _ in range(random.randrange(3)):
             clock_of[worker, worker_state.number.get(0, 0) + 1] = worker_state.clock
             check_reads(shard.push(worker))

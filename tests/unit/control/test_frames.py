@@ -11,19 +11,19 @@ from hypothesis import strategies as st
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
 from ps.control.frames import (
-    Body,
     FromController,
+    MessageFrame,
     MetricsJson,
     ToController,
-    from_controller,
-    read_from_controller,
-    read_to_controller,
-    to_controller,
+    decode_controller_frame,
+    decode_peer_frame,
+    encode_controller_frame,
+    encode_peer_frame,
 )
-from ps.control.handshake import Goodbye, Hello, Refusal, Welcome
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal
 from ps.errors import FrameError
 
-WELCOME = Welcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 1, {0: "tcp://a:1", 1: "tcp://b:2"})
+WELCOME = ControlWelcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 1, {0: "tcp://a:1", 1: "tcp://b:2"})
 
 
 @pytest.mark.parametrize(
@@ -31,42 +31,42 @@ WELCOME = Welcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 1, {0: 
     [
         Hello("worker", rank=-1),
         Hello("server", b"j" * 16, -1, "tcp://h:1", 1, 9, "n", "host", 7, ("none", "topk"), "1.0", 3),
-        Body(b""),
-        Body(b"\x00\xff"),
+        MessageFrame(b""),
+        MessageFrame(b"\x00\xff"),
         MetricsJson("{}"),
     ],
 )
 def test_peer_frame_round_trips(frame: ToController) -> None:
-    assert read_to_controller(to_controller(frame)) == frame
+    assert decode_peer_frame(encode_peer_frame(frame)) == frame
 
 
 @pytest.mark.parametrize(
-    "frame", [WELCOME, Body(b"x"), Refusal("job", "a", "b", "c"), Goodbye("über", True), Goodbye("", False)]
+    "frame", [WELCOME, MessageFrame(b"x"), Refusal("job", "a", "b", "c"), Goodbye("über", True), Goodbye("", False)]
 )
 def test_controller_frame_round_trips(frame: FromController) -> None:
-    assert read_from_controller(from_controller(frame)) == frame
+    assert decode_controller_frame(encode_controller_frame(frame)) == frame
 
 
 @given(st.binary(max_size=64))
 def test_arbitrary_bytes_parse_or_raise_frame_error(raw: bytes) -> None:
-    for read in (read_to_controller, read_from_controller):
+    for read in (decode_peer_frame, decode_controller_frame):
         with suppress(FrameError):
             read(raw)
 
 
 def test_hello_without_shard_field_requests_any_shard() -> None:
-    old = pb.ToController.FromString(to_controller(Hello("server", data_address="tcp://h:1")))
+    old = pb.ToController.FromString(encode_peer_frame(Hello("server", data_address="tcp://h:1")))
     old.hello.ClearField("shard")
-    read = read_to_controller(old.SerializeToString())
+    read = decode_peer_frame(old.SerializeToString())
     assert isinstance(read, Hello) and read.shard == -1
 
 
 def test_hello_without_role_is_rejected() -> None:
     with pytest.raises(FrameError, match="role: expected one of worker, server, reader, got 0"):
-        read_to_controller(b"\x0a\x00")
+        decode_peer_frame(b"\x0a\x00")
 
 
 def test_welcome_with_unknown_config_field_is_rejected() -> None:
-    raw = from_controller(WELCOME).replace(b'"servers"', b'"serverz"')
+    raw = encode_controller_frame(WELCOME).replace(b'"servers"', b'"serverz"')
     with pytest.raises(FrameError, match=r"Welcome\.config: expected a RunConfig of this release, got .*serverz"):
-        read_from_controller(raw)
+        decode_controller_frame(raw)

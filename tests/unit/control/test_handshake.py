@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ps.control.handshake import Hello, check, numerics_id
+from ps.control.handshake import Hello, check_hello, numerics_id
 from ps.wire import WIRE_VERSION
 
 JOB = bytes(range(16))
@@ -21,7 +21,7 @@ VALID = {
 
 @pytest.mark.parametrize("hello", VALID.values(), ids=VALID)
 def test_valid_hello_is_accepted(hello: Hello) -> None:
-    assert check(hello, JOB) is None
+    assert check_hello(hello, JOB) is None
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_valid_hello_is_accepted(hello: Hello) -> None:
 def test_refusal_names_field_expected_actual_and_remedy(
     role: str, changes: dict[str, Any], expected: str, got: str
 ) -> None:
-    refusal = check(dataclasses.replace(VALID[role], **changes), JOB)
+    refusal = check_hello(dataclasses.replace(VALID[role], **changes), JOB)
     assert refusal is not None
     name = next(iter(changes)).removesuffix("_min").replace("wire_version", "wire version")
     assert refusal.field == name and expected in refusal.expected and got in refusal.got and refusal.remedy

@@ -15,16 +15,16 @@ GIB = 1 << 30
 def test_reclaimable_page_cache_counts_as_free(tmp_path: Path) -> None:
     (tmp_path / "memory.max").write_text(f"{16 * GIB}\n")
     (tmp_path / "memory.current").write_text(f"{15 * GIB}\n")
-    assert host_info.group_free(tmp_path) == GIB
+    assert host_info.cgroup_free_bytes(tmp_path) == GIB
     (tmp_path / "memory.stat").write_text(f"anon {GIB}\nactive_file {5 * GIB}\ninactive_file {9 * GIB}\nslab 7\n")
-    assert host_info.group_free(tmp_path) == 15 * GIB
+    assert host_info.cgroup_free_bytes(tmp_path) == 15 * GIB
 
 
 def test_cgroup_without_limit_is_unbounded(tmp_path: Path) -> None:
-    assert host_info.group_free(tmp_path) == sys.maxsize
+    assert host_info.cgroup_free_bytes(tmp_path) == sys.maxsize
     (tmp_path / "memory.max").write_text("max\n")
     (tmp_path / "memory.current").write_text("5\n")
-    assert host_info.group_free(tmp_path) == sys.maxsize
+    assert host_info.cgroup_free_bytes(tmp_path) == sys.maxsize
 
 
 def write_files(root: Path, files: dict[str, str]) -> None:
@@ -80,22 +80,22 @@ def test_limits_of_ancestor_cgroups_apply(
 ) -> None:
     write_files(tmp_path, {"own": proc_cgroup} | {f"cgroup/{name.strip('/')}": text for name, text in files.items()})
     monkeypatch.setattr(host_info, "CGROUP", tmp_path / "cgroup")
-    monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(host_info, "PROC_CGROUP", tmp_path / "own")
     monkeypatch.setattr(host_info, "meminfo", lambda: {"MemAvailable": 64 * GIB})
     assert host_info.available_bytes() == 3 * GIB
-    assert host_info.least(host_info.memory_limit, "memory") == 4 * GIB
-    assert host_info.least(host_info.core_limit, "cpu") == 1.5
-    name = host_info.machine_name()
+    assert host_info.tightest_limit(host_info.memory_limit, "memory") == 4 * GIB
+    assert host_info.tightest_limit(host_info.core_limit, "cpu") == 1.5
+    name = host_info.machine_id()
     (limited,) = [path.parent for path in tmp_path.rglob("memory.*") if path.read_text() == f"{4 * GIB}\n"]
     assert name.endswith(f"/{limited.stat().st_ino}")
 
 
 def test_no_limits_without_cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_info, "CGROUP", tmp_path / "none")
-    monkeypatch.setattr(host_info, "OWN_GROUPS", tmp_path / "own")
-    assert host_info.groups("memory") == [] and host_info.least(host_info.memory_limit, "memory") is None
+    monkeypatch.setattr(host_info, "PROC_CGROUP", tmp_path / "own")
+    assert host_info.cgroups("memory") == [] and host_info.tightest_limit(host_info.memory_limit, "memory") is None
 
 
 def test_real_host_reports_id_and_free_memory() -> None:
-    assert host_info.machine_name() == host_info.machine_name() != ""
+    assert host_info.machine_id() == host_info.machine_id() != ""
     assert 0 < host_info.available_bytes() <= host_info.meminfo()["MemTotal"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ps.controller.core.actions import Send
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
 from ps.keyspace import Options, Parameter
 from ps.messages import Enroll, Spec
@@ -14,7 +14,7 @@ READER = PeerId("reader:0")
 CONFIG = '{"workers": 2}'
 
 
-def controller(workers: int = 2, shards: int = 1, enrolled: bool = True, **options: Any) -> Controller:
+def make_controller(workers: int = 2, shards: int = 1, enrolled: bool = True, **options: Any) -> Controller:
     """Create a controller, by default with all of its workers enrolled."""
     core = Controller(workers, shards, CONFIG, **options)
     for rank in range(workers if enrolled else 0):
@@ -28,22 +28,24 @@ def enroll(control: Controller, rank: int, now: float = 0.0) -> Any:
     return send.body
 
 
-def say(control: Controller, rank: int, kind: type, *values: Any, now: float = 0.0, incarnation: int = 1) -> list[Send]:
+def from_worker(
+    control: Controller, rank: int, kind: type, *values: Any, now: float = 0.0, incarnation: int = 1
+) -> list[ControlSend]:
     """Deliver a message of type `kind` from a worker and return the resulting actions."""
     return control.handle(worker_peer(rank), kind(WorkerId(rank), incarnation, *values), now)
 
 
-def to(sends: list[Send], peer: str) -> list[Any]:
+def sent_to(sends: list[ControlSend], peer: str) -> list[Any]:
     return [send.body for send in sends if send.to == peer]
 
 
-def bodies(sends: list[Send], kind: type) -> list[tuple[str, Any]]:
+def sent_of_type(sends: list[ControlSend], kind: type) -> list[tuple[str, Any]]:
     """Return (recipient, message) for each message of this type."""
     return [(send.to, send.body) for send in sends if isinstance(send.body, kind)]
 
 
 def spec(name: str, *shape: int, dtype: str = "float32", options: Options = Options()) -> Spec:
-    return Spec.of(Parameter(name, shape, dtype, options))
+    return Spec.from_parameter(Parameter(name, shape, dtype, options))
 
 
 SPECS = (spec("w", 64, 128), spec("b", 64))

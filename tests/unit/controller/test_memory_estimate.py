@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from ps.config import RunConfig
-from ps.controller.memory_estimate import bill_of
-from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
+from ps.controller.memory_estimate import estimate_memory
+from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
 from ps.optim.base import Step
-from ps.tables.bucket import Bucket
+from ps.tables.bucket import TableBucket
 from ps.tables.rows import Table
 from ps.units import format_memory
 
@@ -20,8 +20,8 @@ ONEBIT = 16 + 4096 * 256 // 512 * (8 + 64)  # 16 + C (8 + 4 ceil(R / 32)) bytes 
 def estimate_totals(parameters: list[Parameter], **options: object) -> tuple[int, int, int]:
     config, keyspace = RunConfig.check(options), Keyspace()
     keyspace.extend(parameters)
-    shards = place(keyspace.slices, empty_map(config.servers)).shard_S.tolist()
-    estimate = bill_of(config, keyspace.slices, shards)
+    shards = place_slices(keyspace.slices, empty_map(config.servers)).shard_S.tolist()
+    estimate = estimate_memory(config, keyspace.slices, shards)
     assert estimate.values == sum(item.nbytes for item in keyspace.slices)
     return sum(estimate.servers), estimate.worker, len(estimate.servers)
 
@@ -65,7 +65,7 @@ def test_bfloat16_counts_as_float32_and_frozen_parameters_have_no_state() -> Non
 def test_estimate_is_per_shard() -> None:
     config, keyspace = RunConfig.check({"servers": 2}), Keyspace()
     keyspace.extend([MATRIX, Parameter("v", (4096, 256), "float32"), Parameter("u", (1024, 8), "float32")])
-    estimate = bill_of(config, keyspace.slices, [0, 1, 1])
+    estimate = estimate_memory(config, keyspace.slices, [0, 1, 1])
     assert estimate.servers == (2 * N, 2 * N + 2 * 4 * 8192)
     assert str(estimate) == (
         "2.1 M parameters, 8 MiB; servers 8 MiB each; each worker 8 MiB plus the script's own weights and gradients"
@@ -76,22 +76,22 @@ def test_in_flight_replies_count_only_in_asynchronous_jobs() -> None:
     keyspace = Keyspace()
     keyspace.extend([MATRIX])
     config = RunConfig.check({"consistency": "async", "workers": 3})
-    estimate = bill_of(config, keyspace.slices, [0])
+    estimate = estimate_memory(config, keyspace.slices, [0])
     assert estimate.servers == (N,) and estimate.replies == (2 * N,)
     assert "server 4 MiB, and up to 8 MiB for in-flight replies;" in str(estimate)
-    assert bill_of(RunConfig.check({"workers": 3}), keyspace.slices, [0]).replies == (0,)
+    assert estimate_memory(RunConfig.check({"workers": 3}), keyspace.slices, [0]).replies == (0,)
 
 
 def test_tables_are_estimated_at_row_limit() -> None:
     keyspace, config = Keyspace(), RunConfig.check({"servers": 2, "optimizer": "adagrad:lr=1"})
     keyspace.extend([Table(16, rows_max=320_000, rowwise=True).parameter("t", Options())])
-    estimate = bill_of(config, keyspace.slices, [0, 1] * 16)
+    estimate = estimate_memory(config, keyspace.slices, [0, 1] * 16)
     assert estimate.tables[0] == estimate.tables[1] and f"up to {format_memory(estimate.tables[0])} for tables" in str(
         estimate
     )
-    bucket = Bucket(keyspace.slices[0], 1, 0)  # one of 32 buckets
+    bucket = TableBucket(keyspace.slices[0], 1, 0)  # one of 32 buckets
     for clock in range(30):
         key_U = np.sort(np.random.default_rng(clock).integers(0, 2**59, 1000, np.uint64))
         bucket.step(config.rule(), key_U, np.ones(16_000, np.float32), Step(1.0))
         assert len(bucket) * (64 + 4 + 16) <= bucket.nbytes <= estimate.tables[0] / 16 * 1.2, "allow for one extra push"
-    assert bucket.life.gone
+    assert bucket.evictor.evicted

@@ -11,9 +11,9 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import parquet
 
-from ps.experiments.cells import Cell, Settings, arms, final_cells, tuning_cells
+from ps.experiments.cells import Cell, Settings, expand_arms, final_cells, tuning_cells
 from ps.experiments.config_file import read_experiment
-from ps.experiments.sweep import CHOSEN
+from ps.experiments.sweep import TUNED_SETTINGS_FILE
 from ps.metrics import Metrics
 
 Row = tuple[float, int, int, float, float, float, str, float]
@@ -21,7 +21,7 @@ COLUMNS = ("seconds", "rank", "clock", "commits", "pushed_mb", "pulled_mb", "met
 
 
 @dataclass
-class Ended:
+class FakeRun:
     """A synthetic run's outcome and logged rows, in the order of COLUMNS."""
 
     rows: list[Row] = field(default_factory=list)
@@ -29,10 +29,10 @@ class Ended:
     outcome: dict[str, Any] = field(default_factory=dict)
 
 
-Make = Callable[[Cell], Ended | None]  # returns None for a cell that started but did not finish
+RunFactory = Callable[[Cell], FakeRun | None]  # returns None for a cell that started but did not finish
 
 
-def write_sweep(folder: Path, toml: str, make: Make, chosen: Mapping[str, Settings] | None = None) -> list[Cell]:
+def write_sweep(folder: Path, toml: str, make: RunFactory, chosen: Mapping[str, Settings] | None = None) -> list[Cell]:
     """Write a sweep to `folder / "sweep"` and return its cells in execution order."""
     (folder / "train.py").write_text("")
     sweep = folder / "sweep"
@@ -40,16 +40,16 @@ def write_sweep(folder: Path, toml: str, make: Make, chosen: Mapping[str, Settin
     (sweep / "experiment.toml").write_text(toml)
     (sweep / "environment.json").write_text(json.dumps({"python": "3.11", "cores": 2}))
     experiment = read_experiment(sweep / "experiment.toml")
-    chosen = {arm: {} for arm in arms(experiment)} if chosen is None else chosen
+    chosen = {arm: {} for arm in expand_arms(experiment)} if chosen is None else chosen
     if experiment.tune is not None:
-        (sweep / CHOSEN).write_text(json.dumps(chosen))
+        (sweep / TUNED_SETTINGS_FILE).write_text(json.dumps(chosen))
     cells = [*tuning_cells(experiment, folder), *final_cells(experiment, folder, chosen)]
     for cell in cells:
         write_cell(sweep, cell, make(cell))
     return cells
 
 
-def write_cell(sweep: Path, cell: Cell, run: Ended | None) -> None:
+def write_cell(sweep: Path, cell: Cell, run: FakeRun | None) -> None:
     """Write one cell's cells/ID folder."""
     folder = sweep / "cells" / cell.id
     folder.mkdir(parents=True)
@@ -79,7 +79,7 @@ def write_cell(sweep: Path, cell: Cell, run: Ended | None) -> None:
     (folder / "outcome.json").write_text(json.dumps(outcome | {"processes": {}} | run.outcome))
 
 
-def logged(values: list[float], metric: str = "accuracy", every_s: float = 1.0, mb: float = 2.0) -> list[Row]:
+def metric_rows(values: list[float], metric: str = "accuracy", every_s: float = 1.0, mb: float = 2.0) -> list[Row]:
     """Return rank 0 rows for `values`, spaced by `every_s` seconds, 2 clocks, 4 commits and `mb` MB each way."""
     return [
         (every_s * index, 0, 2 * index, 4.0 * index, mb * index, mb * index, metric, value)
@@ -87,7 +87,7 @@ def logged(values: list[float], metric: str = "accuracy", every_s: float = 1.0, 
     ]
 
 
-def worker_peer(compute_s: float, wait_s: float, clocks: int = 10) -> dict[str, Any]:
+def worker_snapshot(compute_s: float, wait_s: float, clocks: int = 10) -> dict[str, Any]:
     """Return a worker snapshot in which every clock after the first takes one second."""
     metrics = Metrics()
     for clock in range(clocks):
@@ -100,7 +100,7 @@ def worker_peer(compute_s: float, wait_s: float, clocks: int = 10) -> dict[str, 
     return metrics.snapshot().to_dict()
 
 
-def server_peer(gate_s: Mapping[tuple[int, int], float], staleness: list[int]) -> dict[str, Any]:
+def server_snapshot(gate_s: Mapping[tuple[int, int], float], staleness: list[int]) -> dict[str, Any]:
     """Return a server snapshot. `gate_s` maps (blocked rank, blocking rank) to seconds."""
     metrics = Metrics()
     for (worker, other), seconds in gate_s.items():
@@ -111,8 +111,8 @@ def server_peer(gate_s: Mapping[tuple[int, int], float], staleness: list[int]) -
 
 
 PEERS = {
-    "worker:0": worker_peer(compute_s=2.0, wait_s=4.0),
-    "worker:1": worker_peer(compute_s=6.0, wait_s=0.5),
-    "server:0": server_peer({(0, 1): 3.0, (1, 1): 0.25}, [0, 0, 1, 4]),
-    "server:1": server_peer({(0, 1): 2.5}, [0, 2]),
+    "worker:0": worker_snapshot(compute_s=2.0, wait_s=4.0),
+    "worker:1": worker_snapshot(compute_s=6.0, wait_s=0.5),
+    "server:0": server_snapshot({(0, 1): 3.0, (1, 1): 0.25}, [0, 0, 1, 4]),
+    "server:1": server_snapshot({(0, 1): 2.5}, [0, 2]),
 }

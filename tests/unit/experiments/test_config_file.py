@@ -12,14 +12,14 @@ from ps.errors import ConfigError
 from ps.experiments.cells import (
     Cell,
     Settings,
-    arms,
+    belongs_to,
     check_cells,
     count_cells,
+    expand_arms,
     final_cells,
-    is_of,
-    matching,
-    tuned_by,
+    match_arms,
     tuning_cells,
+    tuning_sources,
 )
 from ps.experiments.config_file import read_experiment, schema
 
@@ -66,7 +66,7 @@ def write(folder: Path, text: str) -> Path:
 def cells(folder: Path, text: str) -> list[Cell]:
     experiment = read_experiment(write(folder, text))
     check_cells(experiment, folder)
-    return final_cells(experiment, folder, {name: {} for name in arms(experiment)})
+    return final_cells(experiment, folder, {name: {} for name in expand_arms(experiment)})
 
 
 def test_grid_expands_to_every_combination_and_seed(tmp_path: Path) -> None:
@@ -107,7 +107,7 @@ def test_tuning_gives_every_arm_the_same_grid_and_seeds(tmp_path: Path) -> None:
     experiment = read_experiment(write(tmp_path, text))
     tuning = tuning_cells(experiment, tmp_path)
     assert [(cell.arm, cell.settings["rate"], cell.seed) for cell in tuning] == [
-        (arm, rate, 7) for arm in arms(experiment) for rate in (1, 2, 3)
+        (arm, rate, 7) for arm in expand_arms(experiment) for rate in (1, 2, 3)
     ]
     assert count_cells(experiment) == 6 + 6
     check_cells(experiment, tmp_path)
@@ -125,15 +125,15 @@ def test_tune_at_shares_tuning_between_arms(tmp_path: Path) -> None:
     slow, fast = [f"{model}, rate_mbit=10" for model in MODELS], [f"{model}, rate_mbit=100" for model in MODELS]
     assert {cell.arm for cell in tuning_cells(experiment, tmp_path)} == set(fast)
     assert {cell.arm for cell in tuning_cells(experiment, tmp_path, slow[:1])} == {fast[0]}
-    assert tuned_by(experiment) == dict(zip(slow + fast, fast + fast, strict=True))
+    assert tuning_sources(experiment) == dict(zip(slow + fast, fast + fast, strict=True))
     assert (count_cells(experiment), count_cells(experiment, slow[:1])) == (6 + 12, 3 + 3)
-    assert is_of(tuning_cells(experiment, tmp_path)[0], experiment)
+    assert belongs_to(tuning_cells(experiment, tmp_path)[0], experiment)
     unshared = read_experiment(write(tmp_path, text.replace("at = {rate_mbit = 100}\n", "")))
-    assert [is_of(cell, experiment) for cell in tuning_cells(unshared, tmp_path)] == 2 * (3 * [False] + 3 * [True])
+    assert [belongs_to(cell, experiment) for cell in tuning_cells(unshared, tmp_path)] == 2 * (3 * [False] + 3 * [True])
     with pytest.raises(ConfigError, match=r"tune.at.rate_mbit: expected a value of grid.rate_mbit \(10, 100\), got 50"):
         cells(tmp_path, text.replace("at = {rate_mbit = 100}", "at = {rate_mbit = 50}"))
     same = read_experiment(write(tmp_path, text.replace("at = {rate_mbit = 100}", "at = {rate_mbit = 100.0}")))
-    assert tuned_by(same) == tuned_by(experiment)
+    assert tuning_sources(same) == tuning_sources(experiment)
 
 
 def test_plugins_in_script_folder_are_importable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -150,10 +150,10 @@ def test_arm_name_preserves_all_digits(tmp_path: Path) -> None:
 
 def test_glob_pattern_selects_arms(tmp_path: Path) -> None:
     experiment = read_experiment(write(tmp_path, HEAD + RUN + GRID + REPORT))
-    assert matching(experiment, "async*") == ["async, width=8", "async, width=16"]
-    assert matching(experiment, "*") == list(arms(experiment))
+    assert match_arms(experiment, "async*") == ["async, width=8", "async, width=16"]
+    assert match_arms(experiment, "*") == list(expand_arms(experiment))
     with pytest.raises(ConfigError, match=r"^--only: No arm matches 'onebit'.* Arms: bsp, width=8;"):
-        matching(experiment, "onebit")
+        match_arms(experiment, "onebit")
 
 
 def test_hosts_are_one_per_worker_then_one_per_server(tmp_path: Path) -> None:
@@ -321,7 +321,7 @@ def test_editing_script_changes_cell_ids(tmp_path: Path) -> None:
     before = cells(tmp_path, HEAD + RUN + GRID + REPORT)
     experiment = read_experiment(tmp_path / "e.toml")
     (tmp_path / "train.py").write_text("1")
-    after = final_cells(experiment, tmp_path, {name: {} for name in arms(experiment)})
+    after = final_cells(experiment, tmp_path, {name: {} for name in expand_arms(experiment)})
     assert not {cell.id for cell in before} & {cell.id for cell in after}
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from ps.experiments.cells import Cell, final_cells
 from ps.experiments.config_file import read_experiment
-from ps.experiments.points import points
+from ps.experiments.points import build_points
 
 TOML = """
 name = "e"
@@ -40,7 +40,7 @@ def test_byte_counts_accumulate_across_restarts(tmp_path: Path) -> None:
     rows = [row(seconds, 1, "ps/pushed_mb", value) for seconds, value in samples]
     rows += [row(seconds, 0, "ps/pushed_mb", seconds) for seconds, _ in samples]
     rows += [row(seconds, 0, "loss", 0.5) for seconds in (2.0, 3.0, 3.5, 4.0, 5.0)]
-    table = points(make_cell(tmp_path), rows, "wall", start_s=1.0).to_pydict()
+    table = build_points(make_cell(tmp_path), rows, "wall", start_s=1.0).to_pydict()
     assert table["pushed_mb"] == pytest.approx([2 + 4, 3 + 5, 3.5 + 6, 4 + 7, 5 + 9])
 
 
@@ -48,6 +48,6 @@ def test_bytes_reported_during_first_clock_are_counted(tmp_path: Path) -> None:
     """The first clock takes 5 s, and the counter is sampled twice before it ends."""
     rows = [row(seconds, 0, "ps/pushed_mb", value) for seconds, value in ((2.0, 1.0), (4.0, 3.0), (6.0, 5.0))]
     rows += [row(seconds, 0, "loss", 0.5) for seconds in (1.0, 2.0, 3.0, 5.0, 6.0)]
-    table = points(make_cell(tmp_path), rows, "wall", start_s=5.0).to_pydict()
+    table = build_points(make_cell(tmp_path), rows, "wall", start_s=5.0).to_pydict()
     assert table["pushed_mb"] == pytest.approx([0.5, 1.0, 2.0, 4.0, 5.0])
     assert table["seconds"] == [0.0, 0.0, 0.0, 0.0, 1.0]

@@ -19,10 +19,10 @@ from ps.experiments import plots
 from ps.experiments import report as report_module
 from ps.experiments.cells import Cell, Settings, final_cells
 from ps.experiments.results import read_results
-from ps.experiments.style import Picture
+from ps.experiments.style import RenderedPlot
 from ps.experiments.tables import Table, markdown, tuning_table
 from ps.metrics import Metrics
-from tests.unit.experiments.sweeps import PEERS, Ended, Make, logged, write_cell, write_sweep
+from tests.unit.experiments.sweeps import PEERS, FakeRun, RunFactory, metric_rows, write_cell, write_sweep
 
 TOML = """
 name = "e"
@@ -39,7 +39,7 @@ target = 0.9
 """
 
 
-def report(folder: Path, toml: str, make_run: Make, *flags: str) -> Path:
+def report(folder: Path, toml: str, make_run: RunFactory, *flags: str) -> Path:
     """Write a sweep, run `psctl report`, and return the default report folder."""
     write_sweep(folder, toml, make_run)
     with pytest.raises(SystemExit) as ended:
@@ -48,27 +48,28 @@ def report(folder: Path, toml: str, make_run: Make, *flags: str) -> Path:
     return folder / "sweep" / "report"
 
 
-def typical_run(cell: Cell) -> Ended:
+def typical_run(cell: Cell) -> FakeRun:
     """Return a run in which ssp is twice as fast as bsp and async misses the target. Seeds shift all arms equally."""
     model = cell.settings["consistency"]
     step_s = {"bsp": 2.0, "ssp:staleness=3": 1.0, "async": 0.8}[str(model)] * (1 + 0.01 * cell.seed)
     top = (0.85 if model == "async" else 0.95) + 0.005 * cell.seed + (0.0007 * cell.seed**2 if model == "bsp" else 0)
-    return Ended(
-        logged([top * share for share in (0.2, 0.6, 0.9, 1.0, 0.98)], every_s=step_s, mb=1.0), outcome={"peers": PEERS}
+    return FakeRun(
+        metric_rows([top * share for share in (0.2, 0.6, 0.9, 1.0, 0.98)], every_s=step_s, mb=1.0),
+        outcome={"peers": PEERS},
     )
 
 
 @pytest.fixture
 def no_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip plotting, which dominates the run time of a report."""
-    monkeypatch.setattr(report_module, "pictures", lambda group, results, tag: [])
-    monkeypatch.setattr(report_module, "overviews", lambda group, results: [])
+    monkeypatch.setattr(report_module, "plot_group", lambda group, results, tag: [])
+    monkeypatch.setattr(report_module, "plot_overviews", lambda group, results: [])
 
 
 @pytest.fixture
 def unrendered_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Build the plots without rendering them, which is enough to check their names."""
-    monkeypatch.setattr(plots, "picture", lambda figure, *labels: Picture(*labels, svg="<svg/>", pdf=b""))
+    monkeypatch.setattr(plots, "render_plot", lambda figure, *labels: RenderedPlot(*labels, svg="<svg/>", pdf=b""))
 
 
 def read_csv(path: Path) -> list[dict[str, str]]:
@@ -123,8 +124,8 @@ def test_never_finite_metric_counts_as_diverged_not_failed(tmp_path: Path) -> No
     peers = {"worker:0": metrics.snapshot().to_dict()}
     toml = TOML.replace("[1, 2, 3]", "[1]")
 
-    def make_run(cell: Cell) -> Ended:
-        return Ended([], outcome={"peers": peers}) if "async" in cell.arm else typical_run(cell)
+    def make_run(cell: Cell) -> FakeRun:
+        return FakeRun([], outcome={"peers": peers}) if "async" in cell.arm else typical_run(cell)
 
     folder = report(tmp_path, toml, make_run)
     [row] = [row for row in read_csv(folder / "summary.csv") if row["arm"].startswith("async")]
@@ -161,10 +162,10 @@ TWO_ARMS = TOML.replace("[1, 2, 3]", str(list(range(12)))).replace(
 
 @pytest.mark.usefixtures("no_plots")
 def test_reported_ratio_matches_true_speedup(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         rng = np.random.default_rng([cell.seed, cell.arm == "slow"])
         seconds = (1.5 if cell.arm == "slow" else 1.0) * (1 + 0.5 * cell.seed) * (1 + 0.02 * rng.normal())
-        return Ended(logged([0.5, 0.92], every_s=seconds))
+        return FakeRun(metric_rows([0.5, 0.92], every_s=seconds))
 
     folder = report(tmp_path, TWO_ARMS, make_run)
     text = (folder / "report.md").read_text()
@@ -183,9 +184,9 @@ def test_reported_ratio_matches_true_speedup(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_plots")
 def test_random_differences_produce_no_winner(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         rng = np.random.default_rng([cell.seed, cell.arm == "slow", 5])
-        return Ended(logged([0.5, 0.95 + 0.01 * rng.normal()], every_s=1 + 0.1 * rng.normal()))
+        return FakeRun(metric_rows([0.5, 0.95 + 0.01 * rng.normal()], every_s=1 + 0.1 * rng.normal()))
 
     text = (report(tmp_path, TWO_ARMS, make_run) / "report.md").read_text()
     assert text.count("No significant difference from ") == 3 and "Significantly better" not in text
@@ -208,10 +209,10 @@ def test_no_arm_reaches_the_target(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("no_plots")
 def test_faster_but_unreliable_arm_is_not_reported_as_tied(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         if cell.settings["consistency"] == "async":
-            return Ended(logged([0.95 if cell.seed < 3 else 0.5], every_s=1 + 0.01 * cell.seed))
-        return Ended(logged([0.95], every_s=5 + 0.1 * cell.seed))
+            return FakeRun(metric_rows([0.95 if cell.seed < 3 else 0.5], every_s=1 + 0.01 * cell.seed))
+        return FakeRun(metric_rows([0.95], every_s=5 + 0.1 * cell.seed))
 
     text = (report(tmp_path, TOML, make_run) / "report.md").read_text()
     seconds = next(line for line in text.splitlines() if "Seconds to accuracy >= 0.9: " in line)
@@ -226,10 +227,10 @@ def test_faster_but_unreliable_arm_is_not_reported_as_tied(tmp_path: Path) -> No
 def test_reaching_target_in_first_clock_costs_one_step(tmp_path: Path, has_snapshots: bool, step_s: float) -> None:
     """With PEERS, a step costs 1 s and 16 MB / 8. Without, it costs 16 s / 8 clocks and bytes are unknown."""
 
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         seconds, mb = ((0.0, 0.0, 0.5)[cell.seed - 1], 0.0) if cell.arm == "fast" else (100.0 + cell.seed, 40.0)
         outcome = {"peers": PEERS if has_snapshots else {}, "seconds": 16.0, "clocks": [0, 8]}
-        return Ended([(seconds, 0, 0, 1.0, mb, mb, "accuracy", 0.95)], outcome=outcome)
+        return FakeRun([(seconds, 0, 0, 1.0, mb, mb, "accuracy", 0.95)], outcome=outcome)
 
     text = (report(tmp_path, TWO_ARMS.replace(str(list(range(12))), "[1, 2, 3]"), make_run) / "report.md").read_text()
     assert f"Seconds to accuracy >= 0.9: fewest for fast, {step_s:g} s (geometric mean). Significantly better" in text
@@ -240,9 +241,9 @@ def test_reaching_target_in_first_clock_costs_one_step(tmp_path: Path, has_snaps
 
 @pytest.mark.usefixtures("no_plots")
 def test_pair_count_excludes_runs_that_miss_target(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         seconds = (1.5 if cell.arm == "slow" else 1.0) * (1 + 0.01 * cell.seed)
-        return Ended(logged([0.95 if cell.seed < 3 else 0.5 + 0.001 * cell.seed], every_s=seconds))
+        return FakeRun(metric_rows([0.95 if cell.seed < 3 else 0.5 + 0.001 * cell.seed], every_s=seconds))
 
     text = (report(tmp_path, TWO_ARMS, make_run) / "report.md").read_text()
     assert "Seconds to accuracy >= 0.9: fast reached it in 3 of 12 runs, as many as any other, " in text
@@ -254,11 +255,11 @@ def test_pair_count_excludes_runs_that_miss_target(tmp_path: Path) -> None:
 def test_mixed_script_versions_produce_warning(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, typical_run)
     results = read_results(tmp_path / "sweep")
-    assert report_module.warnings(results) == []
+    assert report_module.collect_warnings(results) == []
     (tmp_path / "train.py").write_text("edited")
     newer = final_cells(results.experiment, tmp_path, {"bsp": {}})[0]
     write_cell(tmp_path / "sweep", newer, typical_run(newer))
-    warnings = report_module.warnings(read_results(tmp_path / "sweep"))
+    warnings = report_module.collect_warnings(read_results(tmp_path / "sweep"))
     assert warnings[1:] == ["The results mix different versions of train.py. Rerun the sweep to completion."]
 
 
@@ -266,9 +267,9 @@ def test_mixed_script_versions_produce_warning(tmp_path: Path) -> None:
 def test_best_min_prefers_lower_values(tmp_path: Path) -> None:
     toml = TOML.replace('best = "max"\ntarget = 0.9', 'best = "min"\ntarget = 0.25').replace('"accuracy"', '"loss"')
 
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         least = {"bsp": 0.2, "async": 0.25}.get(str(cell.settings["consistency"]), 0.4)
-        return Ended(logged([2.0, least, least + 0.01 * cell.seed], metric="loss", every_s=1 + 0.1 * cell.seed))
+        return FakeRun(metric_rows([2.0, least, least + 0.01 * cell.seed], metric="loss", every_s=1 + 0.1 * cell.seed))
 
     folder = report(tmp_path, toml, make_run)
     actual = {row["arm"]: row for row in read_csv(folder / "summary.csv")}
@@ -288,11 +289,11 @@ def test_markdown_keeps_last_line_of_multiline_cell() -> None:
 def test_failed_diverged_and_missing_cells_are_reported_and_excluded(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def make_run(cell: Cell) -> Ended | None:
+    def make_run(cell: Cell) -> FakeRun | None:
         if cell.settings["consistency"] == "async":
             if cell.seed == 1:
-                return Ended(logged([0.99]), outcome={"exit_code": 137, "reason": "worker 1 was killed | twice"})
-            return Ended(logged([0.5, float("nan")])) if cell.seed == 2 else None
+                return FakeRun(metric_rows([0.99]), outcome={"exit_code": 137, "reason": "worker 1 was killed | twice"})
+            return FakeRun(metric_rows([0.5, float("nan")])) if cell.seed == 2 else None
         return typical_run(cell)
 
     folder = report(tmp_path, TOML, make_run)
@@ -312,8 +313,8 @@ def test_findings_are_printed_and_comma_names_use_semicolons(
 ) -> None:
     short = ["downpour:push_every=2,pull_every=2", "async"]
 
-    def make_run(cell: Cell) -> Ended:
-        return Ended(logged([0.5 if cell.settings["consistency"] in short else 0.95 + 0.001 * cell.seed]))
+    def make_run(cell: Cell) -> FakeRun:
+        return FakeRun(metric_rows([0.5 if cell.settings["consistency"] in short else 0.95 + 0.001 * cell.seed]))
 
     folder = report(tmp_path, TOML.replace("ssp:staleness=3", short[0]), make_run)
     output = capsys.readouterr().out
@@ -329,11 +330,11 @@ def test_arms_are_compared_only_under_equal_conditions(tmp_path: Path) -> None:
         "[grid]", '[grid]\nstragglers = ["transient:chance=0.05,factor=8", "persistent:factor=4"]'
     )
 
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         ended = typical_run(cell)
         if str(cell.settings["stragglers"]).startswith("persistent"):  # only async reaches the target here
             top = 0.99 if cell.settings["consistency"] == "async" else 0.7
-            ended.rows = logged([top + 0.001 * cell.seed], every_s=3.0)
+            ended.rows = metric_rows([top + 0.001 * cell.seed], every_s=3.0)
         return ended
 
     text = (report(tmp_path, toml, make_run) / "report.md").read_text()
@@ -355,8 +356,8 @@ def test_arms_differing_only_in_conditions_share_a_row(tmp_path: Path) -> None:
     toml = TOML.replace("[run]", grid).replace(
         'consistency = ["bsp", "ssp:staleness=3", "async"]', "rate_mbit = [10, 100]"
     )
-    rows = logged([0.5, 0.95])
-    text = (report(tmp_path, toml, lambda cell: Ended(rows)) / "report.md").read_text()
+    rows = metric_rows([0.5, 0.95])
+    text = (report(tmp_path, toml, lambda cell: FakeRun(rows)) / "report.md").read_text()
     table = text.split("by condition (virtual time)")[1].split("## Summary")[0].strip().splitlines()
     assert table[:3] == ["| arm | rate_mbit=10 | rate_mbit=100 |", "| --- | --- | --- |", "| e | 2 | 2 |"]
 
@@ -367,11 +368,11 @@ def test_tuning_table_marks_selected_candidates(tmp_path: Path) -> None:
     toml = TOML.replace("[run]", '[run]\noptimizer = "sgd:lr={lr}"').replace("[report]", tune + "[report]")
     tops = {"bsp": {0.1: 0.5, 0.3: 0.7, 1.0: 0.6}, "async": {0.1: 0.5, 0.3: 0.6, 1.0: 0.8}}
 
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         if cell.phase == "final":
             return typical_run(cell)
         top = tops[str(cell.settings["consistency"])][float(cell.settings["lr"])] + 0.02 * (cell.seed - 7)
-        return Ended(logged([top - 0.2, top, top - 0.1], metric="val"))
+        return FakeRun(metric_rows([top - 0.2, top, top - 0.1], metric="val"))
 
     chosen: dict[str, Settings] = {"bsp": {"lr": 0.3}, "async": {"lr": 1.0}}
     write_sweep(tmp_path, toml.replace('"ssp:staleness=3", ', ""), make_run, chosen)
@@ -385,7 +386,7 @@ def test_tuning_table_marks_selected_candidates(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("unrendered_plots")
 def test_time_axes_are_reported_separately(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
+    def make_run(cell: Cell) -> FakeRun:
         ended = typical_run(cell)
         if cell.settings["consistency"] == "bsp":
             ended.axis, ended.outcome["links"] = "wall", "none"
@@ -437,7 +438,7 @@ def test_metric_is_averaged_over_ranks_but_any_rank_reaches_target(tmp_path: Pat
         (float(index), index % 2, index, float(index), 1.0, 0.0, "accuracy", value)
         for index, value in enumerate([0.2, 0.4, 0.9, 0.6])
     ]
-    folder = report(tmp_path, TOML, lambda cell: Ended(rows))
+    folder = report(tmp_path, TOML, lambda cell: FakeRun(rows))
     row = read_csv(folder / "summary.csv")[0]
     assert float(row["final_median"]) == pytest.approx((0.9 + 0.6) / 2)
     assert float(row["best_median"]) == pytest.approx((0.9 + 0.6) / 2)
@@ -448,7 +449,7 @@ def test_metric_is_averaged_over_ranks_but_any_rank_reaches_target(tmp_path: Pat
 @pytest.mark.usefixtures("no_plots")
 def test_unmeasured_bytes_are_not_reported_as_zero(tmp_path: Path) -> None:
     rows = [(1.0, 0, 1, math.nan, math.nan, math.nan, "accuracy", 0.95)]
-    folder = report(tmp_path, TOML, lambda cell: Ended(rows))
+    folder = report(tmp_path, TOML, lambda cell: FakeRun(rows))
     assert "Bytes to accuracy >= 0.9: not measured for any arm." in (folder / "report.md").read_text()
     row = read_csv(folder / "summary.csv")[0]
     assert (row["reached"], row["mb_to_target_median"], row["commits_to_target_median"]) == ("3", "", "")
@@ -457,14 +458,14 @@ def test_unmeasured_bytes_are_not_reported_as_zero(tmp_path: Path) -> None:
 
 def test_curves_are_plotted_without_byte_counts(tmp_path: Path) -> None:
     rows = [(float(index), 0, 1, math.nan, math.nan, math.nan, "accuracy", 0.5) for index in (1, 2)]
-    report(tmp_path, TOML.replace("[1, 2, 3]", "[1]"), lambda cell: Ended(rows))
+    report(tmp_path, TOML.replace("[1, 2, 3]", "[1]"), lambda cell: FakeRun(rows))
     assert [path.name for path in (tmp_path / "sweep" / "report" / "figures").iterdir()] == ["curves-virtual.pdf"]
 
 
 @pytest.mark.usefixtures("no_plots")
 def test_epoch_time_is_derived_from_logged_epochs(tmp_path: Path) -> None:
     rows = [(2.5 * index, rank, index, 1.0, 1.0, 1.0, "epoch", float(index)) for index in (1, 2, 3) for rank in (0, 1)]
-    folder = report(tmp_path, TOML, lambda cell: Ended([*logged([0.5]), *rows]))
+    folder = report(tmp_path, TOML, lambda cell: FakeRun([*metric_rows([0.5]), *rows]))
     assert float(read_csv(folder / "summary.csv")[0]["epoch_s_median"]) == pytest.approx(2.5)
 
 

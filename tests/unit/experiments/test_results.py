@@ -15,7 +15,7 @@ from ps.experiments import packages
 from ps.experiments.cells import Cell
 from ps.experiments.results import read_results
 from ps.experiments.tables import tuning_table
-from tests.unit.experiments.sweeps import Ended, logged, write_sweep
+from tests.unit.experiments.sweeps import FakeRun, metric_rows, write_sweep
 
 TOML = """
 name = "e"
@@ -35,13 +35,13 @@ TUNED = TOML.replace("[run]", '[run]\noptimizer = "sgd:lr={lr}"') + (
 )
 
 
-def successful_run(cell: Cell) -> Ended:
-    return Ended(logged([0.5, 0.8, 0.95]))
+def successful_run(cell: Cell) -> FakeRun:
+    return FakeRun(metric_rows([0.5, 0.8, 0.95]))
 
 
 def test_runs_are_sorted_by_arm_and_seed_and_rows_by_time(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
-        return Ended(logged([0.5, 0.9])[::-1])
+    def make_run(cell: Cell) -> FakeRun:
+        return FakeRun(metric_rows([0.5, 0.9])[::-1])
 
     write_sweep(tmp_path, TOML, make_run)
     results = read_results(tmp_path / "sweep")
@@ -86,8 +86,8 @@ def test_cells_from_outdated_experiment_are_ignored(tmp_path: Path, before: str,
 
 
 def test_runs_with_outdated_tuned_settings_are_ignored(tmp_path: Path) -> None:
-    def make_run(cell: Cell) -> Ended:
-        return Ended([*logged([0.5, 0.95]), *logged([float(str(cell.settings["lr"]))], metric="val")])
+    def make_run(cell: Cell) -> FakeRun:
+        return FakeRun([*metric_rows([0.5, 0.95]), *metric_rows([float(str(cell.settings["lr"]))], metric="val")])
 
     write_sweep(tmp_path, TUNED, make_run, {"bsp": {"lr": 0.3}, "async": {"lr": 0.1}})
     (tmp_path / "sweep" / "chosen.json").write_text('{"bsp": {"lr": 0.3}, "async": {"lr": 0.3}}')  # retuned
@@ -99,8 +99,8 @@ def test_runs_with_outdated_tuned_settings_are_ignored(tmp_path: Path) -> None:
 def test_tuned_setting_outside_current_grid_is_ignored(tmp_path: Path) -> None:
     """While a changed grid is being tuned, experiment.toml is newer than chosen.json."""
 
-    def make_run(cell: Cell) -> Ended:
-        return Ended([*logged([0.5, 0.95]), *logged([float(str(cell.settings["lr"]))], metric="val")])
+    def make_run(cell: Cell) -> FakeRun:
+        return FakeRun([*metric_rows([0.5, 0.95]), *metric_rows([float(str(cell.settings["lr"]))], metric="val")])
 
     grid = "[0.1, 0.3, 1.0]"
     write_sweep(tmp_path, TUNED.replace("[0.1, 0.3]", grid), make_run, {"bsp": {"lr": 0.3}, "async": {"lr": 0.1}})
@@ -176,7 +176,9 @@ def test_corrupt_file_gives_one_line_error_with_path(
 
 
 def test_malformed_snapshot_raises_on_access(tmp_path: Path) -> None:
-    write_sweep(tmp_path, TOML, lambda cell: Ended(logged([0.5]), outcome={"peers": {"worker:0": {"counters": 3}}}))
+    write_sweep(
+        tmp_path, TOML, lambda cell: FakeRun(metric_rows([0.5]), outcome={"peers": {"worker:0": {"counters": 3}}})
+    )
     with pytest.raises(ConfigError, match=r"outcome.json: peers: metrics: Received a malformed snapshot"):
         _ = read_results(tmp_path / "sweep").runs[0].peers
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ps.experiments.statistics import Interval, band, judge, paired
+from ps.experiments.statistics import Interval, band, paired_interval, rank_arms
 
 
 def by_seed(values: object) -> dict[int, float]:
@@ -16,7 +16,7 @@ def by_seed(values: object) -> dict[int, float]:
 
 
 def interval(diffs: object) -> Interval:
-    actual = paired(by_seed(diffs), by_seed(np.zeros(len(np.asarray(diffs)))))
+    actual = paired_interval(by_seed(diffs), by_seed(np.zeros(len(np.asarray(diffs)))))
     assert actual is not None
     return actual
 
@@ -77,17 +77,18 @@ def test_pairing_detects_difference_that_unpaired_test_misses() -> None:
     rng = np.random.default_rng(7)
     seed_N = rng.normal(0, 1, 5)  # seed effect shared by both arms
     left_N, right_N = seed_N + 0.1 + rng.normal(0, 0.01, 5), seed_N + rng.normal(0, 0.01, 5)
-    actual = paired(by_seed(left_N), by_seed(right_N))
+    actual = paired_interval(by_seed(left_N), by_seed(right_N))
     assert actual is not None and actual.low > 0 and actual.low < 0.1 < actual.high
-    unpaired_margin = 2.306 * math.sqrt(
-        (left_N.var(ddof=1) + right_N.var(ddof=1)) / 5
-    )  # two groups, 8 degrees of freedom
+    # two groups, 8 degrees of freedom
+    unpaired_margin = 2.306 * math.sqrt((left_N.var(ddof=1) + right_N.var(ddof=1)) / 5)
     assert left_N.mean() - right_N.mean() - unpaired_margin < 0
 
 
 def test_only_common_seeds_are_paired() -> None:
-    assert paired({1: 5.0, 2: 7.0, 3: 100.0}, {2: 3.0, 1: 4.0, 9: 0.0}) == paired({1: 1.0, 2: 4.0}, {1: 0.0, 2: 0.0})
-    assert paired({1: 5.0}, {2: 3.0}) is None
+    assert paired_interval({1: 5.0, 2: 7.0, 3: 100.0}, {2: 3.0, 1: 4.0, 9: 0.0}) == paired_interval(
+        {1: 1.0, 2: 4.0}, {1: 0.0, 2: 0.0}
+    )
+    assert paired_interval({1: 5.0}, {2: 3.0}) is None
 
 
 def test_insufficient_data_has_no_interval() -> None:
@@ -100,27 +101,29 @@ def test_insufficient_data_has_no_interval() -> None:
 def test_ranking_orders_arms_by_gap_to_leader() -> None:
     rng = np.random.default_rng(11)
     loss = {arm: by_seed(mean + rng.normal(0, 0.01, 4)) for arm, mean in (("c", 0.7), ("a", 0.3), ("b", 0.5))}
-    ranking = judge(loss, "min")
+    ranking = rank_arms(loss, "min")
     assert ranking is not None and ranking.leader == "a" and ranking.won
     assert list(ranking.leads) == ["b", "c"] == ranking.beaten
     lead = ranking.leads["b"]
     assert lead is not None and lead.low < 0.2 < lead.high and lead.low > 0
-    other = judge({arm: {seed: -value for seed, value in values.items()} for arm, values in loss.items()}, "max")
+    other = rank_arms({arm: {seed: -value for seed, value in values.items()} for arm, values in loss.items()}, "max")
     assert other == ranking
 
 
 @pytest.mark.parametrize(("arms", "seeds"), [(2, 3), (3, 5), (5, 9)])
 def test_false_winner_rate_is_at_most_five_percent(arms: int, seeds: int) -> None:
     rng, trials = np.random.default_rng(13), 400
-    actual = [judge({str(arm): by_seed(rng.normal(size=seeds)) for arm in range(arms)}, "max") for _ in range(trials)]
+    actual = [
+        rank_arms({str(arm): by_seed(rng.normal(size=seeds)) for arm in range(arms)}, "max") for _ in range(trials)
+    ]
     assert sum(ranking is not None and ranking.won for ranking in actual) / trials <= 0.08  # 0.05 + 3 sigma
 
 
 def test_arm_with_fewer_seeds_cannot_lead() -> None:
-    ranking = judge({"often": {1: 5.0, 2: 6.0}, "once": {1: 1.0}, "never": {}}, "min")
+    ranking = rank_arms({"often": {1: 5.0, 2: 6.0}, "once": {1: 1.0}, "never": {}}, "min")
     assert ranking is not None and ranking.leader == "often" and not ranking.won
     assert ranking.leads["never"] is None and ranking.beaten == []
-    assert judge({"never": {}}, "min") is None
+    assert rank_arms({"never": {}}, "min") is None
 
 
 def test_band_starts_once_all_curves_have_started() -> None:

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from ps.errors import ConfigError
-from ps.experiments.cells import arms, final_cells
+from ps.experiments.cells import expand_arms, final_cells
 from ps.experiments.config_file import read_experiment
 from ps.experiments.virtual import VirtualRun
-from ps.launch.job.sink_fanout import Journal
-from ps.launch.options import rules_of
+from ps.launch.job.sink_fanout import SinkFanout
+from ps.launch.options import parse_stop_rules
 
 SCRIPT = """
 import numpy as np
@@ -47,9 +47,9 @@ def simulate(folder: Path, head: str, *faults: tuple[int, str]) -> dict[str, Any
     tables = "".join(f'[[faults]]\nclock = {clock}\nkill = "{peer}"\n' for clock, peer in faults)
     (folder / "e.toml").write_text(head + FILE + tables)
     experiment = read_experiment(folder / "e.toml")
-    [cell] = final_cells(experiment, folder, {name: {} for name in arms(experiment)})
-    rules = rules_of(cell.stop_after, cell.stop_when, cell.patience)
-    return VirtualRun(cell, Journal({}, pytest.fail), rules).execute()
+    [cell] = final_cells(experiment, folder, {name: {} for name in expand_arms(experiment)})
+    rules = parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)
+    return VirtualRun(cell, SinkFanout({}, pytest.fail), rules).execute()
 
 
 def test_finished_worker_is_not_restarted(tmp_path: Path) -> None:

@@ -34,12 +34,12 @@ def reference(u: Float32, v: Float32, out: Float32, weight: float) -> Float32:
 def test_each_element_is_summed_in_order(tile: int, k: int, m: int, n: int, weight: float) -> None:
     u, v, out = normal(k, m, seed=1), normal(k, n, seed=2), normal(m * n, seed=3)
     expected = reference(u, v, out, weight)
-    before = factors.PIECE
-    factors.PIECE = tile
+    before = factors.TILE_ELEMENTS
+    factors.TILE_ELEMENTS = tile
     try:
         factors.factors_add(u, v, out, weight)
     finally:
-        factors.PIECE = before
+        factors.TILE_ELEMENTS = before
     assert out.tobytes() == expected.tobytes()
 
 
@@ -66,6 +66,6 @@ def test_outdated_native_module_raises_import_error(monkeypatch: pytest.MonkeyPa
     def new_kernel(x: int) -> int:
         return x
 
-    monkeypatch.setattr(dispatch, "IN_USE", "avx2")
+    monkeypatch.setattr(dispatch, "ACTIVE_BACKEND", "avx2")
     with pytest.raises(ImportError, match=r"out of date: it has no new_kernel.*`make native`"):
         dispatch.kernel(new_kernel)

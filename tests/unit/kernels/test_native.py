@@ -126,4 +126,4 @@ def test_unknown_backend_error_lists_choices(monkeypatch: pytest.MonkeyPatch) ->
 @pytest.mark.parametrize("name", ["numpy", "twin"])
 def test_numpy_and_its_alias_select_the_reference_kernels(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("PS_KERNELS", name)
-    assert dispatch._choose() == dispatch.TWIN
+    assert dispatch._choose() == dispatch.NUMPY_BACKEND

@@ -174,7 +174,7 @@ def check_qsgd(
 ) -> None:
     g, out = random_values(n, seed, mode), random_values(n, seed + 2, mode)
     e = random_values(n, seed + 1, mode) if feedback else None
-    size = 4 * -(-n // bucket) + -(-n * quantize.bits_of_levels(levels) // 8)
+    size = 4 * -(-n // bucket) + -(-n * quantize.bits_per_code(levels) // 8)
     *_, frame = assert_matches_reference(
         quantize.qsgd_encode, g, e, bucket, levels, l2, seed, dirty_buffer(size, offset)
     )

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ps.errors import ConfigError
-from ps.launch.agent import script_in
+from ps.launch.agent import resolve_script
 
 
 @pytest.fixture
@@ -26,8 +26,8 @@ def home(tmp_path: Path) -> Path:
 
 
 def test_script_inside_directory_is_resolved(home: Path) -> None:
-    assert script_in(home, "train.py") == script_in(home, str(home / "train.py")) == home / "train.py"
-    assert script_in(home, "./deep/train.py") == script_in(home, "inside.py") == home / "deep/train.py"
+    assert resolve_script(home, "train.py") == resolve_script(home, str(home / "train.py")) == home / "train.py"
+    assert resolve_script(home, "./deep/train.py") == resolve_script(home, "inside.py") == home / "deep/train.py"
 
 
 @pytest.mark.parametrize(
@@ -51,5 +51,5 @@ def test_script_inside_directory_is_resolved(home: Path) -> None:
 )
 def test_missing_or_outside_script_is_rejected_with_host_name(home: Path, script: str, message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)) as raised:
-        script_in(home, script)
+        resolve_script(home, script)
     assert re.match(r"the agent on \S+: SCRIPT: expected a Python file", str(raised.value))

@@ -8,7 +8,7 @@ import pytest
 
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.launch.config_file import ControllerFile, RunFile, key_lines, read_file
+from ps.launch.config_file import ControllerFile, RunFile, key_lines, read_config_file
 
 
 def write_config(folder: Path, source: str | bytes) -> str:
@@ -19,10 +19,10 @@ def write_config(folder: Path, source: str | bytes) -> str:
 
 def test_read_file_returns_options_and_locations(tmp_path: Path) -> None:
     path = write_config(tmp_path, '# two\r\nservers = 2\r\n\r\n"lease_s" = inf\r\nsave = "m.st"\r\nclip_norm = 1\r\n')
-    options, locations = read_file(path, RunFile)
+    options, locations = read_config_file(path, RunFile)
     assert options == {"servers": 2, "lease_s": float("inf"), "save": "m.st", "clip_norm": 1}
     assert locations == {"servers": f"{path}:2", "lease_s": f"{path}:4", "save": f"{path}:5", "clip_norm": f"{path}:6"}
-    assert read_file(write_config(tmp_path, ""), RunFile) == ({}, {})
+    assert read_config_file(write_config(tmp_path, ""), RunFile) == ({}, {})
 
 
 def test_schemas_cover_all_run_options() -> None:
@@ -86,17 +86,17 @@ def test_key_lines_ignores_strings_and_comments() -> None:
 def test_invalid_file_is_reported_with_location(tmp_path: Path, source: str | bytes, message: str) -> None:
     path = write_config(tmp_path, source)
     with pytest.raises(ConfigError) as raised:
-        read_file(path, RunFile)
+        read_config_file(path, RunFile)
     assert str(raised.value).startswith(path + message) and "\n" not in str(raised.value)
 
 
 def test_controller_file_rejects_max_restarts(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"run.toml:1: max_restarts: expected .*, got an unknown key"):
-        read_file(write_config(tmp_path, "max_restarts = 1"), ControllerFile)
+        read_config_file(write_config(tmp_path, "max_restarts = 1"), ControllerFile)
 
 
 def test_unreadable_file_is_reported(tmp_path: Path) -> None:
     for path, message in ((tmp_path / "none.toml", "No such file or directory"), (tmp_path, "Is a directory")):
         with pytest.raises(ConfigError) as raised:
-            read_file(str(path), RunFile)
+            read_config_file(str(path), RunFile)
         assert str(raised.value) == f"{path}: Cannot read the TOML file: {message}"

@@ -13,17 +13,17 @@ from unittest.mock import Mock
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from ps.launch.dashboard.final_scrape import EVERY_S, GRACE_S, HEADER, Scrapes
-from ps.launch.dashboard.prometheus import families
-from ps.launch.dashboard.routes import answer
-from ps.launch.dashboard.series import POINTS_MAX, Course
-from ps.launch.dashboard.state import NAMES_MAX, Board, Shown
-from ps.launch.job.terminal import Plain
+from ps.launch.dashboard.final_scrape import GRACE_S, SCRAPE_HEADER, SCRAPE_INTERVAL_S, ScrapeTracker
+from ps.launch.dashboard.prometheus import collect_metrics
+from ps.launch.dashboard.routes import handle_request
+from ps.launch.dashboard.series import POINTS_MAX, TimeSeries
+from ps.launch.dashboard.state import CHARTS_MAX, DashboardState, DashboardView
+from ps.launch.job.terminal import PlainView
 from ps.launch.sinks import Started
-from ps.launch.stop_rules import RUN, Report
+from ps.launch.stop_rules import RUN_RANK, MetricReport
 from ps.metrics import Metrics, Snapshot
-from ps.web.auth import Guard
-from ps.web.exposition import text
+from ps.web.auth import HttpAuthenticator
+from ps.web.exposition import render_metrics
 from ps.web.http import Request
 
 STARTED = Started("name", None, "train.py", ("--x",), {"consistency": "bsp"}, 0.0)
@@ -52,16 +52,16 @@ def status(metrics: Mapping[str, Metrics] = {}, **overrides: Any) -> dict[str, A
     } | overrides  # fmt: skip
 
 
-def sample(dashboard: Board, name: str, /, **labels: str) -> float:
+def sample(dashboard: DashboardState, name: str, /, **labels: str) -> float:
     """Return one sample's value, parsed from the Prometheus exposition text."""
-    parsed = text_string_to_metric_families(text(families(dashboard)).decode())
+    parsed = text_string_to_metric_families(render_metrics(collect_metrics(dashboard)).decode())
     (value,) = [row.value for family in parsed for row in family.samples if row.name == name and row.labels == labels]
     return value
 
 
 @pytest.mark.parametrize("count", [10, POINTS_MAX, 5 * POINTS_MAX, 50 * POINTS_MAX])
 def test_series_aggregates_all_values_in_bounded_buckets(count: int) -> None:
-    rng, series = random.Random(count), Course()
+    rng, series = random.Random(count), TimeSeries()
     rows = sorted((rng.uniform(0, count), rng.uniform(-1, 1)) for _ in range(count))
     for clock, (seconds, value) in enumerate(rows):
         series.add(seconds, clock, value)
@@ -77,19 +77,19 @@ def test_series_aggregates_all_values_in_bounded_buckets(count: int) -> None:
 
 
 def test_cumulative_metrics_are_charted_as_total_rates() -> None:
-    dashboard = Board()
+    dashboard = DashboardState()
     for seconds in (0.0, 5.0, 10.0):
-        dashboard.logged([Report(seconds, rank, 1, "ps/pushed_mb", seconds * (rank + 1)) for rank in range(3)])
-    dashboard.logged([Report(15.0, 0, 1, "ps/pushed_mb", 1.0)])  # a restart resets the counter
-    assert [row[2] for row in dashboard.courses()["MB/s pushed"]] == [0.0, 6.0, 6.0, 0.0]
+        dashboard.logged([MetricReport(seconds, rank, 1, "ps/pushed_mb", seconds * (rank + 1)) for rank in range(3)])
+    dashboard.logged([MetricReport(15.0, 0, 1, "ps/pushed_mb", 1.0)])  # a restart resets the counter
+    assert [row[2] for row in dashboard.chart_data()["MB/s pushed"]] == [0.0, 6.0, 6.0, 0.0]
 
 
 def test_script_metrics_come_first_and_chart_count_is_bounded() -> None:
-    dashboard = Board()
-    dashboard.logged([Report(1.0, RUN, 1, "ps/staleness_p95", 4.0), Report(1.0, 0, 1, "loss", 2.0)])
-    assert list(dashboard.courses()) == ["loss", "staleness p95"]
-    dashboard.logged([Report(1.0, 0, 1, f"name {number}", 2.0) for number in range(2 * NAMES_MAX)])
-    assert len(dashboard.courses()) == NAMES_MAX
+    dashboard = DashboardState()
+    dashboard.logged([MetricReport(1.0, RUN_RANK, 1, "ps/staleness_p95", 4.0), MetricReport(1.0, 0, 1, "loss", 2.0)])
+    assert list(dashboard.chart_data()) == ["loss", "staleness p95"]
+    dashboard.logged([MetricReport(1.0, 0, 1, f"name {number}", 2.0) for number in range(2 * CHARTS_MAX)])
+    assert len(dashboard.chart_data()) == CHARTS_MAX
 
 
 def test_wait_time_is_maximum_over_servers() -> None:
@@ -97,33 +97,33 @@ def test_wait_time_is_maximum_over_servers() -> None:
     for shard, server_metrics in enumerate(metrics.values()):
         server_metrics.observe("gate_wait", 2.0 + shard, worker=0, waited_for=1)
         server_metrics.observe("gate_wait", 1.0, worker=0, waited_for="other")
-    dashboard = Board()
-    dashboard.look(status(metrics), 9.0, None)
-    assert dashboard.now()["waits"] == [[0, 1, 3.0]]
+    dashboard = DashboardState()
+    dashboard.update(status(metrics), 9.0, None)
+    assert dashboard.snapshot()["waits"] == [[0, 1, 3.0]]
 
 
 def test_peer_metrics_are_parsed_once_for_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise ten viewers of a 1,000-worker run would starve the launcher."""
-    dashboard, read = Board(), Mock(wraps=Snapshot.from_dict)
+    dashboard, read = DashboardState(), Mock(wraps=Snapshot.from_dict)
     monkeypatch.setattr(Snapshot, "from_dict", read)
-    dashboard.look(status({"worker:0": Metrics()}), 9.0, None)
-    assert dashboard.now()["workers"] == dashboard.now()["workers"]
-    assert list(families(dashboard)) and read.call_count == 1
+    dashboard.update(status({"worker:0": Metrics()}), 9.0, None)
+    assert dashboard.snapshot()["workers"] == dashboard.snapshot()["workers"]
+    assert list(collect_metrics(dashboard)) and read.call_count == 1
 
 
 def test_malformed_peer_metrics_are_skipped() -> None:
-    dashboard = Board()
-    dashboard.look(status() | {"metrics": {"worker:0": {"counters": 3}}}, 9.0, None)
-    assert dashboard.now()["workers"][0]["pushed"] == 0
+    dashboard = DashboardState()
+    dashboard.update(status() | {"metrics": {"worker:0": {"counters": 3}}}, 9.0, None)
+    assert dashboard.snapshot()["workers"][0]["pushed"] == 0
     assert sample(dashboard, "ps_workers", state="lost") == 1
 
 
 def test_prometheus_exposes_run_and_process_metrics() -> None:
-    dashboard, worker = Board(), Metrics()
-    assert not list(families(dashboard)), "no metrics before the first status"
+    dashboard, worker = DashboardState(), Metrics()
+    assert not list(collect_metrics(dashboard)), "no metrics before the first status"
     worker.count("push_bytes", 5, direction="sent")
     latest = {"number": 1, "clock": 7, "bytes": 10, "seconds": 0.1}
-    dashboard.look(status({"worker:0": worker}, checkpoint=latest), 9.0, 0.5)
+    dashboard.update(status({"worker:0": worker}, checkpoint=latest), 9.0, 0.5)
     assert sample(dashboard, "ps_workers", state="expected") == 0
     assert sample(dashboard, "ps_followers", state="ready") == sample(dashboard, "ps_server_copied", server="0") == 1
     assert [sample(dashboard, "ps_worker_lost", worker=worker) for worker in "01"] == [0, 1]
@@ -136,16 +136,16 @@ def test_prometheus_exposes_run_and_process_metrics() -> None:
 
 
 def test_checkpoint_age_is_run_time_before_first_checkpoint() -> None:
-    dashboard = Board()
-    dashboard.look(status(), 9.0, None)
+    dashboard = DashboardState()
+    dashboard.update(status(), 9.0, None)
     assert sample(dashboard, "ps_checkpoint_age_seconds") == 9
     assert sample(dashboard, "ps_checkpoint_every_seconds") == 600
-    dashboard.look(status(checkpoint_every_s=0.0), 9.0, None)
-    assert "ps_checkpoint_every_seconds" not in {family.name for family in families(dashboard)}, (
+    dashboard.update(status(checkpoint_every_s=0.0), 9.0, None)
+    assert "ps_checkpoint_every_seconds" not in {family.name for family in collect_metrics(dashboard)}, (
         "the interval is in clocks"
     )
-    dashboard.look(status(checkpoint_every_s=None), 9.0, None)
-    assert not [family.name for family in families(dashboard) if "checkpoint" in family.name]
+    dashboard.update(status(checkpoint_every_s=None), 9.0, None)
+    assert not [family.name for family in collect_metrics(dashboard) if "checkpoint" in family.name]
 
 
 @pytest.mark.parametrize(
@@ -162,33 +162,33 @@ def test_checkpoint_age_is_run_time_before_first_checkpoint() -> None:
 def test_save_error_counts_as_failure_but_interruption_does_not(
     reason: str, code: int, interrupted: bool, has_failed: int
 ) -> None:
-    dashboard = Board()
-    dashboard.look(status(stopped="all workers are done"), 9.0, None)
+    dashboard = DashboardState()
+    dashboard.update(status(stopped="all workers are done"), 9.0, None)
     assert sample(dashboard, "ps_failed") == 0
     if code > 1:  # the launcher stops the job as failed shortly before it exits
-        dashboard.look(status(stopped=reason, failed=True, interrupted=interrupted), 9.0, None)
+        dashboard.update(status(stopped=reason, failed=True, interrupted=interrupted), 9.0, None)
         assert sample(dashboard, "ps_failed") == has_failed
     dashboard.end({"reason": reason, "exit_code": code, "interrupted": interrupted})
     assert sample(dashboard, "ps_failed") == has_failed
-    assert dashboard.now()["failed"] == bool(has_failed)
+    assert dashboard.snapshot()["failed"] == bool(has_failed)
 
 
 def test_dashboard_view_writes_to_terminal_and_dashboard(capsys: pytest.CaptureFixture[str]) -> None:
-    dashboard = Board()
-    view = Shown(Plain(), dashboard)
+    dashboard = DashboardState()
+    view = DashboardView(PlainView(), dashboard)
     view.note("<b>lost</b>")
     view.update(status(), 3.0, 0.25)
-    assert [message for _, message in dashboard.now()["events"]] == ["<b>lost</b>"]
-    assert (dashboard.now()["seconds"], dashboard.now()["share"]) == (3.0, 0.25)
+    assert [message for _, message in dashboard.snapshot()["events"]] == ["<b>lost</b>"]
+    assert (dashboard.snapshot()["seconds"], dashboard.snapshot()["share"]) == (3.0, 0.25)
     assert "ps: <b>lost</b>" in capsys.readouterr().err
 
 
 def test_only_dashboard_assets_are_served() -> None:
-    dashboard = Board()
+    dashboard = DashboardState()
     dashboard.start(STARTED)
 
     def fetch(path: str) -> tuple[int, str]:
-        reply = answer(dashboard, Guard(None), Request(path, {}, {}))
+        reply = handle_request(dashboard, HttpAuthenticator(None), Request(path, {}, {}))
         return reply.status, reply.body.decode()
 
     code, page = fetch("/")
@@ -201,13 +201,13 @@ def test_only_dashboard_assets_are_served() -> None:
 
 
 def test_restart_resets_wait_for_browser() -> None:
-    dashboard = Board()
+    dashboard = DashboardState()
     for _ in range(2):
         dashboard.start(STARTED)
         dashboard.end({"reason": "done", "exit_code": 0})
         assert not dashboard._outcome_fetched.is_set()
-        assert dashboard.now()["outcome"] == "done"
-        dashboard.let_end_be_seen()
+        assert dashboard.snapshot()["outcome"] == "done"
+        dashboard.wait_for_browser()
 
 
 def test_exit_waits_for_final_prometheus_scrape(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,20 +218,20 @@ def test_exit_waits_for_final_prometheus_scrape(monkeypatch: pytest.MonkeyPatch)
         return event.is_set()
 
     monkeypatch.setattr(threading.Event, "wait", wait)
-    unscraped, scraped, interrupted = Scrapes(), Scrapes(), Scrapes()
-    unscraped.take(Request("/metrics", {}, {}))  # a manual request without the scrape header
-    unscraped.let_end_be_seen(False)
+    unscraped, scraped, interrupted = ScrapeTracker(), ScrapeTracker(), ScrapeTracker()
+    unscraped.record(Request("/metrics", {}, {}))  # a manual request without the scrape header
+    unscraped.wait_for_final_scrape(False)
     assert not waits
-    scraped.take(Request("/metrics", {}, {HEADER: "10"}))
+    scraped.record(Request("/metrics", {}, {SCRAPE_HEADER: "10"}))
     with open("/dev/full", "w") as full:  # an unwritable stderr must not matter
         monkeypatch.setattr(sys, "stderr", full)
-        scraped.let_end_be_seen(False)
-        assert sum(filter(None, waits)) == pytest.approx(EVERY_S, abs=5)
+        scraped.wait_for_final_scrape(False)
+        assert sum(filter(None, waits)) == pytest.approx(SCRAPE_INTERVAL_S, abs=5)
         waits.clear()
-        interrupted.take(Request("/metrics", {}, {HEADER: "10"}))
-        interrupted.let_end_be_seen(True)
+        interrupted.record(Request("/metrics", {}, {SCRAPE_HEADER: "10"}))
+        interrupted.wait_for_final_scrape(True)
         assert sum(filter(None, waits)) == pytest.approx(GRACE_S), "the wait must end before SIGKILL"
     waits.clear()
-    scraped.take(Request("/metrics", {}, {HEADER: "10"}))
-    scraped.let_end_be_seen(False)
+    scraped.record(Request("/metrics", {}, {SCRAPE_HEADER: "10"}))
+    scraped.wait_for_final_scrape(False)
     assert len(waits) == 1

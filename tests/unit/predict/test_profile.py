@@ -15,8 +15,16 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Parameter
 from ps.metrics import Metrics, Snapshot, Span
-from ps.predict.measure import Sample, Step, fitted, measure, server_seconds, shares_of, steps_of
-from ps.predict.profile import Check, Measured, read_profile, write_profile
+from ps.predict.measure import (
+    MeasuredStep,
+    Sample,
+    fit_costs,
+    measure,
+    server_seconds,
+    steps_from_spans,
+    traffic_fractions,
+)
+from ps.predict.profile import Measured, ValidationRun, read_profile, write_profile
 from ps.predict.recommend import slowest_s
 from ps.sim.network import Network
 from tests.unit.predict.profiles import profile
@@ -36,10 +44,9 @@ def sample(shape: tuple[int, ...], compute_s: float) -> Sample:
     empty = Sample([Parameter("w", shape, "float32")], [], [], SHARE, SHARE)
     encode_s = TRUE_COSTS.encode_s_per_byte * SHARE * empty.nbytes
     step_s = empty.predicted_s(TRUE_COSTS, compute_s)
-    server_s = (
-        TRUE_COSTS.server_message_s + TRUE_COSTS.apply_s_per_byte * empty.nbytes
-    )  # one message with push, tick and pull
-    return replace(empty, steps=[Step(step_s, compute_s, encode_s, 0, 0)] * 5, server_s=[server_s] * 3)
+    # one message with push, tick and pull
+    server_s = TRUE_COSTS.server_message_s + TRUE_COSTS.apply_s_per_byte * empty.nbytes
+    return replace(empty, steps=[MeasuredStep(step_s, compute_s, encode_s, 0, 0)] * 5, server_s=[server_s] * 3)
 
 
 def profile_from_sample(script: Path, run: Sample, monkeypatch: pytest.MonkeyPatch, **options: str) -> Measured:
@@ -50,7 +57,7 @@ def profile_from_sample(script: Path, run: Sample, monkeypatch: pytest.MonkeyPat
 
 
 def test_fit_recovers_true_costs() -> None:
-    actual = fitted(sample((1,), 0.0), sample((1000, 400), 0.05)).on(Network())
+    actual = fit_costs(sample((1,), 0.0), sample((1000, 400), 0.05)).on(Network())
     # The tolerance allows for the four bytes that even the empty workload transfers.
     assert actual.worker_message_s == pytest.approx(TRUE_COSTS.worker_message_s, rel=1e-3)
     assert actual.server_message_s == pytest.approx(TRUE_COSTS.server_message_s, rel=1e-3)
@@ -81,13 +88,13 @@ def test_plugins_in_script_folder_are_importable(tmp_path: Path, monkeypatch: py
 
 
 def test_steps_without_push_or_pull_are_rejected() -> None:
-    def step(pushed: int, pulled: int) -> Step:
-        return Step(1.0, 0.5, 0.1, pushed, pulled)
+    def step(pushed: int, pulled: int) -> MeasuredStep:
+        return MeasuredStep(1.0, 0.5, 0.1, pushed, pulled)
 
-    assert shares_of("train.py", [step(20, 50), step(30, 50)], 100) == (0.25, 0.5)
+    assert traffic_fractions("train.py", [step(20, 50), step(30, 50)], 100) == (0.25, 0.5)
     for missing, bad_step in (("push", step(0, 8)), ("pull", step(8, 0)), ("push", step(0, 0))):
         with pytest.raises(ConfigError, match=rf"^train.py: Profiling needs .*, but no {missing} was recorded\.$"):
-            shares_of("train.py", [bad_step], 8)
+            traffic_fractions("train.py", [bad_step], 8)
 
 
 def test_spans_are_attributed_to_steps() -> None:
@@ -105,7 +112,7 @@ def test_spans_are_attributed_to_steps() -> None:
         Span(1.7, 1.9, "pull", (("bytes", "60"),)),
         Span(1.7, 1.95, "pull", (("bytes", "70"),)),
     ]
-    [actual] = steps_of(spans)
+    [actual] = steps_from_spans(spans)
     assert actual == pytest.approx((1.0, 1.0 - 0.2 - 0.45, 0.1, 125, 130))
 
 
@@ -134,7 +141,7 @@ def test_config_adopts_script_optimizer() -> None:
 
 
 def test_profile_round_trips_through_file(tmp_path: Path) -> None:
-    original = profile(costs={"apply_s_per_byte": 1e-9}, check=Check(measured_s=2.0, predicted_s=1.5))
+    original = profile(costs={"apply_s_per_byte": 1e-9}, check=ValidationRun(measured_s=2.0, predicted_s=1.5))
     write_profile(original, tmp_path / "p.json")
     assert read_profile(tmp_path / "p.json") == original
     assert original.nbytes == 1_000_000

@@ -8,9 +8,9 @@ import pytest
 
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.experiments.config_file import TCP_SHARE, Link
-from ps.predict.profile import Check, Measured
-from ps.predict.recommend import advise, check_servers, ddp_s, in_lines, slowest_s
+from ps.experiments.config_file import TCP_PAYLOAD_FRACTION, Link
+from ps.predict.profile import Measured, ValidationRun
+from ps.predict.recommend import advise, check_servers, ddp_s, format_advice, slowest_s
 from tests.unit.predict.profiles import profile
 
 HOSTS = 4
@@ -62,7 +62,7 @@ def test_colocated_servers_spread_traffic() -> None:
     advice = advise({"none": make_profiles(compute_s=0.0)["none"]}, HOSTS, Link(rate_mbit=100), SERVER_CHOICES)
     clock_s = {str(item.setting): item.predicted.clock_s for item in advice.rated}
     single, colocated = (clock_s[f"bsp, compression none, servers {servers}"] for servers in ("1", "colocated"))
-    rate = 100e6 / 8 * TCP_SHARE
+    rate = 100e6 / 8 * TCP_PAYLOAD_FRACTION
     assert single == pytest.approx(2 * 3 * 1e6 / rate, rel=0.02), "three of four workers use the server's NIC"
     assert colocated == pytest.approx(single / 4, rel=0.05)
 
@@ -72,16 +72,16 @@ def test_ddp_is_recommended_when_processing_costs_dominate() -> None:
     slow = {"none": profile(costs=costs, compute_s=0.01)}
     advice = advise(slow, HOSTS, Link(rate_mbit=10_000), SERVER_CHOICES)
     assert advice.use_ddp
-    lines = in_lines(advice, HOSTS, ["train.py"], None)
+    lines = format_advice(advice, HOSTS, ["train.py"], None)
     assert any(line.startswith("use DDP: ") for line in lines)
     # DDP is not recommended if its advantage is within the prediction error.
-    inaccurate = {"none": slow["none"].model_copy(update={"check": Check(measured_s=1.0, predicted_s=2.0)})}
+    inaccurate = {"none": slow["none"].model_copy(update={"check": ValidationRun(measured_s=1.0, predicted_s=2.0)})}
     assert not advise(inaccurate, HOSTS, Link(rate_mbit=10_000), SERVER_CHOICES).use_ddp
 
 
 def test_ddp_step_time_matches_ring_all_reduce_formula() -> None:
     """2 (N - 1) / N * B / bandwidth + 2 (N - 1) * latency + compute."""
-    expected = 2 * 3 / 4 * 1e6 / (100e6 / 8 * TCP_SHARE) + 2 * 3 * 0.002 + 0.1
+    expected = 2 * 3 / 4 * 1e6 / (100e6 / 8 * TCP_PAYLOAD_FRACTION) + 2 * 3 * 0.002 + 0.1
     assert ddp_s(profile(), 4, Link(rate_mbit=100, delay_ms=2.0)) == pytest.approx(expected)
 
 
@@ -94,7 +94,7 @@ def test_expected_slowest_compute_time() -> None:
 
 def test_printed_commands_are_complete_and_quoted() -> None:
     advice = advise(make_profiles(), HOSTS, Link(rate_mbit=100), ["2"], "adam:lr=0.001")
-    lines = in_lines(advice, HOSTS, ["train.py", "--name", "a b"], "adam:lr=0.001")
+    lines = format_advice(advice, HOSTS, ["train.py", "--name", "a b"], "adam:lr=0.001")
     assert "not convergence" in lines[0]
     [run, *_] = [line.strip() for line in lines if line.startswith("   psctl run")]
     setting = advice.rated[0].setting

@@ -9,8 +9,8 @@ import pytest
 
 from ps.config import RunConfig
 from ps.errors import ConfigError
-from ps.experiments.config_file import TCP_SHARE, Experiment, in_virtual_time, parse_experiment
-from ps.predict.simulate import check_workers, predict, predict_experiment, table, write_csv
+from ps.experiments.config_file import TCP_PAYLOAD_FRACTION, Experiment, in_virtual_time, parse_experiment
+from ps.predict.simulate import check_workers, predict, predict_experiment, prediction_table, write_csv
 from ps.sim.network import Host, Network
 from tests.unit.predict.profiles import profile
 
@@ -51,7 +51,7 @@ def test_step_time_is_bound_by_server_nic(tmp_path: Path) -> None:
     """Four workers push and pull 1 MB through one 100 Mbit/s NIC. With a single slice, nothing overlaps."""
     half = profile(push_share=0.5, pull_share=0.5, compression="onebit")
     [plain, compressed] = predict_experiment(experiment(tmp_path), tmp_path, [profile(), half], 5)
-    wire_s = 4 * 1e6 * 8 / (100e6 * TCP_SHARE)
+    wire_s = 4 * 1e6 * 8 / (100e6 * TCP_PAYLOAD_FRACTION)
     assert plain.arm == "none"
     assert plain.clock_s == pytest.approx(0.1 + 2 * wire_s, rel=0.01)
     assert compressed.clock_s == pytest.approx(0.1 + wire_s, rel=0.01)
@@ -131,6 +131,6 @@ def test_csv_matches_table(tmp_path: Path) -> None:
         [row] = csv.DictReader(file)
     assert row["arm"] == "one"
     assert float(row["clock_s"]) == predicted[0].clock_s
-    assert table(predicted).rows[0][:2] == ("one", "0.1")
+    assert prediction_table(predicted).rows[0][:2] == ("one", "0.1")
     with pytest.raises(ConfigError, match="cannot be written"):
         write_csv(predicted, tmp_path / "no" / "out.csv")

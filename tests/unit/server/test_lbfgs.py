@@ -10,7 +10,7 @@ import pytest
 
 from ps import wire
 from ps.errors import PeerError
-from ps.messages import POINT, VALUES, Combine, Combined, Counted, Gradients, Rejected, Term
+from ps.messages import POINT, VALUES, CombineVectors, DotProducts, GradientsAck, Rejected, Term, WorkGradients
 from ps.server.lbfgs import PairwiseSum
 from ps.sim.loop import JOB
 from ps.transport.base import Message
@@ -58,10 +58,10 @@ def test_invalid_messages_are_rejected_and_server_continues() -> None:
         return reply.reason
 
     worker, ones = PeerId("worker:0"), np.ones(SIZE, np.float32)
-    begin = Combine(1, 1, 2, (Term(POINT, 2.0, VALUES),), [POINT], [POINT])
-    assert request(CONTROLLER, begin) == Combined(0, 1, (4.0 * SIZE,))
-    assert "vector 9 does not exist" in rejection(CONTROLLER, Combine(2, 0, 0, (), [9], [POINT]))
-    assert "work item: expected a number below 2, got 2" in rejection(worker, Gradients(1, 2), ones)
-    assert f"expected one buffer of {4 * SIZE} bytes, got []" in rejection(worker, Gradients(1, 0))
-    assert "expected finite numbers, got NaN or Inf" in rejection(worker, Gradients(1, 0), ones * np.nan)
-    assert request(worker, Gradients(1, 0), ones) == Counted(1, 0)
+    begin = CombineVectors(1, 1, 2, (Term(POINT, 2.0, VALUES),), [POINT], [POINT])
+    assert request(CONTROLLER, begin) == DotProducts(0, 1, (4.0 * SIZE,))
+    assert "vector 9 does not exist" in rejection(CONTROLLER, CombineVectors(2, 0, 0, (), [9], [POINT]))
+    assert "work item: expected a number below 2, got 2" in rejection(worker, WorkGradients(1, 2), ones)
+    assert f"expected one buffer of {4 * SIZE} bytes, got []" in rejection(worker, WorkGradients(1, 0))
+    assert "expected finite numbers, got NaN or Inf" in rejection(worker, WorkGradients(1, 0), ones * np.nan)
+    assert request(worker, WorkGradients(1, 0), ones) == GradientsAck(1, 0)

@@ -56,14 +56,14 @@ def valid_push() -> tuple[Push, list[Array]]:
     frames: list[Array] = [factors.encode(gradient, 0, ROWS), factors.encode(gradient, ROWS, 2 * ROWS)]
     raw = np.ones(10_000, np.float32).view(np.uint8)
     push = Push(WorkerId(1), 1, Clock(0), 1.0, [0, 1, 2], [1] * 3, [0] * 3, [FACTORS, FACTORS, RAW], [1, 1, 0])
-    return push, [*frames, raw, factors.shared(gradient).view(np.uint8)]
+    return push, [*frames, raw, factors.shared_buffer(gradient).view(np.uint8)]
 
 
 def validation_error(server: Server, push: Push, buffers: Sequence[Array]) -> str:
     """Return a push's validation error, or "", and check that the server releases the message."""
     text = ""
     try:
-        server._validator.frames_of(push, buffers)
+        server._validator.parse_frames(push, buffers)
     except FrameError as error:
         text = str(error)
     held = [buffer.copy() for buffer in buffers]

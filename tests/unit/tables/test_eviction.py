@@ -14,30 +14,30 @@ from ps.keyspace import Keyspace, Options
 from ps.optim import optimizer
 from ps.optim.base import Step
 from ps.tables import snapshot
-from ps.tables.bucket import Bucket
+from ps.tables.bucket import TableBucket
 from ps.tables.rows import Table
 
 ADD = optimizer("add")
 
 
-def make_bucket(states: int = 0, **options: Any) -> Bucket:
+def make_bucket(states: int = 0, **options: Any) -> TableBucket:
     keyspace = Keyspace()
     keyspace.extend([Table(1, init="zeros", buckets=1, **options).parameter("t", Options())])
-    return Bucket(keyspace.slices[0], states, 0)
+    return TableBucket(keyspace.slices[0], states, 0)
 
 
 def keys(ids: Any) -> np.ndarray:
     return np.sort(mix(np.asarray(ids, np.uint64)))
 
 
-def push(bucket: Bucket, ids: Any, clock: int) -> None:
-    bucket.reach(clock)
+def push(bucket: TableBucket, ids: Any, clock: int) -> None:
+    bucket.begin_commit(clock)
     key_U = keys(ids)
     bucket.step(ADD, key_U, np.ones(len(key_U), np.float32), Step(1.0))
 
 
-def stored_keys(bucket: Bucket) -> set[int]:
-    return set(bucket.taken()["keys"].tolist())
+def stored_keys(bucket: TableBucket) -> set[int]:
+    return set(bucket.to_arrays()["keys"].tolist())
 
 
 def drifting_ids(seed: int) -> Iterator[tuple[int, np.ndarray]]:
@@ -57,7 +57,7 @@ def test_row_is_evicted_after_ttl(ttl: int) -> None:
         assert stored >= {key for key, last in pushed.items() if last >= clock - ttl}
         late = ttl // 8 + ttl // 64 + 1
         assert stored <= {key for key, last in pushed.items() if last >= clock - ttl - late}
-    assert bucket.life.gone >= len(pushed) - len(stored)  # some ids were evicted more than once
+    assert bucket.evictor.evicted >= len(pushed) - len(stored)  # some ids were evicted more than once
 
 
 @pytest.mark.parametrize("limit", [400, 5000])
@@ -72,7 +72,7 @@ def test_oldest_rows_are_evicted_above_limit(limit: int) -> None:
         assert len(stored) >= min(len(pushed), limit * 0.85)
         evicted_clocks = [last for key, last in pushed.items() if key not in stored]
         assert max(evicted_clocks, default=-9) <= clock - 5, "recently pushed rows must stay"
-    assert bucket.life.gone > limit
+    assert bucket.evictor.evicted > limit
 
 
 def test_active_rows_survive_when_another_worker_is_far_ahead() -> None:
@@ -92,7 +92,7 @@ def test_oversized_push_is_trimmed_to_limit() -> None:
 def test_uneven_buckets_evict_nothing_below_table_limit() -> None:
     keyspace = Keyspace()
     keyspace.extend([Table(1, init="zeros", rows_max=10_000).parameter("t", Options())])
-    key_U, buckets = keys(range(9_000)), [Bucket(item, 0, 0) for item in keyspace.slices]
+    key_U, buckets = keys(range(9_000)), [TableBucket(item, 0, 0) for item in keyspace.slices]
     for index, bucket in enumerate(buckets):
         bucket_keys = key_U[key_U >> np.uint64(59) == index]
         bucket.step(ADD, bucket_keys, np.ones(len(bucket_keys), np.float32), Step(1.0))
@@ -101,7 +101,7 @@ def test_uneven_buckets_evict_nothing_below_table_limit() -> None:
 
 def test_eviction_survives_stamp_wraparound() -> None:
     bucket = make_bucket(rows_max=1000, ttl=30)
-    bucket.life.now = 2**32 - 50
+    bucket.evictor.commit_count = 2**32 - 50
     for clock in range(100):
         push(bucket, [*range(500), *range(1000 + 100 * clock, 1100 + 100 * clock)], clock)
         assert stored_keys(bucket) >= set(keys(range(500)).tolist())
@@ -125,23 +125,23 @@ def test_restored_bucket_evicts_same_rows() -> None:
     for clock, ids in drifting_ids(3):
         push(bucket, ids, clock)
         if clock == 200:
-            restored.put(bucket.taken(), json.loads(json.dumps(bucket.told())))
+            restored.restore(bucket.to_arrays(), json.loads(json.dumps(bucket.metadata())))
         elif clock > 200:
             push(restored, ids, clock)
-    assert bucket.contents() == restored.contents() and bucket.life.gone > 1000
+    assert bucket.canonical_bytes() == restored.canonical_bytes() and bucket.evictor.evicted > 1000
 
 
 def test_rowwise_adagrad_accumulates_mean_square() -> None:
     keyspace = Keyspace()
     keyspace.extend([Table(4, init="zeros", buckets=1, rowwise=True).parameter("t", Options())])
-    bucket, rng = Bucket(keyspace.slices[0], 1, 0), np.random.default_rng(0)
+    bucket, rng = TableBucket(keyspace.slices[0], 1, 0), np.random.default_rng(0)
     key_U, w, total = keys([1, 2]), np.zeros((2, 4)), np.zeros((2, 1))
     for _ in range(5):
         grad = rng.standard_normal((2, 4)).astype(np.float32)
         bucket.step(optimizer("adagrad:lr=0.1"), key_U, grad.reshape(-1), Step(0.1))
         total += np.mean(grad.astype(float) ** 2, axis=1, keepdims=True)
         w -= 0.1 * grad / (np.sqrt(total) + 1e-10)
-    arrays = bucket.taken()
+    arrays = bucket.to_arrays()
     order = np.argsort(arrays["keys"])
     np.testing.assert_allclose(arrays["values"][order], w, rtol=1e-5)
     assert arrays["state/0"].shape == (2, 1)
@@ -150,12 +150,12 @@ def test_rowwise_adagrad_accumulates_mean_square() -> None:
 @pytest.mark.parametrize("options", [{}, {"admit": 2, "ttl": 9, "rows_max": 900}])
 def test_snapshot_is_consistent_during_commits(options: dict[str, int], monkeypatch: pytest.MonkeyPatch) -> None:
     """Commits arrive both before the copy starts and between its key ranges."""
-    monkeypatch.setattr(snapshot, "PIECE_ROWS", 50)
+    monkeypatch.setattr(snapshot, "COPY_BATCH_ROWS", 50)
     bucket, expected, stream = make_bucket(1, **options), make_bucket(1, **options), drifting_ids(4)
     for _ in range(20):
         push(bucket, (batch := next(stream))[1], batch[0])
-    expected.put(bucket.taken(), bucket.told())
-    rows = bucket.freeze()
+    expected.restore(bucket.to_arrays(), bucket.metadata())
+    rows = bucket.snapshot()
     copied, entries = [], snapshot.entries
 
     def commit_then_scan(*args: Any) -> Any:
@@ -167,6 +167,6 @@ def test_snapshot_is_consistent_during_commits(options: dict[str, int], monkeypa
         push(bucket, (batch := next(stream))[1], batch[0])
     monkeypatch.setattr(snapshot, "entries", commit_then_scan)
     restored = make_bucket(1, **options)
-    restored.put(rows.arrays(), expected.told())
+    restored.restore(rows.arrays(), expected.metadata())
     monkeypatch.undo()
-    assert len(copied) > 5 and restored.contents() == expected.contents() != bucket.contents()
+    assert len(copied) > 5 and restored.canonical_bytes() == expected.canonical_bytes() != bucket.canonical_bytes()

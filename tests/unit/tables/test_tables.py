@@ -10,9 +10,9 @@ import pytest
 import ps
 from ps.errors import ConfigError, FrameError
 from ps.kernels.rows import mix
-from ps.keyspace import Keyspace, Options, Parameter, empty_map, place
+from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
 from ps.tables import frame
-from ps.tables.keys import ids_of, words_of
+from ps.tables.keys import ids_to_uint64, keys_to_ids
 from ps.tables.rows import Lookup, Rows, Table
 
 EDGE_IDS = np.array([0, 1, -1, 2**63 - 1, -(2**63)])
@@ -24,14 +24,14 @@ def table(buckets: int = 4, columns: int = 2) -> Parameter:
 
 def test_ids_round_trip_through_keys() -> None:
     ids = np.concatenate((EDGE_IDS, np.random.default_rng(1).integers(-(2**63), 2**63 - 1, 10_000)))
-    np.testing.assert_array_equal(ids_of(mix(words_of("", ids))), ids)
-    np.testing.assert_array_equal(ids_of(mix(words_of("", EDGE_IDS.astype(np.uint64)))), EDGE_IDS)
-    np.testing.assert_array_equal(words_of("", np.arange(5, dtype=np.int8)), words_of("", np.arange(5)))
+    np.testing.assert_array_equal(keys_to_ids(mix(ids_to_uint64("", ids))), ids)
+    np.testing.assert_array_equal(keys_to_ids(mix(ids_to_uint64("", EDGE_IDS.astype(np.uint64)))), EDGE_IDS)
+    np.testing.assert_array_equal(ids_to_uint64("", np.arange(5, dtype=np.int8)), ids_to_uint64("", np.arange(5)))
 
 
 @pytest.mark.filterwarnings("error")
 def test_scalar_id_is_accepted() -> None:
-    assert words_of("", 5).shape == () and words_of("", 5) == words_of("", [5])[0]
+    assert ids_to_uint64("", 5).shape == () and ids_to_uint64("", 5) == ids_to_uint64("", [5])[0]
     assert Lookup("", table(), 5).values().shape == (2,)
 
 
@@ -69,7 +69,7 @@ def test_integer_ids_are_hashed_only_with_field() -> None:
 )
 def test_non_integer_ids_are_rejected(ids: object, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        words_of("pull", ids)
+        ids_to_uint64("pull", ids)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_repeated_ids_are_summed_in_order() -> None:
     expected = np.zeros((9, 2), np.float32)
     for row_id, grad in zip(ids.reshape(-1), grads.reshape(-1, 2), strict=True):
         expected[row_id] = expected[row_id] + grad
-    np.testing.assert_array_equal(merged.grad_UD, expected[ids_of(merged.key_U)])
+    np.testing.assert_array_equal(merged.grad_UD, expected[keys_to_ids(merged.key_U)])
 
 
 @pytest.mark.parametrize("buckets", [1, 8, 4096])
@@ -133,8 +133,8 @@ def test_rows_round_trip_through_bucket_frames(buckets: int) -> None:
         frame.check(item, data)
         key_U, rows = frame.decode(data, 2)
         np.testing.assert_array_equal(key_U, lookup.keys(item.bucket))
-        lookup.take(item.bucket, ids_of(key_U).repeat(2).astype(np.float32))
-        seen += ids_of(key_U).tolist()
+        lookup.store_reply(item.bucket, keys_to_ids(key_U).repeat(2).astype(np.float32))
+        seen += keys_to_ids(key_U).tolist()
         assert len(rows) == 2 * len(key_U)
     assert sorted(seen) == sorted(set(ids.tolist()))
     np.testing.assert_array_equal(lookup.values(), ids[:, None].repeat(2, axis=1).astype(np.float32))
@@ -143,7 +143,7 @@ def test_rows_round_trip_through_bucket_frames(buckets: int) -> None:
 def test_reply_of_wrong_length_is_rejected() -> None:
     lookup = Lookup("", table(buckets=1), [1, 2])
     with pytest.raises(FrameError, match="rows of bucket 0: expected 16 bytes, got 4"):
-        lookup.take(0, np.zeros(1, np.float32))
+        lookup.store_reply(0, np.zeros(1, np.float32))
 
 
 def test_malformed_frames_are_rejected() -> None:
@@ -175,21 +175,21 @@ def test_requested_keys_are_packed_into_few_buffers(monkeypatch: pytest.MonkeyPa
     requested = [np.array(keys, np.uint64) for keys in ([], [5, 2**64 - 1], [], [0])]
     for max_bytes, buffers in ((64, 1), (16, 4)):
         monkeypatch.setattr(frame, "FRAME_BYTES_MAX", max_bytes)
-        encoded = frame.packed_keys(requested)
+        encoded = frame.pack_keys(requested)
         assert len(encoded) == buffers
-        assert [key_U.tolist() for key_U in frame.unpacked_keys(encoded, 4)] == [key_U.tolist() for key_U in requested]
+        assert [key_U.tolist() for key_U in frame.unpack_keys(encoded, 4)] == [key_U.tolist() for key_U in requested]
     packed = np.concatenate(encoded).view(np.uint8)
     huge = np.array([2**64 - 1, 2, 7, 7], np.uint64).view(np.uint8)
     for data, buckets in ((packed[:-1], 4), (packed[:-8], 4), (packed, 3), (packed, 9), (huge, 2), (packed[:0], 1)):
         with pytest.raises(FrameError, match=f"rows: keys: expected {buckets} bucket counts"):
-            frame.unpacked_keys([data], buckets)
+            frame.unpack_keys([data], buckets)
 
 
 @pytest.mark.parametrize("shards", [1, 3, 7])
 def test_buckets_are_spread_evenly_regardless_of_dense_parameters(shards: int) -> None:
     keyspace = Keyspace()
     keyspace.extend([Parameter("w", (1 << 20,), "float32"), table(buckets=32)])
-    bucket_shards = place(keyspace.slices, empty_map(shards)).shard_S[1:]
+    bucket_shards = place_slices(keyspace.slices, empty_map(shards)).shard_S[1:]
     counts = np.bincount(bucket_shards, minlength=shards)
     assert counts.max() - counts.min() <= 1
 
@@ -197,4 +197,4 @@ def test_buckets_are_spread_evenly_regardless_of_dense_parameters(shards: int) -
 def test_single_bucket_tables_use_all_servers() -> None:
     keyspace = Keyspace()
     keyspace.extend([Table(2, buckets=1).parameter(name, Options()) for name in "abcd"])
-    assert sorted(place(keyspace.slices, empty_map(4)).shard_S.tolist()) == [0, 1, 2, 3]
+    assert sorted(place_slices(keyspace.slices, empty_map(4)).shard_S.tolist()) == [0, 1, 2, 3]

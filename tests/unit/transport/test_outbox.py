@@ -67,5 +67,5 @@ def test_undeliverable_messages_are_released() -> None:
     transport, released = FakeTransport(), list[str]()
     outbox = Outbox(transport.send, Metrics(), JOB)
     outbox.send(LOST, Stop("a", False), [np.zeros(1)], lambda: released.append("lost"))
-    outbox.hand_over(FULL, Message(b"", (), lambda: released.append("not kept")), keep=False)
+    outbox.send_encoded(FULL, Message(b"", (), lambda: released.append("not kept")), keep=False)
     assert released == ["lost", "not kept"] and not outbox and transport.arrived == {}

@@ -6,16 +6,16 @@ import numpy as np
 import pytest
 
 from ps.transport.base import Message
-from ps.transport.priorities import AHEAD_S, Allowance, Backlog, priority_of
-from ps.wire import PART_BYTES
+from ps.transport.priorities import WINDOW_S, Backlog, SendWindow, send_priority
+from ps.wire import CHUNK_BYTES
 
 MB = 1 << 20
 
 
 def test_priority_orders_by_series_then_slice() -> None:
     keys = [(series, slice_id) for series in (1, 2, 3) for slice_id in (0, 5, 10_000_000)]
-    assert sorted(keys, key=lambda key: priority_of(*key)) == keys
-    assert priority_of(1, 0) > 0, "unprioritized messages must go first"
+    assert sorted(keys, key=lambda key: send_priority(*key)) == keys
+    assert send_priority(1, 0) > 0, "unprioritized messages must go first"
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -39,11 +39,11 @@ def test_backlog_orders_by_priority_then_arrival(seed: int) -> None:
 
 @pytest.mark.parametrize("rate", [1e6, 125e6, 1.25e9, 10e9])
 def test_send_window_tracks_bandwidth_and_always_allows_one_message(rate: float) -> None:
-    allowance, now = Allowance(), 0.0
+    allowance, now = SendWindow(), 0.0
     assert allowance.allows(0, 100 * MB)
-    assert not allowance.allows(PART_BYTES, PART_BYTES), "the window must be minimal before any measurement"
+    assert not allowance.allows(CHUNK_BYTES, CHUNK_BYTES), "the window must be minimal before any measurement"
     for _ in range(1000):
         now += MB / rate
-        allowance.took(MB, now)
+        allowance.record_sent(MB, now)
     limit = next(queued for queued in range(0, 1000 * MB, MB) if not allowance.allows(queued, MB))
-    assert max(PART_BYTES, rate * AHEAD_S) - MB <= limit <= max(PART_BYTES, rate * AHEAD_S) + 2 * MB
+    assert max(CHUNK_BYTES, rate * WINDOW_S) - MB <= limit <= max(CHUNK_BYTES, rate * WINDOW_S) + 2 * MB

@@ -14,10 +14,10 @@ import pytest
 from ps.errors import OutboxFull
 from ps.transport import shaped
 from ps.transport.base import Message, Unreachable
-from ps.transport.link_rates import Cards, Host, Layout, table_of
+from ps.transport.link_rates import EmulatedHost, EmulatedNics, Topology, reservation_table_path
 from ps.transport.memory import MemoryNetwork
-from ps.transport.packing import sent_bytes
-from ps.transport.shaped import TURN_S, Lane, ShapedTransport, Turns
+from ps.transport.packing import wire_bytes
+from ps.transport.shaped import TURN_S, FlowScheduler, ShapedFlow, ShapedTransport
 from ps.types import PeerId
 
 RATE = 1e6  # bytes per second
@@ -31,32 +31,32 @@ class Hosts:
     """
 
     def __init__(self, folder: Path, rates: list[float | None], delay_s: float = 0.0) -> None:
-        hosts = {f"h{i}": Host(rate=rate, delay_s=delay_s) for i, rate in enumerate(rates)}
-        Layout(hosts=hosts, place={name: name for name in hosts}).write(folder / "links.json")
-        self.nics = {host: Cards(folder / "links.json") for host in hosts}
-        self.schedulers = {host: Turns(nics, host) for host, nics in self.nics.items()}
-        self.flows: dict[tuple[str, str], Lane] = {}
+        hosts = {f"h{i}": EmulatedHost(rate=rate, delay_s=delay_s) for i, rate in enumerate(rates)}
+        Topology(hosts=hosts, place={name: name for name in hosts}).write(folder / "links.json")
+        self.nics = {host: EmulatedNics(folder / "links.json") for host in hosts}
+        self.schedulers = {host: FlowScheduler(nics, host) for host, nics in self.nics.items()}
+        self.flows: dict[tuple[str, str], ShapedFlow] = {}
         self.arrivals: list[tuple[float, str, str, Message]] = []
 
     def send(self, sender: str, to: str, nbytes: int, now: float = 0.0, priority: int = 0) -> Message:
         """Queue a message whose size on the wire is exactly `nbytes`."""
-        message = Message(bytes(nbytes - sent_bytes(Message(b""))))
-        message.header = message.header[: len(message.header) - (sent_bytes(message) - nbytes)]
-        assert sent_bytes(message) == nbytes
+        message = Message(bytes(nbytes - wire_bytes(Message(b""))))
+        message.header = message.header[: len(message.header) - (wire_bytes(message) - nbytes)]
+        assert wire_bytes(message) == nbytes
         message.priority = priority
-        flow = self.flows.setdefault((sender, to), self.schedulers[sender].lane(PeerId(to), to))
+        flow = self.flows.setdefault((sender, to), self.schedulers[sender].new_flow(PeerId(to), to))
         self.schedulers[sender].put(flow, message, now)
         return message
 
     def run(self, poll_time: Callable[[float], float] = lambda time: time) -> None:
         """Run until idle. `poll_time` maps an event's due time to the time at which the sender processes it."""
         while True:
-            host = min(self.schedulers, key=lambda name: self.schedulers[name].next)
-            due = self.schedulers[host].next
+            host = min(self.schedulers, key=lambda name: self.schedulers[name].next_due)
+            due = self.schedulers[host].next_due
             if due == float("inf"):
                 return
             now = poll_time(due)
-            self.arrivals += [(now, host, str(to), message) for to, message in self.schedulers[host].take(now)]
+            self.arrivals += [(now, host, str(to), message) for to, message in self.schedulers[host].pop_arrived(now)]
 
     def last_arrival(self, to: str) -> float:
         return max(time for time, _, receiver, _ in self.arrivals if receiver == to)
@@ -126,7 +126,7 @@ def test_disjoint_host_pairs_do_not_interfere(make_hosts: MakeHosts) -> None:
 def test_flow_follows_priority_without_preemption(make_hosts: MakeHosts) -> None:
     hosts = make_hosts([RATE, RATE])
     sent = [hosts.send("h0", "h1", 100 * KB, 0.0, 9)]
-    hosts.schedulers["h0"].take(0.0)  # start transmitting the first message
+    hosts.schedulers["h0"].pop_arrived(0.0)  # start transmitting the first message
     sent += [hosts.send("h0", "h1", 100 * KB, 0.0, priority) for priority in (2, 2, 1, 0)]
     hosts.run()
     assert [id(message) for *_, message in hosts.arrivals] == [id(sent[index]) for index in (0, 4, 3, 1, 2)]
@@ -192,8 +192,8 @@ def test_discarding_releases_undelivered_messages(make_hosts: MakeHosts) -> None
     released: list[int] = []
     for number in range(4):
         hosts.send("h0", "h1", 10 * KB).on_release = lambda number=number: released.append(number)
-    hosts.schedulers["h0"].take(0.015)  # the first message is propagating and the second is being transmitted
-    hosts.schedulers["h0"].drop()
+    hosts.schedulers["h0"].pop_arrived(0.015)  # the first message is propagating and the second is being transmitted
+    hosts.schedulers["h0"].discard_all()
     assert sorted(released) == [0, 1, 2, 3]
 
 
@@ -204,7 +204,7 @@ def test_reservation_holds_the_file_lock(
     was_locked: list[bool] = []
 
     def rate(host: str) -> float:
-        with table_of(tmp_path / "links.json").open("rb") as other:
+        with reservation_table_path(tmp_path / "links.json").open("rb") as other:
             try:
                 fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -227,9 +227,9 @@ def test_reservation_holds_the_file_lock(
 def slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[ShapedTransport, MemoryNetwork]]:
     monkeypatch.setattr(shaped, "FLUSH_S", 0.0)
     placement = {"worker:0": "h1", "server:0": "h2", "server:1": "h1"}
-    Layout(hosts=dict.fromkeys(("h1", "h2"), Host(rate=1e-3)), place=placement).write(tmp_path / "links.json")
+    Topology(hosts=dict.fromkeys(("h1", "h2"), EmulatedHost(rate=1e-3)), place=placement).write(tmp_path / "links.json")
     network = MemoryNetwork()
-    transport = ShapedTransport(network.open(PeerId("worker:0")), Cards(tmp_path / "links.json"), "h1", 1 << 20)
+    transport = ShapedTransport(network.open(PeerId("worker:0")), EmulatedNics(tmp_path / "links.json"), "h1", 1 << 20)
     yield transport, network
     transport.close()
 
@@ -273,10 +273,10 @@ def test_inner_transport_error_is_raised_by_every_later_send(tmp_path: Path, mon
         raise OSError(24, "too many open files")
 
     placement = {"worker:0": "h1", "server:0": "h2"}
-    Layout(hosts=dict.fromkeys(("h1", "h2"), Host()), place=placement).write(tmp_path / "links.json")
+    Topology(hosts=dict.fromkeys(("h1", "h2"), EmulatedHost()), place=placement).write(tmp_path / "links.json")
     inner = MemoryNetwork().open(PeerId("worker:0"))
     monkeypatch.setattr(inner, "send_nowait", failing_send)
-    transport = ShapedTransport(inner, Cards(tmp_path / "links.json"), "h1", 1 << 20)
+    transport = ShapedTransport(inner, EmulatedNics(tmp_path / "links.json"), "h1", 1 << 20)
     transport.send_nowait(PeerId("server:0"), Message(b"x"))
     assert transport._thread is not None
     transport._thread.join(10.0)

@@ -9,7 +9,7 @@ import pytest
 
 from ps.transport.key import Key, make_key, read_key
 from ps.web import auth
-from ps.web.auth import Guard, link, token
+from ps.web.auth import HttpAuthenticator, bearer_token, login_link
 from ps.web.http import Request
 
 HOST = {"host": "h1:7080"}
@@ -29,53 +29,53 @@ def request(url: str = "/", **headers: str) -> Request:
 
 
 def test_access_is_open_without_key() -> None:
-    assert Guard(None).refusal(request()) is None
-    assert link("h1:7080", None) == "http://h1:7080/"
+    assert HttpAuthenticator(None).check(request()) is None
+    assert login_link("h1:7080", None) == "http://h1:7080/"
 
 
 def test_only_bearer_token_of_same_key_is_accepted(keys: list[Key]) -> None:
-    authenticator = Guard(keys[0])
-    assert authenticator.refusal(request(authorization=f"Bearer {token(keys[0])}")) is None
-    for wrong in ("", "Bearer", f"Bearer {token(keys[1])}", f"Basic {token(keys[0])}", "Bearer \u00e4"):
-        refused = authenticator.refusal(request(authorization=wrong))
+    authenticator = HttpAuthenticator(keys[0])
+    assert authenticator.check(request(authorization=f"Bearer {bearer_token(keys[0])}")) is None
+    for wrong in ("", "Bearer", f"Bearer {bearer_token(keys[1])}", f"Basic {bearer_token(keys[0])}", "Bearer \u00e4"):
+        refused = authenticator.check(request(authorization=wrong))
         assert refused is not None and refused.status == 401
 
 
 def test_login_link_is_single_use_and_cookie_survives_restart(keys: list[Key]) -> None:
-    authenticator, url = Guard(keys[0]), link("h1:7080", keys[0])
-    redirect = authenticator.opened(request(url))
+    authenticator, url = HttpAuthenticator(keys[0]), login_link("h1:7080", keys[0])
+    redirect = authenticator.redeem_link(request(url))
     assert redirect is not None and redirect.headers["Location"] == "/"
     cookie = redirect.headers["Set-Cookie"].partition(";")[0]
     for other in ("other=1", 'odd={"x": 1}', "a[b]=1", "\u00e4", ""):
-        assert Guard(keys[0]).refusal(request(cookie=f"{other}; {cookie}")) is None, "ignore foreign cookies"
-    assert authenticator.opened(request(url)) is None, "the link was already used"
-    assert Guard(keys[1]).refusal(request(cookie=cookie)) is not None
+        assert HttpAuthenticator(keys[0]).check(request(cookie=f"{other}; {cookie}")) is None, "ignore foreign cookies"
+    assert authenticator.redeem_link(request(url)) is None, "the link was already used"
+    assert HttpAuthenticator(keys[1]).check(request(cookie=cookie)) is not None
 
 
 def test_links_and_cookies_expire(keys: list[Key], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth.time, "time", lambda: 1000.0)
-    url = link("h1:7080", keys[0])
-    late = Guard(keys[0], now=lambda: 1000.0 + auth.LINK_S)
-    assert late.opened(request(url)) is None
-    redirect = Guard(keys[0], now=lambda: 1000.0).opened(request(url))
+    url = login_link("h1:7080", keys[0])
+    late = HttpAuthenticator(keys[0], now=lambda: 1000.0 + auth.LINK_S)
+    assert late.redeem_link(request(url)) is None
+    redirect = HttpAuthenticator(keys[0], now=lambda: 1000.0).redeem_link(request(url))
     assert redirect is not None
     cookie = redirect.headers["Set-Cookie"].partition(";")[0]
-    assert late.refusal(request(cookie=cookie)) is None
-    assert Guard(keys[0], now=lambda: 1000.0 + auth.COOKIE_S).refusal(request(cookie=cookie)) is not None
+    assert late.check(request(cookie=cookie)) is None
+    assert HttpAuthenticator(keys[0], now=lambda: 1000.0 + auth.COOKIE_S).check(request(cookie=cookie)) is not None
 
 
 @pytest.mark.parametrize("forged", ["", "x", "9999999999", "9999999999.abc", "9999999999.abc.0", "\u00e4.\u00e4"])
 def test_forged_credentials_are_rejected(keys: list[Key], forged: str) -> None:
-    authenticator = Guard(keys[0])
-    assert authenticator.opened(Request("/", {auth.PASS: forged}, HOST)) is None
-    assert authenticator.refusal(request(cookie=f"ps-7080={forged}")) is not None
+    authenticator = HttpAuthenticator(keys[0])
+    assert authenticator.redeem_link(Request("/", {auth.LINK_PARAMETER: forged}, HOST)) is None
+    assert authenticator.check(request(cookie=f"ps-7080={forged}")) is not None
 
 
 def test_links_and_cookies_are_not_interchangeable(keys: list[Key]) -> None:
-    authenticator, url = Guard(keys[0]), link("h1:7080", keys[0])
-    text = url.partition(f"{auth.PASS}=")[2]
-    assert authenticator.refusal(request(cookie=f"ps-7080={text}")) is not None
-    redirect = authenticator.opened(request(url))
+    authenticator, url = HttpAuthenticator(keys[0]), login_link("h1:7080", keys[0])
+    text = url.partition(f"{auth.LINK_PARAMETER}=")[2]
+    assert authenticator.check(request(cookie=f"ps-7080={text}")) is not None
+    redirect = authenticator.redeem_link(request(url))
     assert redirect is not None
     cookie = redirect.headers["Set-Cookie"].partition(";")[0].partition("=")[2]
-    assert authenticator.opened(Request("/", {auth.PASS: cookie}, HOST)) is None
+    assert authenticator.redeem_link(Request("/", {auth.LINK_PARAMETER: cookie}, HOST)) is None

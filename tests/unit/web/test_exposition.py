@@ -8,12 +8,14 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from ps.metrics import METRICS, Metrics
-from ps.web.exposition import BOUNDS, exported, measured, text
+from ps.web.exposition import BOUNDS, metric_families, prometheus_name, render_metrics
 
 
 def samples(**by_process: Metrics) -> dict[tuple[str, frozenset[tuple[str, str]]], float]:
     """Export and parse these metrics, and return the sample values by name and labels."""
-    exposition = text(measured({name: metrics.snapshot() for name, metrics in by_process.items()})).decode()
+    exposition = render_metrics(
+        metric_families({name: metrics.snapshot() for name, metrics in by_process.items()})
+    ).decode()
     return {
         (sample.name, frozenset(sample.labels.items())): sample.value
         for family in text_string_to_metric_families(exposition)
@@ -56,7 +58,7 @@ def test_durations_are_exported_as_sum_and_count() -> None:
     assert samples(p=metrics) == {("ps_wait_seconds_sum", labels): 1.5, ("ps_wait_seconds_count", labels): 2}
 
 
-def every_measure() -> Metrics:
+def all_metrics() -> Metrics:
     """Return metrics with one value for every exported metric, which excludes spans."""
     metrics = Metrics()
     updates: dict[str, Any] = {"counter": metrics.count, "gauge": metrics.gauge, "histogram": metrics.observe}
@@ -67,6 +69,6 @@ def every_measure() -> Metrics:
 
 
 def test_every_metric_except_spans_has_name_and_help() -> None:
-    families = {family.name: family for family in measured({"p": every_measure().snapshot()})}
-    assert families.keys() == {exported(name) for name, metric in METRICS.items() if metric.kind != "span"}
+    families = {family.name: family for family in metric_families({"p": all_metrics().snapshot()})}
+    assert families.keys() == {prometheus_name(name) for name, metric in METRICS.items() if metric.kind != "span"}
     assert all(family.documentation for family in families.values())

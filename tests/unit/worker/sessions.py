@@ -9,9 +9,23 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from ps.consistency import consistency
-from ps.messages import Ask, Code, Gap, Init, Join, Leave, Pull, Push, Tick, Ticked, Values, Verdicts, Welcome
+from ps.messages import (
+    Gap,
+    Init,
+    Join,
+    JoinReply,
+    Leave,
+    Pull,
+    PullReply,
+    Push,
+    PushResults,
+    PushStatus,
+    PushStatusRequest,
+    Tick,
+    TickAck,
+)
 from ps.types import Clock
-from ps.worker.core.actions import Action, Deliver, Send, Settled
+from ps.worker.core.actions import Action, Deliver, PushSettled, SendToShard
 from ps.worker.core.session import Session
 
 INCARNATION = 3
@@ -28,19 +42,19 @@ def session(model: str = "bsp", slices: int = 2, shards: int = 1, joined: bool =
     worker.join(0.0)
     if joined:
         for shard in range(shards):
-            worker.handle(shard, welcome(), 0.0)
-        worker.place([slice_id % shards for slice_id in range(slices)], [64] * slices)
+            worker.handle(shard, join_reply(), 0.0)
+        worker.add_slices([slice_id % shards for slice_id in range(slices)], [64] * slices)
     return worker
 
 
 def show(action: Action) -> str:
     """Format an action as one line."""
     match action:
-        case Send(to, body):
+        case SendToShard(to, body):
             return f"{to} <- {show_body(body)}"
         case Deliver(pull):
             return f"deliver {pull - FIRST_ID}"
-        case Settled(push, final):
+        case PushSettled(push, final):
             results = [f"{slice_id}: {code.name.lower()} v{version}" for slice_id, (code, version) in final.items()]
             return f"settled push {push - FIRST_ID} on {', '.join(results)}"
 
@@ -50,12 +64,12 @@ def show_body(body: Any) -> str:
     match body:
         case Push() | Tick():
             bases = "".join(f" v{base}" for base in sorted(set(body.base_E)))
-            return f"{type(body).__name__.lower()} {body.clock}: {numbered(body)} on{bases}"
+            return f"{type(body).__name__.lower()} {body.clock}: {format_sequence_numbers(body)} on{bases}"
         case Pull():
             late = " late" if body.late else ""
-            return f"pull {body.id - FIRST_ID} at {body.clock}{late}: {numbered(body)}"
-        case Ask():
-            return f"ask {numbered(body)}"
+            return f"pull {body.id - FIRST_ID} at {body.clock}{late}: {format_sequence_numbers(body)}"
+        case PushStatusRequest():
+            return f"ask {format_sequence_numbers(body)}"
         case Init(_, _, slice_E):
             return f"init {','.join(map(str, slice_E))}"
         case Join() | Leave():
@@ -63,7 +77,7 @@ def show_body(body: Any) -> str:
     raise AssertionError(body)
 
 
-def numbered(body: Any) -> str:
+def format_sequence_numbers(body: Any) -> str:
     return ", ".join(f"{i}#{n}" for i, n in zip(body.slice_E, body.seq_E, strict=True))
 
 
@@ -90,16 +104,16 @@ def is_joined(worker: Session) -> bool:
     return worker.is_joined
 
 
-def is_initialised(worker: Session) -> bool:
-    return worker.is_initialised
+def is_initialized(worker: Session) -> bool:
+    return worker.is_initialized
 
 
 def is_settled(worker: Session) -> bool:
     return worker.is_settled
 
 
-def repeats(worker: Session) -> bool:
-    return worker.repeats
+def is_repeating_clock(worker: Session) -> bool:
+    return worker.is_repeating_clock
 
 
 def has_left(worker: Session) -> bool:
@@ -109,26 +123,28 @@ def has_left(worker: Session) -> bool:
 # ---- shard replies ----- --------------------------------------------------------------------------------------------
 
 
-def welcome(
+def join_reply(
     *entries: tuple[int, int, int], clock: int = 0, as_joiner: bool = False, incarnation: int = INCARNATION
-) -> Welcome:
+) -> JoinReply:
     """Build a reply to Join from (slice, last sequence number, finished clock) entries."""
     slices, numbers, clocks = zip(*entries, strict=True) if entries else ((), (), ())
-    return Welcome(incarnation, as_joiner, Clock(clock), ids(*slices), ids(*numbers), ids(*clocks), ids(), ids())
+    return JoinReply(incarnation, as_joiner, Clock(clock), ids(*slices), ids(*numbers), ids(*clocks), ids(), ids())
 
 
-def verdicts(code: Code, *entries: tuple[int, int], version: int = 0, incarnation: int = INCARNATION) -> Verdicts:
+def push_results(
+    code: PushStatus, *entries: tuple[int, int], version: int = 0, incarnation: int = INCARNATION
+) -> PushResults:
     """Build push results with one status for all (slice, sequence number) entries."""
     slices, numbers = zip(*entries, strict=True)
     count = len(entries)
-    return Verdicts(incarnation, ids(*slices), ids(*numbers), [int(code)] * count, [version] * count)
+    return PushResults(incarnation, ids(*slices), ids(*numbers), [int(code)] * count, [version] * count)
 
 
 def values(
     pull: int, slices: Sequence[int], version: int = 0, min_clock: int = 0, lr: float = 0.1, rate: float = 1.0
-) -> Values:
+) -> PullReply:
     count = len(slices)
-    return Values(FIRST_ID + pull, ids(*slices), [version] * count, [min_clock] * count, lr, rate)
+    return PullReply(FIRST_ID + pull, ids(*slices), [version] * count, [min_clock] * count, lr, rate)
 
 
 def gap(*entries: tuple[int, int]) -> Gap:
@@ -136,5 +152,5 @@ def gap(*entries: tuple[int, int]) -> Gap:
     return Gap(INCARNATION, ids(*slices), ids(*numbers))
 
 
-def ticked(clock: int, late: bool = False) -> Ticked:
-    return Ticked(INCARNATION, Clock(clock), late)
+def tick_ack(clock: int, late: bool = False) -> TickAck:
+    return TickAck(INCARNATION, Clock(clock), late)

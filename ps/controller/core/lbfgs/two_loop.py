@@ -28,7 +28,7 @@ class History:
         return bool(self._pairs)
 
     @property
-    def next(self) -> tuple[int, int]:
+    def next_pair(self) -> tuple[int, int]:
         """The vector ids in which to store the next correction pair."""
         return self._free[0]
 
@@ -37,16 +37,16 @@ class History:
         self._free.extend(self._pairs)
         self._pairs.clear()
 
-    def wanted(self, new: Sequence[int]) -> Pairs:
+    def required_dots(self, new: Sequence[int]) -> Pairs:
         """Return the dot products needed for new vectors: with each other and with all stored pairs."""
         old = [vector for pair in self._pairs for vector in pair]
         among = [(a, b) for index, a in enumerate(new) for b in new[index:]]
         return *among, *((a, b) for a in new for b in old)
 
-    def take(self, pairs: Pairs, dots: Iterable[float]) -> None:
+    def update(self, pairs: Pairs, dots: Iterable[float]) -> None:
         """Store dot products, and add the new correction pair to the history if its curvature is positive."""
         self._dots.update({(min(pair), max(pair)): dot for pair, dot in zip(pairs, dots, strict=True)})
-        s, y = self.next
+        s, y = self.next_pair
         if (y, y) in pairs and self.dot(s, y) > CURVATURE_MIN * self.dot(y, y):
             self._pairs.append(self._free.popleft())
             if len(self._pairs) > self._memory:
@@ -56,7 +56,7 @@ class History:
         """Return the stored dot product of two vectors."""
         return self._dots[min(a, b), max(a, b)]
 
-    def with_sum(self, vector: int, terms: dict[int, float]) -> float:
+    def dot_combination(self, vector: int, terms: dict[int, float]) -> float:
         """Return the dot product of a vector with a linear combination, given as coefficients by vector id."""
         return sum(factor * self.dot(vector, other) for other, factor in terms.items())
 
@@ -64,12 +64,12 @@ class History:
         """Return the search direction -Hg as coefficients by vector id, where H approximates the inverse Hessian."""
         terms, alphas = {GRADIENT: 1.0}, list[float]()
         for s, y in reversed(self._pairs):
-            alphas.append(self.with_sum(s, terms) / self.dot(s, y))
+            alphas.append(self.dot_combination(s, terms) / self.dot(s, y))
             terms[y] = -alphas[-1]
         if self._pairs:
             s, y = self._pairs[-1]
             scale = self.dot(s, y) / self.dot(y, y)
             terms = {vector: scale * factor for vector, factor in terms.items()}
         for s, y in self._pairs:
-            terms[s] = alphas.pop() - self.with_sum(y, terms) / self.dot(s, y)
+            terms[s] = alphas.pop() - self.dot_combination(y, terms) / self.dot(s, y)
         return {vector: -factor for vector, factor in terms.items()}

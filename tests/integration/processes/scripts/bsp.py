@@ -11,7 +11,7 @@ import numpy as np
 
 import ps
 from tests.integration.processes.problems import bsp_problem
-from tests.integration.processes.script_helpers import leave, say, wait_at
+from tests.integration.processes.script_helpers import save_result, send_event, wait_at_gate
 
 problem = bsp_problem(int(sys.argv[2]))
 victim = tuple(map(int, sys.argv[3:5])) or (-1, -1)
@@ -21,10 +21,10 @@ with ps.connect() as client:
 
     def hold(clock: int) -> float:
         if (client.rank, clock) == victim and first_incarnation:
-            say("held", client.rank, os.getpid())
-            wait_at(str(client.rank))
+            send_event("held", client.rank, os.getpid())
+            wait_at_gate(str(client.rank))
         return 0.0
 
     read = problem.run(client, hold)
     digests = [hashlib.sha256(b"".join(values[n].tobytes() for n in sorted(values))).hexdigest() for values in read]
-    leave(f"worker-{client.rank}", digests=np.array(digests), **read[-1])
+    save_result(f"worker-{client.rank}", digests=np.array(digests), **read[-1])

@@ -5,8 +5,8 @@ import sys
 
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
-from tests.integration.processes.script_helpers import say
+from tests.integration.processes.script_helpers import send_event
 
 control = ControlServer(RunConfig(servers=int(sys.argv[2]), workers=int(sys.argv[3]), optimizer="add", timeout_s=20.0))
-say("controller", control.start(), control.job.hex())
+send_event("controller", control.start(), control.job.hex())
 signal.pause()

@@ -2,7 +2,7 @@
 
 import ps
 from tests.integration.processes.factor_problem import train
-from tests.integration.processes.script_helpers import leave
+from tests.integration.processes.script_helpers import save_result
 
 with ps.connect() as client:
-    leave(f"worker-{client.rank}", **train(client))
+    save_result(f"worker-{client.rank}", **train(client))

@@ -7,7 +7,7 @@ import time
 import numpy as np
 
 import ps
-from tests.integration.processes.script_helpers import leave, say
+from tests.integration.processes.script_helpers import save_result, send_event
 
 SIZE = 25_000_000  # 100 MB: more than the socket and libzmq buffers hold
 
@@ -16,7 +16,7 @@ with ps.connect() as client:
     client.push({"w": np.ones(SIZE, np.float32)})
     client.tick()
     values = client.pull_later(out={"w": np.zeros(SIZE, np.float32)})
-    say("computes", client.rank, os.getpid())
+    send_event("computes", client.rank, os.getpid())
     end = time.monotonic() + float(sys.argv[2])
     while time.monotonic() < end:
         if client.rank == 0:
@@ -25,4 +25,4 @@ with ps.connect() as client:
             time.sleep(0.1)
     seen = values.result()["w"]
     client.barrier()
-    leave(f"values-{client.rank}", seen=seen[:: SIZE - 1], after=client.pull()["w"][:: SIZE - 1])
+    save_result(f"values-{client.rank}", seen=seen[:: SIZE - 1], after=client.pull()["w"][:: SIZE - 1])

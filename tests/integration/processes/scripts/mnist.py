@@ -5,7 +5,7 @@ import sys
 import numpy as np
 
 import ps
-from tests.integration.processes.script_helpers import leave
+from tests.integration.processes.script_helpers import save_result
 from tests.integration.test_mnist import SOFTMAX, gradients, initial_values
 
 images, labels = np.load(f"{sys.argv[2]}/images.npy", mmap_mode="r"), np.load(f"{sys.argv[2]}/labels.npy")
@@ -19,4 +19,4 @@ with ps.connect() as client:
         client.tick()
     client.barrier()  # leaving early would raise the other workers' effective learning rate
     if client.rank == 0:
-        leave("values", **client.pull())
+        save_result("values", **client.pull())

@@ -6,8 +6,8 @@ Usage: FOLDER CLOCKS CLOCK. All workers block at the gate "middle" in CLOCK.
 import sys
 
 import ps
-from tests.integration.processes.problems import integers, start_values
-from tests.integration.processes.script_helpers import leave, say, wait_at
+from tests.integration.processes.problems import integer_update, start_values
+from tests.integration.processes.script_helpers import save_result, send_event, wait_at_gate
 
 clocks, middle = map(int, sys.argv[2:4])
 
@@ -16,9 +16,9 @@ with ps.connect() as client:
     while client.clock < clocks:
         client.pull()
         if client.clock == middle:
-            say("held", client.rank)
-            wait_at("middle")
-        client.push(integers(client.rank, client.clock))
+            send_event("held", client.rank)
+            wait_at_gate("middle")
+        client.push(integer_update(client.rank, client.clock))
         client.tick()
         client.log(clock=client.clock)
-    leave(f"sum-{client.rank}", **client.pull())
+    save_result(f"sum-{client.rank}", **client.pull())

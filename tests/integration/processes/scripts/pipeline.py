@@ -10,7 +10,7 @@ import numpy as np
 
 import ps
 from ps.errors import StoppedError
-from tests.integration.processes.script_helpers import leave, say, wait_at
+from tests.integration.processes.script_helpers import save_result, send_event, wait_at_gate
 
 clocks = int(sys.argv[2])
 hold = sys.argv[3] if len(sys.argv) > 3 else ""
@@ -24,15 +24,15 @@ with ps.connect() as client:
                 client.send("forward", np.arange(3.0) + client.clock + client.data_rank, other)
             received = client.receive("forward" if client.part else "back")
             if hold == f"{client.rank}:{client.clock}" and client._worker.incarnation == 1:
-                say("held", os.getpid())
-                wait_at(str(client.rank))
+                send_event("held", os.getpid())
+                wait_at_gate(str(client.rank))
             if client.part == 1:
                 client.send("back", 2 * received, other)
         except StoppedError:
             continue
         client.push_pull({name: received})
-    say(client.rank, "finished", client.clock)
+    send_event(client.rank, "finished", client.clock)
     if not client.should_stop:
         client.barrier()
         if client.data_rank == 0:
-            leave(name, **client.pull())
+            save_result(name, **client.pull())

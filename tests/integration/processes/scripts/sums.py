@@ -10,8 +10,8 @@ import sys
 import numpy as np
 
 import ps
-from tests.integration.processes.problems import integers, start_values
-from tests.integration.processes.script_helpers import leave, say, wait_at
+from tests.integration.processes.problems import integer_update, start_values
+from tests.integration.processes.script_helpers import save_result, send_event, wait_at_gate
 
 clocks = int(sys.argv[2])
 holds = {tuple(hold.split(":")[:3]): hold.endswith(":alive") for hold in sys.argv[3:]}
@@ -24,21 +24,21 @@ with ps.connect() as client:
     def hold(when: str) -> None:
         position = (str(client.rank), str(client.clock), when)
         if position in holds and first_incarnation:
-            say("held", client.rank, os.getpid(), os.environ["PS_CONTROLLER"], os.environ["PS_JOB"])
-            wait_at(str(client.rank), (lambda: client.log(waits=1.0)) if holds[position] else None)
+            send_event("held", client.rank, os.getpid(), os.environ["PS_CONTROLLER"], os.environ["PS_JOB"])
+            wait_at_gate(str(client.rank), (lambda: client.log(waits=1.0)) if holds[position] else None)
 
     pulls = []
     while client.clock < clocks:
-        say(client.rank, "reads", client.clock)
+        send_event(client.rank, "reads", client.clock)
         client.pull()
         pulls.append([client.clock, min(session.min_clock_S), *session.base_S])
         hold("before")
-        client.push(integers(client.rank, client.clock))
+        client.push(integer_update(client.rank, client.clock))
         hold("after")
         client.tick()
     pulls_array = np.array(pulls, np.int64).reshape(len(pulls), -1)
-    leave(f"seen-{client.rank}", seen=pulls_array)
-    say(client.rank, "finished")
+    save_result(f"seen-{client.rank}", seen=pulls_array)
+    send_event(client.rank, "finished")
     client.barrier()
     if client.rank == 0:
-        leave("sum", **client.pull())
+        save_result("sum", **client.pull())

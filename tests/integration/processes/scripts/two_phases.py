@@ -5,7 +5,7 @@ import os
 import numpy as np
 
 import ps
-from tests.integration.processes.script_helpers import say, wait_at
+from tests.integration.processes.script_helpers import send_event, wait_at_gate
 
 with ps.connect() as client:
     client.register({"w": np.zeros(5000), "b": np.zeros(3)})
@@ -15,5 +15,5 @@ with ps.connect() as client:
             client.tick()
             client.pull()
         if half == 0:
-            say("half", client.rank, os.environ["PS_CONTROLLER"])
-            wait_at("half")
+            send_event("half", client.rank, os.environ["PS_CONTROLLER"])
+            wait_at_gate("half")

@@ -5,29 +5,33 @@ from __future__ import annotations
 from typing import Any
 
 from ps.checkpoint.series import shard_file, worker_file
-from ps.config.every import Every
-from ps.controller.core.checkpoint import Checkpoints, Made
-from ps.messages import Cut, KeepState, Written
+from ps.config.every import CheckpointInterval
+from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
+from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten
 
 
 class FakeJob:
     """A fake job with two workers and two shards, of which only shard 1 holds slices."""
 
     def __init__(
-        self, every: Every = Every(clocks=10), exact: bool = True, exchange_period: int = 1, stages: int = 1
+        self,
+        every: CheckpointInterval = CheckpointInterval(clocks=10),
+        exact: bool = True,
+        exchange_period: int = 1,
+        stages: int = 1,
     ) -> None:
         self.worker_clocks, self.shards = {0: 3, 1: 4}, [1]
         self.posted: list[tuple[str, Any]] = []
-        self.finished: list[Made] = []
-        self.checkpoints = Checkpoints(self, every, exact, exchange_period, 7, self.finished.append, stages)
+        self.finished: list[CheckpointAttempt] = []
+        self.checkpoints = CheckpointCoordinator(self, every, exact, exchange_period, 7, self.finished.append, stages)
 
     def clocks(self) -> dict[int, int]:
         return self.worker_clocks
 
-    def holders(self) -> list[int]:
+    def nonempty_shards(self) -> list[int]:
         return self.shards
 
-    def leased(self) -> dict[str, Any]:
+    def completed_ranges(self) -> dict[str, Any]:
         return {}
 
     def post(self, to: str, body: Any) -> None:
@@ -35,7 +39,7 @@ class FakeJob:
 
     def write(self, cut: int, *names: str, why: str = "") -> None:
         for name in names:
-            self.checkpoints.written(Written(cut, name, 10, 0, why), 2.0)
+            self.checkpoints.on_file_written(CheckpointFileWritten(cut, name, 10, 0, why), 2.0)
 
     def take_posted(self) -> list[tuple[str, Any]]:
         posted, self.posted = self.posted, []
@@ -49,12 +53,12 @@ def test_common_cut_is_announced_ahead_and_completes_with_last_file() -> None:
     job = FakeJob()
     job.checkpoints.on_clock(1.0)
     assert job.take_posted() == [
-        ("worker:0", KeepState(1, 7, 10)),
-        ("worker:1", KeepState(1, 7, 10)),
+        ("worker:0", CaptureState(1, 7, 10)),
+        ("worker:1", CaptureState(1, 7, 10)),
         ("server:1", _cut(1, 10)),
     ]
-    job.checkpoints.kept(0, 1, 10, 1.5)
-    job.checkpoints.kept(1, 1, 10, 1.5)
+    job.checkpoints.on_state_saved(0, 1, 10, 1.5)
+    job.checkpoints.on_state_saved(1, 1, 10, 1.5)
     job.write(1, *ALL_FILES[:2])
     assert not job.finished
     job.write(1, ALL_FILES[2])
@@ -69,19 +73,19 @@ def test_common_cut_is_announced_ahead_and_completes_with_last_file() -> None:
 
 
 def test_cut_moves_ahead_if_worker_or_shard_has_passed_it() -> None:
-    job = FakeJob(Every(seconds=5.0), exchange_period=4)
-    job.checkpoints.begin(0.0)
+    job = FakeJob(CheckpointInterval(seconds=5.0), exchange_period=4)
+    job.checkpoints.start_interval(0.0)
     assert job.checkpoints.next_timer() == 5.0
     job.checkpoints.on_timer(5.0)
     assert [body.clock for _, body in job.take_posted()[:2]] == [8, 8]
     job.worker_clocks = {0: 50, 1: 51}
-    job.checkpoints.kept(0, 1, 52, 5.1)
+    job.checkpoints.on_state_saved(0, 1, 52, 5.1)
     later = job.take_posted()
     assert later[0][1].cut == 2 and later[0][1].clock > 52 + 8 and later[0][1].clock % 4 == 0
     job.write(1, *ALL_FILES)  # files of the abandoned attempt
     assert not job.finished
-    job.checkpoints.passed(2, 5.2)
-    assert [type(body) for _, body in job.take_posted()] == [KeepState, KeepState, Cut]
+    job.checkpoints.on_cut_missed(2, 5.2)
+    assert [type(body) for _, body in job.take_posted()] == [CaptureState, CaptureState, CheckpointCut]
 
 
 def test_asynchronous_cut_uses_each_workers_reported_clock() -> None:
@@ -90,9 +94,9 @@ def test_asynchronous_cut_uses_each_workers_reported_clock() -> None:
     assert job.take_posted() == [], "not every worker is at clock 10"
     job.worker_clocks = {0: 12, 1: 30}
     job.checkpoints.on_clock(1.0)
-    assert job.take_posted() == [("worker:0", KeepState(1, 7, 0)), ("worker:1", KeepState(1, 7, 0))]
-    job.checkpoints.kept(1, 1, 31, 1.5)
-    job.checkpoints.kept(0, 1, 13, 1.5)
+    assert job.take_posted() == [("worker:0", CaptureState(1, 7, 0)), ("worker:1", CaptureState(1, 7, 0))]
+    job.checkpoints.on_state_saved(1, 1, 31, 1.5)
+    job.checkpoints.on_state_saved(0, 1, 13, 1.5)
     assert job.take_posted() == [("server:1", _cut(1, 13, 31))]
 
 
@@ -108,15 +112,15 @@ def test_checkpoint_restarts_if_worker_leaves_before_writing() -> None:
     job = FakeJob(exact=False)
     job.worker_clocks = {0: 12, 1: 12}
     job.checkpoints.on_clock(1.0)
-    job.checkpoints.kept(1, 1, 13, 1.5)
+    job.checkpoints.on_state_saved(1, 1, 13, 1.5)
     job.take_posted()
     job.worker_clocks = {1: 13}
-    job.checkpoints.gone(0)
-    assert job.take_posted() == [("worker:1", KeepState(2, 7, 0))]
-    job.checkpoints.kept(1, 2, 14, 1.6)
+    job.checkpoints.on_worker_exit(0)
+    assert job.take_posted() == [("worker:1", CaptureState(2, 7, 0))]
+    job.checkpoints.on_state_saved(1, 2, 14, 1.6)
     assert job.take_posted() == [("server:1", _cut(2, 0, 14))]
     job.write(2, ALL_FILES[1])
-    job.checkpoints.gone(1)
+    job.checkpoints.on_worker_exit(1)
     job.write(2, ALL_FILES[2])
     assert [attempt.clocks for attempt in job.finished] == [{1: 14}]
 
@@ -125,7 +129,7 @@ def test_write_failure_is_reported_and_next_checkpoint_starts() -> None:
     job = FakeJob()
     job.checkpoints.on_clock(1.0)
     job.write(1, ALL_FILES[0], why="OSError: No space left on device")
-    assert [attempt.why for attempt in job.finished] == [
+    assert [attempt.error for attempt in job.finished] == [
         f"checkpoint 7: {ALL_FILES[0]}: OSError: No space left on device"
     ]
     job.take_posted()
@@ -141,7 +145,7 @@ def test_checkpoint_is_retried_after_new_slices_are_initialized() -> None:
     job.checkpoints.on_clock(1.0)
     job.take_posted()
     job.shards = []
-    job.checkpoints.passed(1, 1.5)
+    job.checkpoints.on_cut_missed(1, 1.5)
     assert job.take_posted() == [] and job.checkpoints.next_timer() < 10.0
     job.shards = [1]
     job.checkpoints.on_timer(job.checkpoints.next_timer())
@@ -155,7 +159,7 @@ def test_slow_storage_delays_checkpoint_without_adding_extra_ones() -> None:
     job.checkpoints.number = 7
     job.checkpoints.on_timer(job.checkpoints.next_timer())
     for rank in (0, 1):
-        job.checkpoints.kept(rank, 1, 13, 3.0)
+        job.checkpoints.on_state_saved(rank, 1, 13, 3.0)
     job.write(1, *ALL_FILES)
     assert len(job.finished) == 1
     job.take_posted()
@@ -168,10 +172,10 @@ def test_slow_storage_delays_checkpoint_without_adding_extra_ones() -> None:
 def test_final_checkpoint_uses_next_clock_regardless_of_earlier_lead() -> None:
     job = FakeJob()
     job.checkpoints.on_clock(1.0)
-    job.checkpoints.kept(0, 1, 500, 1.5)
+    job.checkpoints.on_state_saved(0, 1, 500, 1.5)
     job.worker_clocks = {0: 1003, 1: 1004}
     job.take_posted()
-    job.checkpoints.hurry(2.0)
+    job.checkpoints.request_final(2.0)
     assert [body.clock for _, body in job.take_posted()[:2]] == [1005, 1005]
 
 
@@ -180,7 +184,7 @@ def test_checkpoint_being_written_serves_as_final_checkpoint() -> None:
     job.checkpoints.on_clock(1.0)
     job.write(1, ALL_FILES[0])
     job.take_posted()
-    job.checkpoints.hurry(2.0)
+    job.checkpoints.request_final(2.0)
     assert job.take_posted() == []
     job.write(1, *ALL_FILES[1:])
     assert len(job.finished) == 1 and job.checkpoints.next_timer() == float("inf")
@@ -190,15 +194,19 @@ def test_job_end_waits_until_checkpoint_is_finalized() -> None:
     job = FakeJob()
     job.checkpoints.on_clock(1.0)
     job.write(1, *ALL_FILES)
-    assert job.checkpoints.outlasts(2.0)
+    assert job.checkpoints.delays_shutdown(2.0)
     job.checkpoints.on_finalized(8, "")
-    assert not job.checkpoints.outlasts(2.0)
+    assert not job.checkpoints.delays_shutdown(2.0)
 
 
 def _cut(cut: int, *clocks: int) -> Any:
     class CutMatcher:
         def __eq__(self, other: object) -> bool:
-            return isinstance(other, Cut) and (other.cut, other.number, other.clock_W.tolist()) == (cut, 7, [*clocks])
+            return isinstance(other, CheckpointCut) and (other.cut, other.number, other.clock_W.tolist()) == (
+                cut,
+                7,
+                [*clocks],
+            )
 
         def __repr__(self) -> str:
             return f"Cut({cut}, 7, {clocks})"

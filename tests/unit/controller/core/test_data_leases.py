@@ -10,10 +10,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.controller.core.actions import Send
+from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
 from ps.intervals import Span
-from ps.messages import Confirmed, Done, Enroll, Lease, Leased, Progress, Rejected, Rest, Withheld
+from ps.messages import (
+    CommandAck,
+    Done,
+    Enroll,
+    LeaseDeferred,
+    LeaseGranted,
+    LeaseRequest,
+    ProgressReport,
+    Rejected,
+    WorkerIdle,
+)
 from ps.types import Clock, WorkerId, server_peer, worker_peer
 
 
@@ -26,10 +36,10 @@ class LeaseHarness:
         for rank in range(workers):
             self.enroll(rank)
 
-    def enroll(self, rank: int) -> list[Send]:
+    def enroll(self, rank: int) -> list[ControlSend]:
         return self.control.handle(worker_peer(rank), Enroll(WorkerId(rank), False, 1), 0.0)
 
-    def send(self, rank: int, body: Any) -> list[Send]:
+    def send(self, rank: int, body: Any) -> list[ControlSend]:
         return self.control.handle(worker_peer(rank), body, 0.0)
 
     def request(
@@ -41,7 +51,7 @@ class LeaseHarness:
         start_P, stop_P = np.array(done, np.int64).reshape(-1, 2).T
         waits = fields.get("waits", False)
         sender = WorkerId(rank), fields["incarnation"], fields["data"]
-        lease = Lease(
+        lease = LeaseRequest(
             *sender,
             *dataset_size,
             number,
@@ -59,8 +69,8 @@ class LeaseHarness:
 def leased(
     number: int, start: int, stop: int, floor: int = 0, data: str = "data", pace: float = 1.0, share: float = 1.0,
     until: int = 0,
-) -> Leased:  # fmt: skip
-    return Leased(data, number, start, stop, floor, pace, share, until)
+) -> LeaseGranted:  # fmt: skip
+    return LeaseGranted(data, number, start, stop, floor, pace, share, until)
 
 
 def test_leases_are_disjoint_ordered_and_within_one_epoch() -> None:
@@ -87,7 +97,7 @@ def test_repeated_request_gets_same_reply() -> None:
 def test_outdated_request_does_not_replace_pending_one() -> None:
     harness = LeaseHarness()
     harness.request(0, 1, size=2), harness.request(1, 1, size=10), harness.request(0, 3), harness.request(0, 2)
-    assert harness.control.leases.sets["data"].open[0].id == 3
+    assert harness.control.leases.datasets["data"].pending[0].id == 3
 
 
 def test_pace_is_throughput_relative_to_mean_of_live_workers() -> None:
@@ -102,7 +112,7 @@ def test_pace_is_throughput_relative_to_mean_of_live_workers() -> None:
 
 def test_implausible_clock_is_rejected() -> None:
     harness = LeaseHarness()
-    harness.send(0, Progress(WorkerId(0), 1, Clock(7)))
+    harness.send(0, ProgressReport(WorkerId(0), 1, Clock(7)))
     (reply,) = harness.request(0, 1, clock=1 << 61)
     assert isinstance(reply, Rejected) and "clock: expected at most 1048583 (last reported: 7)" in reply.reason
     assert harness.request(0, 1, clock=9) == [leased(1, 0, 4)]
@@ -118,14 +128,14 @@ def test_progress_report_without_request_gets_no_reply() -> None:
     harness = LeaseHarness()
     harness.request(0, 1)
     assert harness.request(0, 1, size=0, done=((0, 2),)) == []
-    assert harness.control.leases.sets["data"].held == {0: [(2, 4)]}
+    assert harness.control.leases.datasets["data"].held == {0: [(2, 4)]}
 
 
 def test_deferred_request_names_holder_of_remaining_data() -> None:
     harness = LeaseHarness()
     harness.request(1, 1, size=10)
-    harness.send(1, Progress(WorkerId(1), 1, Clock(7)))
-    assert harness.request(0, 1) == harness.request(0, 1) == [Withheld("data", 1, 0, WorkerId(1), 7, 0.0)]
+    harness.send(1, ProgressReport(WorkerId(1), 1, Clock(7)))
+    assert harness.request(0, 1) == harness.request(0, 1) == [LeaseDeferred("data", 1, 0, WorkerId(1), 7, 0.0)]
 
 
 def test_all_workers_are_notified_when_dataset_is_complete() -> None:
@@ -169,7 +179,7 @@ def test_unfinished_ranges_of_lost_worker_go_to_waiting_worker(on_worker_loss: A
     harness.request(0, 2, size=9, done=((6, 10),))
     harness.request(1, 0, size=0, done=((0, 2),))
     sends = harness.control.worker_lost(1, "it was killed", 0.0)
-    assert Send(worker_peer(0), leased(2, 2, 6, 2)) in sends
+    assert ControlSend(worker_peer(0), leased(2, 2, 6, 2)) in sends
 
 
 def test_restarted_worker_releases_its_leases() -> None:
@@ -186,7 +196,7 @@ def test_finished_worker_releases_its_leases() -> None:
     harness.request(1, 1, size=10)
     harness.request(0, 1, size=10)
     sends = harness.send(1, Done(WorkerId(1), 1, ""))
-    assert Send(worker_peer(0), leased(1, 0, 10)) in sends
+    assert ControlSend(worker_peer(0), leased(1, 0, 10)) in sends
 
 
 def test_reassigned_range_stays_open_until_new_holder_reports() -> None:
@@ -196,7 +206,7 @@ def test_reassigned_range_stays_open_until_new_holder_reports() -> None:
     harness.control.worker_lost(1, "no progress", 0.0)
     harness.request(0, 1, size=5)
     harness.request(1, 2, size=1, done=((0, 10),))
-    data = harness.control.leases.sets["data"]
+    data = harness.control.leases.datasets["data"]
     assert (data.held, data.free) == ({0: [(0, 5)], 1: []}, [])
 
 
@@ -222,16 +232,18 @@ def test_datasets_are_independent_and_sizes_are_validated() -> None:
 
 def test_quorum_does_not_wait_for_worker_without_data() -> None:
     """The worker gets its next lease only after the shards have confirmed that it is active again."""
-    harness = LeaseHarness(tells_rest=True)
+    harness = LeaseHarness(reports_idle=True)
     harness.request(1, 1, size=10)
-    assert type_names(harness.request(0, 1)) == ["Withheld"], "it is still busy with its last lease"
-    assert type_names(harness.request(0, 1, waits=True)) == ["Rest", "Withheld"]
-    assert type_names(harness.request(0, 1, waits=True)) == ["Withheld"]
+    assert type_names(harness.request(0, 1)) == ["LeaseDeferred"], "it is still busy with its last lease"
+    assert type_names(harness.request(0, 1, waits=True)) == ["WorkerIdle", "LeaseDeferred"]
+    assert type_names(harness.request(0, 1, waits=True)) == ["LeaseDeferred"]
     sends = harness.control.worker_lost(1, "it was killed", 0.0)
-    assert [send.body for send in sends if isinstance(send.body, Rest)] == [Rest(2, WorkerId(0), False)]
-    assert not any(isinstance(send.body, Leased) for send in sends)
-    harness.control.handle(server_peer(0), Confirmed(0, 1), 0.0)
-    assert harness.control.handle(server_peer(0), Confirmed(0, 2), 0.0) == [Send(worker_peer(0), leased(1, 0, 4))]
+    assert [send.body for send in sends if isinstance(send.body, WorkerIdle)] == [WorkerIdle(2, WorkerId(0), False)]
+    assert not any(isinstance(send.body, LeaseGranted) for send in sends)
+    harness.control.handle(server_peer(0), CommandAck(0, 1), 0.0)
+    assert harness.control.handle(server_peer(0), CommandAck(0, 2), 0.0) == [
+        ControlSend(worker_peer(0), leased(1, 0, 4))
+    ]
 
 
 def type_names(replies: list[Any]) -> list[str]:
@@ -251,7 +263,7 @@ class FaultyWorkers:
         self.states = {rank: (1, list[Span](), list[Span]()) for rank in range(workers)}  # request id, held, done
 
     def undone(self) -> set[int]:
-        data = self.harness.control.leases.sets.get("data")
+        data = self.harness.control.leases.datasets.get("data")
         if data is None:
             return set(range(self.harness.examples * self.harness.epochs))
         spans = [*data.free, *(span for held in data.held.values() for span in held)]
@@ -273,7 +285,7 @@ class FaultyWorkers:
         replies = [a for _ in range(self.rng.randint(1, 2)) for a in self.harness.request(rank, number, 3, done)]
         for position in before - self.undone():
             self.done[position] = self.done.get(position, 0) + 1
-        grants = [a for a in replies if isinstance(a, Leased)]
+        grants = [a for a in replies if isinstance(a, LeaseGranted)]
         assert all(a == grants[0] for a in grants)
         if not grants or self.rng.random() < 0.3:  # no reply, or the reply is lost
             return False

@@ -9,14 +9,14 @@ import pytest
 
 from ps import wire
 from ps.config import RunConfig
-from ps.control.frames import Body, to_controller
+from ps.control.frames import MessageFrame, encode_peer_frame
 from ps.control.handshake import Hello
-from ps.controller.memory_estimate import Bill, bill_of
+from ps.controller.memory_estimate import MemoryEstimate, estimate_memory
 from ps.controller.rpc import memory_check
-from ps.controller.rpc.connection import Line
-from ps.controller.rpc.router import Hub
+from ps.controller.rpc.connection import ControlConnection
+from ps.controller.rpc.router import Router
 from ps.keyspace import Parameter, Slice
-from ps.messages import BatchReady, Enroll, Placed, Register, Spec
+from ps.messages import Enroll, Register, RegistrationReady, SlicesPlaced, Spec
 from ps.types import WorkerId
 
 JOB = bytes(16)
@@ -24,28 +24,28 @@ MIB = 1 << 20
 N = 16 * MIB  # parameter bytes; a BSP server needs 2 N with one worker and 3 N with two, and each worker needs N
 
 
-def run(config: RunConfig, scenario: Callable[[Hub], None]) -> Hub:
-    async def run_in_loop() -> Hub:
-        router = Hub(config, JOB, 60.0, lambda: None)
+def run(config: RunConfig, scenario: Callable[[Router], None]) -> Router:
+    async def run_in_loop() -> Router:
+        router = Router(config, JOB, 60.0, lambda: None)
         scenario(router)
         return router
 
     return asyncio.run(run_in_loop())
 
 
-def join(router: Hub, hello: Hello, register: bool = True, incarnation: int = 1) -> Line:
+def join(router: Router, hello: Hello, register: bool = True, incarnation: int = 1) -> ControlConnection:
     connection = router.open()
-    router.receive(connection, to_controller(hello))
+    router.receive(connection, encode_peer_frame(hello))
     if hello.role == "worker":
         send(router, connection, Enroll(WorkerId(hello.rank), False, 1))
         if register:
-            specs = (Spec.of(Parameter("w", (N // 4,), "float32")),)
+            specs = (Spec.from_parameter(Parameter("w", (N // 4,), "float32")),)
             send(router, connection, Register(WorkerId(connection.rank), incarnation, 0, specs))
     return connection
 
 
-def send(router: Hub, connection: Line, body: object) -> None:
-    router.receive(connection, to_controller(Body(wire.encode(JOB, body))))
+def send(router: Router, connection: ControlConnection, body: object) -> None:
+    router.receive(connection, encode_peer_frame(MessageFrame(wire.encode(JOB, body))))
 
 
 def server(machine: str, free: int) -> Hello:
@@ -57,7 +57,7 @@ def worker(rank: int, machine: str, free: int) -> Hello:
 
 
 def test_error_names_machine_with_too_little_memory() -> None:
-    def scenario(router: Hub) -> None:
+    def scenario(router: Router) -> None:
         join(router, server("alpha/1", 5 * N - 1))
         join(router, worker(0, "alpha/1", 5 * N - 1))
         assert router.core.stopped is None  # 4 N
@@ -74,7 +74,7 @@ def test_error_names_machine_with_too_little_memory() -> None:
 
 
 def test_pushes_in_shared_memory_count_once() -> None:
-    def scenario(router: Hub) -> None:
+    def scenario(router: Router) -> None:
         for hello in (server("alpha/1", 3 * N), worker(0, "alpha/1", 3 * N), worker(1, "alpha/1", 3 * N)):
             join(router, hello)
 
@@ -85,30 +85,30 @@ def test_pushes_in_shared_memory_count_once() -> None:
 def test_estimate_is_updated_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     slice_counts: list[int] = []
 
-    def counting_estimate(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> Bill:
+    def counting_estimate(config: RunConfig, slices: Sequence[Slice], shard_S: Sequence[int]) -> MemoryEstimate:
         slice_counts.append(len(slices))
-        return bill_of(config, slices, shard_S)
+        return estimate_memory(config, slices, shard_S)
 
-    monkeypatch.setattr(memory_check, "bill_of", counting_estimate)
+    monkeypatch.setattr(memory_check, "estimate_memory", counting_estimate)
 
-    def scenario(router: Hub) -> None:
+    def scenario(router: Router) -> None:
         shard, connection = (
             join(router, server("alpha/1", 99 * N)),
             join(router, worker(0, "alpha/1", 99 * N), register=False),
         )
         for number in range(20):
-            specs = (Spec.of(Parameter(f"w{number}", (64 + number, 64), "float32")),)
+            specs = (Spec.from_parameter(Parameter(f"w{number}", (64 + number, 64), "float32")),)
             send(router, connection, Register(WorkerId(0), 1, number, specs))
-            send(router, shard, Placed(0, number + 1))
+            send(router, shard, SlicesPlaced(0, number + 1))
 
     router = run(RunConfig(servers=1), scenario)
-    registry = router.core.batches
-    total = bill_of(router.config, registry.keyspace.slices, registry.map.shard_S.tolist())
+    registry = router.core.registry
+    total = estimate_memory(router.config, registry.keyspace.slices, registry.map.shard_S.tolist())
     assert slice_counts == [1] * 20 and router.status()["memory"]["words"] == str(total)
 
 
 def test_machines_are_checked_separately_and_unknown_memory_passes() -> None:
-    def scenario(router: Hub) -> None:
+    def scenario(router: Router) -> None:
         join(router, server("alpha/1", 3 * N))
         join(router, worker(0, "alpha/2", N))
         join(router, worker(1, "beta/1", 0))
@@ -119,13 +119,13 @@ def test_machines_are_checked_separately_and_unknown_memory_passes() -> None:
 def test_memory_is_not_checked_after_initialization() -> None:
     """A restarted worker sees little free memory, because the job itself has allocated it."""
 
-    def scenario(router: Hub) -> None:
+    def scenario(router: Router) -> None:
         shard = join(router, server("alpha/1", 4 * N))  # on_worker_loss="wait" keeps one extra version
         first = join(router, worker(0, "alpha/1", 4 * N))
-        send(router, shard, Placed(0, router.core.batches.map.epoch))
-        send(router, first, BatchReady(WorkerId(0), 1, 0))
-        assert router.core.batches.all[0].ready
-        router.closed(first)
+        send(router, shard, SlicesPlaced(0, router.core.registry.map.epoch))
+        send(router, first, RegistrationReady(WorkerId(0), 1, 0))
+        assert router.core.registry.registrations[0].ready
+        router.on_closed(first)
         join(router, worker(0, "alpha/1", 0), incarnation=2)
         join(router, worker(1, "alpha/1", N // 2))
 

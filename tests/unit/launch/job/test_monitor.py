@@ -6,10 +6,10 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
-from ps.controller.rpc.metric_queue import Logged
-from ps.launch.job.monitor import Watch
-from ps.launch.job.sink_fanout import Journal
-from ps.launch.job.terminal import Plain
+from ps.controller.rpc.metric_queue import LoggedMetrics
+from ps.launch.job.monitor import JobMonitor
+from ps.launch.job.sink_fanout import SinkFanout
+from ps.launch.job.terminal import PlainView
 from ps.launch.stop_rules import StopAfter
 
 
@@ -22,12 +22,12 @@ def test_poll_does_not_mutate_previous_status() -> None:
         return {"workers": [worker], "servers": [], "stopped": None, "failed": False, "metrics": {}}
 
     control: Any = SimpleNamespace(
-        status=status, take_logs=lambda: [Logged(time.monotonic(), 0, 1, {next(names): 0.5})]
+        status=status, take_logs=lambda: [LoggedMetrics(time.monotonic(), 0, 1, {next(names): 0.5})]
     )
-    monitor = Watch(control, [], Plain(quiet=True), Journal({}, print))
-    monitor.look()
+    monitor = JobMonitor(control, [], PlainView(quiet=True), SinkFanout({}, print))
+    monitor.poll()
     previous = monitor.status
-    monitor.look()
+    monitor.poll()
     assert previous["workers"][0]["logged"] == {"loss": 0.5}
     assert monitor.workers[0]["logged"] == {"loss": 0.5, "accuracy": 0.5}
 
@@ -38,13 +38,13 @@ def test_warns_when_only_some_workers_log_epochs() -> None:
     status = {"workers": workers, "servers": [], "stopped": None, "failed": False, "metrics": {}}
     epochs, notes = iter((1, 2, 3)), list[str]()
     control: Any = SimpleNamespace(
-        status=lambda: status, take_logs=lambda: [Logged(time.monotonic(), 1, 40, {"epoch": next(epochs)})]
+        status=lambda: status, take_logs=lambda: [LoggedMetrics(time.monotonic(), 1, 40, {"epoch": next(epochs)})]
     )
     view: Any = SimpleNamespace(note=notes.append, update=lambda *args: None)
-    monitor = Watch(control, [StopAfter(10, "epochs")], view, Journal({}, print))
-    monitor.look()
+    monitor = JobMonitor(control, [StopAfter(10, "epochs")], view, SinkFanout({}, print))
+    monitor.poll()
     assert notes == [], "worker 0 may just be slower"
-    monitor.look()
-    monitor.look()
+    monitor.poll()
+    monitor.poll()
     [note] = notes
     assert "Every worker must call client.log(epoch=finished), but worker 0 has not." in note

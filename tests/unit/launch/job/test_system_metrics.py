@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ps.launch.job.system_metrics import FIGURES_S, Figures, nonfinite
-from ps.launch.stop_rules import RUN
+from ps.launch.job.system_metrics import METRICS_INTERVAL_S, SystemMetrics, find_nonfinite
+from ps.launch.stop_rules import RUN_RANK
 from ps.metrics import Metrics
 
 
@@ -42,10 +42,10 @@ def test_reports_worker_and_run_metrics() -> None:
         "server:0": server(*[0] * 19),
         "server:1": server(4),
     }
-    source = Figures()
-    first = source.reports(status([0, 0], metrics), 1.0)
-    assert source.reports(status([9, 9], metrics), 1.0 + 0.9 * FIGURES_S) == []
-    reports = source.reports(status([10, 20], metrics), 1.0 + 2 * FIGURES_S)
+    source = SystemMetrics()
+    first = source.collect(status([0, 0], metrics), 1.0)
+    assert source.collect(status([9, 9], metrics), 1.0 + 0.9 * METRICS_INTERVAL_S) == []
+    reports = source.collect(status([10, 20], metrics), 1.0 + 2 * METRICS_INTERVAL_S)
     assert {(r.rank, r.clock, r.name): r.value for r in reports} == {
         (0, 10, "ps/pushed_mb"): 2.0,
         (0, 10, "ps/pulled_mb"): 0.5,
@@ -56,25 +56,25 @@ def test_reports_worker_and_run_metrics() -> None:
         (1, 20, "ps/pulled_mb"): 0.25,
         (1, 20, "ps/waited_s"): 0.0,
         (1, 20, "ps/clocks_per_s"): 2.0,
-        (RUN, 10, "ps/commits"): 20 / 4,
-        (RUN, 10, "ps/staleness_mean"): 0.2,
-        (RUN, 10, "ps/staleness_p95"): 0.0,
-        (RUN, 10, "ps/staleness_max"): 4.0,
+        (RUN_RANK, 10, "ps/commits"): 20 / 4,
+        (RUN_RANK, 10, "ps/staleness_mean"): 0.2,
+        (RUN_RANK, 10, "ps/staleness_p95"): 0.0,
+        (RUN_RANK, 10, "ps/staleness_max"): 4.0,
     }
     assert {r.name for r in reports} - {r.name for r in first} == {"ps/clocks_per_s"}  # a rate needs two samples
 
 
 def test_final_report_includes_finished_workers() -> None:
-    source, metrics = Figures(), {"worker:0": worker(8, 8, [], 0.1)}
-    assert source.reports(status([5], metrics, "done"), 0.0) == []
-    assert {r.name for r in source.reports(status([5], metrics, "done"), 0.1, now=True)} >= {"ps/pushed_mb", "ps/lr"}
+    source, metrics = SystemMetrics(), {"worker:0": worker(8, 8, [], 0.1)}
+    assert source.collect(status([5], metrics, "done"), 0.0) == []
+    assert {r.name for r in source.collect(status([5], metrics, "done"), 0.1, force=True)} >= {"ps/pushed_mb", "ps/lr"}
 
 
 def test_speed_is_omitted_after_restart_or_finish() -> None:
-    source = Figures()
+    source = SystemMetrics()
 
     def speeds(seconds: float, clock: int, state: str = "running", now: bool = False) -> list[float]:
-        reports = source.reports(status([clock], {}, state), seconds, now)
+        reports = source.collect(status([clock], {}, state), seconds, now)
         return [report.value for report in reports if report.name == "ps/clocks_per_s"]
 
     assert [speeds(0.0, 0), speeds(5.0, 50)] == [[], [10.0]]
@@ -82,7 +82,7 @@ def test_speed_is_omitted_after_restart_or_finish() -> None:
     assert speeds(20.0, 30) == [0.0], "stalled"
     assert speeds(25.0, 40, "done") == []
     assert speeds(26.0, 40, "done", now=True) == [], "finished before the previous report"
-    source = Figures()
+    source = SystemMetrics()
     assert [speeds(0.0, 0), speeds(2.0, 8, "done", now=True)] == [[], [4.0]], "finished since the previous report"
 
 
@@ -97,7 +97,7 @@ def test_speed_is_omitted_after_restart_or_finish() -> None:
 )
 @pytest.mark.parametrize("peer", ["worker:0", "server:0"])
 def test_malformed_peer_metrics_are_ignored(peer: str, bad: Any) -> None:
-    reports = Figures().reports(status([5], {peer: bad}), 0.0)
+    reports = SystemMetrics().collect(status([5], {peer: bad}), 0.0)
     assert not {r.name for r in reports} & {"ps/pushed_mb", "ps/staleness_mean"}
 
 
@@ -108,5 +108,5 @@ def test_nonfinite_metrics_are_listed_with_ranks() -> None:
         metrics.gauge("nonfinite_log", last, metric="loss")
         metrics.gauge("nonfinite_log", 0, metric="accuracy")
         snapshots.append(metrics.snapshot().to_dict())
-    reports = nonfinite(status([5, 5, 5], {f"worker:{rank}": snapshot for rank, snapshot in enumerate(snapshots)}))
+    reports = find_nonfinite(status([5, 5, 5], {f"worker:{rank}": snapshot for rank, snapshot in enumerate(snapshots)}))
     assert reports == {"loss": [0, 2]}

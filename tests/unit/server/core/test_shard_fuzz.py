@@ -15,8 +15,8 @@ from ps import wire, wire_fields
 from ps.errors import PeerError
 from ps.messages import Read, Spec
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Commit, Refused
-from tests.scenarios.drive import Drive
+from ps.server.core.log_records import Commit, PushRefused
+from tests.scenarios.drive import ShardDriver
 
 # ---- random event order ----
 
@@ -32,13 +32,13 @@ ALL_MODELS = [
 ]
 
 
-def run_random_events(driver: Drive, seed: int, events: int) -> list[str]:
+def run_random_events(driver: ShardDriver, seed: int, events: int) -> list[str]:
     """Run random valid events, including duplicates, restarts, losses, joins, new slices and slow applies."""
     random, lines = Random(seed), []
     for number in range(events):
         driver.now = float(number)
-        worker = random.choice(sorted(driver.books))
-        state = driver.books[worker]
+        worker = random.choice(sorted(driver.workers))
+        state = driver.workers[worker]
         match random.choices(
             ["push", "tick", "pull", "applied", "duplicate", "restart", "lost", "join", "leave", "place"],
             [9, 9, 6, 9, 3, 0.4, 0.2, 0.2, 0.1, 0.3],
@@ -58,8 +58,8 @@ def run_random_events(driver: Drive, seed: int, events: int) -> list[str]:
                 lines += driver.join(worker, state.incarnation + 1)
             case "lost":
                 lines += driver.lost(worker)
-            case "join" if len(driver.books) < 6:
-                lines += driver.join(len(driver.books))
+            case "join" if len(driver.workers) < 6:
+                lines += driver.join(len(driver.workers))
             case "leave":
                 lines += driver.leave(worker)
             case "place" if driver.slices < 4:
@@ -71,7 +71,7 @@ def run_random_events(driver: Drive, seed: int, events: int) -> list[str]:
 @settings(max_examples=25)
 @given(seed=st.integers(0, 10**6))
 def test_log_reproduces_ledger_and_each_push_counts_once(model: str, seed: int) -> None:
-    driver = Drive(model, workers=3, slices=2)
+    driver = ShardDriver(model, workers=3, slices=2)
     lines = run_random_events(driver, seed, events=80)
     replayed = Ledger(3)
     versions: dict[int, int] = {}
@@ -82,7 +82,7 @@ def test_log_reproduces_ledger_and_each_push_counts_once(model: str, seed: int) 
             versions[record.slice] = record.version
             results = [(push.worker, record.slice, push.seq) for push in record.contributions]
             results += [(worker, record.slice, seq) for worker, seq in record.late]
-        elif isinstance(record, Refused):
+        elif isinstance(record, PushRefused):
             results = [(record.worker, record.slice, record.seq)]
         else:
             results = []
@@ -90,14 +90,14 @@ def test_log_reproduces_ledger_and_each_push_counts_once(model: str, seed: int) 
         settled |= set(results)
         replayed.apply(record)
     assert replayed.state() == driver.shard.ledger.state()
-    second = Drive(model, workers=3, slices=2)
+    second = ShardDriver(model, workers=3, slices=2)
     assert run_random_events(second, seed, events=80) == lines, "the shard must be deterministic"
 
 
 # ---- arbitrary messages ----
 
 
-def random_field(kind: wire_fields.Kind, length: int, random: Random) -> Any:
+def random_field(kind: wire_fields.FieldType, length: int, random: Random) -> Any:
     """Return a random value for a wire field: usually plausible, sometimes far out of range."""
     numbers = [0, 0, 1, 1, 2, 3, 2**62]
     if "i8" in kind.expected:
@@ -122,7 +122,7 @@ def random_field(kind: wire_fields.Kind, length: int, random: Random) -> Any:
 @given(model=st.sampled_from(ALL_MODELS), keep=st.booleans(), seed=st.integers(0, 10**6))
 def test_arbitrary_messages_never_crash_shard(model: str, keep: bool, seed: int) -> None:
     random = Random(seed)
-    driver = Drive(model, keep=keep)
+    driver = ShardDriver(model, keep=keep)
     classes = [cls for cls in wire.CODES.values() if cls is not Read]  # the runtime answers readers itself
     for _ in range(60):
         cls = random.choice(classes[:7] if random.random() < 0.8 else classes)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ps.messages import Read
 from ps.types import PeerId
-from tests.scenarios.drive import Drive, show, values
+from tests.scenarios.drive import ShardDriver, format_action, pull_replies
 
 READER = PeerId("reader:0")
 
@@ -13,7 +13,7 @@ READER = PeerId("reader:0")
 
 
 def test_pull_reply_has_versions_min_clock_and_lr() -> None:
-    driver = Drive("async", workers=2, slices=2)
+    driver = ShardDriver("async", workers=2, slices=2)
     driver.step(0)
     driver.step(1, slices=[1])
     assert driver.pull(0) == ["worker:0 <- values for pull 1: 0 v1, 1 v2; min clock 1; lr 0.1 x 0.5"]
@@ -21,47 +21,47 @@ def test_pull_reply_has_versions_min_clock_and_lr() -> None:
 
 
 def test_pull_sees_own_pushes() -> None:
-    driver = Drive("async", workers=2)
+    driver = ShardDriver("async", workers=2)
     assert driver.pull(0, number=1) == [], "the pull overtook the push"
     driver.push(0, number=1)
-    assert values(driver.applied(), 0) == ["0 v1"]
+    assert pull_replies(driver.applied(), 0) == ["0 v1"]
 
 
 def test_pull_waits_for_preceding_tick() -> None:
-    driver = Drive("async", workers=1)
+    driver = ShardDriver("async", workers=1)
     assert driver.pull(0, clock=1) == []
-    assert values(driver.tick(0), 0) == ["0 v0"]
+    assert pull_replies(driver.tick(0), 0) == ["0 v0"]
 
 
 def test_pull_waits_only_for_open_clock_on_its_slices() -> None:
-    driver = Drive("async", workers=1, slices=2)
+    driver = ShardDriver("async", workers=1, slices=2)
     driver.tick(0, number=[1, 0])
-    assert values(driver.pull(0, slices=[1], number=0), 0) == ["1 v0"]
+    assert pull_replies(driver.pull(0, slices=[1], number=0), 0) == ["1 v0"]
     assert driver.pull(0, slices=[0], number=0) == []
-    assert values(driver.push(0, slices=[0], number=1, clock=0) + driver.settle(), 0) == ["0 v1"]
+    assert pull_replies(driver.push(0, slices=[0], number=1, clock=0) + driver.settle(), 0) == ["0 v1"]
 
 
 def test_commit_unblocks_pull_waiting_for_version() -> None:
-    driver = Drive("downpour:warm_start=2", workers=2, slices=2)
+    driver = ShardDriver("downpour:warm_start=2", workers=2, slices=2)
     assert driver.pull(1) == []
     driver.push(0)
-    assert values(driver.applied(), 1) == []
+    assert pull_replies(driver.applied(), 1) == []
     driver.push(0)
-    assert values(driver.applied(), 1) == ["0 v2, 1 v2"]
+    assert pull_replies(driver.applied(), 1) == ["0 v2, 1 v2"]
 
 
 def test_pull_waits_for_initial_values_and_reports_it() -> None:
-    driver = Drive("async", workers=2, slices=0)
+    driver = ShardDriver("async", workers=2, slices=0)
     driver.place(2)
     driver.join(0)
     driver.init(0, slices=[0])
     assert driver.pull(0, id=1) == []
     assert driver.pull(0, id=1) == ["worker:0 <- waiting for worker -1 at clock 0 on 1, silent 0 s"]
-    assert values(driver.init(0), 0) == ["0 v0, 1 v0"]
+    assert pull_replies(driver.init(0), 0) == ["0 v0, 1 v0"]
 
 
 def test_retried_pull_reports_blocking_worker() -> None:
-    driver = Drive("ssp:staleness=0", workers=3)
+    driver = ShardDriver("ssp:staleness=0", workers=3)
     driver.now = 4.0
     driver.step(1)
     driver.now = 10.0
@@ -74,7 +74,7 @@ def test_retried_pull_reports_blocking_worker() -> None:
 
 
 def test_blocker_that_never_joined_has_no_silence_time() -> None:
-    driver = Drive("ssp:staleness=0", workers=2, slices=0)
+    driver = ShardDriver("ssp:staleness=0", workers=2, slices=0)
     driver.place()
     driver.join(0)
     driver.init(0)
@@ -84,7 +84,7 @@ def test_blocker_that_never_joined_has_no_silence_time() -> None:
 
 
 def test_pull_blocked_by_own_push_reports_itself() -> None:
-    driver = Drive("async", workers=2)
+    driver = ShardDriver("async", workers=2)
     driver.pull(0, id=1, number=1)
     assert driver.pull(0, id=1, number=1) == ["worker:0 <- waiting for worker 0 at clock 0 on 0, silent 0 s"]
     driver.pull(0, id=2, slices=[], clock=3)
@@ -92,7 +92,7 @@ def test_pull_blocked_by_own_push_reports_itself() -> None:
 
 
 def test_abandoned_pull_is_dropped() -> None:
-    driver = Drive("ssp:staleness=0")
+    driver = ShardDriver("ssp:staleness=0")
     driver.step(0)
     driver.pull(0, id=1)
     driver.pull(0, id=2, oldest=2)
@@ -102,7 +102,7 @@ def test_abandoned_pull_is_dropped() -> None:
 
 
 def test_pull_wait_time_and_blocker_are_measured() -> None:
-    driver = Drive("ssp:staleness=0")
+    driver = ShardDriver("ssp:staleness=0")
     driver.step(0)
     driver.pull(0)
     driver.now = 2.5
@@ -110,11 +110,11 @@ def test_pull_wait_time_and_blocker_are_measured() -> None:
 
 
 def test_reader_gets_current_values_without_gating() -> None:
-    driver = Drive("bsp", slices=0)
+    driver = ShardDriver("bsp", slices=0)
     driver.place(2)
     assert driver.shard.read(READER, Read(7, [0, 1]), 0.0) == [], "uninitialized slices get no reply"
     driver.init(0)
-    lines = [show(action) for action in driver.shard.read(READER, Read(8, [1]), 0.0)]
+    lines = [format_action(action) for action in driver.shard.read(READER, Read(8, [1]), 0.0)]
     assert lines == ["reader:0 <- values for pull 8: 1 v0; min clock 0; lr 0.1 x 1"]
 
 
@@ -122,7 +122,7 @@ def test_reader_gets_current_values_without_gating() -> None:
 
 
 def test_set_lr_takes_effect_at_its_clock() -> None:
-    driver = Drive("bsp", workers=1)
+    driver = ShardDriver("bsp", workers=1)
     assert driver.set_lr(0.5, clock=1) == ["log lr 0.5 from clock 1", "controller <- confirmed 1"]
     assert "apply 0 -> v1: worker 0#1; lr 0.1" in driver.step(0)
     assert "apply 0 -> v2: worker 0#2; lr 0.5" in driver.step(0)
@@ -130,7 +130,7 @@ def test_set_lr_takes_effect_at_its_clock() -> None:
 
 
 def test_async_lr_divisor_counts_finished_but_not_lost_workers() -> None:
-    driver = Drive("async", workers=4)
+    driver = ShardDriver("async", workers=4)
     assert "apply 0 -> v1: worker 0#1; lr 0.025" in driver.step(0)
     driver.leave(3)
     driver.leave(2)
@@ -145,5 +145,5 @@ def test_async_lr_divisor_counts_finished_but_not_lost_workers() -> None:
 
 
 def test_pulls_are_logged_for_delay_compensation() -> None:
-    driver = Drive("async", slices=2, rule="dcasgd:lam=0.1+sgd:lr=0.1")
+    driver = ShardDriver("async", slices=2, rule="dcasgd:lam=0.1+sgd:lr=0.1")
     assert driver.pull(1, slices=[1])[-1] == "log sent worker 1: 1"

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from ps.errors import ConfigError, FrameError
-from ps.server.replay_log.format import VERSION, Header, unpacked
+from ps.server.replay_log.format import VERSION, RecordingHeader, decode_entry
 
 
 def test_invalid_config_error_names_file() -> None:
@@ -20,7 +20,7 @@ def test_invalid_config_error_names_file() -> None:
     text = json.dumps({"recording": VERSION, "shard": 0, "job": "00", "config": config})
     line = f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
     with pytest.raises(ConfigError, match=f"^{re.escape(str(path))}: .*no_module_of_mine"):
-        Header.read(path, line)
+        RecordingHeader.read(path, line)
 
 
 @pytest.mark.parametrize(
@@ -37,4 +37,4 @@ def test_malformed_entry_error_names_bad_value(
 ) -> None:
     header = msgpack.packb([0, seconds, [], sizes])
     with pytest.raises(FrameError, match=f"^{re.escape(message)}$"):
-        unpacked(header, np.empty(0, np.uint8))
+        decode_entry(header, np.empty(0, np.uint8))

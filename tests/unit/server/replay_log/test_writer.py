@@ -17,12 +17,12 @@ from ps.compression.codecs import RAW, Frame
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.record.reader import Recording
-from ps.server.core.log_records import Commit, Contribution, Left, Record, Resumed
+from ps.server.core.log_records import Commit, Contribution, Record, SlicesRestored, WorkerLeft
 from ps.server.replay_log import writer
-from ps.server.replay_log.format import KINDS, End, Header, Registered, file_of
+from ps.server.replay_log.format import KINDS, ParametersRegistered, RecordingEnd, RecordingHeader, recording_path
 from ps.server.replay_log.writer import Recorder
 
-HEADER = Header(0, "00", RunConfig.check({}))
+HEADER = RecordingHeader(0, "00", RunConfig.check({}))
 FRAME = Frame(RAW, np.arange(4096, dtype=np.float32))
 
 
@@ -31,7 +31,7 @@ def commit(version: int) -> Commit:
 
 
 def read_entries(folder: Path) -> list[Any]:
-    return [entry for entry, _, _ in Recording(file_of(folder, 0)).entries(lambda _: None)]
+    return [entry for entry, _, _ in Recording(recording_path(folder, 0)).entries(lambda _: None)]
 
 
 @contextmanager
@@ -48,11 +48,11 @@ def file_size_limit(nbytes: int) -> Iterator[None]:
 def test_entries_round_trip_with_timestamps_and_frames(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, HEADER)
     shared = np.arange(3, dtype=np.float32)
-    recorder.add(Left(2, 1, done=True), 5.0)
+    recorder.add(WorkerLeft(2, 1, done=True), 5.0)
     recorder.add(commit(1), 5.5, [Frame(11, np.arange(9, dtype=np.uint8), shared), FRAME])
     recorder.end(77, 7.0)
-    first, second, last = Recording(file_of(tmp_path, 0)).entries(lambda _: None)
-    assert (first, last) == ((Left(2, 1, done=True), 0.0, []), (End(77), 2.0, []))
+    first, second, last = Recording(recording_path(tmp_path, 0)).entries(lambda _: None)
+    assert (first, last) == ((WorkerLeft(2, 1, done=True), 0.0, []), (RecordingEnd(77), 2.0, []))
     entry, seconds, (frame, raw) = second
     assert (entry, seconds, frame.codec) == (commit(1), 0.5, 11) and frame.shared is not None
     np.testing.assert_array_equal(frame.data, np.arange(9, dtype=np.uint8))
@@ -63,7 +63,7 @@ def test_entries_round_trip_with_timestamps_and_frames(tmp_path: Path) -> None:
 
 def test_every_log_record_type_can_be_recorded() -> None:
     """The exception is the checkpoint restore record, because resumed runs are not recorded."""
-    assert set(get_args(Record)) - {Resumed} == set(KINDS) - {Registered, End}
+    assert set(get_args(Record)) - {SlicesRestored} == set(KINDS) - {ParametersRegistered, RecordingEnd}
 
 
 def test_full_disk_warns_once_and_releases_frames(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -115,7 +115,7 @@ def test_stalled_disk_stops_recording_after_timeout(
 
 
 def test_existing_file_is_not_overwritten(tmp_path: Path) -> None:
-    file_of(tmp_path, 0).write_bytes(b"mine")
+    recording_path(tmp_path, 0).write_bytes(b"mine")
     with pytest.raises(ConfigError, match=r"^record: Cannot create '.*server-0\.record': .*File exists"):
         Recorder(tmp_path, HEADER)
-    assert file_of(tmp_path, 0).read_bytes() == b"mine"
+    assert recording_path(tmp_path, 0).read_bytes() == b"mine"

@@ -11,9 +11,9 @@ import pytest
 from ps import wire
 from ps.config import RunConfig
 from ps.errors import FrameError
-from ps.messages import Fed, Follow, Followed, Had
+from ps.messages import AssignFollower, ReplicationAck, ReplicationEntry, SyncRequest
 from ps.server.build import build_follower
-from ps.server.replication.stream import Receiving, packed, unpacked
+from ps.server.replication.stream import ReplicationReceiver, decode_stream_message, encode_stream_message
 from ps.sim.loop import JOB, Simulator
 from ps.transport.base import Message
 from ps.types import PeerId
@@ -22,20 +22,20 @@ FOLLOWER = PeerId("follower:0")
 
 
 def test_message_round_trips_arrays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ps.server.replication.stream.PART_BYTES_MAX", 40)
+    monkeypatch.setattr("ps.server.replication.stream.CHUNK_BYTES_MAX", 40)
     arrays = [np.arange(30.0).reshape(5, 6), np.zeros((2, 0, 3), np.int64), np.array([True, False]), np.float32(3)]
-    kind, meta, decoded = unpacked(
-        packed("slice", [1, "ä", [None, 2.5]], [np.asarray(original) for original in arrays])
+    kind, meta, decoded = decode_stream_message(
+        encode_stream_message("slice", [1, "ä", [None, 2.5]], [np.asarray(original) for original in arrays])
     )
     assert (kind, meta) == ("slice", [1, "ä", [None, 2.5]])
     for original, copy in zip(arrays, decoded, strict=True):
         assert np.asarray(original).dtype == copy.dtype and np.array_equal(original, copy) and copy.flags.writeable
 
 
-@pytest.mark.parametrize("raw", [[], [np.zeros(3, np.uint8)], packed("slice", [], [np.ones(3)])[:1]])
+@pytest.mark.parametrize("raw", [[], [np.zeros(3, np.uint8)], encode_stream_message("slice", [], [np.ones(3)])[:1]])
 def test_malformed_message_is_rejected(raw: list[Any]) -> None:
     with pytest.raises(FrameError, match="Malformed replication stream message"):
-        unpacked(raw)
+        decode_stream_message(raw)
 
 
 @pytest.mark.parametrize(
@@ -53,16 +53,16 @@ def test_follower_started_at_any_time_matches_primary(
     options: dict[str, Any], at: float, fill_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With `fill_bytes=1`, each slice is sent after the previous one is acknowledged, so commits interleave."""
-    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", fill_bytes)
+    monkeypatch.setattr("ps.server.replication.stream.SYNC_WINDOW_BYTES", fill_bytes)
     config = RunConfig.check({"workers": 3, "seed": 2, **options})
     sim = Simulator(config, seed=2)
-    server, receiver, acks = sim.servers[0], Receiving(0, 5, partial(build_follower, config)), []
+    server, receiver, acks = sim.servers[0], ReplicationReceiver(0, 5, partial(build_follower, config)), []
 
     def deliver(message: Message) -> None:
         for body in wire.decode(message.header, JOB):
-            if isinstance(body, Fed):
-                acks.append(ack := receiver.take(body, message.buffers))
-                assert ack == Had(body.stream, body.position)
+            if isinstance(body, ReplicationEntry):
+                acks.append(ack := receiver.receive(body, message.buffers))
+                assert ack == ReplicationAck(body.stream, body.position)
         message.release()
 
     send = server._stream_outbox._send
@@ -80,11 +80,11 @@ def test_follower_started_at_any_time_matches_primary(
             while acks:
                 sim.at(sim.now, partial(send_to_primary, acks.pop(0)))
 
-    sim.at(at, lambda: send_to_primary(Followed(0, 5)))
-    sim.at(at, lambda: send_to_primary(Follow(0, 5, 0)))
+    sim.at(at, lambda: send_to_primary(AssignFollower(0, 5)))
+    sim.at(at, lambda: send_to_primary(SyncRequest(0, 5, 0)))
     scripts = [sim.run_worker(rank, train) for rank in range(3)]
     for _ in range(100_000):
-        if sim.is_quiet and not acks:
+        if sim.is_finished and not acks:
             break
         while acks:
             send_to_primary(acks.pop(0))
@@ -98,9 +98,9 @@ def test_follower_started_at_any_time_matches_primary(
 
 def test_training_does_not_wait_for_unsynced_follower(monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower acknowledges nothing: training still finishes, and the follower never becomes promotable."""
-    monkeypatch.setattr("ps.server.replication.stream.FILL_BYTES", 1)
+    monkeypatch.setattr("ps.server.replication.stream.SYNC_WINDOW_BYTES", 1)
     sim = Simulator(RunConfig.check({"workers": 1, "consistency": "async", "optimizer": "add"}), seed=1)
-    server, sent = sim.servers[0], list[Fed]()
+    server, sent = sim.servers[0], list[ReplicationEntry]()
     send = server._stream_outbox._send
 
     def capture(to: PeerId, message: Message) -> None:
@@ -113,8 +113,8 @@ def test_training_does_not_wait_for_unsynced_follower(monkeypatch: pytest.Monkey
 
     def train(client: Any) -> float:
         client.register({"w": np.zeros(4, np.float32), "b": np.zeros(2)})
-        send_to_primary(Followed(0, 7))
-        send_to_primary(Follow(0, 7, 0))
+        send_to_primary(AssignFollower(0, 7))
+        send_to_primary(SyncRequest(0, 7, 0))
         for _ in range(5):
             client.push_pull({"w": np.ones(4, np.float32), "b": np.ones(2)})
         return float(client.pull()["w"][0])
@@ -122,14 +122,20 @@ def test_training_does_not_wait_for_unsynced_follower(monkeypatch: pytest.Monkey
     script = sim.run_worker(0, train)
     sim.run()
     assert (script.error, script.result) == (None, 5.0)
-    assert sent[-1].position > 5 and not sim.controller.core.seats.whole
+    assert sent[-1].position > 5 and not sim.controller.core.replicas.synced
 
 
 def test_duplicate_sync_request_starts_one_stream() -> None:
     sim = Simulator(RunConfig.check({"workers": 1}), seed=1)
-    for body in (Follow(0, 7, 0), Followed(0, 7), Follow(0, 6, 0), Follow(0, 7, 0), Follow(0, 7, 0)):
+    for body in (
+        SyncRequest(0, 7, 0),
+        AssignFollower(0, 7),
+        SyncRequest(0, 6, 0),
+        SyncRequest(0, 7, 0),
+        SyncRequest(0, 7, 0),
+    ):
         sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, body)), 0.0)
     assert sim.servers[0]._streams == 1
     # the follower reports a gap in stream 1
-    sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, Follow(0, 7, 1))), 0.0)
+    sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, SyncRequest(0, 7, 1))), 0.0)
     assert sim.servers[0]._streams == 2

@@ -10,7 +10,7 @@ from ps.compression import Codec, compressor
 from ps.compression.base import Memory
 from ps.compression.codecs import RAW, Codecs, Frame
 from ps.keyspace import Options, Slice
-from ps.server.storage.pull_deltas import View
+from ps.server.storage.pull_deltas import PullView
 from ps.types import Float32
 
 N = 2000
@@ -28,9 +28,9 @@ def make_codec(spec: str) -> Codec:
     return codec
 
 
-def make_view(spec: str) -> View:
+def make_view(spec: str) -> PullView:
     pool = Pool()
-    return View(make_codec(spec), ITEM, pool, pool.copy(normal(1)))
+    return PullView(make_codec(spec), ITEM, pool, pool.copy(normal(1)))
 
 
 @pytest.mark.parametrize("spec", SPECS)
@@ -40,7 +40,7 @@ def test_view_advances_by_its_frame_without_changing_held_buffer(spec: str, held
     before = view.values
     if held:
         before.hold()
-    view.move(normal(2))
+    view.advance(normal(2))
     codec, frame, _ = view.last_frame()
     expected = normal(1)
     view.codec.decode_add(frame, expected, 1.0)
@@ -59,20 +59,20 @@ def test_nonfinite_values_are_sent_dense(spec: str, held: bool, bad: float) -> N
     before = view.values
     if held:
         before.hold()
-    view.move(w_N)
+    view.advance(w_N)
     codec, frame, _ = view.last_frame()
     assert codec == RAW and frame.tobytes() == w_N.tobytes()
     if held:
         assert before.array.tobytes() == normal(1).tobytes()
-    view.move(normal(3))
+    view.advance(normal(3))
     assert view.last_frame()[0] == RAW, "a non-finite view must be replaced, not advanced"
-    view.move(normal(4))
+    view.advance(normal(4))
     assert view.last_frame()[0] == view.codec.ID
 
 
 def test_frame_without_size_saving_is_sent_dense() -> None:
     view = make_view("onebit:group=1")
-    view.move(normal(2))
+    view.advance(normal(2))
     codec, frame, _ = view.last_frame()
     assert codec == RAW and frame.tobytes() == normal(2).tobytes()
 

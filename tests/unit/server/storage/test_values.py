@@ -14,9 +14,9 @@ from ps.compression.codecs import RAW, Frame
 from ps.keyspace import Options, Slice
 from ps.optim import optimizer
 from ps.server.core.ledger import Ledger
-from ps.server.core.log_records import Added, Commit, Contribution, Initialised, Record, Sent
+from ps.server.core.log_records import Commit, Contribution, Record, SlicesAdded, SlicesInitialized, SlicesSent
 from ps.server.replication.follower import Follower
-from ps.server.storage.values import Values
+from ps.server.storage.values import ParameterStore
 from ps.types import Array, Float
 
 N = 1000
@@ -31,9 +31,11 @@ def raw(*arrays: Array) -> list[Frame]:
     return [Frame(RAW, array) for array in arrays]
 
 
-def make_store(rule: str = "sgd:lr=0.1", synchronous: bool = True, keep: bool = False, **slice_kind: object) -> Values:
+def make_store(
+    rule: str = "sgd:lr=0.1", synchronous: bool = True, keep: bool = False, **slice_kind: object
+) -> ParameterStore:
     """Return a parameter store with one initialized slice."""
-    store = Values(optimizer(rule), synchronous, keep)
+    store = ParameterStore(optimizer(rule), synchronous, keep)
     item = make_slice(**slice_kind)  # type: ignore[arg-type]
     store.add([item])
     store.store(0, grad(99, item.dtype))
@@ -100,7 +102,7 @@ def test_empty_round_changes_nothing() -> None:
 
 
 def test_slices_start_at_zero_until_values_are_stored() -> None:
-    store = Values(optimizer("adam:lr=0.1"), True, False)
+    store = ParameterStore(optimizer("adam:lr=0.1"), True, False)
     used = store.pool.take("float32", N)
     used.array.fill(7)
     used.release()
@@ -110,7 +112,7 @@ def test_slices_start_at_zero_until_values_are_stored() -> None:
 
 
 def test_frozen_slices_have_no_optimizer_state() -> None:
-    store = Values(optimizer("adam:lr=0.1"), True, False)
+    store = ParameterStore(optimizer("adam:lr=0.1"), True, False)
     store.add([make_slice(trainable=False)])
     assert store.state == [[]]
 
@@ -126,8 +128,8 @@ def test_versions_are_retained_until_pruned() -> None:
         history.append(store.current[0].array.copy())
     for version in range(4):
         assert store.at(0, version, current_version=3).hold().array.tobytes() == history[version].tobytes()
-    store.forget(np.array([2]))
-    assert sorted(store.kept[0]) == [2]
+    store.prune_versions(np.array([2]))
+    assert sorted(store.retained[0]) == [2]
 
 
 def test_pruned_version_survives_until_reply_is_released() -> None:
@@ -135,7 +137,7 @@ def test_pruned_version_survives_until_reply_is_released() -> None:
     store.commit(commit(1), raw(grad(1)))
     reply = store.at(0, 0, current_version=1).hold()
     original = reply.array.copy()
-    store.forget(np.array([1]))
+    store.prune_versions(np.array([1]))
     store.commit(commit(2), raw(grad(2)))
     assert reply.array.tobytes() == original.tobytes()
     reply.release()
@@ -201,7 +203,7 @@ def test_commit_does_not_modify_frames() -> None:
 
 
 def test_clipping_precedes_optimizer_and_leaves_frame_unchanged() -> None:
-    clipped = Values(optimizer("sgd:lr=1"), True, False, clip_value=0.5)
+    clipped = ParameterStore(optimizer("sgd:lr=1"), True, False, clip_value=0.5)
     clipped.add([make_slice()])
     frame = grad(1)
     clipped.commit(commit(1, lr=1.0), raw(frame))
@@ -235,12 +237,12 @@ def test_slice_options_override_weight_decay_and_scale_lr() -> None:
 
 def test_base_values_are_held_until_next_pull() -> None:
     store = make_store("dcasgd:lam=0.1+sgd:lr=0.1", synchronous=False)
-    store.remember(0, 0)
+    store.retain_base(0, 0)
     base = store.base[0, 0]
     original = base.array.copy()
     store.commit(commit(1), raw(grad(1)))
     assert base.array.tobytes() == original.tobytes() and store.current[0] is not base
-    store.remember(0, 0)
+    store.retain_base(0, 0)
     assert store.pool.take("float32", N).array is base.array
 
 
@@ -248,9 +250,9 @@ def test_delay_compensation_uses_base_of_pushing_worker() -> None:
     steps = []
     for pusher in (0, 1):
         store = make_store("dcasgd:lam=0.5+sgd:lr=0.1", synchronous=False)
-        store.remember(0, 0)
+        store.retain_base(0, 0)
         store.commit(commit(1), raw(grad(1)))
-        store.remember(1, 0)
+        store.retain_base(1, 0)
         push = Contribution(pusher, 1, 1.0, 0)
         store.commit(Commit(0, 2, 0.1, 2, 1 - pusher, pusher, (push,)), raw(grad(2)))
         steps.append(store.contents())
@@ -268,8 +270,8 @@ def test_delay_compensation_uses_base_of_pushing_worker() -> None:
 @pytest.mark.parametrize("synchronous", [False, True])
 @pytest.mark.parametrize("keep", [False, True])
 def test_follower_replays_log_to_identical_state(rule: str, synchronous: bool, keep: bool) -> None:
-    primary, ledger = Values(optimizer(rule), synchronous, keep), Ledger(3)
-    follower = Follower(3, Values(optimizer(rule), synchronous, keep_versions=False))
+    primary, ledger = ParameterStore(optimizer(rule), synchronous, keep), Ledger(3)
+    follower = Follower(3, ParameterStore(optimizer(rule), synchronous, keep_versions=False))
     items = [make_slice(), make_slice(options=Options(lr_scale=2.0, weight_decay=0.1))]
 
     def replicate(record: Record, payload: Sequence[Float] = (), slices: Sequence[Slice] = ()) -> None:
@@ -277,17 +279,17 @@ def test_follower_replays_log_to_identical_state(rule: str, synchronous: bool, k
         follower.feed(record, [frame.copy() for frame in payload], slices)
 
     primary.add(items)
-    replicate(Added([0, 1], [0, 0], ([0, 0], [0, 0], [0, 0])), slices=items)
+    replicate(SlicesAdded([0, 1], [0, 0], ([0, 0], [0, 0], [0, 0])), slices=items)
     for index in (0, 1):
         primary.store(index, grad(index))
-    replicate(Initialised([0, 1]), [grad(0), grad(1)])
+    replicate(SlicesInitialized([0, 1]), [grad(0), grad(1)])
     for version in range(1, 7):
         weights = [0.5, 1.5, 1.0][: 3 if synchronous else 1]
         pushes = tuple(Contribution(w, version, weight, 0) for w, weight in enumerate(weights)) if version != 4 else ()
         record = Commit(version % 2, (version + 1) // 2, 0.1, (version + 1) // 2, 1, version - 1, pushes)
         combined = primary.commit(record, raw(*(grad(10 * version + push.worker) for push in pushes)))
         replicate(record, combined)
-        primary.remember(version % 3, 0)
-        replicate(Sent(version % 3, [0]))
+        primary.retain_base(version % 3, 0)
+        replicate(SlicesSent(version % 3, [0]))
     assert follower.values.contents() == primary.contents()
     assert follower.ledger.state() == ledger.state()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from ps.messages import Code
+from ps.messages import PushStatus
 from ps.types import Clock
 from ps.worker.core.retransmit import BACKOFF_MAX
 from ps.worker.core.session import PUSHES_IN_FLIGHT_MAX
@@ -12,17 +12,17 @@ from tests.unit.worker.sessions import (
     INCARNATION,
     gap,
     ids,
+    is_repeating_clock,
     is_settled,
+    join_reply,
     lines,
     pull,
     push,
-    repeats,
+    push_results,
     session,
     tick,
-    ticked,
+    tick_ack,
     values,
-    verdicts,
-    welcome,
 )
 
 # ---- pushes ---------------------------------------------------------------------------------------------------------
@@ -56,8 +56,8 @@ def test_retransmission_backs_off_exponentially() -> None:
 def test_only_unacknowledged_slices_are_resent() -> None:
     worker = session(slices=3)
     push(worker)
-    worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.1)
-    worker.handle(0, verdicts(Code.GATHERED, (2, 1)), 0.1)
+    worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=1), 0.1)
+    worker.handle(0, push_results(PushStatus.GATHERED, (2, 1)), 0.1)
     assert worker.on_timer(1.0) == [], "a partial reply should postpone the retransmission"
     assert lines(worker.on_timer(1.1)) == ["server:0 <- push 0: 1#1 on v0"]
 
@@ -67,10 +67,10 @@ def test_push_held_by_transport_is_not_resent() -> None:
     worker = session(slices=1)
     push(worker)
     [entry] = worker.pushes
-    worker.resends.sending.begin((entry, 0))
+    worker.resends.in_transport.begin((entry, 0))
     assert worker.on_timer(1.0) == [] and worker.next_timer() == 2.0
     assert worker.on_timer(60.0) == []
-    worker.resends.sending.end((entry, 0))
+    worker.resends.in_transport.end((entry, 0))
     assert worker.on_timer(61.0) == [], "the last bytes may still be in kernel buffers"
     assert worker.on_timer(120.0) == [] and worker.next_timer() == 121.0
     assert lines(worker.on_timer(121.0)) == ["server:0 <- push 0: 0#1 on v0"]
@@ -79,7 +79,7 @@ def test_push_held_by_transport_is_not_resent() -> None:
 def test_uncommitted_push_is_polled_and_retained() -> None:
     worker = session(slices=2)
     push(worker)
-    assert worker.handle(0, verdicts(Code.GATHERED, (0, 1), (1, 1)), 0.1) == []
+    assert worker.handle(0, push_results(PushStatus.GATHERED, (0, 1), (1, 1)), 0.1) == []
     assert lines(worker.on_timer(1.1)) == ["server:0 <- ask 0#1, 1#1"]
     assert is_settled(worker) and len(worker.pushes) == 1
 
@@ -87,25 +87,27 @@ def test_uncommitted_push_is_polled_and_retained() -> None:
 def test_final_results_settle_push_per_slice() -> None:
     worker = session(slices=2)
     push(worker)
-    assert lines(worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=4), 0.1)) == [
+    assert lines(worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=4), 0.1)) == [
         "settled push 1 on 0: applied v4"
     ]
-    assert lines(worker.handle(0, verdicts(Code.LATE, (1, 1), version=5), 0.1)) == ["settled push 1 on 1: late v5"]
+    assert lines(worker.handle(0, push_results(PushStatus.LATE, (1, 1), version=5), 0.1)) == [
+        "settled push 1 on 1: late v5"
+    ]
     assert worker.pushes == {} and worker.on_timer(99.0) == []
-    assert worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=4), 0.2) == [], "duplicate result"
+    assert worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=4), 0.2) == [], "duplicate result"
 
 
 def test_gathered_status_after_final_result_is_ignored() -> None:
     worker = session(slices=1)
     push(worker)
-    worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.1)
-    assert worker.handle(0, verdicts(Code.GATHERED, (0, 1)), 0.2) == [] and is_settled(worker)
+    worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=1), 0.1)
+    assert worker.handle(0, push_results(PushStatus.GATHERED, (0, 1)), 0.2) == [] and is_settled(worker)
 
 
 def test_result_for_earlier_incarnation_is_ignored() -> None:
     worker = session(slices=1)
     push(worker)
-    assert worker.handle(0, verdicts(Code.GATHERED, (0, 1), incarnation=INCARNATION - 1), 0.1) == []
+    assert worker.handle(0, push_results(PushStatus.GATHERED, (0, 1), incarnation=INCARNATION - 1), 0.1) == []
     assert not is_settled(worker)
 
 
@@ -113,7 +115,7 @@ def test_gap_resends_later_pushes_immediately_in_order() -> None:
     worker = session(slices=1)
     for _ in range(3):
         push(worker)
-    worker.handle(0, verdicts(Code.GATHERED, (0, 2)), 0.1)
+    worker.handle(0, push_results(PushStatus.GATHERED, (0, 2)), 0.1)
     worker.handle(0, gap((0, 1)), 0.2)
     assert lines(worker.on_timer(0.2)) == ["server:0 <- push 0: 0#2 on v0", "server:0 <- push 0: 0#3 on v0"]
 
@@ -133,7 +135,7 @@ def test_push_blocks_at_inflight_clock_limit() -> None:
         push(worker)
         tick(worker)
     assert worker.must_wait(ids(0)), "clocks 0 and 1 are in flight"
-    worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.0)
+    worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=1), 0.0)
     assert not worker.must_wait(ids(0))
 
 
@@ -153,9 +155,9 @@ def test_lost_result_blocks_pushes_that_would_evict_it() -> None:
         assert not worker.must_wait(ids(0))
         push(worker, 0)
         if number > 1:
-            worker.handle(0, verdicts(Code.APPLIED, (0, number), version=number), 0.0)
+            worker.handle(0, push_results(PushStatus.APPLIED, (0, number), version=number), 0.0)
     assert worker.must_wait(ids(0))
-    worker.handle(0, verdicts(Code.APPLIED, (0, 1), version=1), 0.0)
+    worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=1), 0.0)
     assert not worker.must_wait(ids(0))
 
 
@@ -173,10 +175,10 @@ def test_tick_carries_last_sequence_number_and_version_per_slice() -> None:
 def test_tick_is_resent_until_acknowledged() -> None:
     worker = session(slices=2, shards=2)
     tick(worker)
-    worker.handle(0, ticked(0), 0.1)
+    worker.handle(0, tick_ack(0), 0.1)
     assert not is_settled(worker)
     assert lines(worker.on_timer(1.0)) == ["server:1 <- tick 0: 1#0 on v0"]
-    worker.handle(1, ticked(0), 1.1)
+    worker.handle(1, tick_ack(0), 1.1)
     assert is_settled(worker) and worker.on_timer(99.0) == []
 
 
@@ -184,7 +186,7 @@ def test_tick_acknowledgment_is_cumulative() -> None:
     worker = session(slices=1)
     tick(worker)
     tick(worker)
-    worker.handle(0, ticked(1), 0.1)
+    worker.handle(0, tick_ack(1), 0.1)
     assert is_settled(worker)
 
 
@@ -193,24 +195,24 @@ def test_clock_closes_when_all_shards_acknowledge() -> None:
     assert not worker.has_closed(Clock(0)), "the worker has not ticked yet"
     tick(worker)
     tick(worker)
-    worker.handle(0, ticked(1), 0.1)
-    worker.handle(1, ticked(0), 0.1)
+    worker.handle(0, tick_ack(1), 0.1)
+    worker.handle(1, tick_ack(0), 0.1)
     assert worker.has_closed(Clock(0)) and not worker.has_closed(Clock(1))
 
 
 def test_partly_completed_clock_is_repeated_after_restart() -> None:
     """Covers a clock finished on one of two slices, and a push applied in an unfinished clock."""
     worker = session(joined=False)
-    worker.handle(0, welcome((0, 4, 3), (1, 3, 2), clock=2), 0.0)
-    worker.place(ids(0, 0), ids(64, 64))
-    assert worker.clock == 2 and repeats(worker)
+    worker.handle(0, join_reply((0, 4, 3), (1, 3, 2), clock=2), 0.0)
+    worker.add_slices(ids(0, 0), ids(64, 64))
+    assert worker.clock == 2 and is_repeating_clock(worker)
     tick(worker)
-    assert not repeats(worker)
-    worker.ahead[1, 3] += 1
-    assert repeats(worker)
+    assert not is_repeating_clock(worker)
+    worker.already_applied[1, 3] += 1
+    assert is_repeating_clock(worker)
     tick(worker)
-    assert not repeats(worker)
-    assert not repeats(session())
+    assert not is_repeating_clock(worker)
+    assert not is_repeating_clock(session())
 
 
 def test_downpour_sends_ticks_only_at_exchanges() -> None:
@@ -224,9 +226,9 @@ def test_downpour_pushes_and_pulls_on_its_cadence() -> None:
     worker.cached_S[:] = [True]
     pushes, pulls = [], []
     for _ in range(6):
-        pulls.append(len(worker.travelling(ids(0))))
+        pulls.append(len(worker.slices_to_fetch(ids(0))))
         worker.round_S[:] = [worker.clock // 3]  # simulate the fetch
-        pushes.append(worker.push_travels)
+        pushes.append(worker.is_push_due)
         tick(worker)
     assert pushes == [False, True] * 3
     assert pulls == [1, 0, 0, 1, 0, 0]
@@ -237,10 +239,10 @@ def test_local_rounds_end_with_push_tick_and_pull() -> None:
     worker.cached_S[:], worker.round_S[:] = [True], [0]
     sent = []
     for _ in range(6):
-        if worker.push_travels:
+        if worker.is_push_due:
             sent += push(worker)
         sent += tick(worker)
-        if worker.travelling(ids(0)):
+        if worker.slices_to_fetch(ids(0)):
             sent += pull(worker)
             worker.round_S[:] = [worker.clock // 3]
     assert sent == [
@@ -259,5 +261,5 @@ def test_first_pull_between_exchanges_uses_last_reported_clock() -> None:
     worker.cached_S[0], worker.round_S[0] = True, 0
     tick(worker)
     tick(worker)
-    assert worker.travelling(ids(0, 1)) == [1]
+    assert worker.slices_to_fetch(ids(0, 1)) == [1]
     assert pull(worker, 1) == ["server:0 <- pull 1 at 0: 1#0"]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from ps.messages import Values, Waiting
+from ps.messages import PullReply, Waiting
 from ps.types import WorkerId
-from ps.worker.core.actions import Send
+from ps.worker.core.actions import SendToShard
 from ps.worker.core.session import Session
-from tests.unit.worker.sessions import FIRST_ID, ids, lines, pull, push, session, tick, ticked, values
+from tests.unit.worker.sessions import FIRST_ID, ids, lines, pull, push, session, tick, tick_ack, values
 
 # ---- pulls ----------------------------------------------------------------------------------------------------------
 
@@ -43,7 +43,7 @@ def test_pull_is_resent_only_to_pending_shards() -> None:
     [values(9, [0]), values(1, [1]), values(1, [0, 1]), values(1 - FIRST_ID + (2 << 32), [0])],
     ids=["unknown id", "other slices", "more slices", "earlier incarnation"],
 )
-def test_unmatched_reply_is_ignored(stale: Values) -> None:
+def test_unmatched_reply_is_ignored(stale: PullReply) -> None:
     worker = session(slices=2)
     pull(worker, 0)
     assert worker.handle(0, stale, 0.1) == [] and len(worker.pulls) == 1
@@ -62,7 +62,7 @@ def test_duplicate_reply_is_ignored() -> None:
 def test_canceled_pull_is_neither_resent_nor_delivered() -> None:
     worker = session(slices=1)
     entry, _ = worker.pull(ids(0), 0.0)
-    worker.abandon(entry)
+    worker.cancel_pull(entry)
     assert worker.on_timer(5.0) == [] and worker.handle(0, values(1, [0]), 5.0) == []
 
 
@@ -70,9 +70,9 @@ def test_pull_carries_oldest_pending_id() -> None:
     worker = session(slices=1)
     first, _ = worker.pull(ids(0), 0.0)
     _, sent = worker.pull(ids(0), 0.0)
-    assert [action.body.oldest - FIRST_ID for action in sent if isinstance(action, Send)] == [1]
-    worker.abandon(first)
-    assert [action.body.oldest - FIRST_ID for action in worker.on_timer(1.0) if isinstance(action, Send)] == [2]
+    assert [action.body.oldest - FIRST_ID for action in sent if isinstance(action, SendToShard)] == [1]
+    worker.cancel_pull(first)
+    assert [action.body.oldest - FIRST_ID for action in worker.on_timer(1.0) if isinstance(action, SendToShard)] == [2]
 
 
 def test_wait_status_is_recorded_for_matching_pull() -> None:
@@ -80,29 +80,29 @@ def test_wait_status_is_recorded_for_matching_pull() -> None:
     entry, _ = worker.pull(ids(0), 0.0)
     status = Waiting(entry.id, 0, WorkerId(3), 2, 7.5)
     worker.handle(0, status, 0.1)
-    assert entry.note == status
+    assert entry.status == status
     worker.handle(0, Waiting(entry.id + 5, 0, WorkerId(4), 2, 7.5), 0.1)
-    assert entry.note == status
+    assert entry.status == status
 
 
 def test_late_tick_resends_pending_pulls_with_late_flag() -> None:
     worker = session("quorum:n=2", slices=2, shards=2)
     tick(worker)
     pull(worker)
-    assert lines(worker.handle(0, ticked(0, late=True), 0.1)) == [
+    assert lines(worker.handle(0, tick_ack(0, late=True), 0.1)) == [
         "server:0 <- pull 1 at 1 late: 0#0",
         "server:1 <- pull 1 at 1 late: 1#0",
     ]
-    assert worker.handle(1, ticked(0, late=True), 0.2) == [], "the shards were already notified"
+    assert worker.handle(1, tick_ack(0, late=True), 0.2) == [], "the shards were already notified"
 
 
 def test_late_flag_applies_to_one_clock_only() -> None:
     worker = session("quorum:n=2", slices=1)
     tick(worker)
-    worker.handle(0, ticked(0, late=True), 0.1)
+    worker.handle(0, tick_ack(0, late=True), 0.1)
     assert pull(worker) == ["server:0 <- pull 1 at 1 late: 0#0"]
     tick(worker)
-    worker.handle(0, ticked(1), 0.2)
+    worker.handle(0, tick_ack(1), 0.2)
     assert pull(worker) == ["server:0 <- pull 2 at 2: 0#0"]
 
 
@@ -118,14 +118,14 @@ def cached(overlays: bool = False, min_clock: int = 0) -> Session:
 
 
 def test_first_pull_fetches_all_slices() -> None:
-    assert session("ssp:staleness=2", slices=2).travelling(ids(0, 1)) == [0, 1]
+    assert session("ssp:staleness=2", slices=2).slices_to_fetch(ids(0, 1)) == [0, 1]
 
 
 def test_cache_serves_pulls_within_staleness_bound() -> None:
     worker = cached(min_clock=1)
     needed = []
     for _ in range(5):
-        needed.append(worker.travelling(ids(0, 1)))
+        needed.append(worker.slices_to_fetch(ids(0, 1)))
         tick(worker)
     assert needed == [[], [], [], [], [0, 1]], "clock 4 is the first that is more than 2 ahead of min_clock 1"
 
@@ -134,7 +134,7 @@ def test_pushed_slice_is_fetched_unless_cache_is_updated_locally() -> None:
     for overlays, needed in ((False, [0]), (True, [])):
         worker = cached(overlays)
         push(worker, 0)
-        assert worker.travelling(ids(0, 1)) == needed
+        assert worker.slices_to_fetch(ids(0, 1)) == needed
 
 
 def test_pull_after_push_revalidates_cache() -> None:
@@ -142,7 +142,7 @@ def test_pull_after_push_revalidates_cache() -> None:
     push(worker, 0)
     pull(worker, 0)
     worker.handle(0, values(3, [0]), 0.1)
-    assert worker.travelling(ids(0, 1)) == []
+    assert worker.slices_to_fetch(ids(0, 1)) == []
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", "quorum:n=2"])
@@ -150,4 +150,4 @@ def test_non_caching_models_always_fetch(model: str) -> None:
     worker = session(model, slices=2)
     pull(worker)
     worker.handle(0, values(1, [0, 1]), 0.0)
-    assert worker.travelling(ids(0, 1)) == [0, 1]
+    assert worker.slices_to_fetch(ids(0, 1)) == [0, 1]

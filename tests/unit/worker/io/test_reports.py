@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from ps.worker.io.context import Shared
-from ps.worker.io.reports import Reports
+from ps.worker.io.context import WorkerContext
+from ps.worker.io.reports import ProgressReporter
 
 
 @pytest.mark.parametrize(
@@ -26,8 +26,8 @@ def test_metrics_are_uploaded_at_configured_interval(interval_s: float, expected
         incarnation=1,
         config=SimpleNamespace(lease_s=float("inf")),
     )
-    reports = Reports(cast(Shared, worker))
-    reports.measured_s = interval_s
+    reports = ProgressReporter(cast(WorkerContext, worker))
+    reports.metrics_interval_s = interval_s
     for tick in range(20):
         now = 0.25 * tick
         worker.session.clock += 1

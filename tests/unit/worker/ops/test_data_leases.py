@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from ps.consistency import consistency
-from ps.messages import Lease, Leased, Withheld
+from ps.messages import LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import WorkerId
 from ps.worker.io.reports import REPORT_S
-from ps.worker.ops.data_leases import Leases
+from ps.worker.ops.data_leases import DatasetLeases
 
 
 class FakeWorker:
@@ -19,7 +19,7 @@ class FakeWorker:
 
     def __init__(self, model: str = "async") -> None:
         self.rank, self.incarnation, self.now = 2, 1, 0.0
-        self.sent: list[Lease] = []
+        self.sent: list[LeaseRequest] = []
         self.closed = -1  # last clock that the servers have acknowledged
         self.session: Any = SimpleNamespace(model=consistency(model), clock=0, has_closed=lambda c: c <= self.closed)
         self.session.by_version, self.session.cadence = model.startswith("quorum"), consistency(model).cadence
@@ -28,13 +28,13 @@ class FakeWorker:
         self.stopped = None
         self.replies: list[Any] = []
         self.idle = 0
-        self.leases = Leases(self, self.idle_clock, "data", 10, 2, 4)  # type: ignore[arg-type]
+        self.leases = DatasetLeases(self, self.idle_clock, "data", 10, 2, 4)  # type: ignore[arg-type]
 
     def idle_clock(self, timeout_s: float) -> None:
         self.idle += 1
         self.session.clock += 1
 
-    def post(self, to: str, body: Lease) -> None:
+    def post(self, to: str, body: LeaseRequest) -> None:
         assert to == "controller"
         self.sent.append(body)
 
@@ -47,7 +47,7 @@ class FakeWorker:
             if isinstance(reply, int):
                 self.closed = reply
             else:
-                self.leases.hear(reply)
+                self.leases.on_reply(reply)
 
     def take_sent(self) -> list[tuple[int, int, list[tuple[int, int]]]]:
         """Return and clear the sent messages as (request id, size, completed ranges)."""
@@ -55,12 +55,12 @@ class FakeWorker:
         return [(request.id, request.size, list(zip(request.start_P, request.stop_P, strict=True))) for request in sent]
 
 
-def granted(number: int, start: int, stop: int, floor: int = 0, until: int = 0) -> Leased:
-    return Leased("data", number, start, stop, floor, 1.0, 1.0, until)
+def granted(number: int, start: int, stop: int, floor: int = 0, until: int = 0) -> LeaseGranted:
+    return LeaseGranted("data", number, start, stop, floor, 1.0, 1.0, until)
 
 
-def deferred(number: int, clock: int = 5, request_clock: int = 0) -> Withheld:
-    return Withheld("data", number, request_clock, WorkerId(1), clock, 0.5)
+def deferred(number: int, clock: int = 5, request_clock: int = 0) -> LeaseDeferred:
+    return LeaseDeferred("data", number, request_clock, WorkerId(1), clock, 0.5)
 
 
 def test_request_is_retried_and_duplicate_replies_are_ignored() -> None:
@@ -75,7 +75,7 @@ def test_prefetch_reuses_pending_request() -> None:
     worker = FakeWorker()
     worker.leases.ask()
     worker.leases.ask()
-    worker.leases.hear(granted(1, 0, 4))
+    worker.leases.on_reply(granted(1, 0, 4))
     worker.leases.ask()
     assert worker.leases.take(1.0) == (0, 4) and worker.take_sent() == [(1, 4, [])]
 
@@ -102,7 +102,7 @@ def test_completed_ranges_are_repeated_until_acknowledged() -> None:
     worker.leases.computed((0, 2), 0)
     worker.leases.ask()
     worker.leases.computed((2, 4), 1)  # after the request was sent
-    worker.leases.hear(granted(1, 4, 8))
+    worker.leases.on_reply(granted(1, 4, 8))
     assert worker.leases.take(1.0) == (4, 8)
     worker.leases.ask()
     assert worker.take_sent() == [(0, 0, [(0, 2)]), (1, 4, [(0, 2)]), (2, 4, [(2, 4)])]
@@ -186,12 +186,13 @@ def test_async_wait_returns_when_lease_holder_progresses() -> None:
     worker.leases.take(1.0)
     worker.leases.computed((0, 4), 3)
     worker.session.clock = 4
+    # the integer 3 acknowledges that clock
     worker.replies = [
         3,
         deferred(1, request_clock=4),
         deferred(1, clock=6, request_clock=4),
         granted(1, 4, 8),
-    ]  # the integer 3 acknowledges that clock
+    ]
     worker.leases.wait(1.0)
     assert worker.idle == 0 and worker.take_sent()[-1] == (1, 4, [(0, 4)])
     assert len(worker.replies) == 1, "progress by the lease holder should restart the deadline"

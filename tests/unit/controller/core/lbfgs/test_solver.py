@@ -9,15 +9,15 @@ from dataclasses import astuple
 import numpy as np
 import pytest
 
-from ps.controller.core.lbfgs.solver import Descent
+from ps.controller.core.lbfgs.solver import LbfgsSolver
 from ps.messages import POINT, SUM, VALUES
 from ps.types import Array
 
 
-def solve(objective: Callable[[Array], tuple[float, Array]], start: Array, steps: int = 100) -> Descent:
+def solve(objective: Callable[[Array], tuple[float, Array]], start: Array, steps: int = 100) -> LbfgsSolver:
     """Run the solver to completion, doing the work of the shards and workers in NumPy."""
-    solver, vectors = Descent(1, steps, 10, 1e-6), {VALUES: start}
-    requests = solver.talk()
+    solver, vectors = LbfgsSolver(1, steps, 10, 1e-6), {VALUES: start}
+    requests = solver.run()
     request = next(requests)
     with suppress(StopIteration):
         while True:

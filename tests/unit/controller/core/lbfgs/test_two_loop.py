@@ -18,14 +18,14 @@ class Search:
 
     def step(self, s: Array, gradient: Array) -> None:
         """Add the correction pair for step `s`."""
-        vector_ids = self.history.next
+        vector_ids = self.history.next_pair
         self.vectors |= zip(vector_ids, (s, gradient - self.vectors[GRADIENT]), strict=True)
         self.vectors[GRADIENT] = gradient
         self._store_dots(GRADIENT, *vector_ids)
 
     def _store_dots(self, *new: int) -> None:
-        pairs = self.history.wanted(new)
-        self.history.take(pairs, [float(self.vectors[a] @ self.vectors[b]) for a, b in pairs])
+        pairs = self.history.required_dots(new)
+        self.history.update(pairs, [float(self.vectors[a] @ self.vectors[b]) for a, b in pairs])
 
     def direction(self) -> Array:
         terms = self.history.direction()

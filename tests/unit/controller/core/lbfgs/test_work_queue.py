@@ -4,37 +4,37 @@ from __future__ import annotations
 
 import math
 
-from ps.controller.core.lbfgs.work_queue import Portions
+from ps.controller.core.lbfgs.work_queue import WorkQueue
 
 
 def test_idle_worker_backs_up_oldest_item() -> None:
-    queue = Portions(examples=5, rows=2)
+    queue = WorkQueue(examples=5, rows=2)
     assert [queue.span(item) for item in range(queue.count)] == [(0, 2), (2, 4), (4, 5)]
-    assert [queue.deal(rank, is_idle=False) for rank in (0, 1, 1, 1)] == [0, 1, 2, -1]
-    assert [queue.deal(rank, is_idle=True) for rank in (1, 1, 2, 2, 0)] == [0, -1, 1, 2, -1]
-    assert [queue.awaited(rank) for rank in (0, 1, 2)] == [1, 0, 0]
+    assert [queue.assign(rank, is_idle=False) for rank in (0, 1, 1, 1)] == [0, 1, 2, -1]
+    assert [queue.assign(rank, is_idle=True) for rank in (1, 1, 2, 2, 0)] == [0, -1, 1, 2, -1]
+    assert [queue.awaited_rank(rank) for rank in (0, 1, 2)] == [1, 0, 0]
 
 
 def test_first_result_wins() -> None:
-    queue = Portions(examples=2, rows=1)
+    queue = WorkQueue(examples=2, rows=1)
     for rank, idle in ((0, False), (1, False), (1, True)):
-        queue.deal(rank, idle)
-    queue.done(0, 1.0)
-    queue.done(0, 100.0)
+        queue.assign(rank, idle)
+    queue.complete(0, 1.0)
+    queue.complete(0, 100.0)
     assert queue.loss is None
-    queue.done(1, 2.0)
+    queue.complete(1, 2.0)
     assert queue.loss == 3.0
 
 
 def test_items_of_lost_worker_are_reassigned_first() -> None:
-    queue = Portions(examples=9, rows=1)
-    assert [queue.deal(rank, is_idle=False) for rank in (0, 1, 0)] == [0, 1, 2]
-    queue.give_back(0)
-    assert [queue.deal(1, is_idle=False) for _ in range(3)] == [0, 2, 3]
+    queue = WorkQueue(examples=9, rows=1)
+    assert [queue.assign(rank, is_idle=False) for rank in (0, 1, 0)] == [0, 1, 2]
+    queue.release(0)
+    assert [queue.assign(1, is_idle=False) for _ in range(3)] == [0, 2, 3]
 
 
 def test_infinite_loss_ends_pass() -> None:
-    queue = Portions(examples=9, rows=1)
-    queue.deal(0, is_idle=False)
-    queue.done(0, math.inf)
+    queue = WorkQueue(examples=9, rows=1)
+    queue.assign(0, is_idle=False)
+    queue.complete(0, math.inf)
     assert queue.loss == math.inf

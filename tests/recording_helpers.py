@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 import ps
-from ps.record.reader import recordings
-from ps.record.replay import Changes, Outcome, Replay, total
+from ps.record.reader import open_recordings
+from ps.record.replay import Replay, ReplayOptions, ReplayResult, combined_checksum
 from ps.types import Array
 
 SHAPES = {"w": (40, 60), "x": (50, 30), "b": (7,), "d": (30, 20)}
@@ -22,16 +22,16 @@ Train = Callable[[ps.Client], Any]
 def gradients(rank: int, clock: int) -> dict[str, Array]:
     """Return gradients that depend only on rank and clock, as open-loop replay assumes."""
     rng = np.random.default_rng([rank, clock])
-    return {name: rng.standard_normal(shape).astype(start()[name].dtype) for name, shape in SHAPES.items()}
+    return {name: rng.standard_normal(shape).astype(initial_values()[name].dtype) for name, shape in SHAPES.items()}
 
 
-def start() -> dict[str, Array]:
+def initial_values() -> dict[str, Array]:
     """Return the initial values, one of which is float64."""
     return {name: np.ones(shape, np.float64 if name == "d" else np.float32) for name, shape in SHAPES.items()}
 
 
 def train(client: ps.Client) -> None:
-    client.register({**start(), "counts": np.arange(5)})
+    client.register({**initial_values(), "counts": np.arange(5)})
     while client.clock < CLOCKS:
         client.pull()
         client.spend(0.01 * (1 + client.rank))
@@ -47,15 +47,15 @@ def record(folder: Path, train: Train = train, **options: Any) -> str:
         return cluster.checksum()
 
 
-def replayed(folder: Path, **changes: Any) -> tuple[list[Outcome], str]:
+def replay_all(folder: Path, **changes: Any) -> tuple[list[ReplayResult], str]:
     """Replay all recordings in a folder and return the outcomes and the combined checksum."""
-    replays = [Replay(recording, Changes(**changes)) for recording in recordings(folder)]
+    replays = [Replay(recording, ReplayOptions(**changes)) for recording in open_recordings(folder)]
     outcomes = [replay.run() for replay in replays]
-    return outcomes, f"{total(replays):08x}"
+    return outcomes, f"{combined_checksum(replays):08x}"
 
 
-def one_slice(client: ps.Client) -> None:
-    client.register({"w": start()["w"]})
+def train_one_slice(client: ps.Client) -> None:
+    client.register({"w": initial_values()["w"]})
     for clock in range(CLOCKS):
         client.pull()
         client.spend(0.01 * (1 + client.rank))

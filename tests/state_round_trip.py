@@ -8,7 +8,7 @@ import msgpack
 import numpy as np
 
 
-def carried(state: Any) -> Any:
+def checkpoint_round_trip(state: Any) -> Any:
     """Serialize and deserialize `state`. Tuples, tensors and NumPy scalars raise TypeError."""
     packed = msgpack.packb(state, default=_pack_array, strict_types=True)
     return msgpack.unpackb(packed, object_hook=_unpack_array)

@@ -8,17 +8,17 @@ from typing import NamedTuple
 
 from ps.compression.base import Codec
 from ps.compression.codecs import Codecs
-from ps.compression.cost import encoded_s, link_s
+from ps.compression.cost import encoded_s, transfer_s
 from ps.config import RunConfig
 from ps.config.codec_rules import AUTO
-from ps.kernels.dispatch import IN_USE, TWIN
+from ps.kernels.dispatch import ACTIVE_BACKEND, NUMPY_BACKEND
 from ps.keyspace import Keyspace, Options, Parameter
 from ps.units import format_bytes
 
-__all__ = ["AUTO", "Decision", "decide", "decided"]
+__all__ = ["AUTO", "Decision", "select_codec", "with_selected_codec"]
 
 CANDIDATE = "onebit"
-GAIN_MIN = 1.25  # compression must reach both this speedup and the saving per clock below
+SPEEDUP_MIN = 1.25  # compression must reach both this speedup and the saving per clock below
 SAVED_MIN_S = 0.5e-3
 
 
@@ -29,19 +29,19 @@ class Decision(NamedTuple):
     why: str
 
 
-def decide(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision:
+def select_codec(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision:
     """Select the codec for one registration, given the link bandwidth in each direction."""
     keyspace, codecs = Keyspace(), Codecs(CANDIDATE, CANDIDATE)
     keyspace.extend(list(parameters))
     dense = encoded = 0
     for item in keyspace.slices:
-        codec = codecs.of_push(item)
+        codec = codecs.push_codec(item)
         if codec is not None:
             dense += item.nbytes
             encoded += codec.bytes_max(item.rows, item.columns)
-    native = IN_USE != TWIN
-    raw_s, compressed_s = 2 * link_s(dense, link_bytes_per_s), encoded_s(dense, encoded, link_bytes_per_s, native)
-    is_faster = raw_s > GAIN_MIN * compressed_s and raw_s - compressed_s > SAVED_MIN_S
+    native = ACTIVE_BACKEND != NUMPY_BACKEND
+    raw_s, compressed_s = 2 * transfer_s(dense, link_bytes_per_s), encoded_s(dense, encoded, link_bytes_per_s, native)
+    is_faster = raw_s > SPEEDUP_MIN * compressed_s and raw_s - compressed_s > SAVED_MIN_S
     link = f"at {link_bytes_per_s / 1e6:,.0f} MB/s"
     times = f"{1e3 * raw_s:.1f} ms per clock uncompressed, {1e3 * compressed_s:.1f} ms with {CANDIDATE}"
     kernels = "native kernels" if native else "slow NumPy codecs, because the native kernels are not in use"
@@ -52,7 +52,7 @@ def decide(parameters: Iterable[Parameter], link_bytes_per_s: float) -> Decision
     )
 
 
-def decided(config: RunConfig, options: Options, spec: str) -> Options:
+def with_selected_codec(config: RunConfig, options: Options, spec: str) -> Options:
     """Apply the selected codec to a parameter's options, in each direction that has no explicit codec."""
     codecs = config.model_copy(update={"compression": spec}).codecs()
     push = codecs.push if options.push_compression is None else options.push_compression

@@ -29,7 +29,7 @@ class Stateful(Protocol):
     def load_state_dict(self, state_dict: dict[str, Any], /) -> Any: ...
 
 
-def plain(value: Any, path: str) -> Plain:
+def to_plain(value: Any, path: str) -> Plain:
     """Deep-copy a value into plain types. Raise ConfigError, naming `path`, for an unsupported type."""
     match value:
         case None | bool() | str() | bytes():
@@ -43,35 +43,35 @@ def plain(value: Any, path: str) -> Plain:
         case np.generic():
             return value.item()
         case list():
-            return [plain(item, f"{path}[{index}]") for index, item in enumerate(value)]
+            return [to_plain(item, f"{path}[{index}]") for index, item in enumerate(value)]
         case tuple():
-            return {TUPLE: plain(list(value), path)}
+            return {TUPLE: to_plain(list(value), path)}
         case dict() if type(value) is not Counter and all(type(key) is str for key in value):
-            return {key: plain(item, f"{path}.{key}") for key, item in value.items()}
+            return {key: to_plain(item, f"{path}.{key}") for key, item in value.items()}
         case dict():
             kind = COUNTER if type(value) is Counter else DICT
-            return {kind: [[plain(key, path), plain(item, f"{path}[{key!r}]")] for key, item in value.items()]}
+            return {kind: [[to_plain(key, path), to_plain(item, f"{path}[{key!r}]")] for key, item in value.items()]}
     raise ConfigError(
         f"state: {path}: expected numbers, text, tensors, arrays, or lists, tuples and dicts of these, got a "
         f"{type(value).__name__}"
     )
 
 
-def restored(value: Plain) -> Any:
+def from_plain(value: Plain) -> Any:
     """Rebuild a value that `to_plain` converted, without sharing memory with the input."""
     match value:
         case {"ps:tensor": array}:
             return from_array(np.array(array))
         case {"ps:tuple": items}:
-            return tuple(restored(items))
+            return tuple(from_plain(items))
         case {"ps:dict": items}:
-            return dict(restored(items))
+            return dict(from_plain(items))
         case {"ps:counter": items}:
-            return Counter(dict(restored(items)))
+            return Counter(dict(from_plain(items)))
         case dict():
-            return {key: restored(item) for key, item in value.items()}
+            return {key: from_plain(item) for key, item in value.items()}
         case list():
-            return [restored(item) for item in value]
+            return [from_plain(item) for item in value]
         case np.ndarray():
             return value.copy()
     return value
@@ -80,10 +80,10 @@ def restored(value: Plain) -> Any:
 # Optimizer state, keyed by parameter name.
 
 
-def options_of(optimizer: torch.optim.Optimizer) -> list[Plain]:
+def group_options(optimizer: torch.optim.Optimizer) -> list[Plain]:
     """Return the options of each parameter group as plain data, without the parameters."""
     return [
-        plain({option: value for option, value in group.items() if option != "params"}, f"groups[{index}]")
+        to_plain({option: value for option, value in group.items() if option != "params"}, f"groups[{index}]")
         for index, group in enumerate(optimizer.param_groups)
     ]
 
@@ -91,12 +91,12 @@ def options_of(optimizer: torch.optim.Optimizer) -> list[Plain]:
 def optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf) -> Plain:
     """Return an optimizer's group options and per-parameter state as plain data."""
     parameters = {
-        name_of(p): {"shape": list(p.shape), "state": plain(dict(optimizer.state[p]), f"parameters.{name_of(p)}")}
+        name_of(p): {"shape": list(p.shape), "state": to_plain(dict(optimizer.state[p]), f"parameters.{name_of(p)}")}
         for group in optimizer.param_groups
         for p in group["params"]
         if optimizer.state.get(p)
     }
-    return {"groups": options_of(optimizer), "parameters": parameters}
+    return {"groups": group_options(optimizer), "parameters": parameters}
 
 
 def load_optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf, state: Plain) -> None:
@@ -116,9 +116,9 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf, stat
             raise ConfigError(f"parameters.{name}: expected shape {tuple(shape)}, got {tuple(entry['shape'])}")
     optimizer.load_state_dict(
         {
-            "state": {indices[name]: restored(entry["state"]) for name, entry in state["parameters"].items()},
+            "state": {indices[name]: from_plain(entry["state"]) for name, entry in state["parameters"].items()},
             "param_groups": [
-                {**current_group, **restored(saved_group)}
+                {**current_group, **from_plain(saved_group)}
                 for current_group, saved_group in zip(current, saved, strict=True)
             ],
         }
@@ -129,12 +129,12 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf, stat
 
 
 def object_state(owner: Stateful, name: str) -> Plain:
-    return plain(dict(owner.state_dict()), name)
+    return to_plain(dict(owner.state_dict()), name)
 
 
 def load_object_state(owner: Stateful, state: Plain) -> None:
     """Restore an object from `object_state`. Raise ConfigError for a missing key or a tensor of the wrong shape."""
-    saved = restored(state)
+    saved = from_plain(state)
     for key, current in owner.state_dict().items():
         if key not in saved:
             raise ConfigError(f"{key}: The saved state lacks this key, which {type(owner).__name__} needs.")
@@ -151,11 +151,13 @@ def random_state(devices: Iterable[torch.device]) -> Plain:
     """Capture the random generator states of PyTorch (CPU and the CUDA `devices`), Python and NumPy."""
     cuda = {str(device): torch.cuda.get_rng_state(device) for device in set(devices) if device.type == "cuda"}
     numpy = np.random.get_state(legacy=False)
-    return plain({"torch": torch.get_rng_state(), "cuda": cuda, "python": random.getstate(), "numpy": numpy}, "random")
+    return to_plain(
+        {"torch": torch.get_rng_state(), "cuda": cuda, "python": random.getstate(), "numpy": numpy}, "random"
+    )
 
 
 def load_random_state(state: Plain) -> None:
-    saved = restored(state)
+    saved = from_plain(state)
     torch.set_rng_state(saved["torch"])
     for device, rng_state in saved["cuda"].items():
         torch.cuda.set_rng_state(rng_state, device)

@@ -17,33 +17,33 @@ from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
 from ps.types import Array
 
-NAMES = {  # NumPy dtype name -> safetensors dtype name
+SAFETENSORS_DTYPES = {  # NumPy dtype name -> safetensors dtype name
     "bool": "BOOL",
     **{f"int{bits}": f"I{bits}" for bits in (8, 16, 32, 64)},
     **{f"uint{bits}": f"U{bits}" for bits in (8, 16, 32, 64)},
     **{f"float{bits}": f"F{bits}" for bits in (16, 32, 64)},
     "bfloat16": "BF16",
 }
-DTYPES = {stored_name: numpy_name for numpy_name, stored_name in NAMES.items()}
+NUMPY_DTYPES = {stored_name: numpy_name for numpy_name, stored_name in SAFETENSORS_DTYPES.items()}
 HEADER_BYTES_MAX = 100_000_000  # safetensors readers reject larger headers
-TEXT = "__metadata__"
+METADATA_KEY = "__metadata__"
 
 
-class Form(NamedTuple):
+class TensorSpec(NamedTuple):
     """A tensor's NumPy dtype name and shape."""
 
     dtype: str
     shape: tuple[int, ...]
 
 
-class Content(NamedTuple):
+class LazyTensor(NamedTuple):
     """A tensor whose data is loaded only when the writer reaches it."""
 
-    form: Form
+    spec: TensorSpec
     load: Callable[[], Array]
 
 
-class Tensor(NamedTuple):
+class TensorEntry(NamedTuple):
     """A header entry for a tensor stored at bytes [start, stop) of a file."""
 
     dtype: str
@@ -52,37 +52,37 @@ class Tensor(NamedTuple):
     stop: int
 
 
-def form_of(array: Array) -> Form:
+def tensor_spec(array: Array) -> TensorSpec:
     """Return an array's dtype name and shape. Raise ConfigError if safetensors does not support the dtype."""
-    if array.dtype.name not in NAMES:
-        raise ConfigError(f"expected an array of {', '.join(NAMES)}, got {array.dtype}")
-    return Form(array.dtype.name, array.shape)
+    if array.dtype.name not in SAFETENSORS_DTYPES:
+        raise ConfigError(f"expected an array of {', '.join(SAFETENSORS_DTYPES)}, got {array.dtype}")
+    return TensorSpec(array.dtype.name, array.shape)
 
 
-def contents_of(arrays: Mapping[str, Array]) -> dict[str, Content]:
+def lazy_tensors(arrays: Mapping[str, Array]) -> dict[str, LazyTensor]:
     """Wrap in-memory arrays as lazy tensors. Raise ConfigError if safetensors does not support a dtype."""
-    return {name: Content(form_of(array), partial(arrays.__getitem__, name)) for name, array in arrays.items()}
+    return {name: LazyTensor(tensor_spec(array), partial(arrays.__getitem__, name)) for name, array in arrays.items()}
 
 
-def packed(
-    contents: Mapping[str, Content], metadata: Mapping[str, str], last: Mapping[str, Content] = {}
+def encode_safetensors(
+    contents: Mapping[str, LazyTensor], metadata: Mapping[str, str], last: Mapping[str, LazyTensor] = {}
 ) -> Iterator[bytes | memoryview]:
     """Yield a safetensors file: the header, then one array at a time. Tensors in `last` go at the end, in order."""
     # widest first, for alignment
-    names = sorted(contents, key=lambda name: -numpy_dtype(contents[name].form.dtype).itemsize)
+    names = sorted(contents, key=lambda name: -numpy_dtype(contents[name].spec.dtype).itemsize)
     contents, names = {**contents, **last}, [*names, *last]
-    entries: dict[str, Any] = {TEXT: dict(metadata)}
+    entries: dict[str, Any] = {METADATA_KEY: dict(metadata)}
     end = 0
     for name in names:
-        dtype, shape = contents[name].form
+        dtype, shape = contents[name].spec
         start, end = end, end + math.prod(shape) * numpy_dtype(dtype).itemsize
-        entries[name] = {"dtype": NAMES[dtype], "shape": shape, "data_offsets": [start, end]}
+        entries[name] = {"dtype": SAFETENSORS_DTYPES[dtype], "shape": shape, "data_offsets": [start, end]}
     header = json.dumps(entries, separators=(",", ":")).encode()
     header += b" " * (-len(header) % 8)
-    if len(header) > HEADER_BYTES_MAX or TEXT in contents:
+    if len(header) > HEADER_BYTES_MAX or METADATA_KEY in contents:
         raise ConfigError(
             f"Cannot write a safetensors header of {len(header)} bytes: it must be at most {HEADER_BYTES_MAX} bytes, "
-            f"and no tensor may be named {TEXT}."
+            f"and no tensor may be named {METADATA_KEY}."
         )
     yield len(header).to_bytes(8, "little") + header
     for name in names:
@@ -93,7 +93,7 @@ def packed(
             yield array.reshape(-1).view(np.uint8).data
 
 
-def unpacked(read_range: Callable[[int, int], memoryview]) -> tuple[dict[str, Tensor], dict[str, str]]:
+def parse_header(read_range: Callable[[int, int], memoryview]) -> tuple[dict[str, TensorEntry], dict[str, str]]:
     """Parse a safetensors header into tensor entries and metadata. Raise ValueError if it is malformed.
 
     `read_range(start, stop)` must return that byte range of the file.
@@ -106,10 +106,10 @@ def unpacked(read_range: Callable[[int, int], memoryview]) -> tuple[dict[str, Te
         raise ValueError(f"{len(raw)} of the {length} bytes of its header")
     try:
         entries = json.loads(bytes(raw))
-        metadata = entries.pop(TEXT, {})
+        metadata = entries.pop(METADATA_KEY, {})
         tensors = {
-            name: Tensor(
-                DTYPES[entry["dtype"]],
+            name: TensorEntry(
+                NUMPY_DTYPES[entry["dtype"]],
                 tuple(entry["shape"]),
                 *(8 + length + offset for offset in entry["data_offsets"]),
             )

@@ -13,11 +13,11 @@ SHAPES = {"w": (SIZE - 6,), "b": (2, 3)}
 Loss = Callable[[Array, Array], tuple[float, Array]]
 
 
-def flat(values: dict[str, Array]) -> Array:
+def flatten(values: dict[str, Array]) -> Array:
     return np.concatenate([values[name].reshape(-1) for name in SHAPES])
 
 
-def by_name(vector: Array) -> dict[str, Array]:
+def unflatten(vector: Array) -> dict[str, Array]:
     w, b = np.split(vector, [SHAPES["w"][0]])
     return {"w": w, "b": b.reshape(SHAPES["b"])}
 
@@ -36,7 +36,7 @@ def logistic(seed: int) -> Loss:
     return loss
 
 
-def reference(loss: Loss, steps: int, memory: int) -> tuple[list[Array], list[float]]:
+def reference_lbfgs(loss: Loss, steps: int, memory: int) -> tuple[list[Array], list[float]]:
     """Run two-loop L-BFGS with backtracking. Returns all trial points and the losses of the accepted ones."""
     rows = np.arange(ROWS)
     point, pairs = np.zeros(SIZE), list[tuple[Array, Array]]()

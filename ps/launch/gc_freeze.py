@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def for_good() -> Iterator[None]:
+def freeze_allocations() -> Iterator[None]:
     """Pause garbage collection in this context, then exempt all existing objects from future collections.
 
     Repeatedly scanning imported modules takes about a fifth of a short-lived process's time. Do not use this in a

@@ -12,10 +12,10 @@ from ps.client.client import Client
 from ps.keyspace import Options
 from ps.optim import optimizer
 from ps.torch.embedding import Embedding
-from ps.torch.param_groups import Told
+from ps.torch.param_groups import OptimizerSettings
 
 
-class Enrolled(NamedTuple):
+class NameAssignment(NamedTuple):
     """The result of naming a model's parameters. It is JSON-compatible so that it can be sent to a process group."""
 
     names: list[str]  # all parameters, in model order
@@ -23,7 +23,7 @@ class Enrolled(NamedTuple):
     groups: list[dict[str, int]]  # per group: trainable name -> number of earlier optimizers that held it
 
 
-class Names:
+class NameRegistry:
     """A worker's registry of parameter names. A tensor keeps the name that it got when it was first wrapped."""
 
     def __init__(self) -> None:
@@ -31,15 +31,15 @@ class Names:
         self._parameters: dict[str, torch.nn.Parameter] = {}  # strong references prevent id() reuse
         self._owner_counts: dict[str, int] = {}  # name -> number of optimizers that have held it
         self._tables: dict[str, Embedding] = {}
-        self.wrapped = 0  # number of optimizers wrapped so far
+        self.wrapper_count = 0  # number of optimizers wrapped so far
         self.optimizers: WeakSet[Any] = WeakSet()  # live wrappers
         self.optimizer = ""  # spec string of the first wrapped optimizer, which becomes the run's
         self.has_warned = False  # about parameter writes that cannot reach the servers
-        self.told: dict[str, Told] = {}  # the optimizer settings last sent for each parameter
+        self.sent_settings: dict[str, OptimizerSettings] = {}  # the optimizer settings last sent for each parameter
 
-    def enrol(
+    def assign(
         self, client: Client, parameters: Mapping[str, torch.nn.Parameter], groups: Sequence[Sequence[int]]
-    ) -> Enrolled:
+    ) -> NameAssignment:
         """Name a model's new parameters, and record which ones an optimizer trains.
 
         Args:
@@ -57,7 +57,7 @@ class Names:
         ]
         for group in trained:
             self._owner_counts |= {name: times + 1 for name, times in group.items()}
-        return Enrolled(names, new, trained)
+        return NameAssignment(names, new, trained)
 
     def register_tables(self, client: Client, modules: Mapping[str, Embedding]) -> dict[str, Embedding]:
         """Register a model's new embedding tables, and return all its embedding modules by run-wide name."""
@@ -73,7 +73,7 @@ class Names:
         return new | {known[id(module)]: module for module in modules.values() if id(module) in known}
 
     @property
-    def table_rate(self) -> float:
+    def table_lr(self) -> float:
         """The learning rate of embedding tables, which is that of the first wrapped optimizer."""
         return optimizer(self.optimizer).lr
 
@@ -97,9 +97,9 @@ class Names:
         return prefix
 
 
-_REGISTRIES: WeakKeyDictionary[Client, Names] = WeakKeyDictionary()
+_REGISTRIES: WeakKeyDictionary[Client, NameRegistry] = WeakKeyDictionary()
 
 
-def names_of(client: Client) -> Names:
+def name_registry(client: Client) -> NameRegistry:
     """Return the parameter name registry of the worker that owns `client`."""
-    return _REGISTRIES.setdefault(client, Names())
+    return _REGISTRIES.setdefault(client, NameRegistry())
