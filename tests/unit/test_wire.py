@@ -150,7 +150,7 @@ def test_boundary_values_round_trip() -> None:
         ),
         pytest.param(
             msgpack.packb([1, JOB, [1, 3, 7]]),
-            f"wire version: expected {wire.WIRE_VERSION}, got 1; install the same ps release on every host",
+            f"wire version: expected {wire.WIRE_VERSION}, got 1; install the same ps release everywhere",
             id="version",
         ),
         pytest.param(
