@@ -22,8 +22,8 @@ class ParameterMirror:
     def __init__(self, name: str, parameter: torch.nn.Parameter) -> None:
         self.name, self.parameter = name, parameter
         data = parameter.data
-        if data.topology != torch.strided or data.is_complex():
-            kind = str(data.topology if data.topology != torch.strided else data.dtype).removeprefix("torch.")
+        if data.layout != torch.strided or data.is_complex():
+            kind = str(data.layout if data.layout != torch.strided else data.dtype).removeprefix("torch.")
             raise ConfigError(f"parameter {name!r}: expected a dense tensor of real numbers, got {kind}")
         self._dtype, self._shape = data.dtype, data.shape
         self._host_copy: Array | None = None
@@ -77,9 +77,9 @@ def gradient_array(mirror: ParameterMirror) -> Array:
     """Return a parameter's gradient as an array, without copying on the CPU. Raise ConfigError if it is sparse."""
     grad = mirror.parameter.grad
     assert grad is not None
-    if grad.topology != torch.strided:
+    if grad.layout != torch.strided:
         raise ConfigError(
-            f"gradient of {mirror.name!r}: expected a dense tensor, got {str(grad.topology).removeprefix('torch.')}. "
+            f"gradient of {mirror.name!r}: expected a dense tensor, got {str(grad.layout).removeprefix('torch.')}. "
             "Use sparse=False, or ps.torch.Embedding, which transfers only the rows of each batch."
         )
     return to_array(grad.detach().to("cpu").contiguous())
