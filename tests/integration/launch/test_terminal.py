@@ -30,7 +30,7 @@ def test_view_depends_on_terminal_type(term: str, kind: str) -> None:
 def test_closed_pipe_is_ignored() -> None:
     """As in `psctl run ... | head -1`, there must be no error, not even at interpreter shutdown."""
     code = (
-        "from ps.launch.job.terminal import Plain\nview = PlainView()\nview.line('worker 0', 'first')\ninput()\n"
+        "from ps.launch.job.terminal import PlainView\nview = PlainView()\nview.line('worker 0', 'first')\ninput()\n"
         "for _ in range(3):\n    view.line('worker 0', 'x' * 100_000)\nview.note('still here')"
     )
     pipe = subprocess.PIPE
@@ -49,7 +49,7 @@ def test_closed_pipe_is_ignored() -> None:
 def test_full_disk_drops_lines_without_changing_exit_code(tmp_path: Path) -> None:
     """A file size limit emulates a disk that fills up, recovers and fills up again."""
     code = (
-        "import resource as r\nfrom ps.launch.job.terminal import Plain\nview = PlainView()\n"
+        "import resource as r\nfrom ps.launch.job.terminal import PlainView\nview = PlainView()\n"
         "hard = r.getrlimit(r.RLIMIT_FSIZE)[1]\nr.setrlimit(r.RLIMIT_FSIZE, (len('[worker 0] first\\n'), hard))\n"
         "for text in ('first', 'no room', 'nor now'):\n    view.line('worker 0', text)\n"
         "r.setrlimit(r.RLIMIT_FSIZE, (hard, hard))\nview.line('worker 0', 'room')\n"
