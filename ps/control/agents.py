@@ -125,7 +125,7 @@ def submit(address: str, script: str, args: list[str], key: Key | None = None) -
             for raw in call:
                 reply = pb.SubmitReply.FromString(raw)
                 if reply.HasField("refusal"):
-                    raise ConfigError(str(decode_refusal(reply.check)))
+                    raise ConfigError(str(decode_refusal(reply.refusal)))
                 yield reply
                 if reply.HasField("ended"):
                     return

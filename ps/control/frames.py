@@ -93,7 +93,7 @@ def decode_peer_frame(raw: bytes) -> ToController:
         case "metrics":
             return MetricsJson(frame.metrics)
         case "leaving":
-            return Leaving(frame.announce_leaving[:LEAVING_MAX])
+            return Leaving(frame.leaving[:LEAVING_MAX])
         case "alive":
             return HeartbeatFrame()
         case _:
@@ -134,7 +134,7 @@ def decode_controller_frame(raw: bytes) -> FromController:
         case "got":
             return AckFrame(frame.got)
         case "refusal":
-            refusal = frame.check
+            refusal = frame.refusal
             return Refusal(refusal.field, refusal.expected, refusal.got, refusal.remedy)
         case "goodbye":
             return Goodbye(frame.goodbye.reason, frame.goodbye.failed, frame.goodbye.again)

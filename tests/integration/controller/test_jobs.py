@@ -189,7 +189,7 @@ def test_invalid_agent_hello_is_refused_and_counted(jobs: list[Job], frames: lis
     with grpc.insecure_channel(job.address) as channel:
         call = channel.stream_stream(f"/{SERVICE}/Agent")(iter(frames), timeout=WAIT_S)
         (reply,) = [pb.ToAgent.FromString(raw) for raw in call]
-    assert reply.HasField("refusal") and reply.check.remedy
+    assert reply.HasField("refusal") and reply.refusal.remedy
     assert job.control.status()["refused"] == 1 and job.control.status()["agents"] == []
 
 
