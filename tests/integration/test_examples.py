@@ -168,9 +168,9 @@ def test_serving_answers_requests_during_training(tmp_path: Path) -> None:
 def test_notebook_runs_in_jupyter_without_warnings() -> None:
     notebook = nbformat.read(EXAMPLES / "first_steps.ipynb", as_version=4)  # type: ignore[no-untyped-call]
     nbformat.validate(notebook)
-    assert not any(cell.get("outputs") for cell in notebook.format_cells), "commit the notebook without outputs"
+    assert not any(cell.get("outputs") for cell in notebook.cells), "commit the notebook without outputs"
     NotebookClient(notebook, timeout=DEADLINE_S, resources={"metadata": {"path": str(CHECKOUT)}}).execute()
-    outputs = [output for cell in notebook.format_cells for output in cell.get("outputs", [])]
+    outputs = [output for cell in notebook.cells for output in cell.get("outputs", [])]
     assert [output.text for output in outputs if output.get("name") == "stderr"] == []
     tables = [output.data["text/html"] for output in outputs if "text/html" in output.get("data", {})]
     assert len(tables) == 1 and "worker 3" in tables[0]

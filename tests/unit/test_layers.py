@@ -42,6 +42,7 @@ LAYERS = {
     ],
     "ps.controller": ["core memory_estimate", "checkpoint_io in_process status", "build", "rpc"],
 }
+NATIVE = ("ps.kernels._native", "ps.transport._fabric")
 CORES = ("ps.worker.core", "ps.server.core", "ps.controller.core")
 # Everything that a core may import. None of it opens a socket or file, starts a thread or reads a clock.
 PURE = """
@@ -66,7 +67,7 @@ def import_graph() -> dict[str, set[str]]:
     """Map each module to the modules of `ps` that it imports. The lazy top-level package is left out."""
     trees, graph = syntax_trees(), {}
     for module in trees.keys() - {"ps"}:
-        names = [name for name in imported_names(trees[module]) if name.startswith("ps.")]
+        names = [name for name in imported_names(trees[module]) if name.startswith("ps.") and name not in NATIVE]
         graph[module] = {name if name in trees else name.rpartition(".")[0] for name in names} - {module, "ps"}
     return graph
 

@@ -82,7 +82,7 @@ def test_server_rejects_nonfinite_frame_and_fences_worker(model: str) -> None:
 
     run = simulate(train, seed=3, workers=2, consistency=model, optimizer="add", faults=LinkFaults(), fails=True)
     assert run.counter_total("nonfinite_pushes") == 1, run.describe(f"counted {run.counter_total('nonfinite_pushes')}")
-    assert "worker 1" in errors[0] and "'w'" in errors[0] and "fenced" in errors[0], run.describe(errors[0])
+    assert "Worker 1" in errors[0] and "'w'" in errors[0] and "fenced" in errors[0], run.describe(errors[0])
     assert np.isfinite(run.final()["w"]).all(), run.describe(f"values {run.final()['w']}")
     assert not run.scripts[0].error or "worker 1" in str(run.scripts[0].error), run.describe(str(run.scripts[0].error))
 

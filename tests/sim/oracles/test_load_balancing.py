@@ -143,7 +143,7 @@ def run_local(rounds: LocalSgd, consistency: str) -> SimulationResult:
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("consistency", ["run_local", "async_local"])
+@pytest.mark.parametrize("consistency", ["local", "async_local"])
 def test_slow_workers_take_fewer_local_steps(consistency: str) -> None:
     balanced = LocalSgd(True)
     run_local(balanced, consistency)

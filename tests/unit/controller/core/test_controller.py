@@ -149,13 +149,13 @@ def test_restarted_worker_learns_which_startup_barriers_have_opened() -> None:
         from_worker(control, 0, Barrier, number, False), from_worker(control, 1, Barrier, number, False)
     from_worker(control, 1, Barrier, 3, True)
     control.worker_lost(1, "killed", 0.0)
-    assert (enroll(control, 1).barriers, enroll(control, 1).barriers_to_skip) == (2, 2)
+    assert (enroll(control, 1).barriers, enroll(control, 1).passed) == (2, 2)
     control.worker_lost(0, "killed", 0.0)
     from_worker(control, 0, Barrier, 3, False)
     early = make_controller(workers=2, on_worker_loss="wait")
     from_worker(early, 0, Barrier, 1, False)
     early.worker_lost(0, "killed", 0.0)
-    assert enroll(early, 0).barriers_to_skip == 0
+    assert enroll(early, 0).passed == 0
 
 
 def test_worker_replaced_in_time_keeps_job_running() -> None:
@@ -268,5 +268,7 @@ def test_job_clock_is_that_of_slowest_running_worker() -> None:
 
 def test_unsupported_message_type_is_rejected() -> None:
     sends = make_controller().handle(server_peer(0), EnrollReply(WorkerId(0), 1, 7, 1, ""), 0.0)
-    assert sends == [ControlSend(server_peer(0), Rejected(0, "controller: Unexpected message type Enrolled.", False))]
+    assert sends == [
+        ControlSend(server_peer(0), Rejected(0, "controller: Unexpected message type EnrollReply.", False))
+    ]
     assert from_worker(make_controller(), 0, Join) == []
