@@ -11,7 +11,10 @@ from hypothesis import strategies as st
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
 from ps.control.frames import (
+    AckFrame,
     FromController,
+    HeartbeatFrame,
+    Leaving,
     MessageFrame,
     MetricsJson,
     ToController,
@@ -34,6 +37,9 @@ WELCOME = ControlWelcome(bytes(16), RunConfig(servers=2, lease_s=float("inf")), 
         MessageFrame(b""),
         MessageFrame(b"\x00\xff"),
         MetricsJson("{}"),
+        Leaving("SIGTERM"),
+        HeartbeatFrame(),
+        AckFrame(7),
     ],
 )
 def test_peer_frame_round_trips(frame: ToController) -> None:
@@ -41,7 +47,15 @@ def test_peer_frame_round_trips(frame: ToController) -> None:
 
 
 @pytest.mark.parametrize(
-    "frame", [WELCOME, MessageFrame(b"x"), Refusal("job", "a", "b", "c"), Goodbye("über", True), Goodbye("", False)]
+    "frame",
+    [
+        WELCOME,
+        AckFrame(7),
+        MessageFrame(b"x"),
+        Refusal("job", "a", "b", "c"),
+        Goodbye("über", True),
+        Goodbye("", False),
+    ],
 )
 def test_controller_frame_round_trips(frame: FromController) -> None:
     assert decode_controller_frame(encode_controller_frame(frame)) == frame
