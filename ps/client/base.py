@@ -112,7 +112,7 @@ class ClientBase:
 
     @property
     def fetches_next(self) -> bool:
-        """Whether the next pull fetches values from the servers instead of returning this worker's cache."""
+        """Whether a pull after this clock must fetch from the servers, however fresh this worker's cache is."""
         return self._worker.session.is_pull_due
 
     @property

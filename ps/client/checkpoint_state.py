@@ -80,12 +80,12 @@ class CheckpointStateMixin(ClientBase):
                     self.rank, ", ".join(names),
                 )  # fmt: skip
             self._resumed = {}
-        checkpoints = self._worker.checkpointer
-        if checkpoints.is_due and checkpoints.begin():
+        checkpointer = self._worker.checkpointer
+        if checkpointer.is_due and checkpointer.begin():
             self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
             if not self._deferred:
                 self._finish_state()
-        checkpoints.report_writes()
+        checkpointer.report_writes()
 
     def _finish_state(self) -> None:
         """Add the deferred entries to the captured state and write it. Called at the next step or on close."""

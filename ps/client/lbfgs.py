@@ -82,15 +82,15 @@ class LbfgsMixin(TrainingMixin, OverridesMixin):
         """
         self._check_registered("minimize")
         self._check_can_minimize()
-        plan = _checked_plan(examples, portion, steps, memory, tolerance)
+        settings = _checked_settings(examples, portion, steps, memory, tolerance)
         values = self.pull(timeout=timeout)  # also waits until all servers have committed the earlier clocks
         fixed = {name: value for name, value in values.items() if not self._worker.keyspace.parameter(name).trainable}
 
         def compute(values: Mapping[str, Array], work_item: WorkItem) -> tuple[float | None, Mapping[str, Array]]:
             return self._evaluate_work_item(gradient, {**fixed, **values}, work_item)
 
-        plan = plan._replace(fingerprint=self._data_fingerprint(gradient, values))
-        result = LbfgsEvaluator(self._worker, plan, compute, self._timeout(timeout)).run()
+        settings = settings._replace(fingerprint=self._data_fingerprint(gradient, values))
+        result = LbfgsEvaluator(self._worker, settings, compute, self._timeout(timeout)).run()
         self._worker.step_timer.begin(self.now)  # the work items have already been timed
         if result is None:
             return Minimum(math.nan, 0, 0, "this worker was asked to leave")
@@ -194,8 +194,8 @@ def _is_mean(combined: Array, first: Array, second: Array) -> bool:
     return 0 < size < math.inf and float(np.abs(combined - (first + second) / 2).sum()) <= RELATIVE_TOLERANCE * size
 
 
-def _checked_plan(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> LbfgsSettings:
-    """Validate the arguments of `minimize` and build the solver plan."""
+def _checked_settings(examples: Any, portion: Any, steps: Any, memory: Any, tolerance: Any) -> LbfgsSettings:
+    """Validate the arguments of `minimize` and build the solver settings."""
     rows = 0 if portion is None else _checked_count("portion", portion, COUNT_MAX)
     threshold = checked_number("minimize: tolerance", tolerance)
     if not 0 <= threshold < math.inf:

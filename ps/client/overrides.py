@@ -39,13 +39,13 @@ class OverridesMixin(ClientBase):
                 f"step_by: Workers take local steps under {self.config.consistency}, so the server optimizer cannot "
                 "be overridden. Change the script's local optimizer instead."
             )
-        rate = checked_number("step_by: lr", lr)
-        if not 0 <= rate < float("inf"):
-            raise ConfigError(f"step_by: lr: expected a finite number >= 0, got {rate!r}")
+        checked_lr = checked_number("step_by: lr", lr)
+        if not 0 <= checked_lr < float("inf"):
+            raise ConfigError(f"step_by: lr: expected a finite number >= 0, got {checked_lr!r}")
         if not 0 <= owner < 2**63:
             raise ConfigError(f"step_by: owner: expected an integer >= 0, got {owner!r}")
-        rule = OptimizerOverride(optimizer, rate, owner)
-        self._worker.overrides.set_optimizer(checked_arrays(self._worker.keyspace, "step_by", names), rule)
+        override = OptimizerOverride(optimizer, checked_lr, owner)
+        self._worker.overrides.set_optimizer(checked_arrays(self._worker.keyspace, "step_by", names), override)
 
     @property
     def can_write(self) -> bool:

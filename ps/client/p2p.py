@@ -45,15 +45,15 @@ class P2PMixin(ClientBase):
         if array.dtype.name not in DTYPES:
             raise ConfigError(f"send {name!r}: expected an array of numbers, got dtype {array.dtype}")
         array, rank = array.astype(array.dtype.newbyteorder("="), copy=False), self.data_rank * stages + int(to)
-        mail = worker.p2p
-        assert mail is not None
+        mailboxes = worker.p2p
+        assert mailboxes is not None
 
         def has_room() -> bool:
-            waiting = mail.unconsumed_bytes[rank]
-            return not waiting or waiting + array.nbytes <= UNCONSUMED_BYTES_MAX or rank in mail.ended_peers
+            waiting = mailboxes.unconsumed_bytes[rank]
+            return not waiting or waiting + array.nbytes <= UNCONSUMED_BYTES_MAX or rank in mailboxes.ended_peers
 
-        worker.wait(has_room, seconds, worker.stalls.describe_p2p, lambda: mail.request_status(rank))
-        mail.put(rank, name, array)
+        worker.wait(has_room, seconds, worker.stalls.describe_p2p, lambda: mailboxes.request_status(rank))
+        mailboxes.put(rank, name, array)
         worker.outbox.flush()
 
     def receive(self, name: str, *, timeout: float | None = None) -> Array:
@@ -70,18 +70,18 @@ class P2PMixin(ClientBase):
             raise ConfigError("receive: This run has only one pipeline stage. Start it with --pipeline-stages N.")
         _check_name("receive", name)
         worker.poll()
-        mail, worker.blocker = worker.p2p, None
+        mailboxes, worker.blocker = worker.p2p, None
 
         worker.wait(
-            lambda: mail.has_next(name) or mail.is_closed(name),
+            lambda: mailboxes.has_next(name) or mailboxes.is_closed(name),
             seconds,
-            lambda: worker.stalls.describe_p2p(name, mail.unread),
-            lambda: mail.request_status(mail.sender_of.get(name, -1)),
+            lambda: worker.stalls.describe_p2p(name, mailboxes.unread),
+            lambda: mailboxes.request_status(mailboxes.sender_of.get(name, -1)),
         )
-        if not mail.has_next(name):
-            ended = "; ".join(f"worker {rank}: {body.reason}" for rank, body in sorted(mail.ended_peers.items()))
+        if not mailboxes.has_next(name):
+            ended = "; ".join(f"worker {rank}: {body.reason}" for rank, body in sorted(mailboxes.ended_peers.items()))
             raise StoppedError(f"receive {name!r}: No more messages can arrive at clock {self.clock}: {ended}")
-        array = mail.take(name)
+        array = mailboxes.take(name)
         if array.nbytes >= IMMEDIATE_ACK_BYTES:  # smaller arrays are acknowledged with the next outgoing message
             worker.outbox.flush()
         return array

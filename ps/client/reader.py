@@ -50,7 +50,7 @@ class Reader:
         self, port: Driver, job: bytes, timeout_s: float = 60.0, is_dismissed: Callable[[], bool] = lambda: False
     ) -> None:
         """Join the job. `is_dismissed` returns true once the controller has told all processes to exit."""
-        self._port, self._job = port, job
+        self._driver, self._job = port, job
         self._keyspace = Keyspace()
         self._shard_S: list[int] = []
         self._config: RunConfig | None = None
@@ -179,9 +179,9 @@ class Reader:
         """
         age_s, version, seconds = checked_age(max_age), checked_version(have), checked_timeout(timeout)
         with self._lock:
-            if not self.kept.last.version or self._port.now() - self.kept.refreshed_at > age_s:
+            if not self.kept.last.version or self._driver.now() - self.kept.refreshed_at > age_s:
                 self._begin_read(seconds)
-                builder = SnapshotBuilder(self.kept, self._keyspace, self._arrays, self._port.now())
+                builder = SnapshotBuilder(self.kept, self._keyspace, self._arrays, self._driver.now())
                 slice_ids = [
                     i for i, item in enumerate(self._keyspace.slices[: len(builder.mark_S)]) if item.table is None
                 ]
@@ -193,7 +193,7 @@ class Reader:
         """Disconnect the reader. The job is not affected."""
         self._closed = True  # set before locking, to interrupt a call that is waiting in another thread
         with self._lock:
-            self._port.close()
+            self._driver.close()
 
     def __enter__(self) -> Reader:
         return self
@@ -243,7 +243,7 @@ class Reader:
                         Read(i, remaining, mark_K),
                         [] if keys is None else pack_keys([keys(bucket) for bucket in remaining]),
                     )
-                retry_at = self._port.now() + self.config.resend_s
+                retry_at = self._driver.now() + self.config.resend_s
                 self._wait(
                     lambda: self._primary_changed or not any(i in self._pending_reads for i in shard_by_read),
                     f"no answer from {silent}",
@@ -258,13 +258,13 @@ class Reader:
             raise ConfigError("read: This reader is closed. Make the call before close() or inside the with block.")
 
     def _set_deadline(self, timeout_s: float) -> None:
-        self._timeout_s, self._deadline = timeout_s, self._port.now() + timeout_s
+        self._timeout_s, self._deadline = timeout_s, self._driver.now() + timeout_s
 
     def _wait(
         self, done: Callable[[], bool], missing: str, retry_at: float = float("inf"), unless_stopped: bool = False
     ) -> None:
         """Process messages until `done()` is true or `retry_at` is reached. `missing` describes the wait in errors."""
-        while not done() and (now := self._port.now()) < retry_at:
+        while not done() and (now := self._driver.now()) < retry_at:
             self._check_open()
             if self._is_dismissed():
                 self._dismissed_at = min(self._dismissed_at, now)
@@ -276,10 +276,10 @@ class Reader:
             if now >= self._deadline:
                 suffix = "" if self._stopped is None else f"; the job has stopped: {self._stopped.reason}"
                 raise DeadlineError(f"read: after {self._timeout_s:g} s {missing}{suffix}")
-            self._receive(self._port.recv(min(self._deadline, retry_at, now + POLL_INTERVAL_S)))
+            self._receive(self._driver.recv(min(self._deadline, retry_at, now + POLL_INTERVAL_S)))
 
     def _poll(self) -> None:
-        while (item := self._port.recv(0.0)) is not None:
+        while (item := self._driver.recv(0.0)) is not None:
             self._receive(item)
 
     def _receive(self, item: tuple[PeerId, Message] | None) -> None:
@@ -297,8 +297,8 @@ class Reader:
         match body:
             case EnrollReply():
                 self._config = RunConfig.model_validate_json(body.config)
-            case PrimaryChanged(shard, seat, place):
-                self._port.set_primary(shard, seat, place)
+            case PrimaryChanged(shard, replica_id, address):
+                self._driver.set_primary(shard, replica_id, address)
                 self._primary_changed = True
             case Stop():
                 self._stopped = body
@@ -330,7 +330,7 @@ class Reader:
         """Send a message without blocking. Returns False if the peer is unreachable."""
         message = Message(wire.encode(self._job, body), buffers)
         try:
-            self._port.send_nowait(to, message)
+            self._driver.send_nowait(to, message)
         except OutboxFull:
             message.release()  # the request is retried until the deadline
         except Unreachable:

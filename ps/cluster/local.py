@@ -22,7 +22,7 @@ from ps.cluster.colocated import resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.controller.checkpoint_io import resolve_resume
 from ps.errors import ConfigError, DeadlineError, StoppedError
-from ps.metrics import Snapshot as Measures
+from ps.metrics import Snapshot as MetricsSnapshot
 from ps.server.replay_log.format import create_recording_dir
 from ps.server.storage.values import checksum
 from ps.types import Array, Float32, Int64
@@ -51,7 +51,7 @@ class Backend(Protocol):
     def kill(self, kind: str, number: int) -> None: ...
     def stop(self, reason: str) -> None: ...
     def status(self) -> dict[str, Any]: ...
-    def metrics(self) -> list[tuple[str, Measures]]: ...
+    def metrics(self) -> list[tuple[str, MetricsSnapshot]]: ...
     def contents(self) -> list[bytes]: ...
     def close(self) -> None: ...
 
@@ -214,7 +214,7 @@ class LocalCluster:
         """Return the state and progress of all workers and servers as built-in types. See `ps.controller.status`."""
         return self._backend.status()
 
-    def metrics(self) -> list[tuple[str, Measures]]:
+    def metrics(self) -> list[tuple[str, MetricsSnapshot]]:
         """Return the metrics of each peer, paired with its name, such as "worker:0" or "server:1"."""
         return self._backend.metrics()
 

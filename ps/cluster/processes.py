@@ -105,10 +105,10 @@ class ClusterDriver(TransportDriver):
             self._listen(_listen_endpoint(controller, welcome.job))
         return welcome
 
-    def _listen(self, place: str) -> None:
+    def _listen(self, endpoint: str) -> None:
         """Listen for connections from other workers."""
         try:
-            self.listen_address = self.transport.listen(place)
+            self.listen_address = self.transport.listen(endpoint)
         except ConfigError as error:
             self.close()
             raise ConfigError(f"environment variable PS_PORT: {error}") from None
@@ -126,9 +126,9 @@ class ClusterDriver(TransportDriver):
     def set_worker_address(self, worker: int, address: str) -> None:
         self._endpoints[worker_peer(worker)] = address
 
-    def follow_primary(self, shard: int, place: str) -> None:
+    def follow_primary(self, shard: int, address: str) -> None:
         """Make this server a follower that connects to the shard's primary."""
-        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, place)
+        self._endpoints[server_peer(shard)] = _resolve_endpoint(shard, address)
 
     def become_primary(self, shard: int) -> None:
         """Make this server the shard's primary."""
@@ -235,13 +235,13 @@ def join_worker(key: str | None = None) -> Client:
     rank = int_from_env("PS_RANK", -1)
     cluster_key = key_of_environment(key)
     probes = process_probes(cluster_key)
-    port = ClusterDriver(worker_peer(rank), cluster_key)
-    welcome = port.join(*join_args_from_env(Hello("worker", rank=rank)))
+    driver = ClusterDriver(worker_peer(rank), cluster_key)
+    welcome = driver.join(*join_args_from_env(Hello("worker", rank=rank)))
     try:
-        client = Client(Worker(port, welcome.job, rank, welcome.config.timeout_s))
+        client = Client(Worker(driver, welcome.job, rank, welcome.config.timeout_s))
         client._worker.reports.metrics_interval_s = report_interval_s(METRICS_INTERVAL_S)
     except BaseException:
-        port.close()
+        driver.close()
         raise
     probes.mark_joined(worker_peer(client.rank), client._worker.metrics)
     if (code := int_from_env(LEAVES_VARIABLE, 0)) > 1:
@@ -273,12 +273,14 @@ def _leave_on_sigterm(client: Client) -> None:
 
 def join_reader(key: str | None = None) -> Reader:
     """Join the cluster at PS_CONTROLLER as a reader. See `join_worker` for the argument and errors."""
-    port = ClusterDriver(PeerId(f"reader:{secrets.token_hex(8)}"), key_of_environment(key))
-    welcome = port.join(*join_args_from_env(Hello("reader")))
+    driver = ClusterDriver(PeerId(f"reader:{secrets.token_hex(8)}"), key_of_environment(key))
+    welcome = driver.join(*join_args_from_env(Hello("reader")))
     try:
-        return Reader(port, welcome.job, welcome.config.timeout_s, lambda: port.end is not None and not port.end.lost)
+        return Reader(
+            driver, welcome.job, welcome.config.timeout_s, lambda: driver.end is not None and not driver.end.lost
+        )
     except BaseException:
-        port.close()
+        driver.close()
         raise
 
 
@@ -311,7 +313,7 @@ def _set_exit_code(code: int, client: Client, pid: int) -> None:
 
 
 def join_args_from_env(hello: Hello) -> tuple[str, Hello, float]:
-    """Build the arguments of `ClusterPort.join` from PS_CONTROLLER and PS_JOB."""
+    """Build the arguments of `ClusterDriver.join` from PS_CONTROLLER and PS_JOB."""
     address = os.environ.get("PS_CONTROLLER", "")
     if not address:
         raise ConfigError("environment variable PS_CONTROLLER: expected host:port of the controller, got none")

@@ -91,7 +91,7 @@ class ThreadBackend:
         self.controller = ControllerRuntime(build_controller(config, self._finalizer), self.job, transport.send_nowait)
         self._transports: list[MemoryTransport] = [transport]
         self._servers: dict[int, Server] = {}
-        self._ports: dict[int, KillableDriver] = {}
+        self._drivers: dict[int, KillableDriver] = {}
         self._clients: dict[int, Client] = {}
         self._workers: list[threading.Thread] = []
         self._results: dict[int, Any] = {}
@@ -110,7 +110,7 @@ class ThreadBackend:
 
     def start(self, train: Callable[[Client], Any]) -> None:
         for rank in range(self.config.workers):
-            self._ports[rank] = KillableDriver(self.network.open(worker_peer(rank)))
+            self._drivers[rank] = KillableDriver(self.network.open(worker_peer(rank)))
             self._workers.append(self._make_thread(f"worker {rank}", self._run_worker, rank, train))
         for thread in self._workers:
             thread.start()
@@ -124,7 +124,7 @@ class ThreadBackend:
         return True
 
     def running(self) -> dict[int, int]:
-        ranks = sorted(set(self._ports) - self._ended)
+        ranks = sorted(set(self._drivers) - self._ended)
         return {rank: self._clients[rank].clock if rank in self._clients else 0 for rank in ranks}
 
     def results(self) -> list[Any]:
@@ -136,9 +136,9 @@ class ThreadBackend:
             reader = self._idle_readers.pop() if self._idle_readers else None
             if reader is None:
                 self._readers += 1
-                port = TransportDriver(self.network.open(PeerId(f"reader:{self._readers}")))
+                driver = TransportDriver(self.network.open(PeerId(f"reader:{self._readers}")))
         if reader is None:
-            reader = Reader(port, self.job, self.config.timeout_s)
+            reader = Reader(driver, self.job, self.config.timeout_s)
         try:
             return task(reader)
         finally:
@@ -147,7 +147,7 @@ class ThreadBackend:
 
     def kill(self, kind: str, number: int) -> None:
         if kind == "worker":
-            self._ports[number].kill()
+            self._drivers[number].kill()
             with self._lock:
                 self.controller.perform(self.controller.core.worker_lost(number, "it was killed", time.monotonic()))
             return
@@ -173,8 +173,8 @@ class ThreadBackend:
         return [data for _, server in self._live_servers() for data in server.values.contents()]
 
     def close(self) -> None:
-        for port in self._ports.values():
-            port.kill()
+        for driver in self._drivers.values():
+            driver.kill()
         for reader in self._idle_readers:
             reader.close()
         for transport in self._transports:
@@ -247,7 +247,7 @@ class ThreadBackend:
             return train(client)
 
         try:
-            self._results[rank] = run_client(self._ports[rank], self.job, rank, track_and_train)
+            self._results[rank] = run_client(self._drivers[rank], self.job, rank, track_and_train)
         except WorkerKilled:
             pass
         except BaseException as error:

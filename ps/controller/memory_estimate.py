@@ -118,7 +118,7 @@ def _worker_bytes(config: RunConfig, cadence: Cadence, codecs: Codecs, item: Sli
     copies += len(config.rule().state) if cadence.follows and config.rule().adds_up else 0
     if config.factors == "workers" and item.rows > 1 and item.dtype == "float32":  # updated locally
         copies += 1 + len(config.rule().state)
-    prefetched = item.nbytes // cadence.fragments if cadence.overlap else 0  # prefetched weights
+    prefetched = item.nbytes // cadence.fragments if cadence.overlap else 0
     return item.nbytes * copies + prefetched + frames * _frame_bytes(codecs, item)
 
 

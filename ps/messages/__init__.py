@@ -2,8 +2,8 @@
 
 `_E` lists are parallel: entry i describes slice `slice_E[i]`, a cluster-wide slice id. A `_K` list is either parallel
 to them or empty, which means zero for every slice. Payloads follow the header as raw buffers, one per slice, in the
-order of `slice_E`. A push may append further buffers that several of its frames share.
-
+order of `slice_E`. A push may append further buffers that several of its frames share. `_P` lists are parallel
+to each other, but not to the slices.
 `data`, `workers`, `shards` and `p2p` group the messages by sender and receiver. `lbfgs` holds the messages of
 `client.minimize`, and `fields` defines the field types.
 """

@@ -106,6 +106,7 @@ class CombineVectors:
         point: Number of the new point, or 0 if the point is unchanged.
         item_count: Number of work items that will send gradients for the new point.
         terms: Terms of the linear combinations, grouped by destination vector.
+        left_P: With `right_P`, the ids of the vector pairs whose dot products to return.
         ends: Minimization is over, so every vector except the point can be freed.
     """
 

@@ -12,9 +12,9 @@ from ps.wire import message
 class PlaceSlices:
     """Controller -> shard: newly registered parameters and the shard of each slice. The reply is `SlicesPlaced`."""
 
-    batch: Number
+    batch: Number  # registration number
     specs: Specs
-    epoch: Number
+    epoch: Number  # version of the placement map
     shard_E: Array64
     optimizer: Text = ""  # optimizer requested by the script; replaces the run's optimizer
 
@@ -60,7 +60,7 @@ class WorkerLost:
 class LrChange:
     """Controller -> shard: use this learning rate from `at_clock` onward. The reply is `CommandAck`."""
 
-    order: Number
+    order: Number  # command number
     lr: Real
     at_clock: ClockField
 
@@ -73,7 +73,7 @@ class WorkerIdle:
     The reply is `CommandAck`.
     """
 
-    order: Number
+    order: Number  # command number
     worker: RankField
     is_idle: Flag
 
@@ -171,8 +171,8 @@ class CheckpointCut:
     The reply is `CheckpointFileWritten` or `CutMissed`.
     """
 
-    cut: Number
-    number: Number
+    cut: Number  # id of this checkpoint attempt
+    number: Number  # checkpoint number
     clock_W: Array64
 
 

@@ -83,9 +83,9 @@ class RegisterReply:
     then receives a second reply, together with all other workers.
     """
 
-    batch: Number
+    batch: Number  # registration number
     initialize: Flag
-    epoch: Number
+    epoch: Number  # version of the placement map
     shard_E: Array64
     compression: Text = ""  # the codec that `auto` selected for this registration
     compression_reason: Text = ""
@@ -100,7 +100,7 @@ class RegistrationReady:
 
     worker: RankField
     incarnation: Number
-    batch: Number
+    batch: Number  # registration number
 
 
 @message(68)
@@ -110,7 +110,7 @@ class RegistrationPoll:
 
     worker: RankField
     incarnation: Number
-    batch: Number
+    batch: Number  # registration number
 
 
 @message(46)
@@ -224,8 +224,7 @@ class LeaseRequest:
 @message(66)
 @frozen
 class LeaseGranted:
-    """Controller -> worker: a lease on positions [start, stop) of one epoch. An empty range means the data is
-    exhausted.
+    """Controller -> worker: a lease on positions [start, stop) of one epoch, empty once the data is exhausted.
 
     Attributes:
         floor: All positions below this one are complete.
@@ -287,9 +286,7 @@ class LrSet:
 @message(58)
 @frozen
 class LogMetrics:
-    """Worker -> controller: metrics that the script logged `ago` seconds earlier, for display, stop rules and
-    sweeps.
-    """
+    """Worker -> controller: metrics that the script logged `ago` seconds earlier."""
 
     worker: RankField
     incarnation: Number

@@ -416,10 +416,10 @@ class Server:
             case ReportPullWait(worker, waited_for, seconds):
                 self.metrics.observe("gate_wait", seconds, worker=worker, waited_for=waited_for)
 
-    def _retain_frames(self, keep: RetainFrames, held: RetainedMessage) -> None:
-        held.refcount += len(keep.position_E)
-        for position, index, seq in zip(keep.position_E, keep.slice_E, keep.seq_E, strict=True):
-            self._frames[keep.worker, index, seq] = (held.frames[position], held)
+    def _retain_frames(self, action: RetainFrames, held: RetainedMessage) -> None:
+        held.refcount += len(action.position_E)
+        for position, index, seq in zip(action.position_E, action.slice_E, action.seq_E, strict=True):
+            self._frames[action.worker, index, seq] = (held.frames[position], held)
 
     def _release_frame(self, key: tuple[int, int, int]) -> None:
         if (frame := self._frames.pop(key, None)) is not None:

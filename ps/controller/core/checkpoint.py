@@ -1,4 +1,8 @@
-"""Checkpoint coordination: when to start one, at which clock to cut, and whether all files have been written."""
+"""Checkpoint coordination: when to start one, at which clock, and whether all its files have been written.
+
+A *cut* is the set of worker clocks at which a checkpoint captures the job. Fields named `cut` hold the id of one
+attempt to capture it.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ class CheckpointCoordinator:
         finish: Callable[[CheckpointAttempt], None],
         stages: int = 1,
     ) -> None:
-        self._job, self._every, self._exact, self._exchange_period, self._stages = (
+        self._job, self._interval, self._exact, self._exchange_period, self._stages = (
             job,
             every,
             exact,
@@ -101,8 +105,8 @@ class CheckpointCoordinator:
 
     def start_interval(self, now: float) -> None:
         """Start a time-based interval. Called when the job completes its first clock."""
-        if not self._every.clocks:
-            self._due_at = min(self._due_at, now + self._every.seconds)
+        if not self._interval.clocks:
+            self._due_at = min(self._due_at, now + self._interval.seconds)
 
     def restart_interval(self, now: float) -> None:
         """Restart the interval after controller recovery, with attempt ids that no server or worker has seen."""
@@ -111,8 +115,8 @@ class CheckpointCoordinator:
 
     def schedule_after(self, clock: int) -> None:
         """If the interval is measured in clocks, schedule the next checkpoint for its first multiple after `clock`."""
-        if self._every.clocks:
-            self._due_clock = _round_up(clock + 1, self._every.clocks)
+        if self._interval.clocks:
+            self._due_clock = _round_up(clock + 1, self._interval.clocks)
 
     def next_timer(self) -> float:
         """Return the time at which `on_timer` should next be called."""
@@ -125,27 +129,27 @@ class CheckpointCoordinator:
             self.start()
 
     def on_clock(self, now: float) -> None:
-        """Check a clock-based interval after a progress report.
+        """Start a checkpoint if a progress report has made a clock-based interval due.
 
-        A cut at a common clock is announced well in advance.
+        A cut at a common clock is announced as soon as the previous checkpoint ends, long before workers reach it.
         """
         self._now = now
-        if not self._every.clocks or self._attempt is not None:
+        if not self._interval.clocks or self._attempt is not None:
             return
         if self._exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
             self.start()
 
     def request_final(self, now: float) -> None:
         """Take a final checkpoint at the earliest possible clock, because the job is about to end."""
-        self._now, self._every, self._lead_clocks = now, CheckpointInterval(seconds=float("inf")), 1
+        self._now, self._interval, self._lead_clocks = now, CheckpointInterval(seconds=float("inf")), 1
         if self._attempt is None or not self._attempt.files:  # a checkpoint that is being written finishes sooner
             self.start()
 
     def start(self, min_clock: int = 0) -> None:
         """Start a checkpoint at `min_clock` or later, abandoning any attempt in progress."""
-        clocks, holders = self._job.clocks(), self._job.nonempty_shards()
+        clocks, shards = self._job.clocks(), self._job.nonempty_shards()
         self._attempt, self._due_at = None, float("inf")
-        if not clocks or not holders or not self.number:
+        if not clocks or not shards or not self.number:
             self._due_at = self._now + RETRY_S
             return
         clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
@@ -153,7 +157,7 @@ class CheckpointCoordinator:
         self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, self._job.completed_ranges())
         self._awaited, self._requested_clocks = set(clocks), self._choose_worker_clocks(clocks, clock)
         self._missing_files = {worker_file(self.number, rank) for rank in clocks}
-        self._missing_files |= {shard_file(self.number, shard) for shard in holders}
+        self._missing_files |= {shard_file(self.number, shard) for shard in shards}
         for rank in sorted(clocks):
             self._job.post(worker_peer(rank), CaptureState(self._cut, self.number, Clock(self._requested_clocks[rank])))
         if self._exact:
@@ -176,7 +180,7 @@ class CheckpointCoordinator:
     def _next_cut(self, clock: int) -> int:
         """Return the earliest cut at or after `clock`: the first exchange at or after the end of an interval."""
         previous_exchange = _round_up(clock, self._exchange_period) - self._exchange_period
-        return _round_up(_round_up(previous_exchange + 1, self._every.clocks or 1), self._exchange_period)
+        return _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), self._exchange_period)
 
     def _announce_cut(self, clock_W: list[int]) -> None:
         for shard in self._job.nonempty_shards():
@@ -256,10 +260,10 @@ class CheckpointCoordinator:
         self._lead_clocks = max(self._lead_clocks // 2, 1)  # steps may take longer now
         self._is_finalizing = True
         self._finish(attempt)
-        if self._every.clocks:
+        if self._interval.clocks:
             self.schedule_after(attempt.clock or min(attempt.clocks.values(), default=0))
         else:
-            self._due_at = self._now + self._every.seconds
+            self._due_at = self._now + self._interval.seconds
 
 
 def _round_up(clock: int, step: int) -> int:

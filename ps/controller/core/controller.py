@@ -203,7 +203,7 @@ class Controller:
 
         Returns:
             The control messages that its ledger lacks, which it must process before any request, and the failover
-                notifications for the other peers.
+            notifications for the other peers.
         """
         self.context.now = now
         replica_id = self.replicas.promote(shard)
@@ -308,9 +308,9 @@ class Controller:
             case LogMetrics():
                 member.logged.update(zip(message.names, message.values, strict=False))
                 member.logged_clock = message.clock
-            case Barrier(rank, _, number, begun):
+            case Barrier(rank, _, number, has_ticked):
                 is_repeat, member.barrier = number == member.barrier, number
-                if not begun and member.incarnation == 1:
+                if not has_ticked and member.incarnation == 1:
                     member.startup_barriers = number - member.first_barrier
                 if number <= self.barrier_opened:  # a new or restarted worker reached a past barrier
                     self.post(worker_peer(rank), BarrierOpen(number))
@@ -417,11 +417,11 @@ class Controller:
 
     def _on_committed(self, shard: int, clock: int) -> None:
         self.committed[shard] = max(clock, self.committed.get(shard, 0))
-        holders = {int(s) for s in np.unique(self.registry.map.shard_S)}
-        min_clock = min((self.committed.get(s, 0) for s in holders), default=0)
+        shards = {int(s) for s in np.unique(self.registry.map.shard_S)}
+        min_clock = min((self.committed.get(s, 0) for s in shards), default=0)
         if min_clock > self.committed_by_all:
             self.committed_by_all = min_clock
-            for s in sorted(holders):
+            for s in sorted(shards):
                 self.post(server_peer(s), CommittedByAll(min_clock))
 
     def _open_barriers(self) -> None:
@@ -555,9 +555,9 @@ class Controller:
 
     def nonempty_shards(self) -> list[int]:
         """Return the shards that hold slices, or an empty list until all parameters are initialized."""
-        return (
-            sorted(set(self.registry.map.shard_S.tolist())) if all(b.ready for b in self.registry.registrations) else []
-        )
+        if not all(registration.ready for registration in self.registry.registrations):
+            return []
+        return sorted(set(self.registry.map.shard_S.tolist()))
 
     def completed_ranges(self) -> dict[str, Spans]:
         """Return the ranges of each leased dataset that workers have reported as completed."""

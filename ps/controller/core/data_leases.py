@@ -69,9 +69,7 @@ class LeasedDataset:
         return last
 
     def _grant(self, rank: int, request: LeaseRequest) -> LeaseGranted:
-        """Lease up to `request.size` of the first free positions within one epoch, or an empty range if all are
-        done.
-        """
+        """Lease the first free range, up to `request.size` and within one epoch. It is empty if all are done."""
         start = stop = self.examples * self.epochs
         if self.free:
             start, end = self.free[0]

@@ -45,10 +45,7 @@ class DeadlockDetector:
         return self._waits.get(rank, (-1, ""))[0]
 
     def detect(self, live: Sequence[int]) -> str:
-        """Return an error message if all live workers are deadlocked, else an empty string.
-
-        Each deadlock is reported once.
-        """
+        """Return an error message, once per deadlock, if all live workers are deadlocked, else an empty string."""
         if not live or len(self._confirmed) < len(live) or not self._confirmed.issuperset(live):
             return ""
         if not {self._waits[rank][0] for rank in live} <= set(live):

@@ -172,11 +172,12 @@ class ParameterRegistry:
 
     def on_placed(self, shard: int, epoch: int) -> None:
         """Record that a shard has confirmed all registrations up to this placement epoch."""
-        while (number := self._confirmed[shard]) < len(self.registrations) and self.registrations[
-            number
-        ].placement.epoch <= epoch:
+        for number in range(self._confirmed[shard], len(self.registrations)):
+            registration = self.registrations[number]
+            if registration.placement.epoch > epoch:
+                break
             self._confirmed[shard] += 1
-            self.registrations[number].unconfirmed.discard(shard)
+            registration.unconfirmed.discard(shard)
             self._advance(number)
 
     # Waiting workers
@@ -187,18 +188,17 @@ class ParameterRegistry:
             self._report_awaited_stage(number, rank)
         if number >= len(self.registrations) or self.registrations[number].unconfirmed:
             return
-        if rank in self.registrations[number].waiting:
+        registration = self.registrations[number]
+        if rank in registration.waiting:
             self._report_awaited(number, rank)
-        elif (arrived := self.registrations[number].arrived) and self.registrations[
-            number
-        ].votes.has_conflict:  # conflict still undecided
+        elif (arrived := registration.arrived) and registration.votes.has_conflict:  # the vote is still undecided
             absent = next((other for other in self._context.members.live if other not in arrived), rank)
             self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
 
     def _report_awaited_stage(self, number: int, rank: int) -> None:
-        """Report the awaited worker for a registration that has not arrived.
+        """Tell a worker which pipeline stage has yet to make this registration.
 
-        Stages register in turn, so its owner is known.
+        Stages register in turn, so the registration number identifies the stage.
         """
         context, stages = self._context, self._stages
         stage = number % stages

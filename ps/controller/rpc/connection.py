@@ -17,7 +17,7 @@ class ControlConnection:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.name = PeerId(f"line:{number}")  # peer id that addresses this particular connection
+        self.name = PeerId(f"line:{number}")  # peer id of this connection, as opposed to its rank or shard
         self.state: Literal["new", "waiting", "joined", "over"] = "new"
         self.hello: Hello | None = None
         self.shard = -1

@@ -36,7 +36,7 @@ class AgentWorkerExit:
     code: int = 0  # exit code, or the negated signal number
     terminated: bool = False  # the agent terminated the process
     cpu_s: float = 0.0
-    tail: tuple[str, ...] = ()
+    tail: tuple[str, ...] = ()  # last lines of stderr
 
 
 class AgentConnection:

@@ -189,9 +189,9 @@ class ControlServer:
         """Send a progress line or a notice to the job's submitter."""
         self._in_loop(lambda: self._jobs.notify_submitter(text, progress))
 
-    def end_job(self, reason: str, failed: bool, exit_code: int, seconds: float, last_words: list[str]) -> None:
+    def end_job(self, reason: str, failed: bool, exit_code: int, seconds: float, stderr_tail: list[str]) -> None:
         """Report the submitted job's outcome to the submitter and the agents."""
-        end = pb.JobEnd(reason=reason, exit_code=exit_code, seconds=seconds, last_words=last_words)
+        end = pb.JobEnd(reason=reason, exit_code=exit_code, seconds=seconds, last_words=stderr_tail)
         self._in_loop(lambda: self._jobs.end(end, failed))
 
     def wait(self, timeout: float) -> bool:

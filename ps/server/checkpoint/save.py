@@ -43,29 +43,29 @@ class CheckpointSaver:
 
     def __init__(self, shard: int, ledger: Ledger, values: ParameterStore, writer: CheckpointWriter) -> None:
         self._shard, self._ledger, self._values, self._writer = shard, ledger, values, writer
-        self._collected = CapturedSlices(0)
+        self._captured = CapturedSlices(0)
         self._pending: dict[int, int] = {}  # local index -> id of slices whose arrays are not captured yet
         self._write: Callable[[], None] | None = None  # starts the write once all arrays are captured
 
     def add_slices(self, action: CaptureSlices) -> None:
         """Add the current state of the action's slices to its checkpoint."""
-        if action.cut != self._collected.cut:
+        if action.cut != self._captured.cut:
             self.abandon()
-            self._collected = CapturedSlices(action.cut)
-        ledger, collected = self._ledger, self._collected
+            self._captured = CapturedSlices(action.cut)
+        ledger, captured = self._ledger, self._captured
         for index in action.slices:
             slice_id = ledger.ids_S[index]
             self._pending[index] = slice_id
-            collected.rows.append((slice_id, ledger.version_S[index], ledger.steps_S[index]))
-            collected.clocks.append([clock_S[index] for clock_S in ledger.clock_WS])
+            captured.rows.append((slice_id, ledger.version_S[index], ledger.steps_S[index]))
+            captured.clocks.append([clock_S[index] for clock_S in ledger.clock_WS])
             ahead = [(worker, clocks) for (worker, slice_index), clocks in ledger.ahead.items() if slice_index == index]
-            collected.ahead += [(slice_id, worker, clock) for worker, clocks in ahead for clock in clocks]
+            captured.ahead += [(slice_id, worker, clock) for worker, clocks in ahead for clock in clocks]
         if action.is_last:
-            rates = [(change.lr, change.at_clock) for change in ledger.rates]
+            lr_changes = [(change.lr, change.at_clock) for change in ledger.rates]
             states = np.array([ledger.live_W, ledger.done_W], np.int64)
             name = shard_file(action.number, self._shard)
             self._write = lambda: self._writer.write(
-                action.cut, name, lambda store, name: _write(store, name, collected, states, rates)
+                action.cut, name, lambda store, name: _write(store, name, captured, states, lr_changes)
             )
         while self._writer.is_synchronous and self._pending:
             self.capture_next()
@@ -74,7 +74,7 @@ class CheckpointSaver:
     def capture(self, index: int) -> None:
         """Capture a slice's arrays if the checkpoint still needs them. Must be called before the slice changes."""
         if (slice_id := self._pending.pop(index, None)) is not None:
-            self._collected.states[slice_id] = export_for_checkpoint(self._values, index)
+            self._captured.states[slice_id] = export_for_checkpoint(self._values, index)
             self._write_if_complete()
 
     def capture_next(self) -> None:
@@ -89,15 +89,15 @@ class CheckpointSaver:
 
     def _write_if_complete(self) -> None:
         if self._write is not None and not self._pending:
-            write, self._write, self._collected = self._write, None, CapturedSlices(0)
+            write, self._write, self._captured = self._write, None, CapturedSlices(0)
             write()
 
     def abandon(self) -> None:
         """Abandon the checkpoint being captured and release its buffers."""
         self._pending, self._write = {}, None
-        for state in self._collected.states.values():
+        for state in self._captured.states.values():
             state.release()
-        self._collected = CapturedSlices(0)
+        self._captured = CapturedSlices(0)
 
     def close(self) -> None:
         """Abandon any unfinished capture and close the file writer."""
@@ -110,31 +110,31 @@ class CheckpointSaver:
 
 
 def _write(
-    store: CheckpointStore, name: str, collected: CapturedSlices, state_KW: Int64, rates: list[tuple[float, int]]
+    store: CheckpointStore, name: str, captured: CapturedSlices, state_KW: Int64, lr_changes: list[tuple[float, int]]
 ) -> CheckpointFile:
-    arrays = {f"{i}/{key}": array for i, state in collected.states.items() for key, array in state.arrays.items()}
+    arrays = {f"{i}/{key}": array for i, state in captured.states.items() for key, array in state.arrays.items()}
     workers = state_KW.shape[1]
-    clock_EW = np.zeros((len(collected.clocks), workers), np.int64)
-    for row, clock_W in zip(clock_EW, collected.clocks, strict=True):
+    clock_EW = np.zeros((len(captured.clocks), workers), np.int64)
+    for row, clock_W in zip(clock_EW, captured.clocks, strict=True):
         row[: len(clock_W)] = clock_W  # workers that joined after the capture keep clock 0
     arrays |= {
-        "slices": np.array(collected.rows, np.int64).reshape(-1, 3),
+        "slices": np.array(captured.rows, np.int64).reshape(-1, 3),
         "clocks": clock_EW,
-        "ahead": np.array(collected.ahead, np.int64).reshape(-1, 3),
+        "ahead": np.array(captured.ahead, np.int64).reshape(-1, 3),
         "workers": state_KW,
     }
     lazy_arrays = {
         f"{i}/{key}": content
-        for i, state in collected.states.items()
+        for i, state in captured.states.items()
         for key, content in _lazy_arrays(state.table_snapshot).items()
     }
-    metadata = {str(i): state.metadata for i, state in collected.states.items() if state.metadata}
+    metadata = {str(i): state.metadata for i, state in captured.states.items() if state.metadata}
     try:
         return write_checkpoint_file(
-            store, name, arrays, {"notes": json.dumps(metadata), "rates": json.dumps(rates)}, lazy_arrays
+            store, name, arrays, {"notes": json.dumps(metadata), "rates": json.dumps(lr_changes)}, lazy_arrays
         )
     finally:
-        for state in collected.states.values():
+        for state in captured.states.values():
             state.release()
 
 
@@ -149,4 +149,4 @@ def _lazy_arrays(rows: BucketSnapshot | None) -> dict[str, LazyTensor]:
         return arrays.pop(name)
 
     shapes = {} if rows is None else rows.shapes
-    return {name: LazyTensor(TensorSpec(*form), partial(load, name)) for name, form in shapes.items()}
+    return {name: LazyTensor(TensorSpec(*spec), partial(load, name)) for name, spec in shapes.items()}

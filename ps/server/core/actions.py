@@ -58,8 +58,8 @@ class ApplyCommits:
 class AnswerPull:
     """An action that answers a pull with exact versions of slices, either current or retained.
 
-    `slices` are local indices. `clock` is the requesting worker's clock and `mark_E` the view versions it holds. A
-    clock of -1 denotes a read-only client, which gets uncompressed values.
+    `slices` are local indices. `clock` is the requesting worker's clock and `view_version_E` the view versions it
+    holds. A clock of -1 denotes a read-only client, which gets uncompressed values.
     """
 
     to: PeerId

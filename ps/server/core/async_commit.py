@@ -109,9 +109,7 @@ class AsyncCommitter:
         return kept_S.copy()
 
     def ahead(self, worker: int) -> list[tuple[int, int]]:
-        """Return (slice, clock) for each applied or in-flight push that belongs to an unfinished clock of the
-        worker.
-        """
+        """Return (slice, clock) for each of the worker's applied or in-flight pushes in an unfinished clock."""
         done = [(index, clock) for (w, index), clocks in self.ledger.ahead.items() if w == worker for clock in clocks]
         return done + [(index, push.clock) for index, _, push in self.uncommitted_pushes(worker) if push.weight]
 

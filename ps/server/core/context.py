@@ -26,10 +26,7 @@ class ShardContext:
     def __init__(
         self, shard: int, ledger: Ledger, model: Consistency, optimizer: Optimizer, schedule: Schedule, stages: int = 1
     ) -> None:
-        """Create the context.
-
-        `stages` is the number of workers per pipeline; only one of them updates a given slice.
-        """
+        """Create the context. `stages` is the number of workers per pipeline, of which one updates each slice."""
         self.stages = stages
         self.shard, self.model, self.optimizer, self.schedule = shard, model, optimizer, schedule
         self.ledger, workers = ledger, len(ledger.live_W)

@@ -54,9 +54,7 @@ class PullGate:
         return open_E if False not in ready_E else [a and b for a, b in zip(ready_E, open_E, strict=True)]
 
     def version_E(self, index_E: list[int], clock: int) -> list[int] | None:
-        """Return the versions that a worker at `clock` reads, or None for a stale request whose versions were
-        pruned.
-        """
+        """Return the versions that a worker at `clock` reads, or None if they have already been pruned."""
         version_S = self.ledger.version_S
         version_E = [version_S[index] for index in index_E]
         if isinstance(self.committer, SyncCommitter) and self.keep_versions:

@@ -39,7 +39,7 @@ class Ledger:
         self.version_S: list[int] = []
         self.changed_S: list[int] = []  # last version whose commit contained a push
         self.steps_S: list[int] = []  # optimizer steps taken
-        self.ready_S: list[bool] = []
+        self.ready_S: list[bool] = []  # whether the slice has initial values
         self.uninitialized = 0  # number of slices without initial values
         self.clock_WS: list[list[int]] = [[] for _ in range(workers)]
         self.last_seq_WS: list[list[int]] = [[] for _ in range(workers)]  # last sequence number with a final result
@@ -52,7 +52,7 @@ class Ledger:
         self.joined_W = [False] * workers  # whether the last Join added a member, as opposed to restarting one
         self.incarnation_W = [0] * workers
         self.planned_workers = workers
-        self.rates: list[LrChanged] = []
+        self.rates: list[LrChanged] = []  # `set_lr` changes, sorted by clock
         # Per slice: the cached minimum clock of the live workers, and how many are at it (0 invalidates the cache).
         self._min_clock_S: list[int] = []
         self._at_min_S: list[int] = []

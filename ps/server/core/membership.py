@@ -43,10 +43,7 @@ class Membership:
         return True
 
     def _admit_new_rank(self, message: Any) -> None:
-        """Allocate state for an unknown rank that is joining.
-
-        Raises PeerError for any other message or invalid rank.
-        """
+        """Allocate state for an unknown rank. Raises PeerError unless the message is a Join with a valid rank."""
         worker, worker_count = message.worker, len(self.context.members)
         if worker < 0 or not isinstance(message, Join):
             raise PeerError(f"Worker {worker} must join first: only ranks below {worker_count} are known.")

@@ -104,21 +104,23 @@ class PullQueue:
                 parked.dirty = NO_SLICES
                 for index in index_E:
                     del pending[index]
-            mark_E = [parked.view_versions[index] for index in index_E] if parked.view_versions else [0] * len(index_E)
+            view_version_E = (
+                [parked.view_versions[index] for index in index_E] if parked.view_versions else [0] * len(index_E)
+            )
             if (version_E := self.gate.version_E(index_E, pull.clock)) is not None:
-                self._answer(worker_peer(worker), pull.id, pull.clock, index_E, version_E, mark_E)
+                self._answer(worker_peer(worker), pull.id, pull.clock, index_E, version_E, view_version_E)
             if context.optimizer.needs_base:
                 context.record(SlicesSent(worker, index_E))
         if not pulls:
             self.parked.discard(worker)
 
     def _answer(
-        self, to: PeerId, id: int, clock: int, index_E: list[int], version_E: list[int], mark_E: list[int]
+        self, to: PeerId, id: int, clock: int, index_E: list[int], version_E: list[int], view_version_E: list[int]
     ) -> None:
         ledger = self.context.ledger
         min_clock_E = ledger.min_clock_E(index_E)
         lr = self.context.lr(min(min_clock_E)) if index_E else 0.0
-        columns = (index_E, mark_E, version_E, min_clock_E)
+        columns = (index_E, view_version_E, version_E, min_clock_E)
         self.context.actions.append(AnswerPull(to, id, clock, *columns, lr, self.context.lr_multiplier()))
 
     def read(self, to: PeerId, read: Read) -> None:

@@ -102,12 +102,12 @@ class Shard:
             Leave: self._leave,
         }
         self._controller_handlers: dict[type[Any], Callable[[Any], None]] = {
-            WorkerLost: self._lost,
+            WorkerLost: self._on_worker_lost,
             PlaceSlices: self._place,
             CheckpointCut: self.checkpoint.begin,
             CommittedByAll: self._committed_by_all,
             LrChange: self._set_lr,
-            WorkerIdle: self._set_blocked,
+            WorkerIdle: self._on_worker_idle,
         }
 
     @property
@@ -128,8 +128,8 @@ class Shard:
         self.slices.resume_state = state
         for member, clock in zip(self.members, state.clock_W, strict=False):
             member.clock = clock
-        for rate in state.lr_changes:
-            self.context.record(rate)
+        for change in state.lr_changes:
+            self.context.record(change)
 
     def take_over(self, pending: Collection[PendingPushes]) -> None:
         """Rebuild worker states from the ledger after a failover, and requeue the pushes that will not be resent.
@@ -266,7 +266,7 @@ class Shard:
 
     # ---- controller messages ----
 
-    def _lost(self, lost: WorkerLost) -> None:
+    def _on_worker_lost(self, lost: WorkerLost) -> None:
         self.context.current_worker = lost.worker
         self.membership.on_lost(lost)
         self._mark_dirty()
@@ -283,14 +283,14 @@ class Shard:
             oldest = self.gate.oldest_retained_clock = max(self.gate.oldest_retained_clock, message.clock)
             self.context.actions.append(PruneVersions(self.rounds.version_E(self.slices.all_S, oldest)))
 
-    def _set_lr(self, rate: LrChange) -> None:
-        self.context.record(LrChanged(rate.lr, rate.at_clock))
-        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, rate.order)))
+    def _set_lr(self, change: LrChange) -> None:
+        self.context.record(LrChanged(change.lr, change.at_clock))
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, change.order)))
 
-    def _set_blocked(self, rest: WorkerIdle) -> None:
-        self.membership.ensure_rank(rest.worker)
-        self.committer.set_blocked(rest.worker, rest.is_idle)
-        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, rest.order)))
+    def _on_worker_idle(self, notice: WorkerIdle) -> None:
+        self.membership.ensure_rank(notice.worker)
+        self.committer.set_blocked(notice.worker, notice.is_idle)
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, notice.order)))
         self._mark_dirty()
 
     # ---- pushes and ticks -------------------------------------------------------------------------------------------
@@ -351,9 +351,9 @@ class Shard:
         if self.ledger.done_W[message.worker]:
             self.context.send(message.worker, LeaveDone(message.incarnation))
 
-    def _resend_results(self, ask: PushStatusRequest) -> None:
-        worker, gaps, results = ask.worker, list[tuple[int, int]](), list[tuple[int, int, int, int]]()
-        for index, seq in zip(self.slices.local_indices(ask.slice_E), ask.seq_E, strict=True):
+    def _resend_results(self, request: PushStatusRequest) -> None:
+        worker, gaps, results = request.worker, list[tuple[int, int]](), list[tuple[int, int, int, int]]()
+        for index, seq in zip(self.slices.local_indices(request.slice_E), request.seq_E, strict=True):
             last = self.committer.admitted_WS[worker][index]
             if seq > last:
                 gaps.append((index, last))

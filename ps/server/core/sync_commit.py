@@ -186,10 +186,7 @@ class SyncCommitter:
         return [max(round_ * self.clocks - shift, 0) for round_, shift in zip(round_S, self.shift_S, strict=True)]
 
     def _last_exchange_S(self, round_S: list[int]) -> list[int]:
-        """Return, per slice, the clock of the last exchange within the given round.
-
-        The next exchange ends the round.
-        """
+        """Return, per slice, the clock of the last exchange before the one that ends the given round."""
         begin = self.clocks - self.clocks // self.model.cadence.fragments
         return [round_ * self.clocks + begin - shift for round_, shift in zip(round_S, self.shift_S, strict=True)]
 

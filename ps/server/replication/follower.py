@@ -88,9 +88,7 @@ class Follower:
         self.values.prune_versions(version_S)
 
     def uncommitted_pushes(self) -> list[tuple[PendingPushes, dict[tuple[int, int, int], Frame]]]:
-        """Return the stored pushes that are still uncommitted, with frames keyed by (worker, slice, sequence
-        number).
-        """
+        """Return the stored pushes that are still uncommitted, with frames keyed by (worker, slice, seq)."""
         result = []
         for pending, frames in self.pending.values():
             pairs = zip(pending.pushes, frames, strict=True)

@@ -76,10 +76,10 @@ class ReplicationSender:
 
     def begin(self, ledger: Ledger, optimizer_spec: str, pending: Sequence[tuple[PendingPushes, list[Frame]]]) -> None:
         """Start the initial sync by sending the ledger, the uncommitted pushes and the first slices."""
-        rates = [(change.lr, change.at_clock) for change in ledger.rates]
+        lr_changes = [(change.lr, change.at_clock) for change in ledger.rates]
         ahead = [(*key, clocks) for key, clocks in ledger.ahead.items()]
         slices = [_encode_slice(item) for item in self._values.slices]
-        self._send("ledger", [ledger.planned_workers, rates, ahead, optimizer_spec, slices], ledger.arrays())
+        self._send("ledger", [ledger.planned_workers, lr_changes, ahead, optimizer_spec, slices], ledger.arrays())
         for pushes, frames in pending:
             self.store_pending(pushes, frames)
         self.continue_sync()
@@ -207,9 +207,7 @@ class ReplicationReceiver:
         return SyncRequest(self._shard, self._replica_id, self._seen)
 
     def receive(self, message: ReplicationEntry, buffers: Sequence[Array]) -> ReplicationAck | SyncRequest:
-        """Apply a stream message and return its acknowledgment, or a request for a full sync if messages are
-        missing.
-        """
+        """Apply a stream message and return its acknowledgment, or a request for a full sync after a gap."""
         self._seen = max(self._seen, message.stream)
         first = message.position == 1 and message.stream > self._stream
         if not first and (message.stream != self._stream or message.position != self.position + 1):
@@ -240,7 +238,7 @@ class ReplicationReceiver:
                 self.follower.prune_versions(meta[0])
 
     def _restore_follower(self, meta: list[Any], arrays: Sequence[Array]) -> Follower:
-        planned, rates, ahead, optimizer_spec, encoded = meta
+        planned, lr_changes, ahead, optimizer_spec, encoded = meta
         follower = self._make_follower()
         if optimizer_spec:
             follower.values.optimizer = optimizer(optimizer_spec)
@@ -248,7 +246,7 @@ class ReplicationReceiver:
         follower.ledger.restore(
             planned,
             arrays,
-            [LrChanged(lr, clock) for lr, clock in rates],
+            [LrChanged(lr, clock) for lr, clock in lr_changes],
             {(worker, index): list(clocks) for worker, index, clocks in ahead},
         )
         return follower
@@ -257,10 +255,10 @@ class ReplicationReceiver:
         kind, fields, encoded, payloads, frame_headers, state_headers = meta
         rest = iter(arrays[payloads:])
         frames = list(_read_frames(frame_headers, rest))
-        pieces = [({name: next(rest) for name in names}, metadata) for names, metadata in state_headers]
+        states = [({name: next(rest) for name in names}, metadata) for names, metadata in state_headers]
         record: Record = wire_fields.unpack_fields(RECORD_TYPES[kind], fields)
         follower.feed(
-            record, arrays[:payloads], [_decode_slice(description) for description in encoded], frames, pieces
+            record, arrays[:payloads], [_decode_slice(description) for description in encoded], frames, states
         )
 
 

@@ -1,6 +1,4 @@
-"""Step descriptors: when every worker has a commit's factored gradients, pulls describe the step instead of its
-result.
-"""
+"""Step descriptors: pull replies that let workers recompute an update from broadcast factors."""
 
 from __future__ import annotations
 

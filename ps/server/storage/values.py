@@ -1,7 +1,7 @@
 """A shard's arrays: parameter values, optimizer state and retained versions, with copy-on-write updates.
 
 A commit updates a slice in place only if there is no other reference to it. Otherwise it writes to a pool buffer, and
-the old buffer returns to the pool when its last holder (a reply, retained version, page or checkpoint) releases it.
+the old buffer returns to the pool when its last holder (reply, retained version, recording or checkpoint) releases it.
 Pool buffers stay mapped, because faulting in fresh pages costs ten times as much as a copy.
 """
 
@@ -143,18 +143,18 @@ class ParameterStore:
         if is_passthrough and frames[0].codec == RAW:  # the combined gradient equals the single frame
             self.step(commit, frames[0].data)
             return [frames[0].data]
-        notes: list[Frame] = []
+        overrides: list[Frame] = []
         if not OVERRIDE_IDS.isdisjoint([frame.codec for frame in frames]):
             override_pushes = [
                 pair for pair in zip(commit.contributions, frames, strict=True) if pair[1].codec in OVERRIDE_IDS
             ]
-            # the lowest rank comes last
-            notes = [frame for _, frame in sorted(override_pushes, key=lambda pair: -pair[0].worker)]
+            # overrides apply in order, so the lowest rank comes last and wins
+            overrides = [frame for _, frame in sorted(override_pushes, key=lambda pair: -pair[0].worker)]
             frames = [frame for frame in frames if frame.codec not in OVERRIDE_IDS]
         if not frames:
-            self.step(commit, overrides=notes)
+            self.step(commit, overrides=overrides)
             return []
-        return self._commit_mean(commit, frames, notes, takes_sum)
+        return self._commit_mean(commit, frames, overrides, takes_sum)
 
     def _commit_mean(
         self, commit: Commit, frames: Sequence[Frame], overrides: Sequence[Frame], takes_sum: bool
@@ -201,8 +201,8 @@ class ParameterStore:
         if self.clip_value is not None:
             # not in place: this may be the worker's shared memory
             grad = np.clip(grad, -self.clip_value, self.clip_value)
-        rate = commit.lr * self.slices[commit.slice].options.lr_scale
-        bucket.step(self.optimizer, key_U, grad, Step(rate, 0.0, commit.number, commit.staleness))
+        lr = commit.lr * self.slices[commit.slice].options.lr_scale
+        bucket.step(self.optimizer, key_U, grad, Step(lr, 0.0, commit.number, commit.staleness))
 
     def _weights(self, commit: Commit, takes_sum: bool) -> tuple[list[float], bool]:
         """Return the weights of a commit's gradients, and whether to use their sum without normalizing it."""
@@ -269,8 +269,8 @@ class ParameterStore:
         for override in overrides:
             if override.codec == OPTIMIZER_OVERRIDE:
                 groups = self._param_groups(index, commit.number - (grad_N is not None))
-                for targets, rule in decode_overrides(self.slices[index], override.data):
-                    groups.set_override(targets, rule, self.optimizer, self.state[index])
+                for targets, setting in decode_overrides(self.slices[index], override.data):
+                    groups.set_override(targets, setting, self.optimizer, self.state[index])
         if is_written:
             self._write(
                 index,

@@ -54,7 +54,7 @@ class PushEntry:
 
     id: int
     clock: Clock
-    series: int  # see `priority_of`
+    series: int  # pushes of one series cover disjoint slices and may be reordered; see `send_priority`
     weight: float
     open: dict[int, tuple[int, int]]  # slice -> (sequence number, base version), until its result is final
     ids_by_shard: dict[int, list[int]]  # shard -> the slices of this push that it owns

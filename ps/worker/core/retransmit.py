@@ -9,7 +9,7 @@ from typing import Any, TypeAlias
 from ps.buffers import InFlightCounter
 
 BACKOFF_MAX = 5  # the delay grows from resend_s * 2^0 to resend_s * 2^5
-INIT = -1
+INIT = -1  # stands in for the push id in the key of an Init message
 
 Key: TypeAlias = tuple[Any, ...]  # (kind, shard, ...); for payloads, the last element is a push id or INIT
 
@@ -35,20 +35,20 @@ class RetransmitTimers:
 
     def record_send(self, key: Key, now: float) -> None:
         """Record that a message was sent, and schedule its retransmission with backoff."""
-        due = self._timers.get(key)
-        if due is None:
-            due = self._timers[key] = RetransmitTimer(now)
-        due.at = at = now + self.resend_s * (1 << min(due.tries, BACKOFF_MAX))
-        due.tries += 1
-        due.sent, due.held_s = now, 0.0
+        timer = self._timers.get(key)
+        if timer is None:
+            timer = self._timers[key] = RetransmitTimer(now)
+        timer.at = at = now + self.resend_s * (1 << min(timer.tries, BACKOFF_MAX))
+        timer.tries += 1
+        timer.sent, timer.held_s = now, 0.0
         if at < self.earliest:
             self.earliest = at
 
     def postpone(self, key: Key, now: float) -> None:
         """Postpone a retransmission because part of the message was just sent or acknowledged."""
-        due = self._timers.get(key)
-        if due is not None:
-            due.at = max(due.at, now + self.resend_s)
+        timer = self._timers.get(key)
+        if timer is not None:
+            timer.at = max(timer.at, now + self.resend_s)
 
     def expire(self, key: Key, now: float) -> None:
         """Make a message that is known to be lost due immediately."""

@@ -52,10 +52,7 @@ class GradientAccumulator:
         return weight_M
 
     def mean(self, out_N: Float) -> None:
-        """Write each member's gradient sum divided by its mean weight to `out_N`.
-
-        Members without a push stay finite.
-        """
+        """Write each member's gradient sum divided by its mean weight to `out_N`, or zeros if it was not pushed."""
         assert self.total_N is not None
         weight_M = self.weight_M
         kernels.divide(self.total_N, weight_M.max(), out_N)

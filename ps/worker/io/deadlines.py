@@ -81,9 +81,7 @@ class WaitDeadline:
         self._deadline = min(now + waited_s, self._hard_deadline)  # warn with exponential backoff
 
     def _poll(self, now: float) -> None:
-        """Report the blocking worker to the controller if a fresh reply identified one, then query the servers
-        again.
-        """
+        """Tell the controller which worker blocks this one, if a fresh reply names one, and retry pending pulls."""
         worker = self._worker
         description, blocker = self._stalls.diagnose(self._describe)
         is_blocked = blocker not in (NO_WORKER, worker.rank) and worker.status_replies > self._replies_at_poll

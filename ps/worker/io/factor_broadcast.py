@@ -24,17 +24,14 @@ from ps.types import Array, Float, PeerId, WorkerId, worker_peer
 from ps.worker.core.actions import PushEntry
 from ps.worker.encoding.encoder import index_shared_buffers
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 
 CLOCK_WINDOW = 2  # factors are retained within this many clocks of the worker's own
 Key: TypeAlias = tuple[int, int, int, int]  # (slice, worker, broadcast tag, sequence number)
 
 
 class DeferredReply(NamedTuple):
-    """A pull reply that is deferred until its factors arrive.
-
-    At time `until`, the full values are requested instead.
-    """
+    """A pull reply that waits for its factors. At time `until`, the full values are requested instead."""
 
     until: float
     shard: int
@@ -56,9 +53,9 @@ class FactorBroadcast:
             counter("factor_bytes", direction=direction) for direction in ("sent", "received")
         )
         worker.features.enable(
-            Feature(
+            FeatureHooks(
                 from_controller={PeerStarted: self._on_peer_started, PeerEnded: self._on_peer_ended},
-                from_servers={PullReply: self._on_values},
+                from_servers={PullReply: self._on_pull_reply},
                 from_workers={PeerFactors: self._on_factors},
                 timer=self,
             )
@@ -75,7 +72,7 @@ class FactorBroadcast:
     def _on_peer_ended(self, sender: PeerId, body: PeerEnded, buffers: Sequence[Array]) -> None:
         self._peers.discard(int(body.worker))
 
-    def _on_values(self, sender: PeerId, body: PullReply, buffers: Sequence[Array]) -> None:
+    def _on_pull_reply(self, sender: PeerId, body: PullReply, buffers: Sequence[Array]) -> None:
         self._deliver_ready(self._worker.shard_by_peer[sender], body, buffers)
 
     def _on_factors(self, sender: PeerId, body: PeerFactors, buffers: Sequence[Array]) -> None:
@@ -172,8 +169,8 @@ class FactorBroadcast:
         arrays.codecs.mean(item, self._find_frames(slice_id, summands), weights, total, grad.array)
         if (limit := worker.config.clip_value) is not None:
             np.clip(grad.array, -limit, limit, out=grad.array)
-        rule = OptimizerOverride(spec, step.lr).optimizer if spec else worker.optimizer
-        rule.update(view_N, grad.array, arrays.optimizer_state.get(slice_id, ()), view_N, step)
+        optimizer = OptimizerOverride(spec, step.lr).optimizer if spec else worker.optimizer
+        optimizer.update(view_N, grad.array, arrays.optimizer_state.get(slice_id, ()), view_N, step)
         grad.release()
         return view_N
 

@@ -23,7 +23,7 @@ class Timer(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Feature:
+class FeatureHooks:
     """The callbacks of one optional feature. A handler replaces the default handling of its message type.
 
     Attributes:
@@ -51,7 +51,7 @@ class FeatureRegistry:
         self.timers: list[Timer] = []
         self.before_wait: list[Callable[[], None]] = []
 
-    def enable(self, feature: Feature) -> None:
+    def enable(self, feature: FeatureHooks) -> None:
         """Register a feature's callbacks. No two features may handle the same message type from the same source."""
         for table, handlers in self._tables(feature):
             assert table.keys().isdisjoint(handlers), f"already handled: {table.keys() & handlers.keys()}"
@@ -61,7 +61,7 @@ class FeatureRegistry:
         if feature.before_wait is not None:
             self.before_wait.append(feature.before_wait)
 
-    def disable(self, feature: Feature) -> None:
+    def disable(self, feature: FeatureHooks) -> None:
         """Remove the callbacks of an enabled feature."""
         for table, handlers in self._tables(feature):
             for message_type in handlers:
@@ -71,7 +71,7 @@ class FeatureRegistry:
         if feature.before_wait is not None:
             self.before_wait.remove(feature.before_wait)
 
-    def _tables(self, feature: Feature) -> list[tuple[dict[type[Any], Handler], Mapping[type[Any], Handler]]]:
+    def _tables(self, feature: FeatureHooks) -> list[tuple[dict[type[Any], Handler], Mapping[type[Any], Handler]]]:
         return [
             (self.from_controller, feature.from_controller),
             (self.from_servers, feature.from_servers),

@@ -23,7 +23,7 @@ from ps.messages import P2PAck, P2PMessage, PeerEnded, PeerStarted, PeerStatusRe
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId, worker_peer
 from ps.worker.core.retransmit import RetransmitTimers
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 
 log = logging.getLogger("ps")
 
@@ -53,7 +53,7 @@ class Mailboxes:
         self.incarnations: dict[int, int] = {}  # rank -> incarnation
         self.ended_peers: dict[int, PeerEnded] = {}  # peers that have ended, by rank
         self.is_broken = False  # a stage of this pipeline has failed permanently
-        self.sender_of: dict[str, int] = {}  # box -> rank
+        self.sender_of: dict[str, int] = {}  # mailbox -> rank
         self.unconsumed_bytes: Counter[int] = Counter()  # rank -> bytes sent that its script has not consumed
         self._sent: dict[int, dict[Key, OutgoingMessage]] = {}  # by rank
         self._inbox: dict[Key, Array] = {}
@@ -64,7 +64,7 @@ class Mailboxes:
         self._resends = RetransmitTimers(worker.config.resend_s)
         self._is_finished = False  # this worker will never need a message again
         worker.features.enable(
-            Feature(
+            FeatureHooks(
                 from_controller={PeerStarted: self._on_peer_started, PeerEnded: self._on_peer_ended},
                 from_workers={P2PMessage: self._on_message, P2PAck: self._on_message},
                 timer=self,
@@ -260,7 +260,7 @@ class Mailboxes:
         sent = self._sent.get(rank, {})
         if (outgoing := sent.get(key)) is not None:
             outgoing.has_arrived = True
-            self._resends.cancel(("mail", rank, id(outgoing)))
+            self._resends.cancel(("p2p", rank, id(outgoing)))
             if ack.taken:
                 self._mark_consumed(rank, outgoing)
         for key, outgoing in list(sent.items()):
@@ -277,7 +277,7 @@ class Mailboxes:
 
     def _send(self, to: int, outgoing: OutgoingMessage) -> None:
         worker, pool = self._worker, self._worker.arrays.pool
-        self._resends.record_send(("mail", to, id(outgoing)), worker.driver.now())
+        self._resends.record_send(("p2p", to, id(outgoing)), worker.driver.now())
         in_transport, key = self._resends.in_transport, (id(outgoing), to)
         in_transport.begin(key)
         data = outgoing.data.hold()

@@ -83,7 +83,7 @@ class PayloadTransfer:
     def _pack(self, entry: PushEntry, slice_ids: list[int], get_gradient: GradientSource) -> list[EncodedFrame]:
         """Encode the given slices, apply their gradients to the cache, and retain the frames until they are settled."""
         worker, arrays, traces, packed = self._worker, self._arrays, self._worker.metrics.traces, []
-        rate, frames = worker.effective_lr, arrays.frames.setdefault(entry.id, {})
+        lr, frames = worker.effective_lr, arrays.frames.setdefault(entry.id, {})
         for slice_id in slice_ids:
             started_at = worker.driver.now() if traces else 0.0
             payload = get_gradient(slice_id)
@@ -91,7 +91,7 @@ class PayloadTransfer:
                 if self._updates_cache:
                     self.step_cache(slice_id, payload)
                 payload = arrays.encoder.pack(
-                    slice_id, payload, entry.clock, rate * arrays.lr_multipliers.get(slice_id, 1.0)
+                    slice_id, payload, entry.clock, lr * arrays.lr_multipliers.get(slice_id, 1.0)
                 )
             frames[slice_id] = payload
             packed.append(payload)
@@ -101,9 +101,7 @@ class PayloadTransfer:
         return packed
 
     def _encode_skipped(self, entry: PushEntry, get_gradient: GradientSource) -> None:
-        """Encode and discard the slices that an earlier incarnation pushed, so that their codec state still
-        advances.
-        """
+        """Encode and discard the slices that an earlier incarnation pushed, to advance their codec state."""
         encoder, lr_multipliers = self._arrays.encoder, self._arrays.lr_multipliers
         for slice_id in entry.skipped:
             if encoder.encodes(slice_id, entry.clock) and self._cadence.elastic is None:
@@ -117,12 +115,12 @@ class PayloadTransfer:
     def step_cache(self, slice_id: int, grad: Buffer | PartialGradient) -> None:
         """Apply this worker's gradient to its cache, so that cached pulls reflect it until new values arrive."""
         arrays, cadence, worker = self._arrays, self._cadence, self._worker
-        rule = worker.optimizer if cadence.follows else PLAIN_SGD
-        if not (arrays.has_cache and rule.adds_up):
+        optimizer = worker.optimizer if cadence.follows else PLAIN_SGD
+        if not (arrays.has_cache and optimizer.adds_up):
             return
-        rate = self._session.lr if cadence.follows else worker.effective_lr
+        lr = self._session.lr if cadence.follows else worker.effective_lr
         grad_N, indices = (grad.values.array, grad.indices) if isinstance(grad, PartialGradient) else (grad.array, None)
-        arrays.step(slice_id, grad_N, rule, rate if cadence.local_lr is None else cadence.local_lr, indices)
+        arrays.step(slice_id, grad_N, optimizer, lr if cadence.local_lr is None else cadence.local_lr, indices)
 
     def send_pull(self, send: SendToShard) -> None:
         """Send a pull request together with the keys of any embedding-table rows that it needs."""

@@ -96,9 +96,7 @@ class StallReporter:
         return f"register: registration {number} is waiting for {self.describe_blocker(self.worker.blocker)}"
 
     def describe_pushes(self) -> str:
-        """Describe up to three pushes that lack a final result, or else the servers that have not acknowledged a
-        tick.
-        """
+        """Describe up to three pushes without a final result, or else the servers with an unacknowledged tick."""
         descriptions = []
         for entry in list(self.worker.session.pushes.values())[:3]:
             slice_id, (seq, _) = next(iter(entry.open.items()))

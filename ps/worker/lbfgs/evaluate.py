@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from ps.messages import GradientsAck, MinimizeResult, PointReply, WorkItem, WorkRequest, WorkResult
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 from ps.worker.lbfgs.exchange import NamedArrays, PointExchange
 from ps.worker.runtime import Worker
 
@@ -33,10 +33,10 @@ class LbfgsEvaluator:
         timeout_s: Timeout for each individual wait.
     """
 
-    def __init__(self, worker: Worker, plan: LbfgsSettings, compute: Compute, timeout_s: float) -> None:
-        self._worker, self._plan, self._compute, self._timeout_s = worker, plan, compute, timeout_s
+    def __init__(self, worker: Worker, settings: LbfgsSettings, compute: Compute, timeout_s: float) -> None:
+        self._worker, self._settings, self._compute, self._timeout_s = worker, settings, compute, timeout_s
         self._exchange = PointExchange(worker, timeout_s)
-        self._request_id = 0  # of the latest work request
+        self._request_id = 0  # id of the latest work request
         self._reply: WorkItem | MinimizeResult | None = None  # reply to the latest work request
         self._pending_result: WorkResult | None = None  # reported once all shards have the gradients
         self._superseded: GradientsAck | None = None  # the last assigned work item that another worker finished first
@@ -44,7 +44,7 @@ class LbfgsEvaluator:
     def run(self) -> tuple[MinimizeResult, NamedArrays] | None:
         """Evaluate work items until the solver ends. Return its result and parameters, or None if asked to leave."""
         self._worker.blocker = None  # discard any status left over from a barrier
-        feature = Feature(
+        feature = FeatureHooks(
             from_controller={
                 WorkItem: self._on_reply,
                 MinimizeResult: self._on_reply,
@@ -88,9 +88,9 @@ class LbfgsEvaluator:
         self._send_request(waits=False)
 
     def _send_request(self, waits: bool) -> None:
-        worker, plan = self._worker, self._plan
+        worker, settings = self._worker, self._settings
         sender = WorkerId(worker.rank), worker.incarnation, Clock(worker.session.clock)
-        worker.post(CONTROLLER, WorkRequest(*sender, **plan._asdict(), number=self._request_id, waits=waits))
+        worker.post(CONTROLLER, WorkRequest(*sender, **settings._asdict(), number=self._request_id, waits=waits))
 
     def _await_reply(self) -> WorkItem | MinimizeResult | None:
         """Wait for the reply to the latest work request. Return None if this worker was asked to leave."""

@@ -14,7 +14,7 @@ from ps.transport.base import Message
 from ps.types import Array, PeerId, server_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 
 SIZES = (1 << 10, 1 << 20)  # probe sizes in bytes; subtracting their round-trip times cancels the latency
 TRIES = 3  # per size; the minimum is used, because interference only adds time
@@ -68,7 +68,7 @@ def _round_trip_s(worker: EventLoop, size: int, timeout_s: float) -> float:
         if body.id in sent_at:  # otherwise it belongs to an earlier measurement
             round_trips_s.append(worker.driver.now() - sent_at[body.id])
 
-    feature = Feature(from_servers={Probe: on_echo})
+    feature = FeatureHooks(from_servers={Probe: on_echo})
     worker.features.enable(feature)
     try:
         send_probe()

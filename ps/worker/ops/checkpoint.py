@@ -13,7 +13,7 @@ from ps.checkpoint.writer import CheckpointWriter
 from ps.messages import CaptureState, StateCaptured
 from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 
 DATA_POSITION_KEY = "ps.data_place"  # the only state entry that a newly added rank inherits
 POLL_S = 0.05  # polling interval while waiting for writes at shutdown
@@ -27,7 +27,7 @@ class WorkerCheckpointer:
         self._active: CaptureState | None = None
         self._request: CaptureState | None = None  # received, but not yet started
         if writer is not None:
-            worker.features.enable(Feature(from_controller={CaptureState: self._on_request}))
+            worker.features.enable(FeatureHooks(from_controller={CaptureState: self._on_request}))
 
     def _on_request(self, sender: PeerId, body: CaptureState, buffers: Sequence[Array]) -> None:
         self._request = body
@@ -49,9 +49,7 @@ class WorkerCheckpointer:
 
     @property
     def is_due(self) -> bool:
-        """Whether to capture state now: the requested clock has been reached, and the current one has been sent to the
-        servers.
-        """
+        """Whether to capture state now: the requested clock is reached, and the last tick was sent to the servers."""
         session, request = self._worker.session, self._request
         return (
             request is not None and session.clock == session.reported_clock and session.clock >= max(request.clock, 1)

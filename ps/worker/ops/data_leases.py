@@ -13,7 +13,7 @@ from ps.intervals import Span, Spans, difference, union
 from ps.messages import RATE_MAX, LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 from ps.worker.io.reports import REPORT_S
 
 UNREACHABLE = 1 << 40  # a clock or version larger than any run reaches
@@ -27,7 +27,7 @@ def enable_leases(worker: EventLoop, leases_by_dataset: Mapping[str, DatasetLeas
         if body.data in leases_by_dataset:
             leases_by_dataset[body.data].on_reply(body)
 
-    worker.features.enable(Feature(from_controller={LeaseGranted: on_reply, LeaseDeferred: on_reply}))
+    worker.features.enable(FeatureHooks(from_controller={LeaseGranted: on_reply, LeaseDeferred: on_reply}))
 
 
 class DatasetLeases:
@@ -42,7 +42,7 @@ class DatasetLeases:
     def __init__(
         self, worker: EventLoop, idle_clock: Callable[[float], None], data: str, examples: int, epochs: int, size: int
     ) -> None:
-        self._worker, self._close_idle = worker, idle_clock
+        self._worker, self._tick_without_push = worker, idle_clock
         self.data, self.examples, self.epochs, self.size = data, examples, epochs, size
         self.until = 0  # once the data is exhausted, the clock at which every worker ends
         self.pace = self.share = 1.0  # throughput relative to the mean and to the fastest worker
@@ -198,7 +198,7 @@ class DatasetLeases:
     def _idle_clock(self, timeout_s: float) -> None:
         """Finish exactly one clock without skipping to the next exchange, because the controller counts idle clocks."""
         self._worker.session.steps = self._worker.session.cadence.stretch
-        self._close_idle(timeout_s)
+        self._tick_without_push(timeout_s)
 
     @property
     def _others_wait(self) -> bool:

@@ -63,9 +63,7 @@ class LoopChecker:
             )
 
     def check_window(self, is_full: bool) -> None:
-        """Raise ConfigError if the push window is full, because the push would wait forever for the script's own
-        tick.
-        """
+        """Raise ConfigError if the push window is full, because only the script's own tick could free it."""
         if is_full:
             raise ConfigError(
                 f"push: Too many pushes without client.tick() ({self._pushes} in clock {self._worker.session.clock}). "

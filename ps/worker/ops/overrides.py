@@ -28,19 +28,19 @@ class OverrideQueue:
         self.lr_multiplier = 1.0  # the last overridden learning rate, relative to the run's
         # parameters with an optimizer override, which are trained even if frozen
         self.overridden_names: set[str] = set()
-        self._rules: dict[int, list[OptimizerOverride | None]] = {}  # by slice: the latest override of each member
+        self._overrides: dict[int, list[OptimizerOverride | None]] = {}  # by slice: the latest override of each member
         self._unsent: dict[int, set[int]] = {}  # by slice: members whose override has not been sent
         self._written: dict[int, Float] = {}  # by slice: unsent values, with NaN for unchanged elements
 
-    def set_optimizer(self, names: list[str], rule: OptimizerOverride) -> None:
+    def set_optimizer(self, names: list[str], override: OptimizerOverride) -> None:
         """Queue an optimizer override for the named parameters, effective from the next gradient.
 
         Raises:
             ConfigError: The servers would reject the optimizer.
         """
         keyspace, run_optimizer = self._worker.keyspace, self._worker.config.rule()
-        rule.optimizer  # noqa: B018
-        self.lr_multiplier, self._worker.has_overrides = rule.lr / run_optimizer.lr, True
+        override.optimizer  # noqa: B018 (parses and validates the spec)
+        self.lr_multiplier, self._worker.has_overrides = override.lr / run_optimizer.lr, True
         self.overridden_names.update(names)
         touched = set()
         for name in names:
@@ -48,18 +48,18 @@ class OverrideQueue:
             for slice_id in keyspace.slices_of[name]:
                 pieces = keyspace.slices[slice_id].pieces
                 member = bisect_left(pieces, index, key=lambda piece: piece.parameter)
-                self._rules.setdefault(slice_id, [None] * len(pieces))[member] = rule
+                self._overrides.setdefault(slice_id, [None] * len(pieces))[member] = override
                 self._unsent.setdefault(slice_id, set()).add(member)
                 touched.add(slice_id)
         for slice_id in touched:
-            first = self._rules[slice_id][0]
+            first = self._overrides[slice_id][0]
             self._worker.arrays.lr_multipliers[slice_id] = 1.0 if first is None else first.lr / run_optimizer.lr
         if self._worker.session.updates_cache:  # pulls are served from a locally updated cache
             self._worker.session.updates_cache = all(self._is_plain_sgd(slice_id) for slice_id in touched)
 
     def _is_plain_sgd(self, slice_id: int) -> bool:
         """Return whether the whole slice uses plain SGD at one learning rate, which the cache can reproduce exactly."""
-        first, *others = dict.fromkeys(self._rules[slice_id])
+        first, *others = dict.fromkeys(self._overrides[slice_id])
         return not others and first is not None and first.optimizer == Sgd(first.optimizer.lr)
 
     def write(self, values: Mapping[str, Array]) -> None:
@@ -105,8 +105,8 @@ class OverrideQueue:
         )
 
     def _frame(self, slice_id: int, members: Iterable[int]) -> UInt8:
-        rules = self._rules[slice_id]
-        return encode_overrides([rule if member in members else None for member, rule in enumerate(rules)])
+        overrides = self._overrides[slice_id]
+        return encode_overrides([override if member in members else None for member, override in enumerate(overrides)])
 
     def _push(self, codec: int, frames: Mapping[int, Array]) -> None:
         worker = self._worker

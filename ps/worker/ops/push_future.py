@@ -57,8 +57,12 @@ class PushFuture:
         held: Mapping[int, PendingBundle] = {},
         local: Verdict | None = None,
     ) -> None:
-        """Track the sent part of a push (`handle`) and its buffered bundles (`held`), or an unsent push's result
-        (`local`).
+        """Track one push.
+
+        Args:
+            handle: The slices that were sent.
+            held: Bundles, by slice, that are buffered until their other members are pushed.
+            local: The result of a push that was accumulated or dropped instead of sent.
         """
         self._worker, self._pusher, self._clock = worker, pusher, clock
         self._handle, self._held, self._local = handle, held, local

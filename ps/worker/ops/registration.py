@@ -30,7 +30,7 @@ from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.core.progress import can_reproduce_updates
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import Feature
+from ps.worker.io.features import FeatureHooks
 from ps.worker.ops.bandwidth_probe import ensure_bandwidth
 
 REGISTRATION_BYTES_MAX = 48 << 20  # leaves room for the placement data within the 64 MiB header limit
@@ -47,7 +47,7 @@ class Registrar:
         # parameters of the other pipeline stages, by registration number
         self._other_stages: dict[int, PlaceSlices] = {}
         if worker.config.parts > 1:
-            worker.features.enable(Feature(from_controller={PlaceSlices: self._on_placement}))
+            worker.features.enable(FeatureHooks(from_controller={PlaceSlices: self._on_placement}))
 
     def _on_placement(self, sender: PeerId, body: PlaceSlices, buffers: Sequence[Array]) -> None:
         self._other_stages[body.batch] = body

@@ -39,9 +39,8 @@ class StepTimer:
 
     def slow_down(self, elapsed_s: float) -> None:
         """Sleep for the extra time that an emulated straggler would need for work that took `elapsed_s`."""
-        if delay_s := elapsed_s * (
-            self._slowdowns.of(self._worker.rank, self._worker.size, self._worker.session.clock) - 1
-        ):
+        factor = self._slowdowns.of(self._worker.rank, self._worker.size, self._worker.session.clock)
+        if delay_s := elapsed_s * (factor - 1):
             self._worker.driver.spend(delay_s)
 
     def _target_s(self, elapsed_s: float, clock: int) -> float:

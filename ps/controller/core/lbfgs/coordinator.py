@@ -65,10 +65,7 @@ class LbfgsCoordinator:
             self._context.post(worker_peer(rank), self._context.waiting_for(other, message.number))
 
     def _start_or_validate(self, message: WorkRequest) -> str:
-        """Start a call on the first request of a clock.
-
-        Return an error if a request does not match the current call.
-        """
+        """Start a call on a clock's first request. Return an error if a later request does not match it."""
         call = self._call
         if not (message.examples and 0 < message.memory <= MEMORY_MAX):
             got = f"{message.examples} and {message.memory}"

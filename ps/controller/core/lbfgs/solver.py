@@ -41,7 +41,7 @@ class LbfgsSolver:
 
     Args:
         steps: Maximum number of steps.
-        memory: Number of correction pairs to keep.
+        memory: Number of curvature pairs to keep.
         tolerance: Stop when the gradient's 2-norm is at most this.
     """
 
@@ -101,7 +101,7 @@ class LbfgsSolver:
         return total / self._examples
 
     def _accept(self, loss: float) -> SolverSteps[None]:
-        """Accept the trial point and compute its correction pair."""
+        """Accept the trial point and compute its curvature pair."""
         self.loss, self.steps, (s, y) = loss, self.steps + 1, self._history.next_pair
         step = Term(s, 1.0, POINT), Term(s, -1.0, BEST), Term(BEST, 1.0, POINT)
         change = Term(y, 1 / self._examples, SUM), Term(y, -1.0, GRADIENT)

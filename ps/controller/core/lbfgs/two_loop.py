@@ -16,7 +16,7 @@ Pairs = tuple[tuple[int, int], ...]
 
 
 class History:
-    """The dot products among the gradient and the latest correction pairs (step s, gradient change y)."""
+    """The dot products among the gradient and the latest curvature pairs (step s, gradient change y)."""
 
     def __init__(self, memory: int) -> None:
         self._memory = memory
@@ -29,11 +29,11 @@ class History:
 
     @property
     def next_pair(self) -> tuple[int, int]:
-        """The vector ids in which to store the next correction pair."""
+        """The vector ids in which to store the next curvature pair."""
         return self._free[0]
 
     def clear(self) -> None:
-        """Discard all correction pairs."""
+        """Discard all curvature pairs."""
         self._free.extend(self._pairs)
         self._pairs.clear()
 
@@ -44,7 +44,7 @@ class History:
         return *among, *((a, b) for a in new for b in old)
 
     def update(self, pairs: Pairs, dots: Iterable[float]) -> None:
-        """Store dot products, and add the new correction pair to the history if its curvature is positive."""
+        """Store dot products, and add the new curvature pair to the history if its curvature is positive."""
         self._dots.update({(min(pair), max(pair)): dot for pair, dot in zip(pairs, dots, strict=True)})
         s, y = self.next_pair
         if (y, y) in pairs and self.dot(s, y) > CURVATURE_MIN * self.dot(y, y):
