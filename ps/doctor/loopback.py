@@ -89,9 +89,14 @@ def check_shared_memory() -> Iterator[Finding]:
         return
     with closing(region):
         args = str(os.getpid()), str(region.fd), region.token.hex()
-        result = subprocess.run(
-            [sys.executable, "-c", SHM_READER_SCRIPT, *args], capture_output=True, timeout=WAIT_S, check=False
-        )
+        try:
+            result = subprocess.run(
+                [sys.executable, "-c", SHM_READER_SCRIPT, *args], capture_output=True, timeout=WAIT_S, check=False
+            )
+        except subprocess.TimeoutExpired:
+            detail = f"not checked: the test process took more than {WAIT_S:g} s"
+            yield warning(subject, detail, "check the CPU load with top, then run psctl doctor again")
+            return
     if result.returncode == 0:
         yield ok(subject, "available for zero-copy transfers between local processes")
     else:

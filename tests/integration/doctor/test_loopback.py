@@ -27,6 +27,12 @@ def test_shared_memory_availability_is_reported(monkeypatch: pytest.MonkeyPatch)
     assert old.level == "warning" and "requires a Python that was built on Linux 5.3 or newer" in old.found
 
 
+def test_shared_memory_timeout_is_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loopback, "WAIT_S", 0.001)
+    (finding,) = loopback.check_shared_memory()
+    assert finding.level == "warning" and finding.found.startswith("not checked")
+
+
 def test_pings_have_a_deadline() -> None:
     assert loopback.ping_us(10_000_000, wait_s=0.05) is None
 
