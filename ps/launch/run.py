@@ -583,8 +583,8 @@ def _run(
         settings = [f"{name} {value}" for name in BANNER_OPTIONS if (value := getattr(config, name)) is not None]
         summary = ", ".join((servers, workers, config.consistency, config.optimizer_in_words, *settings))
         view.note(f"{summary}{logs}")
-    for name in ignored_variables(os.environ):
-        view.note(f"{name} is ignored. Pass --{name[3:].lower().replace('_', '-')} to psctl run instead.")
+    for variable in ignored_variables(os.environ):
+        view.note(f"{variable} is ignored. Pass --{variable[3:].lower().replace('_', '-')} to psctl run instead.")
     fanout = SinkFanout(sinks, view.note)
     fanout.start(Started(name, log_dir, options.script, options.args, config.model_dump(mode="json"), time.time()))
     with Supervisor(view.line, view.note, log_dir, options.grace_s) as supervisor:

@@ -465,3 +465,12 @@ def test_run_fails_if_it_ends_before_all_faults_are_injected(launch: Launcher, t
     message = "faults: 1 of 2 not injected: kill at clock 500. The run ended at clock 60: "
     assert launch.log_rows[-1]["reason"] == message + "all workers are done"
     assert message in launch.err
+
+
+def test_ignored_variable_does_not_change_run_name(launch: Launcher, monkeypatch: pytest.MonkeyPatch) -> None:
+    sink = Mock()
+    monkeypatch.setenv("PS_SEED", "1")
+    monkeypatch.setattr(RunOptions, "make_sinks", lambda _: {"mock": sink})
+    assert launch('send("done")') == 0, launch.err
+    [started] = sink.start.call_args.args
+    assert started.name == started.folder.name
