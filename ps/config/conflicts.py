@@ -110,6 +110,12 @@ CONFLICTS = (
         "Use bfloat16, which needs no scaler.",
     ),
     Conflict(f.TORCH_PROCESS_GROUP, f.PIPELINE, "Each stage must be a single process.", "Remove process_group."),
+    Conflict(
+        f.RESTART_AFTER_DROP,
+        f.PIPELINE,
+        "Dropping a worker stops the other stages of its pipeline.",
+        "Use --on-worker-loss wait, or remove --max-restarts.",
+    ),
     # Factor broadcast
     Conflict(
         f.FACTOR_BROADCAST,
@@ -137,6 +143,7 @@ CONFLICTS = (
         "Replicated shards cannot migrate between machines.",
         "Use a fixed number of servers, or --replicas 1.",
     ),
+    Conflict(f.RECORDING, f.REPLICATION, "A recording cannot continue after a failover.", "Remove one of them."),
     Conflict(
         f.CHECKPOINT_INTERVAL, f.NO_CHECKPOINT_DIR, "There is nowhere to write checkpoints.", "Set --checkpoint-dir."
     ),

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 from ps.cluster.colocated import is_colocated, resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
+from ps.config.conflicts import check_conflicts
+from ps.config.features import RECORDING, RESTART_AFTER_DROP
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import METRICS_INTERVAL_S
@@ -146,12 +148,11 @@ class RunOptions:
         if not self.module:  # the working directory is always searched
             add_script_dir_to_path(self.script)
         checked = validate_config(config)
-        if checked.parts > 1 and self.max_restarts and checked.on_worker_loss == "drop":
-            raise ConfigError(
-                "--on-worker-loss: drop cannot be combined with both --pipeline-stages and --max-restarts. Use wait."
-            )
-        if self.record is not None and checked.replicas > 1:
-            raise ConfigError("--record: Recording cannot be combined with --replicas 2. Remove one of them.")
+        features = {
+            RESTART_AFTER_DROP: self.max_restarts > 0 and checked.on_worker_loss == "drop",
+            RECORDING: self.record is not None,
+        }
+        check_conflicts(features, checked.settings())
         if self.on is None:
             check_capacity(checked)
         return checked, rules

@@ -12,6 +12,7 @@ from ps.config import features as f
 from ps.config.conflicts import CONFLICTS, Conflict, check_conflicts
 from ps.errors import ConfigError
 from ps.keyspace import Options
+from ps.launch.options import RunOptions
 
 NESTEROV = "nesterov:lr=0.7,decay=0.9"
 DILOCO = {"consistency": "local", "optimizer": NESTEROV}
@@ -110,3 +111,14 @@ def test_query_functions_report_conflicts() -> None:
     assert "--clip-norm" in wrong_sharing(options | {"clip_norm": 1}, model, Codecs())
     assert wrong_push("int8", optimizer, model) is None and wrong_pull("int8", optimizer) is None
     assert wrong_push("dgc", optimizer, model) and wrong_pull("dgc", optimizer)
+
+
+def test_launcher_options_are_checked_against_the_table() -> None:
+    pipeline = {"parts": 2, "workers": 2}
+    dropping = {**pipeline, "on_worker_loss": "drop"}
+    RunOptions(__file__, config=pipeline, max_restarts=1).check()
+    RunOptions(__file__, config=dropping).check()
+    with pytest.raises(ConfigError, match=r"^--on-worker-loss: .* cannot be combined with pipeline parallelism"):
+        RunOptions(__file__, config=dropping, max_restarts=1).check()
+    with pytest.raises(ConfigError, match=r"^--record: Recording cannot be combined with shard replication"):
+        RunOptions(__file__, config={"replicas": 2}, record="recording").check()
