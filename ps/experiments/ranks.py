@@ -49,6 +49,7 @@ def run(cell: Cell, folder: Path, place: Callable[[str], ProcessPlacement]) -> d
     return {
         "exit_code": 0 if failed is None else failed.shell_code,
         "reason": stopped or exit_reason,
+        "lost": None,
         "seconds": log.seconds,
         "began": log.first_row_s,
         "clocks": [clock or max(log.clocks) for clock in log.clocks],  # assume that silent ranks kept pace

@@ -43,6 +43,7 @@ class CellOutcome(BaseModel):
 
     exit_code: int
     reason: str | None = None
+    lost: str | None = None  # id of the peer whose loss failed the run
     seconds: float  # since the start of the run
     clocks: list[int]  # completed clocks by rank
     restarts: dict[int, int] = {}  # by rank
@@ -83,7 +84,8 @@ class CellRun:
     @property
     def problem(self) -> str | None:
         """The reason to exclude this run from the report (it failed or logged nothing), or None."""
-        if not is_valid_result(self.cell, vars(self.outcome)):
+        recorded = self.outcome.model_dump(include={"exit_code", "reason", "lost"}, exclude_unset=True)
+        if not is_valid_result(self.cell, recorded):
             return f"exit code {self.outcome.exit_code}: {self.outcome.reason or 'no reason was given'}"
         return "nothing was logged" if self.points is None and not self.nonfinite else None
 

@@ -121,7 +121,9 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], ProcessPlace
     if code and not (folder / "run.jsonl").exists():
         sys.exit(code)  # startup failed, and the error has already been printed
     end_event = read_end_event(folder / "run.jsonl")
-    fields = {name: end_event[name] for name in ("reason", "seconds", "began", "clocks", "restarts", "processes")}
+    fields = {
+        name: end_event[name] for name in ("reason", "lost", "seconds", "began", "clocks", "restarts", "processes")
+    }
     return {"exit_code": code, **fields, "checksum": None, "peers": controllers[0].status()["metrics"]}
 
 

@@ -319,6 +319,9 @@ def is_valid_result(cell: Cell, outcome: Mapping[str, Any] | None) -> bool:
         return False
     if outcome["exit_code"] == 0:
         return True
+    if "lost" in outcome:
+        return outcome["lost"] in [fault.kill for fault in cell.faults if fault.kill]
+    # Sweep folders of released versions record the cause only as text.
     killed = [fault.killed for fault in cell.faults if fault.killed]
     reasons = tuple(prefix for peer in killed for prefix in (f"{peer}: killed by SIGKILL", f"{peer} was lost"))
     return bool(reasons) and (outcome.get("reason") or "").startswith(reasons)

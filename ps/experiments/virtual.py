@@ -22,7 +22,7 @@ from ps.controller.status import status
 from ps.experiments.cells import Cell
 from ps.experiments.config_file import Fault, Links
 from ps.experiments.points import SYSTEM_METRICS_INTERVAL_S
-from ps.launch.job.exit_status import describe_missed_faults
+from ps.launch.job.exit_status import Failure, describe_missed_faults
 from ps.launch.job.monitor import POLL_S, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout
 from ps.launch.job.system_metrics import SystemMetrics
@@ -81,13 +81,16 @@ class VirtualRun:
         if self.faults:
             pending = [fault.words for fault in self.faults]
             reason, failed = describe_missed_faults(len(self.cell.faults), pending, self.watch.clocks, reason), True
-        self.watch.end(reason=reason, exit_code=int(failed), restarts=self.restarts, processes={})
+        culprit = self.simulator.controller.core.context.culprit
+        lost = None if self.faults else Failure(reason, culprit=culprit).lost_peer(self.watch.workers)
+        self.watch.end(reason=reason, exit_code=int(failed), lost=lost, restarts=self.restarts, processes={})
         if failed:
             print(reason, file=sys.stderr)
         names = [worker_peer(rank) for rank in sorted(self.clients)] + [*map(server_peer, self.simulator.servers)]
         return {
             "exit_code": int(failed),
             "reason": reason,
+            "lost": lost,
             "seconds": self.simulator.now,
             "began": self.simulator.controller.core.first_clock_at,
             "clocks": self.watch.clocks,

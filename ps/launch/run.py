@@ -241,7 +241,9 @@ class RunAttempt:
                 self.control.server_lost(int(number), exit.description)
                 outcome = self.monitor.poll()
                 reason = outcome[0] if outcome is not None and outcome[1] else ""  # lists the lost slices
-                self.failure = Failure(reason or f"server {number} was lost ({exit.description})", exit)
+                self.failure = Failure(
+                    reason or f"server {number} was lost ({exit.description})", exit, self.monitor.status["culprit"]
+                )
                 self.server_lost = True
         elif kind == "evaluator" and evaluator_failed(exit):
             self.view.note(f"The evaluator failed ({exit.description}). The run continues without it.")
@@ -400,7 +402,7 @@ class RunAttempt:
                 server_peer(shard): self.other_exits.get(f"server {shard}") for shard in range(self.config.servers)
             }
             lost = next((exit for peer, exit in exits.items() if peer == failure.culprit), None)
-            failure = failure if lost is None or exited_cleanly(lost) else Failure(failure.reason, lost)
+            failure = failure if lost is None or exited_cleanly(lost) else replace(failure, exit=lost)
         self.monitor.interrupted = bool(self.supervisor.signals)
         outcome = self.monitor.poll()
         reason = outcome[0] if outcome is not None else "all workers exited"
@@ -420,7 +422,8 @@ class RunAttempt:
         processes = resource_usage(self.supervisor.exits) if self.options.on is None else {}
         unsaved = "" if self.is_save_finished() else self.describe_save()
         message = reason if failure is None else failure.reason
-        self.monitor.end(reason=message, exit_code=code, restarts=restarts, processes=processes)
+        lost_peer = None if failure is None or self.faults else failure.lost_peer(self.monitor.workers)
+        self.monitor.end(reason=message, exit_code=code, lost=lost_peer, restarts=restarts, processes=processes)
         self.view.close()
         if evaluator is not None and not self.options.quiet:
             self.view.note(f"The evaluator used {evaluator.cpu_s:.1f} s of CPU time during the {seconds:.1f} s run.")

@@ -296,4 +296,4 @@ def test_run_that_fails_from_injected_kill_is_a_valid_result(tmp_path: Path, wor
     result = sweep(tmp_path, text + f'[[faults]]\nclock = 2\nkill = "{peer}"\n')
     assert result.returncode == 0, result.stderr
     [folder] = cells(tmp_path).values()
-    assert outcome(folder)["exit_code"] != 0
+    assert outcome(folder)["exit_code"] != 0 and outcome(folder)["lost"] == peer

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from typing import Any
 
 from ps.errors import StoppedError
 from ps.launch.process.output import error_tail, is_traceback
 from ps.launch.process.supervisor import ProcessExit
+from ps.types import worker_peer
 
 JobOutcome = tuple[str, bool]  # (stop reason, whether the job failed)
 
@@ -34,6 +36,19 @@ class Failure:
     @property
     def code(self) -> int:
         return (self.exit.shell_code if self.exit is not None else 0) or 1
+
+    def lost_peer(self, workers: Sequence[Mapping[str, Any]]) -> str | None:
+        """Return the id of the peer whose loss failed the run, or None for other causes, such as a script error.
+
+        `workers` is the worker list of the controller's status.
+        """
+        if self.culprit is not None:
+            not_lost = {worker_peer(worker["rank"]) for worker in workers if worker["state"] != "lost"}
+            return None if self.culprit in not_lost else self.culprit
+        if self.exit is None or self.exit.code != -signal.SIGKILL:
+            return None
+        role, _, number = self.exit.name.partition(" ")
+        return f"{role}:{number}" if role in ("worker", "server") else None
 
     def format_output(self) -> list[str]:
         """Return the lines that end the failure report: the process's traceback or last output."""

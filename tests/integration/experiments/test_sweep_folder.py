@@ -200,6 +200,9 @@ def test_kill_grace_period_covers_netlab_cleanup(
         ({"exit_code": 1, "reason": None}, False),
         ({"exit_code": 1, "reason": "worker 1: killed by SIGKILL"}, True),
         ({"exit_code": 1, "reason": "worker 0: killed by SIGKILL"}, False),
+        ({"exit_code": 1, "reason": "any wording", "lost": "worker:1"}, True),
+        ({"exit_code": 1, "reason": "worker 1 was lost", "lost": "worker:0"}, False),
+        ({"exit_code": 1, "reason": "worker 1 was lost", "lost": None}, False),
     ],
 )
 def test_result_is_valid_after_success_or_injected_kill(

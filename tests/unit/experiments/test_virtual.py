@@ -81,3 +81,8 @@ def test_stopping_before_fault_fails_run(tmp_path: Path) -> None:
 def test_fault_at_or_after_clock_limit_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"faults: expected a clock below 30, where stop_after ends the run, got 30"):
         simulate(tmp_path, 'stop_after = "30clocks"\n', (30, "worker:1"))
+
+
+def test_lost_peer_is_not_the_cause_if_a_fault_was_missed(tmp_path: Path) -> None:
+    assert simulate(tmp_path, "", (10, "server:0"))["lost"] == "server:0"
+    assert simulate(tmp_path, "", (10, "server:0"), (500, "worker:0"))["lost"] is None

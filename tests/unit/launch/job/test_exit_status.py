@@ -83,3 +83,11 @@ def test_evaluator_fails_only_on_its_own_error() -> None:
         and not evaluator_failed(exit_with(-9, asked=True))
     )
     assert not evaluator_failed(exit_with(1, "ps.errors.StoppedError: the job has stopped"))
+
+
+def test_lost_peer_excludes_script_errors() -> None:
+    workers = [{"rank": 0, "state": "done"}, {"rank": 1, "state": "lost"}]
+    assert Failure("why", exit_with(-9)).lost_peer(workers) == "worker:0"
+    assert Failure("why", exit_with(1)).lost_peer(workers) is None
+    assert Failure("why", culprit="worker:0").lost_peer(workers) is None
+    assert Failure("why", culprit="worker:1").lost_peer(workers) == "worker:1"
