@@ -12,10 +12,10 @@ import numpy as np
 
 from ps.errors import ConfigError, FrameError
 from ps.experiments.tables import Table
-from ps.launch.run import PEERS_FILE
+from ps.launch.job.monitor import PEERS_FILE
 from ps.metrics import Snapshot, Span
 
-FILES = ("outcome.json", PEERS_FILE)  # written by a sweep cell and by `psctl run`, respectively
+FILES = ("outcome.json", PEERS_FILE)  # written by a sweep cell and by the launcher, respectively
 LOOP_SPANS = ("step", "blocked", "push", "encode")  # always sequential or nested, so they share one track
 SIZE_BUCKETS = ((4 << 10, "under 4 KiB"), (64 << 10, "under 64 KiB"), (1 << 20, "under 1 MiB"), (None, "1 MiB or more"))
 LATENCY_BUCKETS_S = (1e-4, 1e-3, 1e-2, 1e-1)  # histogram bucket boundaries in seconds

@@ -116,7 +116,10 @@ def _run(
             fanout.start(Started(name, log_dir, "", (), config.model_dump(mode="json"), time.time()))
             monitor = JobMonitor(control, rules, view, fanout)
             missing = MissingPeerReporter(server_hint and f"; {server_hint}")
-            return StandaloneController(options, config, control, address, view, supervisor, monitor, missing).execute()
+            code = StandaloneController(options, config, control, address, view, supervisor, monitor, missing).execute()
+        if config.trace and log_dir is not None:
+            monitor.write_trace(log_dir)
+        return code
     except BaseException:
         if options.state is not None:  # a controller bug must not stop a job that can be resumed
             control.detach()

@@ -38,12 +38,10 @@ from ps.launch.process.supervisor import ProcessExit, Supervisor
 from ps.launch.save import FINISH_CLOCK_S, describe_missing_peers, partial_file, save_command
 from ps.launch.sinks import Sink, Started
 from ps.launch.stop_rules import StopRule, progress_from_status
-from ps.strict_json import json_text
 from ps.transport.key import Key
 from ps.types import server_peer
 
 RELATIVE_IMPORT_ERROR = "attempted relative import with no known parent package"  # text of Python's ImportError
-PEERS_FILE = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
 # shown in the startup line if set
 BANNER_OPTIONS = (
     "compression",
@@ -596,5 +594,5 @@ def _run(
         code = run.execute()
         resume = "auto" if monitor.has_checkpoint else config.resume if config.resume.isdecimal() else ""
     if config.trace and log_dir is not None:
-        (log_dir / PEERS_FILE).write_text(json_text({"peers": control.status()["metrics"]}))
+        monitor.write_trace(log_dir)
     return code, resume if run.server_lost and not supervisor.signals else ""

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
+from pathlib import Path
 from typing import Any, Protocol
 
 from ps.controller.rpc.metric_queue import LoggedMetrics
@@ -24,7 +25,9 @@ from ps.launch.stop_rules import (
     flatten_logs,
     progress_from_status,
 )
+from ps.strict_json import json_text
 
+PEERS_FILE = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
 POLL_S = 0.2  # controller polling interval
 MEMORY_NOTICE_BYTES_MIN = 1 << 20  # the memory estimate is not printed for smaller models
 EPOCH_HINT_CLOCKS = 10  # warn after this many clocks if --stop-after counts epochs but none was logged
@@ -139,6 +142,14 @@ class JobMonitor:
         began_at = self.status["began_at"]
         began = None if began_at is None else round(began_at - self.started_at, 3)
         self.sinks.end(seconds=round(self.seconds, 3), began=began, clocks=self.clocks, **outcome)
+
+    def write_trace(self, log_dir: Path) -> None:
+        """Save every peer's latest metrics and spans for `psctl trace`. A write error causes only a warning."""
+        path = log_dir / PEERS_FILE
+        try:
+            path.write_text(json_text({"peers": self.control.status()["metrics"]}))
+        except OSError as error:
+            self.view.note(f"Cannot write {path}: {error.strerror or error}. The trace was not saved.")
 
     def _warn_nonfinite(self) -> dict[str, list[int]]:
         """Warn once per metric that became NaN or infinite, and return the affected ranks by metric name."""

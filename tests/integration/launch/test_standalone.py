@@ -16,6 +16,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from ps.control.admin_client import ask_stop, fetch_status
+from ps.experiments.trace import read_peers
 from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]
@@ -118,6 +119,13 @@ def test_manually_started_cluster_completes(cluster: ManualCluster) -> None:
     code, out = wait_for_result(controller)
     assert code == 0 and out.endswith("ps: Job ended: all workers are done\n"), out
     assert "ps: All servers and workers have joined.\n" in out or "Waiting for" not in out
+
+
+def test_traced_controller_writes_trace(cluster: ManualCluster) -> None:
+    processes = [cluster.controller("--trace", "true"), cluster.server(), cluster.worker()]
+    assert [wait_for_result(process)[0] for process in processes] == [0, 0, 0]
+    [log_dir] = (cluster.folder / "ps-logs").iterdir()
+    assert {peer for peer, metrics in read_peers(log_dir).items() if metrics.spans} == {"server:0", "worker:0"}
 
 
 def test_worker_failure_fails_all_processes(cluster: ManualCluster) -> None:
