@@ -9,7 +9,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from ps.moved import Finder
+from ps.moved import MOVED, Finder
 from ps.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ __all__ = ["__version__", *sorted(_DEFINING_MODULE), *_MODULES]
 def __getattr__(name: str) -> Any:
     if name in _DEFINING_MODULE:
         return getattr(importlib.import_module(_DEFINING_MODULE[name]), name)
-    if name in _MODULES or name in _FRAMEWORKS:
+    if name in _MODULES or name in _FRAMEWORKS or f"ps.{name}" in MOVED:
         return importlib.import_module(f"ps.{name}")
     raise AttributeError(f"module 'ps' has no attribute {name!r}")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Sequence
-from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any
@@ -237,10 +236,14 @@ FORWARDED = {
     "ps.server.core": "ps.server.core.shard",
     "ps.worker.core": "ps.worker.core.session",
 }
+# Current package path -> its old path, for the packages that contained a moved module.
+_PARENTS = {MOVED.get(parent, parent): parent for parent in {old.rpartition(".")[0] for old in MOVED}}
+# (module, old name) -> the values that assignments to the old name replaced, latest last.
+_replaced: dict[tuple[str, str], list[Any]] = {}
 
 
 class Finder:
-    """Meta path finder for the modules in `MOVED`, `FORWARDED` and `RENAMED`. It ignores all others.
+    """Meta path finder for the modules in `MOVED`, `FORWARDED` and `RENAMED`, and for packages that lost a module.
 
     The classes here do not derive from `importlib.abc`, which would add a dozen modules to `import ps`.
     """
@@ -248,7 +251,8 @@ class Finder:
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name in MOVED:
             return ModuleSpec(name, _MovedModuleLoader())  # type: ignore[arg-type]
-        if (name in RENAMED or name in FORWARDED) and (spec := PathFinder.find_spec(name, path, target)):
+        has_old_names = name in RENAMED or name in FORWARDED or name in _PARENTS
+        if has_old_names and (spec := PathFinder.find_spec(name, path, target)):
             spec.loader = _OldNameLoader(spec.loader)  # type: ignore[assignment]
             return spec
         return None
@@ -270,7 +274,7 @@ class _MovedModuleLoader:
 
 
 class _OldNameLoader:
-    """Wraps a module's normal loader and gives the module a `__getattr__` that resolves old names."""
+    """Wraps a module's normal loader and turns the module into an `_AliasedModule`."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -280,13 +284,60 @@ class _OldNameLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        vars(module)["__getattr__"] = partial(_resolve_old_name, module.__name__)
+        module.__class__ = _AliasedModule
+        if exported := vars(module).get("__all__"):
+            renamed = RENAMED.get(module.__name__, {})
+            exported += [old for old, new in renamed.items() if new.rpartition(":")[2] in exported]
 
 
-def _resolve_old_name(module: str, name: str) -> Any:
-    if target := RENAMED.get(module, {}).get(name):
-        new_module, _, new_name = target.rpartition(":")
-        return getattr(importlib.import_module(new_module or module), new_name)
-    if module in FORWARDED and not name.startswith("__"):
-        return getattr(importlib.import_module(FORWARDED[module]), name)
-    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+class _AliasedModule(ModuleType):
+    """A module that redirects reads and writes of old names to their successors."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return _star_names(self)
+        if (old_path := f"{_PARENTS.get(self.__name__)}.{name}") in MOVED:
+            return importlib.import_module(old_path)
+        if successor := _find_successor(self, name):
+            return getattr(*successor)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # The import system binds submodules by assignment, and they must stay on their package.
+        if not isinstance(value, ModuleType) and (successor := _find_successor(self, name)):
+            _replaced.setdefault((self.__name__, name), []).append(getattr(*successor))
+            setattr(*successor, value)
+        else:
+            super().__setattr__(name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Undo the last assignment to an old name. `mock.patch` restores names outside `__dict__` by deleting them."""
+        if (values := _replaced.get((self.__name__, name))) and (successor := _find_successor(self, name)):
+            setattr(*successor, values.pop())
+        else:
+            super().__delattr__(name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle by reference. cloudpickle does so by itself only for the exact type `ModuleType`."""
+        return importlib.import_module, (self.__name__,)
+
+
+def _find_successor(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Return the module and attribute that an old name stands for, or None if `name` is not an old name."""
+    path = module.__name__
+    if target := RENAMED.get(path, {}).get(name):
+        new_path, _, new_name = target.rpartition(":")
+        return importlib.import_module(new_path or path), new_name
+    if path in FORWARDED and not name.startswith("__") and name not in vars(module):
+        submodule = importlib.import_module(FORWARDED[path])
+        if hasattr(submodule, name):
+            return submodule, name
+    return None
+
+
+def _star_names(module: ModuleType) -> list[str]:
+    """List the current and old names that `import *` takes from a module that defines no `__all__`."""
+    names = {*vars(module), *RENAMED.get(module.__name__, ())}
+    if module.__name__ in FORWARDED:
+        names.update(_star_names(importlib.import_module(FORWARDED[module.__name__])))
+    return sorted(name for name in names if not name.startswith("_"))

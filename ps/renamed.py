@@ -108,7 +108,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "elements": "element_indices",
         "incomplete": "find_partial",
     },
-    "ps.compression.codecs": {"checked": "validate_frame"},
+    "ps.compression.codecs": {"SAME": "UNCHANGED", "SOME": "PARTIAL_BUNDLE", "checked": "validate_frame"},
     "ps.compression.cost": {
         "Choice": "PushCost",
         "Machine": "HardwareProfile",
@@ -1044,9 +1044,14 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.testing.pull_delta_model": {"Views": "ViewModel"},
     "ps.testing.schedules": {
+        "Cut": "Partition",
+        "Kill": "ServerCrash",
+        "Late": "LateStart",
+        "Leaves": "EarlyExit",
         "Report": "ScheduleReport",
         "Run": "ScheduleRun",
         "SHORTENINGS_MAX": "SHRINK_RUNS_MAX",
+        "Schedule": "FaultSchedule",
         "shorten": "shrink",
     },
     "ps.testing.worker_model": {"Life": "WorkerModel"},

@@ -72,7 +72,7 @@ def describe(value: Any) -> dict[str, Any]:
 def exports(module_name: str) -> dict[str, Any]:
     """Return the public classes and functions that a module defines or lists in `__all__`."""
     module = importlib.import_module(module_name)
-    names = getattr(module, "__all__", None) or [
+    names = vars(module).get("__all__") or [
         name
         for name, value in vars(module).items()
         if not name.startswith("_") and getattr(value, "__module__", "").startswith(module.__name__)

@@ -1,8 +1,10 @@
 """The import hook that serves old module paths and names."""
 
 import importlib
+import pickle
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
@@ -57,3 +59,55 @@ def test_python_m_runs_a_moved_module(tmp_path):
     command = [sys.executable, "-m", "package.old", "x"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stdout) == (3, "__main__ ['x']\n"), result.stderr
+
+
+@pytest.mark.parametrize(
+    ("path", "names"),
+    [
+        ("ps.buffers", {"own_memory", "allocate_private"}),
+        ("ps.checkpoint.bucket", {"Bucket"}),
+        ("ps.worker.core", {"cut"}),
+        ("ps.compression.codecs", {"SAME", "SOME", "checked"}),
+        ("ps.testing.schedules", {"Cut", "Kill", "Late", "Leaves", "Schedule", "shorten"}),
+    ],
+)
+def test_star_import_includes_old_names(path, names):
+    namespace = {}
+    exec(f"from {path} import *", namespace)
+    assert names <= namespace.keys()
+
+
+def test_star_import_omits_old_names_that_were_not_exported():
+    assert "Run" not in importlib.import_module("ps.testing.schedules").__all__
+
+
+def test_old_paths_are_package_attributes_without_an_import():
+    source = (
+        "import ps.client, ps.launch, ps.worker\n"
+        "ps.spans, ps.client.calls, ps.worker.verdicts, ps.launch.page.board, ps.client.run_client\n"
+        "assert not hasattr(ps.client, 'missing')"
+    )
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=60)
+
+
+@pytest.mark.parametrize("create", [False, True])
+@pytest.mark.parametrize(
+    ("old", "path", "name"),
+    [
+        ("ps.checkpoint.parts.write_part", "ps.checkpoint.process_files", "write_checkpoint_file"),
+        ("ps.worker.core.Session", "ps.worker.core.session", "Session"),
+    ],
+)
+def test_patching_an_old_name_patches_its_successor(old, path, name, create):
+    module = importlib.import_module(path)
+    original = getattr(module, name)
+    with mock.patch(old, create=create) as outer:
+        with mock.patch(old, create=create) as inner:
+            assert getattr(module, name) is inner
+        assert getattr(module, name) is outer
+    assert getattr(module, name) is original
+
+
+def test_module_with_old_names_pickles_by_reference():
+    module = importlib.import_module("ps.buffers")
+    assert pickle.loads(pickle.dumps(module)) is module
