@@ -248,6 +248,10 @@ class Pipeline(torch.nn.Sequential):
         """Return the state for pickling, without the client."""
         return {**self.__dict__, "client": None}
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickled pipeline. Files from earlier releases have no guards."""
+        super().__setstate__({"_guards": [], **state})  # type: ignore[no-untyped-call]
+
     # ---- internals --------------------------------------------------------------------------------------------------
 
     def _handle_stop(self, error: StoppedError) -> None:
