@@ -122,7 +122,13 @@ def test_manually_started_cluster_completes(cluster: ManualCluster) -> None:
 
 
 def test_traced_controller_writes_trace(cluster: ManualCluster) -> None:
-    processes = [cluster.controller("--trace", "true"), cluster.server(), cluster.worker()]
+    processes = [cluster.controller("--trace", "true"), cluster.server(), cluster.worker("endless")]
+    wait_until(
+        "the server reports",
+        lambda: fetch_status(cluster.address)["metrics"].get("server:0", {}).get("spans"),
+        DEADLINE_S,
+    )
+    ask_stop(cluster.address, "traced")
     assert [wait_for_result(process)[0] for process in processes] == [0, 0, 0]
     [log_dir] = (cluster.folder / "ps-logs").iterdir()
     assert {peer for peer, metrics in read_peers(log_dir).items() if metrics.spans} == {"server:0", "worker:0"}
