@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, ModuleType
 from typing import Any
@@ -274,7 +275,7 @@ class _MovedModuleLoader:
 
 
 class _OldNameLoader:
-    """Wraps a module's normal loader and turns the module into an `_AliasedModule`."""
+    """Wraps a module's normal loader and adds the old names to the loaded module."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -284,6 +285,8 @@ class _OldNameLoader:
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
+        # A `__getattr__` on the class would slow down every lookup, not only those that miss.
+        vars(module)["__getattr__"] = partial(_resolve_old_name, module, vars(module).get("__getattr__"))
         module.__class__ = _AliasedModule
         if exported := vars(module).get("__all__"):
             renamed = RENAMED.get(module.__name__, {})
@@ -291,16 +294,7 @@ class _OldNameLoader:
 
 
 class _AliasedModule(ModuleType):
-    """A module that redirects reads and writes of old names to their successors."""
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "__all__":
-            return _star_names(self)
-        if (old_path := f"{_PARENTS.get(self.__name__)}.{name}") in MOVED:
-            return importlib.import_module(old_path)
-        if successor := _find_successor(self, name):
-            return getattr(*successor)
-        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+    """A module that redirects assignments from old names to their successors."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         # The import system binds submodules by assignment, and they must stay on their package.
@@ -320,6 +314,18 @@ class _AliasedModule(ModuleType):
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle by reference. cloudpickle does so by itself only for the exact type `ModuleType`."""
         return importlib.import_module, (self.__name__,)
+
+
+def _resolve_old_name(module: ModuleType, fallback: Callable[[str], Any] | None, name: str) -> Any:
+    if name == "__all__":
+        return _star_names(module)
+    if (old_path := f"{_PARENTS.get(module.__name__)}.{name}") in MOVED:
+        return importlib.import_module(old_path)
+    if successor := _find_successor(module, name):
+        return getattr(*successor)
+    if fallback:
+        return fallback(name)
+    raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
 
 
 def _find_successor(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
