@@ -664,7 +664,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.launch.run": {
         "Control": "LauncherController",
         "NAMED": "BANNER_OPTIONS",
-        "PEERS": "PEERS_FILE",
+        "PEERS": "ps.launch.job.monitor:PEERS_FILE",
         "RELATIVE": "RELATIVE_IMPORT_ERROR",
         "Run": "RunAttempt",
         "SERVER": "SERVER_COMMAND",
