@@ -109,8 +109,10 @@ class _ParameterReader:
             pairs = zip(buckets, before._find_buckets(parameter), strict=True)
             changes = [_diff_bucket(self._rows(new), before._rows(old)) for new, old in pairs]
             is_new = [change.is_new_R for change in changes]
-            gone = np.sort(keys_to_ids(np.concatenate([change.evicted_keys for change in changes])))
-            evictions = {f"{parameter.name}.gone": LazyTensor(TensorSpec("int64", gone.shape), lambda: gone)}
+            evicted_ids = np.sort(keys_to_ids(np.concatenate([change.evicted_keys for change in changes])))
+            evictions = {
+                f"{parameter.name}.gone": LazyTensor(TensorSpec("int64", evicted_ids.shape), lambda: evicted_ids)
+            }
         ids: Int64 = keys_to_ids(np.concatenate([key_R[mask] for key_R, mask in zip(keys, is_new, strict=True)]))
         order = np.argsort(ids)
 

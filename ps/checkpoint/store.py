@@ -73,11 +73,11 @@ class CheckpointStore:
         self._backend.delete(list(names))
 
 
-def _open_backend(url: str, make: bool) -> DirectoryBackend | ObjectStoreBackend:
+def _open_backend(url: str, create: bool) -> DirectoryBackend | ObjectStoreBackend:
     if not url:  # usually an unset shell variable
         raise ConfigError("The checkpoint location is empty. Pass a path or a URL.")
     if not _URL.match(url):
-        return DirectoryBackend(Path(url), make)
+        return DirectoryBackend(Path(url), create)
     components = urlsplit(url)
     if components.scheme.lower() != "file":
         from ps.checkpoint.object_store import ObjectStoreBackend  # imported lazily because most runs do not need it
@@ -85,4 +85,4 @@ def _open_backend(url: str, make: bool) -> DirectoryBackend | ObjectStoreBackend
         return ObjectStoreBackend(url)
     if components.netloc not in ("", "localhost"):
         raise ConfigError(f"{url}: expected file:///PATH with three slashes, got the host {components.netloc!r}")
-    return DirectoryBackend(Path(unquote(components.path)), make)
+    return DirectoryBackend(Path(unquote(components.path)), create)

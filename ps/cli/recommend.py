@@ -37,13 +37,13 @@ def recommend(
     check_script("SCRIPT", script)
     check_servers(servers.split(","), hosts)
     link = Link(rate_mbit=loopback_mbit() if rate_mbit is None else rate_mbit, delay_ms=delay_ms)
-    script_args, overrides, bare = (
+    script_args, overrides, baseline = (
         args or [],
         {} if optimizer is None else {"optimizer": optimizer},
         observe_empty_workload(),
     )
     profiles = {
-        codec: measure(script, script_args, {**overrides, "compression": codec}, bare, with_check=codec == "none")
+        codec: measure(script, script_args, {**overrides, "compression": codec}, baseline, with_check=codec == "none")
         for codec in COMPRESSIONS
     }
     rate_source = "measured on loopback" if rate_mbit is None else "as given"

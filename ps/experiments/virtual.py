@@ -43,10 +43,10 @@ def run_virtual(cell: Cell, folder: Path) -> dict[str, Any]:
     """Simulate the cell, write `run.jsonl` to `folder`, and return the contents for `outcome.json`."""
     sys.argv = [cell.script, *cell.args]
     sys.path.insert(0, str(Path(cell.script).parent))
-    journal = SinkFanout(create_sinks("jsonl"), lambda text: print(text, file=sys.stderr))
+    sinks = SinkFanout(create_sinks("jsonl"), lambda text: print(text, file=sys.stderr))
     config = cell.config.model_dump(mode="json")
-    journal.start(Started(cell.id, folder, cell.script, tuple(cell.args), config, time.time()))
-    return VirtualRun(cell, journal, parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)).execute()
+    sinks.start(Started(cell.id, folder, cell.script, tuple(cell.args), config, time.time()))
+    return VirtualRun(cell, sinks, parse_stop_rules(cell.stop_after, cell.stop_when, cell.patience)).execute()
 
 
 @dataclass
@@ -54,7 +54,7 @@ class VirtualRun:
     """One simulated run. It also stands in for the controller that the job monitor polls."""
 
     cell: Cell
-    journal: SinkFanout
+    sinks: SinkFanout
     rules: list[StopRule]
     clients: dict[int, Client] = field(default_factory=dict)  # latest incarnation by rank
     restarts: dict[int, int] = field(default_factory=dict)
@@ -65,9 +65,9 @@ class VirtualRun:
         self.simulator.controller.on_log = self._on_log
         self.logs = MetricQueue()
         self.faults = list(self.cell.faults)
-        figures = SystemMetrics(SYSTEM_METRICS_INTERVAL_S)
-        self.watch = JobMonitor(
-            self, self.rules, PlainView(True), self.journal, figures, now=lambda: self.simulator.now
+        system_metrics = SystemMetrics(SYSTEM_METRICS_INTERVAL_S)
+        self.monitor = JobMonitor(
+            self, self.rules, PlainView(True), self.sinks, system_metrics, now=lambda: self.simulator.now
         )
 
     def execute(self) -> dict[str, Any]:
@@ -76,14 +76,14 @@ class VirtualRun:
             self.start(rank)
         self.simulator.at(POLL_S, self.poll)
         self.simulator.run(lambda: self.simulator.is_finished and not self.restarting)
-        outcome = self.watch.poll()
+        outcome = self.monitor.poll()
         reason, failed = outcome if outcome is not None else ("all workers exited", False)
         if self.faults:
             pending = [fault.words for fault in self.faults]
-            reason, failed = describe_missed_faults(len(self.cell.faults), pending, self.watch.clocks, reason), True
+            reason, failed = describe_missed_faults(len(self.cell.faults), pending, self.monitor.clocks, reason), True
         culprit = self.simulator.controller.core.context.culprit
-        lost = None if self.faults else Failure(reason, culprit=culprit).lost_peer(self.watch.workers)
-        self.watch.end(reason=reason, exit_code=int(failed), lost=lost, restarts=self.restarts, processes={})
+        lost = None if self.faults else Failure(reason, culprit=culprit).lost_peer(self.monitor.workers)
+        self.monitor.end(reason=reason, exit_code=int(failed), lost=lost, restarts=self.restarts, processes={})
         if failed:
             print(reason, file=sys.stderr)
         names = [worker_peer(rank) for rank in sorted(self.clients)] + [*map(server_peer, self.simulator.servers)]
@@ -93,7 +93,7 @@ class VirtualRun:
             "lost": lost,
             "seconds": self.simulator.now,
             "began": self.simulator.controller.core.first_clock_at,
-            "clocks": self.watch.clocks,
+            "clocks": self.monitor.clocks,
             "restarts": self.restarts,
             "checksum": f"{checksum(self.simulator.contents()):08x}",
             "peers": {name: self.peer_metrics(name) for name in names},
@@ -155,8 +155,8 @@ class VirtualRun:
 
     def poll(self) -> None:
         """Collect logs, evaluate stop rules, inject due faults, and schedule the next poll."""
-        outcome = self.watch.poll()
-        clocks = progress_from_status(self.watch.status, 0.0).clocks
+        outcome = self.monitor.poll()
+        clocks = progress_from_status(self.monitor.status, 0.0).clocks
         for fault in [fault for fault in self.faults if outcome is None and clocks and min(clocks) >= fault.clock]:
             self.faults.remove(fault)
             self.inject_fault(fault)

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from ps.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
-NUMPY_BACKEND = "twin"  # name of the NumPy backend in `IN_USE`, and hence in stored sweep and benchmark results
+NUMPY_BACKEND = "twin"  # value of `ACTIVE_BACKEND` for NumPy, which appears in stored sweep and benchmark results
 
 
 def _native_module() -> Any:

@@ -149,7 +149,7 @@ class StandaloneController:
     save_pid: int = 0  # 0 until the save process starts
     save_at: float = float("inf")  # time at which saving starts even if workers are still running
     interrupted: bool = False
-    final_checkpoint: FinalCheckpoint | None = None  # final checkpoint in progress after a signal
+    final_checkpoint: FinalCheckpoint | None = None  # in progress after a signal
     refused_code: int = 0  # nonzero if an agent rejected the script
 
     def __post_init__(self) -> None:
@@ -196,7 +196,7 @@ class StandaloneController:
 
     def poll_job(self, now: float) -> None:
         """Process job submissions and the worker exits that agents have reported."""
-        ends, submitted = self.control.poll_job(), self.monitor.status["submitted"]
+        worker_exits, submitted = self.control.poll_job(), self.monitor.status["submitted"]
         if (submitted is None) == bool(self.job_command):
             self.job_command = "" if submitted is None else shlex.join([submitted["script"], *submitted["args"]])
             self.view.note_locally(
@@ -205,29 +205,35 @@ class StandaloneController:
             if submitted is not None:
                 self.monitor.sinks.submitted(submitted["script"], submitted["args"], submitted["by"])
         self.job_started = self.job_started or bool(submitted and submitted["begun"])
-        for end in ends:
-            self.on_worker_exit(end)
+        for worker_exit in worker_exits:
+            self.on_worker_exit(worker_exit)
         if self.job_started:
             self.workers.poll(now)
         if self.workers.failure is not None and self.monitor.outcome is None:
             self.control.stop(self.workers.failure.reason, failed=True)
 
-    def on_worker_exit(self, end: AgentWorkerExit) -> None:
+    def on_worker_exit(self, worker_exit: AgentWorkerExit) -> None:
         """Handle the exit of an agent's worker, or the loss of the agent."""
         self.job_started = True
-        self.exited_ranks.add(end.rank)
-        state = next(worker["state"] for worker in self.monitor.workers if worker["rank"] == end.rank)
-        if end.refused:
-            self.workers.failure = self.workers.failure or Failure(f"worker {end.rank}: {end.refused}")
+        self.exited_ranks.add(worker_exit.rank)
+        state = next(worker["state"] for worker in self.monitor.workers if worker["rank"] == worker_exit.rank)
+        if worker_exit.refused:
+            self.workers.failure = self.workers.failure or Failure(f"worker {worker_exit.rank}: {worker_exit.refused}")
             self.refused_code = 2  # usage error
-        elif not end.lost:
-            exit = ProcessExit(f"worker {end.rank}", end.code, end.terminated, end.cpu_s, list(end.tail))
-            self.workers.on_exit(end.rank, exit)
+        elif not worker_exit.lost:
+            exit = ProcessExit(
+                f"worker {worker_exit.rank}",
+                worker_exit.code,
+                worker_exit.terminated,
+                worker_exit.cpu_s,
+                list(worker_exit.tail),
+            )
+            self.workers.on_exit(worker_exit.rank, exit)
         elif state == "done" and self.workers.failure is None:
-            reason = f"worker {end.rank}: its agent on {end.agent} was lost after its last clock"
+            reason = f"worker {worker_exit.rank}: its agent on {worker_exit.agent} was lost after its last clock"
             self.workers.failure = Failure(reason)
         elif self.monitor.outcome is None or not self.monitor.outcome[1]:
-            self.workers.on_loss(end.rank, f"its agent on {end.agent} was lost")
+            self.workers.on_loss(worker_exit.rank, f"its agent on {worker_exit.agent} was lost")
 
     def is_worker_running(self, rank: int) -> bool:
         """Return whether an agent was running this rank at the last poll."""
@@ -251,11 +257,8 @@ class StandaloneController:
         name = signal.Signals(self.supervisor.signals[0]).name
         if self.config.checkpoint_dir is not None and self.monitor.has_progress:
             self.view.note(f"{name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
-            # suppress the first-checkpoint notice
-            self.final_checkpoint, self.monitor.has_checkpoint = (
-                FinalCheckpoint(self.monitor),
-                True,
-            )
+            self.final_checkpoint = FinalCheckpoint(self.monitor)
+            self.monitor.has_checkpoint = True  # suppresses the first-checkpoint notice
             self.control.request_checkpoint()
             return
         self.end_job(name)

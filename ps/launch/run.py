@@ -121,7 +121,7 @@ class RunAttempt:
         """Start all processes, supervise them until the last one exits, and return the exit code."""
         try:
             self.start()
-            # for the last checkpoint
+            # After the last worker exits, the controller may still be writing a checkpoint.
             settle_s = SETTLE_S + (0 if self.config.checkpoint_dir is None else FINAL_CHECKPOINT_TIMEOUT_S)
             if self.run_until(lambda: not self.has_pending_workers) and self.run_until(self.has_outcome, settle_s):
                 self.finish_normally()
@@ -140,8 +140,8 @@ class RunAttempt:
         address = self.control.start()
         # a key generated for --on does not protect the dashboard
         if self.dashboard is not None and self.dashboard.key is not None:
-            again = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.dashboard.key.path])
-            self.view.info(f"To get a new dashboard link, run: {again}")
+            status_command = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.dashboard.key.path])
+            self.view.info(f"To get a new dashboard link, run: {status_command}")
         self.env = cluster_environment(os.environ, address, self.control.job, self.config.workers, self.key)
         self.env["PS_FIGURES_S"] = str(self.options.metrics_interval_s)
         for number in range(self.config.servers * self.config.replicas):
@@ -318,11 +318,8 @@ class RunAttempt:
 
     def write_final_checkpoint(self) -> None:
         """Request a checkpoint at the earliest possible clock and wait for it, before any process is stopped."""
-        # suppress the first-checkpoint notice
-        checkpoint, self.monitor.has_checkpoint = (
-            FinalCheckpoint(self.monitor),
-            True,
-        )
+        checkpoint = FinalCheckpoint(self.monitor)
+        self.monitor.has_checkpoint = True  # suppresses the first-checkpoint notice
         self.view.note(f"{self.signal_name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
         self.control.request_checkpoint()
         self.wait_after_signal(checkpoint.is_finished)
@@ -416,7 +413,7 @@ class RunAttempt:
             failure, code, reason = None, 128 + self.supervisor.signals[0], f"interrupted{self.describe_save()}"
         seconds = self.monitor.seconds
         restarts = {str(rank): count for rank, count in self.restarts.items()}
-        # unknown for remote processes
+        # The resource usage of remote processes is unknown.
         processes = resource_usage(self.supervisor.exits) if self.options.on is None else {}
         unsaved = "" if self.is_save_finished() else self.describe_save()
         message = reason if failure is None else failure.reason

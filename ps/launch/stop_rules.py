@@ -95,7 +95,7 @@ class EarlyStopping:
         self.name, self.reports = name, reports
         self.sign = -1.0 if any(part in name.lower() for part in _LOWER_IS_BETTER) else 1.0
         self.best = float("-inf")
-        self.reports_since_best = 0  # reports since the last improvement
+        self.reports_since_best = 0
 
     def reason(self, progress: RunProgress, reports: Iterable[MetricReport]) -> str | None:
         for report in reports:

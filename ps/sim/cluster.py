@@ -167,10 +167,10 @@ class VirtualBackend:
             self._clients[rank] = client
             return train(client)
 
-        def body(port: Script) -> Any:
+        def body(driver: Script) -> Any:
             self._threads.add(threading.get_ident())
             try:
-                return run_client(port, JOB, rank, track_and_train)
+                return run_client(driver, JOB, rank, track_and_train)
             except ScriptKilled:
                 raise
             except BaseException as error:
@@ -182,8 +182,8 @@ class VirtualBackend:
         return body
 
     def _read(self, task: Callable[[Reader], Any]) -> Any:
-        def body(port: Driver) -> Any:
-            with Reader(port, JOB, self.config.timeout_s) as reader:
+        def body(driver: Driver) -> Any:
+            with Reader(driver, JOB, self.config.timeout_s) as reader:
                 return task(reader)
 
         self._readers += 1

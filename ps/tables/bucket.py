@@ -126,9 +126,9 @@ class TableBucket:
         for (_, grad), weight in zip(pushes, weights, strict=True):
             kernels.scale_into(grad, weight, term_ND[offset : offset + len(grad)])
             offset += len(grad)
-        key_U, place_N = unique_keys(key_N)
+        key_U, inverse_N = unique_keys(key_N)
         mean = np.zeros(len(key_U) * self._columns, np.float32)
-        kernels.sum_rows(place_N, term_ND, self._columns, mean)
+        kernels.sum_rows(inverse_N, term_ND, self._columns, mean)
         kernels.divide(mean, total, mean)
         return key_U, mean
 
@@ -152,9 +152,9 @@ class TableBucket:
         optimizer.update_rows(self._rows, number_U, grad, step)
         self.evictor.enforce_limit()
 
-    def read_page(self, mark: int) -> UInt8:
-        """Return one page of a scan over all rows. `mark` is 0 at first, then the cursor from the previous page."""
-        first, last = max(self._key_range[0], mark << CURSOR_SHIFT), self._key_range[1]
+    def read_page(self, cursor: int) -> UInt8:
+        """Return one page of a scan over all rows. `cursor` is 0 at first, then the value from the previous page."""
+        first, last = max(self._key_range[0], cursor << CURSOR_SHIFT), self._key_range[1]
         share = page_rows(self._columns) / max(len(self), 1)
         if share < 1:
             last = min(last, (first + int((last - self._key_range[0]) * share)) | CURSOR_LOW_BITS)
@@ -199,9 +199,9 @@ class TableBucket:
     def restore(self, arrays: Mapping[str, Array], metadata: Mapping[str, Any]) -> None:
         """Restore an empty bucket from the results of `to_arrays` and `metadata`."""
         key_R = arrays["keys"]
-        number_R, never_R = np.zeros((2, len(key_R)), np.uint32)  # older checkpoints have no stamps
+        number_R, zero_stamp_R = np.zeros((2, len(key_R)), np.uint32)  # older checkpoints have no stamps
         with self._lock:
-            self._rows.restore(key_R, arrays.get("stamps", never_R), number_R)
+            self._rows.restore(key_R, arrays.get("stamps", zero_stamp_R), number_R)
         for array in range(len(self._widths)):
             self._rows.scatter(array, number_R, arrays[array_name(array)].reshape(-1))
         if "waiting/keys" in arrays:

@@ -11,7 +11,7 @@ from ps.errors import ConfigError
 from ps.kernels.rows import UInt64, mix
 from ps.types import Array, Int64
 
-WORD_BYTES = 8  # bytes
+WORD_BYTES = 8
 FLOAT_IDS_HINT = (
     "NumPy and pandas convert integers to floats if values are missing or only some reach 2^63, and floats lose "
     "digits above 2^53. Read the column as integers (pandas: dtype='Int64') and fill in missing values."

@@ -83,7 +83,7 @@ class LinearFactors:
         if not rows or grad is None:
             return None
         u_KM, v_KN = (torch.cat(blocks) for blocks in zip(*rows, strict=True))
-        # a warm-up may have ended
+        # Refresh the cached decision, because the end of a codec's warm-up changes the costs.
         is_cheaper = self._is_cheaper[name, len(u_KM)] = self.client.factors_pay(name, len(u_KM))
         if not is_cheaper:
             return None
@@ -148,8 +148,6 @@ class LinearFactors:
 
 
 def _is_factorable(x: Any, output: Any) -> bool:
-    """Return whether a layer call can be factored: float32 (no autocast), not reshaped by a hook, and
-    differentiable.
-    """
+    """Return whether a layer call is differentiable, in float32 (no autocast) and not reshaped by a hook."""
     tensors = isinstance(x, torch.Tensor) and isinstance(output, torch.Tensor) and output.requires_grad
     return tensors and x.dtype == output.dtype == torch.float32 and x.shape[:-1] == output.shape[:-1]

@@ -29,7 +29,7 @@ TARGET_SAMPLE_SIZE = 64  # number of target elements that the stages compare
 class Pipeline(torch.nn.Sequential):
     """This worker's stage of a pipeline-parallel model, with the same parameter names as in the full model.
 
-    The run option `parts` sets the number of stages. All workers of a pipeline make the same calls with the same batch;
+    `--pipeline-stages` sets the number of stages. All workers of a pipeline make the same calls with the same batch;
     the first stage uses the inputs and the last uses the targets. Wrap the stage in a `DistributedOptimizer`.
 
     The loss is computed over the whole batch, so gradients match the unsplit model up to rounding. Batch normalization,
@@ -290,7 +290,7 @@ def _stage_lengths(
     sizes = [sum(parameter.numel() for parameter in layer.parameters()) for layer in layers]
     inseparable = [state for state in shared if state.needs_one_stage]
     if parts is None or isinstance(parts, int):
-        # the latter is rejected below
+        # If shared state rules out every split, ignore it here so that the check below can name the conflict.
         lengths = _balance_stages(sizes, count, inseparable) or _balance_stages(sizes, count, [])
     else:
         lengths = list(parts)

@@ -18,9 +18,7 @@ FetchValues = Callable[[list[str]], Mapping[str, Array]]
 
 @dataclass
 class Baseline:
-    """A parameter's last synchronized value: always a digest, and also a full copy once the script has written to
-    it.
-    """
+    """A digest of a parameter's last synchronized value, plus a full copy once the script has written to it."""
 
     digest: int
     copy: Array | None = None
@@ -49,9 +47,7 @@ class WriteDetector:
         self.modified: dict[str, int] = {}  # name -> new digest, for each modified parameter
 
     def scan(self) -> int:
-        """Find the modified parameters, and return a nonzero hash of their values below 2**20, or 0 if there are
-        none.
-        """
+        """Find the modified parameters. Return a hash of their values in [1, 2**20), or 0 if there are none."""
         digests = {name: digest(mirror.read()) for name, mirror in self._mirrors.items()}
         self.modified = {
             name: current

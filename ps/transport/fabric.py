@@ -70,7 +70,7 @@ class RdmaDevice:
         self.is_forced = bool(forced_provider)  # use RDMA even for peers on this host
         self._region, self._pool = region, Pool(region.empty)
         self._registered_segments: set[int] = set()  # segments of the region that are registered with the NIC
-        self._registration_failed = False  # memory registration has failed
+        self._registration_failed = False
         self._pending_reads: dict[int, PendingRead] = {}
         self._last_id = 0
         self._receive_queues: dict[PeerId, deque[PendingRead | Message]] = {}  # per sender, in arrival order

@@ -64,11 +64,8 @@ class SendWindow:
     """
 
     def __init__(self) -> None:
-        # exponentially decayed byte count and the time of its last update
-        self._recent_bytes, self._updated_at = (
-            0.0,
-            0.0,
-        )
+        self._recent_bytes = 0.0  # decays exponentially
+        self._updated_at = 0.0
 
     def record_sent(self, nbytes: int, now: float) -> None:
         """Record that the connection finished sending `nbytes` at time `now`."""

@@ -112,11 +112,9 @@ class ShmPeer:
             message, head, lambda index, buffer: LOCATION.pack(index, region.offset_of(buffer), buffer.nbytes)
         )
         # Record the message first, so that an interrupt right after sending cannot free buffers in use.
-        self._last_sent, self._outstanding[number % HELD_MAX], self._undelivered[number] = (
-            number,
-            (number, message),
-            message.nbytes,
-        )
+        self._last_sent = number
+        self._outstanding[number % HELD_MAX] = number, message
+        self._undelivered[number] = message.nbytes
         try:
             send(descriptor_message)
         except (OutboxFull, Unreachable):
@@ -166,7 +164,7 @@ class ShmPeer:
         if number <= self._last_received:
             return None
         for skipped in range(max(self._last_received + 1, number - HELD_MAX + 1), number):
-            # otherwise the sender skipped this number because its slot is in use
+            # Leave held slots unchanged: the sender skips their numbers on purpose.
             if not self._local_acks[skipped % HELD_MAX] & 1:
                 self._local_acks[skipped % HELD_MAX] = 2 * skipped
         locations = list(

@@ -106,7 +106,7 @@ class ZmqTransport:
         self._authenticator: Authenticator | None = None
         self._connections: dict[PeerId, Connection] = {}
         self._sockets: dict[int, zmq.Socket[bytes]] = {}  # sockets to receive from, by notification descriptor
-        # may have messages that their edge-triggered descriptors will not signal
+        # sockets that may have messages that their edge-triggered descriptors will not signal
         self._maybe_readable: list[zmq.Socket[bytes]] = []
         self._peer_by_socket: dict[zmq.Socket[bytes], PeerId] = {}  # the peer behind each DEALER socket
         self._lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
@@ -214,7 +214,7 @@ class ZmqTransport:
                     f"Send queue to {to} is full: {queued_bytes} queued + {nbytes} new bytes exceed the limit of "
                     f"{self.queued_bytes_max}. Retry later."
                 )
-            # otherwise the last in-flight send could complete without seeing the new backlog
+            # Without this lock, the last in-flight send could complete without seeing the new backlog
             with self._in_flight_lock:
                 if message.priority and (
                     connection.backlog or not connection.window.allows(connection.queued_bytes, nbytes)

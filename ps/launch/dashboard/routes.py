@@ -76,10 +76,10 @@ def serve_dashboard(address: str | None, key: Key | None) -> Iterator[Dashboard 
     if address is None:
         yield None
         return
-    state, guard, scrapes = DashboardState(), HttpAuthenticator(key), ScrapeTracker()
+    state, authenticator, scrapes = DashboardState(), HttpAuthenticator(key), ScrapeTracker()
 
     def handle(request: Request) -> Reply:
-        reply = handle_request(state, guard, request)
+        reply = handle_request(state, authenticator, request)
         if request.path == "/metrics" and reply.status == HTTPStatus.OK:
             scrapes.record(request)
         return reply
@@ -95,12 +95,12 @@ def serve_dashboard(address: str | None, key: Key | None) -> Iterator[Dashboard 
         server.close()
 
 
-def handle_request(state: DashboardState, guard: HttpAuthenticator, request: Request) -> Reply:
+def handle_request(state: DashboardState, authenticator: HttpAuthenticator, request: Request) -> Reply:
     """Route one HTTP request. All paths except the health probes require authorization."""
     if request.path in ("/alive", "/ready"):
         idle_s = state.idle_s
         return probe_reply(f"idle for {idle_s:.0f} s" if idle_s > LIVENESS_TIMEOUT_S else "")
-    if (reply := guard.redeem_link(request) or guard.check(request)) is not None:
+    if (reply := authenticator.redeem_link(request) or authenticator.check(request)) is not None:
         return reply
     match request.path:
         case "/metrics":

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 
 POINTS_MAX = 400
-INITIAL_BUCKET_S = 0.25  # initial bucket width
+INITIAL_BUCKET_S = 0.25
 
 
 @dataclass(slots=True)

@@ -44,7 +44,7 @@ class DashboardState(Sink):
         self._run: dict[str, Any] = {}
         self._status: Mapping[str, Any] = {}
         self._seconds = 0.0
-        self._share: float | None = None  # progress toward --stop-after
+        self._fraction_done: float | None = None  # progress toward --stop-after
         self._updated_at = time.monotonic()
         self._events: deque[tuple[float, str]] = deque(maxlen=EVENTS_MAX)  # (Unix time, message)
         self._series: dict[str, TimeSeries] = {}
@@ -100,7 +100,7 @@ class DashboardState(Sink):
         """Store the latest controller status. The caller must not modify `status` afterward."""
         checkpoint = status.get("checkpoint")
         with self._lock:
-            self._status, self._seconds, self._share = status, seconds, share
+            self._status, self._seconds, self._fraction_done = status, seconds, share
             self._updated_at = time.monotonic()
             if checkpoint is not None and (self._checkpoint is None or self._checkpoint[0] != checkpoint["number"]):
                 self._checkpoint = checkpoint["number"], time.monotonic()
@@ -183,7 +183,7 @@ class DashboardState(Sink):
             run, status, events = dict(self._run), self._status, list(self._events)
             if "outcome" in run:
                 self._outcome_fetched.set()
-            progress = {"seconds": self._seconds, "share": self._share}
+            progress = {"seconds": self._seconds, "share": self._fraction_done}
         if not status:
             return run | progress | {"events": events, "workers": [], "servers": [], "waits": []}
         snapshots = self.peer_metrics()

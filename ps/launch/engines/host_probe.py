@@ -20,7 +20,7 @@ from ps.launch.engines.base import LauncherBackend
 from ps.version import __version__
 
 PROBE_TIMEOUT_S = 60.0  # a busy scheduler can take many seconds to start a job step
-CONCURRENT_PROBES = 32  # hosts probed concurrently
+CONCURRENT_PROBES = 32
 SIOCGIFADDR = 0x8915  # <linux/sockios.h>
 LOOPBACK = "127.0.0.1"
 TOKEN_LENGTH = 16  # length of the token that proves a host reached this machine and not another with the same address

@@ -1,4 +1,4 @@
-"""The cases of `psctl run --on` that start no processes directly: `--dry-run` and Slurm batch submission."""
+"""Handling of `--dry-run` and Slurm batch submission, for which `psctl run --on` starts no processes itself."""
 
 from __future__ import annotations
 

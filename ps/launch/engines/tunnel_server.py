@@ -49,7 +49,7 @@ class TunnelServer:
         self._pending: dict[str, asyncio.Future[Stream]] = {}  # by program id
         self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="ps slots", daemon=True)
+        self._thread = threading.Thread(target=self._loop.run_forever, name="ps tunnel", daemon=True)
         self._thread.start()
         port = asyncio.run_coroutine_threadsafe(self._listen(path), self._loop).result(START_S)
         certificate = read_key(path).certificate_pem.decode()

@@ -157,8 +157,9 @@ class OutputReader:
 
 
 def error_tail(tail: list[str], lines: int = 20) -> list[str]:
-    """Return the output from the last traceback onward, including chained exceptions, or else the last `lines`
-    lines.
+    """Return the output from the last traceback onward, including chained exceptions.
+
+    Without a traceback, return the last `lines` lines.
     """
     starts = [number for number, line in enumerate(tail) if is_traceback([line])]
     if not starts:

@@ -18,8 +18,8 @@ class SignalWatcher:
     """A context manager that records the first SIGTERM or SIGINT and its sender, to allow a graceful shutdown.
 
     Enter it in the main thread before other threads start. A signal calls `wake`, possibly from another thread. The
-    process exits immediately instead if `wake` is not set yet, or if the sender is `launcher_pid`, which needs no
-    explanation. After `restore_handlers`, a second signal has its usual effect.
+    process exits immediately instead if `wake` is not set yet, or if the sender is `launcher_pid`, because the launcher
+    already knows the reason. After `restore_handlers`, a second signal has its usual effect.
     """
 
     def __init__(self, launcher_pid: int = -1) -> None:

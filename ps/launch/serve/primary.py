@@ -69,42 +69,42 @@ def _serve_once(
     probes: ProcessProbes,
     join_s: float,
 ) -> LinkEnd | None:
-    port = ClusterDriver(PeerId("server"), key_of_environment())
+    driver = ClusterDriver(PeerId("server"), key_of_environment())
     try:
-        endpoint = port.transport.listen(listen if "://" in listen else f"tcp://{listen}")
+        endpoint = driver.transport.listen(listen if "://" in listen else f"tcp://{listen}")
         if advertise:
             endpoint = f"tcp://{advertise}:{endpoint.rpartition(':')[2]}"
         hello = Hello("server", data_address=endpoint, shard=int_from_env("PS_SHARD", -1))
         address, hello, _ = join_args_from_env(hello)
-        welcome = port.join(address, hello, join_s)
+        welcome = driver.join(address, hello, join_s)
     except BaseException:
-        port.transport.close()
+        driver.transport.close()
         raise
     config = welcome.config
     try:
         if signals is not None:
-            signals.wake = port.transport.wake
+            signals.wake = driver.transport.wake
         if welcome.servers.get(welcome.shard, endpoint) != endpoint:  # the shard already has a primary
-            server = run_follower(port, welcome, signals, probes)
+            server = run_follower(driver, welcome, signals, probes)
         else:
-            job, send = welcome.job, port.send_nowait
-            server = build_server(config, welcome.shard, job, send, record=record, empty=port.empty)
+            job, send = welcome.job, driver.send_nowait
+            server = build_server(config, welcome.shard, job, send, record=record, empty=driver.empty)
         if server is not None:
             probes.mark_joined(
                 server_peer(welcome.shard),
                 server.metrics,
                 partial(_not_ready_reason, server, config),
-                lambda: port.link.idle_s,
+                lambda: driver.link.idle_s,
             )
-            _serve_loop(port, server, config, signals)
+            _serve_loop(driver, server, config, signals)
             server.close()
     except Exception as error:
         if signals is not None:
             signals.is_failing = True
-        _fail(port, error)
+        _fail(driver, error)
     finally:
-        port.close()
-    return port.end
+        driver.close()
+    return driver.end
 
 
 def _not_ready_reason(server: Server, config: RunConfig) -> str:
@@ -112,21 +112,21 @@ def _not_ready_reason(server: Server, config: RunConfig) -> str:
     return "no follower is in sync yet" if config.replicas > 1 and server.is_only_replica else ""
 
 
-def _serve_loop(port: ClusterDriver, server: Server, config: RunConfig, signals: SignalWatcher | None) -> None:
+def _serve_loop(driver: ClusterDriver, server: Server, config: RunConfig, signals: SignalWatcher | None) -> None:
     metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
     active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = float("inf")
-    while not _should_exit(port.end, server, time.monotonic() - active_at > config.timeout_s):
+    while not _should_exit(driver.end, server, time.monotonic() - active_at > config.timeout_s):
         if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
-            _announce_shutdown(port, signals)
-        if time.monotonic() >= leave_at or (leave_at < float("inf") and port.end is not None):
+            _announce_shutdown(driver, signals)
+        if time.monotonic() >= leave_at or (leave_at < float("inf") and driver.end is not None):
             return
-        item = port.transport.recv(RETRY_S if server.has_unsent else min(IDLE_S, metrics_s))
+        item = driver.transport.recv(RETRY_S if server.has_unsent else min(IDLE_S, metrics_s))
         now = time.monotonic()
-        port.link.mark_alive()
+        driver.link.mark_alive()
         is_activity = item is not None and not item[0].startswith("follower:")  # followers' probes are not activity
-        if is_activity or port.end is None or (now - active_at > config.timeout_s and _has_workers(port, server)):
+        if is_activity or driver.end is None or (now - active_at > config.timeout_s and _has_workers(driver, server)):
             active_at = now
         if item is None:
             server.retry_unsent()
@@ -134,16 +134,16 @@ def _serve_loop(port: ClusterDriver, server: Server, config: RunConfig, signals:
             server.receive(*item, now)
         if now - reported_at >= metrics_s:
             reported_at = now
-            port.update_process_gauges(server.metrics)
-            port.send_metrics(server.snapshot_metrics())
+            driver.update_process_gauges(server.metrics)
+            driver.send_metrics(server.snapshot_metrics())
 
 
-def _has_workers(port: ClusterDriver, server: Server) -> bool:
+def _has_workers(driver: ClusterDriver, server: Server) -> bool:
     """Return whether any live worker is still connected. A worker may be silent for a long time while computing."""
     for rank in [rank for rank, is_live in enumerate(server.shard.ledger.live_W) if is_live]:
         try:
             # connectivity check
-            port.send_nowait(worker_peer(rank), Message(wire.encode(port.transport.job, Probe(0))))
+            driver.send_nowait(worker_peer(rank), Message(wire.encode(driver.transport.job, Probe(0))))
         except Unreachable:
             continue
         except OutboxFull:
@@ -152,7 +152,7 @@ def _has_workers(port: ClusterDriver, server: Server) -> bool:
     return False
 
 
-def _fail(port: ClusterDriver, error: Exception) -> NoReturn:
+def _fail(driver: ClusterDriver, error: Exception) -> NoReturn:
     """Print a fatal error, report it to the controller and raise SystemExit.
 
     Printing comes first, because the report causes all processes to be terminated.
@@ -162,18 +162,18 @@ def _fail(port: ClusterDriver, error: Exception) -> NoReturn:
     else:
         traceback.print_exc()
     with suppress(Unreachable, OutboxFull):
-        port.link.announce_leaving(f"{type(error).__name__}: {error}")
+        driver.link.announce_leaving(f"{type(error).__name__}: {error}")
     raise SystemExit(1) from None
 
 
-def _announce_shutdown(port: ClusterDriver, signals: SignalWatcher) -> None:
+def _announce_shutdown(driver: ClusterDriver, signals: SignalWatcher) -> None:
     """Notify the controller that this server received a termination signal.
 
     The controller fails over or ends the job. If it was signaled too, it saves the parameters first.
     """
     signals.restore_handlers()  # a second signal terminates the process immediately
     with suppress(Unreachable, OutboxFull):
-        port.link.announce_leaving(f"it was asked to stop by {signals.received}")
+        driver.link.announce_leaving(f"it was asked to stop by {signals.received}")
 
 
 def _should_exit(end: LinkEnd | None, server: Server, silent: bool) -> bool:
