@@ -73,7 +73,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.client.lbfgs": {"Gradient": "LossAndGradient", "MinimisingCalls": "LbfgsMixin", "SAME": "RELATIVE_TOLERANCE"},
     "ps.client.overrides": {"TellingCalls": "OverridesMixin"},
     "ps.client.p2p": {"MailCalls": "P2PMixin"},
-    "ps.client.reader": {"LOOK_S": "POLL_INTERVAL_S", "Take": "SliceCallback", "Wanted": "PendingRead"},
+    "ps.client.reader": {"LOOK_S": "POLL_INTERVAL_S", "Take": "SliceCallback", "Wanted": "OutstandingRead"},
     "ps.client.snapshot": {"Kept": "SnapshotCache", "Renewal": "SnapshotBuilder"},
     "ps.client.training": {"TrainingCalls": "TrainingMixin"},
     "ps.client.validation": {"Fitted": "CheckedGradient", "nonfinite": "report_nonfinite"},

@@ -32,7 +32,7 @@ POLL_INTERVAL_S = 1.0  # interval at which a wait checks whether the reader was 
 SliceCallback: TypeAlias = Callable[[int, Array | None, int, int], None]
 
 
-class PendingRead(NamedTuple):
+class OutstandingRead(NamedTuple):
     """The outstanding slices of a read request to one server, and the callback that receives them."""
 
     remaining: set[int]  # slice ids
@@ -55,7 +55,7 @@ class Reader:
         self._shard_S: list[int] = []
         self._config: RunConfig | None = None
         self._stopped: Stop | None = None
-        self._pending_reads: dict[int, PendingRead] = {}  # by read id
+        self._pending_reads: dict[int, OutstandingRead] = {}  # by read id
         self._next_id = 1
         self._is_dismissed = is_dismissed
         self._dismissed_at = float("inf")
@@ -229,7 +229,7 @@ class Reader:
         shard_by_read: dict[int, int] = {}
         for shard in sorted(slices_by_shard):
             shard_by_read[self._next_id] = shard
-            self._pending_reads[self._next_id] = PendingRead(slices_by_shard[shard], on_slice)
+            self._pending_reads[self._next_id] = OutstandingRead(slices_by_shard[shard], on_slice)
             self._next_id += 1
         try:
             while waiting := [i for i in shard_by_read if i in self._pending_reads]:
