@@ -124,17 +124,11 @@ class ScaleContext(Timeline):
         self.worker_receivers: dict[PeerId, Callable[[int, list[Any], int], None]] = {}
 
     def send(
-        self,
-        sender: PeerId,
-        to: PeerId,
-        bodies: list[Any],
-        nbytes: int,
-        on_arrival: Callable[[], None],
-        priority: int = 0,
+        self, sender: PeerId, to: PeerId, bodies: list[Any], nbytes: int, take: Callable[[], None], priority: int = 0
     ) -> None:
-        """Send a batch of messages with `nbytes` of payload, and call `on_arrival` when it arrives."""
+        """Send a batch of messages with `nbytes` of payload, and call `take` when it arrives."""
         self.outcome.messages += 1
-        self.wires.carry(sender, to, self._header_bytes(bodies) + nbytes, on_arrival, priority)
+        self.wires.carry(sender, to, self._header_bytes(bodies) + nbytes, take, priority)
 
     def _header_bytes(self, bodies: list[Any]) -> int:
         """Return the encoded header size of a batch of messages, cached by message shape."""
