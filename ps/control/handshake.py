@@ -42,14 +42,14 @@ class Hello:
     shard: int = -1  # servers: the requested shard, or -1 for any
     machine: str = field(default_factory=machine_id)  # equal for peers that share RAM
     memory_available: int = field(default_factory=available_bytes)  # bytes, or 0 if unknown
-    line: int = 0  # when reconnecting: the connection number from Welcome
+    line: int = 0  # when reconnecting: the connection number from `ControlWelcome`
     got: int = 0  # when reconnecting: sequence number of the last message received
     process: str = field(default_factory=lambda: os.environ.get("PS_PROCESS", ""))  # the launcher's name for it
 
 
 @dataclass(frozen=True, slots=True)
 class ControlWelcome:
-    """The controller's reply that admits a peer.
+    """The controller's reply that admits a peer. The field names are those of proto/control.proto.
 
     Attributes:
         shard: A server's shard, or -1 for workers and readers.

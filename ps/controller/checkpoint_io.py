@@ -206,10 +206,10 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
 def _describe_registration(registration: RegistrationState) -> Mapping[str, Any]:
     """Describe a registration for the manifest.
 
-    `asked` holds the requested specs if they differ from the final ones.
+    The stored key `asked` holds the requested specs if they differ from the final ones.
     """
-    [claim, *_] = registration.votes.requests
-    requested = [] if claim.specs == registration.placement.specs else [asdict(spec) for spec in claim.specs]
+    [request, *_] = registration.votes.requests
+    requested = [] if request.specs == registration.placement.specs else [asdict(spec) for spec in request.specs]
     return {"asked": requested, **registration.decision._asdict()}
 
 
@@ -217,23 +217,23 @@ def _finalize(
     checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
 ) -> None:
     """Commit a checkpoint, or discard it if `manifest` is None, and report the result to the coordinator."""
-    failed, next_number = attempt.error, 0
+    failure, next_number = attempt.error, 0
     try:
-        failed = _commit(checkpoints, series, manifest, attempt)
+        failure = _commit(checkpoints, series, manifest, attempt)
         next_number = series.reserve_number()
     except ConfigError as error:
-        failed = str(error)
+        failure = str(error)
     except OSError:  # a safe guess unless another job shares the directory
         next_number = attempt.number + 1
     finally:
-        checkpoints.on_finalized(next_number, failed)
+        checkpoints.on_finalized(next_number, failure)
 
 
 def _commit(
     checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
 ) -> str:
     """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
-    failed = attempt.error
+    failure = attempt.error
     try:
         if manifest is None:
             series.discard(attempt.number)
@@ -242,5 +242,5 @@ def _commit(
             checkpoints.last = attempt
             series.prune(CHECKPOINTS_KEPT, checkpoints.resumed_from)
     except (OSError, ConfigError) as error:
-        failed = failed or f"checkpoint {attempt.number}: {error}"
-    return failed and f"{failed}; training continues and checkpointing will be retried"
+        failure = failure or f"checkpoint {attempt.number}: {error}"
+    return failure and f"{failure}; training continues and checkpointing will be retried"

@@ -42,12 +42,8 @@ from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressRepo
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
-# periodic messages that supersede each other and are not logged
-UNLOGGED_MESSAGES = (
-    ProgressReport,
-    LogMetrics,
-    Committed,
-)
+# Periodic messages that supersede each other, so the write-ahead log omits them.
+UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed)
 SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
@@ -454,7 +450,8 @@ class Router:
     def _on_timer(self, last_seen: Sequence[tuple[int, float]] | None = None) -> None:
         """Run the core's timer.
 
-        The event logs each worker's last contact time, because progress messages are not logged.
+        The write-ahead log omits progress reports, so the event stores each worker's last contact time. Replay passes
+        those times as `last_seen`.
         """
         members = self.core.members
         last_seen = [(rank, member.last_seen) for rank, member in members.items()] if last_seen is None else last_seen
@@ -494,7 +491,7 @@ class Router:
         self._recovery.log, self.outcome = None, ("the controller exited while the job continues", False)
 
     def _replay_event(self, name: str, *args: Any) -> None:
-        """Apply one log entry. The event names are part of the `--state` file format."""
+        """Apply one log entry. The event names, such as "heard" and "hurry", are fixed by the `--state` file format."""
         job_events: dict[str, Callable[..., None]] = {
             "hello": self._replay_hello,
             "timer": self._on_timer,

@@ -1,4 +1,7 @@
-"""Exporting and restoring the complete server state of one slice, for checkpoints and replication."""
+"""Exporting and restoring the complete server state of one slice, for checkpoints and replication.
+
+The key names are fixed by the checkpoint format: `stepping` and `own/` hold the slice's parameter groups.
+"""
 
 from __future__ import annotations
 

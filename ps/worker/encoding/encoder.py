@@ -68,9 +68,7 @@ class Encoder:
         self._needs_dense: set[int] = set()  # slices whose factored push was rejected
 
     def encodes(self, slice_id: int, clock: int) -> bool:
-        """Return whether a push of this slice at `clock` is compressed, in which case its gradient need not be
-        copied.
-        """
+        """Return whether a push of this slice at `clock` is compressed, so that its gradient needs no copy."""
         codec = self.codec(slice_id)
         return codec is not None and clock >= codec.warmup and slice_id not in self._needs_dense
 
@@ -120,13 +118,13 @@ class Encoder:
         grad.values.release()
         return EncodedFrame(PARTIAL_BUNDLE, Buffer(self.pool, data, lent=True))
 
-    def pack_factors(self, slice_id: int, grad: Factors, shared: Array, sent: int = 0) -> EncodedFrame:
+    def pack_factors(self, slice_id: int, grad: Factors, shared: Array, broadcast_tag: int = 0) -> EncodedFrame:
         """Encode the rows of a factored gradient that belong to one slice.
 
-        `shared` is the V factor in wire format, and `sent` is the broadcast tag defined in `ps.compression.factors`.
+        `shared` is the V factor in wire format, and `broadcast_tag` is defined in `ps.compression.factors`.
         """
         piece, columns = self.keyspace.slices[slice_id].pieces[0], grad.v.shape[1]
-        data = factors.encode(grad, piece.start // columns, piece.stop // columns, sent)
+        data = factors.encode(grad, piece.start // columns, piece.stop // columns, broadcast_tag)
         # sizes vary, so it is not pooled
         return EncodedFrame(FACTORS, Buffer(self.pool, data, lent=True), shared=shared)
 
