@@ -51,10 +51,10 @@ def _parse_range(name: str, value: Any, ranges: bool, other_forms: str = "") -> 
     raise ConfigError(f"{name}: expected a number >= 1{range_form}{other_forms}, got {value!r}{remedy}")
 
 
-def shards_for(min_machines: int, max_machines: int) -> int:
+def shards_for(least: int, most: int) -> int:
     """Return a shard count that divides evenly, or nearly so, among any number of machines in the range."""
-    even = math.lcm(*range(min_machines, max_machines + 1))
-    return even if even <= SHARDS_PER_MACHINE_MAX * max_machines else SHARDS_PER_MACHINE_MAX * max_machines
+    even = math.lcm(*range(least, most + 1))
+    return even if even <= SHARDS_PER_MACHINE_MAX * most else SHARDS_PER_MACHINE_MAX * most
 
 
 def endpoint(job: bytes, shard: int) -> str:

@@ -39,11 +39,11 @@ def ask_stop(address: str, reason: str, failed: bool = False, timeout_s: float =
     _call(address, "Stop", pb.StopRequest(reason=reason, failed=failed).SerializeToString(), timeout_s, key)
 
 
-def check_address(option: str, address: str) -> str:
-    """Return `address` if it has the form host:port. Otherwise raise ConfigError naming `option`."""
+def check_address(what: str, address: str) -> str:
+    """Return `address` if it has the form host:port. Otherwise raise ConfigError naming the option `what`."""
     host, _, port = address.rpartition(":")
     if not (host and port.isdecimal() and 0 < int(port[:6]) < 1 << 16):
-        raise ConfigError(f"{option}: expected host:port of a controller, got {address!r}")
+        raise ConfigError(f"{what}: expected host:port of a controller, got {address!r}")
     return address
 
 
