@@ -248,7 +248,7 @@ def test_meta_layers_are_materialized_on_their_stage() -> None:
     ("make", "message"),
     [
         (lambda c: ps.torch.Pipeline(nn.Linear(2, 2), c), "model: expected a torch.nn.Sequential, got Linear"),
-        (lambda c: ps.torch.Pipeline(mlp(), c, parts=3), "expected the run's 2 stages, got 3. .* --parts 3"),
+        (lambda c: ps.torch.Pipeline(mlp(), c, parts=3), "expected the run's 2 stages, got 3. .* --pipeline-stages 3"),
         (lambda c: ps.torch.Pipeline(mlp(), c, parts=(1, 1)), r"2 numbers >= 1 that add up to 6 layers, got \[1, 1\]"),
         (lambda c: ps.torch.Pipeline(mlp(), c, parts=(5, 1)), "at least one layer with parameters in each of 2 stages"),
         (lambda c: ps.torch.Pipeline(mlp(), c, micro_batches=0), "micro_batches: expected >= 1, got 0"),
@@ -295,7 +295,7 @@ def test_stage_that_disagrees_with_first_is_reported(options: dict[str, Any], sh
 def test_missing_parts_option_warns(caplog: pytest.LogCaptureFixture) -> None:
     """Training still works as data parallelism, but the model may be too large for that."""
     run(lambda client: ps.torch.Pipeline(mlp(), client), 2, seed=1)
-    assert caplog.text.count("Each of the 2 workers holds the whole model. Use psctl run --parts N to split it.") == 1
+    assert caplog.text.count("Each of the 2 workers holds the whole model. Use --pipeline-stages N to split it.") == 1
 
 
 def model_with_reuse(kind: str) -> nn.Sequential:

@@ -95,16 +95,17 @@ def test_messages_use_slots() -> None:
 def test_message_codes_are_stable() -> None:
     """Changing the meaning of a code requires a new wire version."""
     assert " ".join(f"{code}:{cls.__name__}" for code, cls in sorted(wire.CODES.items())) == (
-        "1:Join 2:Init 3:Push 4:Tick 5:Pull 6:Read 7:Leave 8:Ask "
-        "20:Welcome 21:InitDone 22:Verdicts 23:Gap 24:Ticked 25:Values 26:Waiting 27:LeaveDone 28:Rejected "
-        "40:Enroll 41:Enrolled 42:Register 43:Registered 44:Place 45:Placed 46:Progress 47:Committed "
-        "48:CommittedByAll 49:Barrier 50:BarrierOpen 51:Stop 52:Lost 53:Done 54:EpochDone 55:EpochEnd 56:Skipped "
-        "57:SetLr 58:Log 59:BatchReady 60:LrSet 61:Rate 62:Rest 63:Confirmed 64:Probe "
-        "65:Lease 66:Leased 67:Withheld 68:BatchAsked 69:Blocked "
-        "70:KeepState 71:StateKept 72:Written 73:Cut 74:Passed 75:Led 76:Lead 77:Copied 78:Followed "
-        "79:Follow 80:Fed 81:Had 82:Mail 83:MailHad 84:Partner 85:PartnerOver 86:Missed 87:BlockedOnReceive "
-        "100:Seek 101:Portion 102:Summed 103:Found 104:Combine 105:Combined 106:WantPoint 107:Point 108:Gradients "
-        "109:Counted 110:Factored"
+        "1:Join 2:Init 3:Push 4:Tick 5:Pull 6:Read 7:Leave 8:PushStatusRequest 20:JoinReply 21:InitDone "
+        "22:PushResults 23:Gap 24:TickAck 25:PullReply 26:Waiting 27:LeaveDone 28:Rejected 40:Enroll 41:EnrollReply "
+        "42:Register 43:RegisterReply 44:PlaceSlices 45:SlicesPlaced 46:ProgressReport 47:Committed 48:CommittedByAll "
+        "49:Barrier 50:BarrierOpen 51:Stop 52:WorkerLost 53:Done 54:EpochDone 55:EpochEnd 56:ExamplesSkipped 57:SetLr "
+        "58:LogMetrics 59:RegistrationReady 60:LrSet 61:LrChange 62:WorkerIdle 63:CommandAck 64:Probe 65:LeaseRequest "
+        "66:LeaseGranted 67:LeaseDeferred 68:RegistrationPoll 69:Blocked 70:CaptureState 71:StateCaptured "
+        "72:CheckpointFileWritten 73:CheckpointCut 74:CutMissed 75:PrimaryChanged 76:Promote 77:FollowerStatus "
+        "78:AssignFollower 79:SyncRequest 80:ReplicationEntry 81:ReplicationAck 82:P2PMessage 83:P2PAck "
+        "84:PeerStarted 85:PeerEnded 86:PeerStatusRequest 87:BlockedOnReceive 100:WorkRequest 101:WorkItem "
+        "102:WorkResult 103:MinimizeResult 104:CombineVectors 105:DotProducts 106:PointRequest 107:PointReply "
+        "108:WorkGradients 109:GradientsAck 110:PeerFactors"
     )
 
 

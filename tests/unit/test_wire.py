@@ -262,9 +262,9 @@ def test_invalid_header_raises_descriptive_error(header: bytes, text: str) -> No
             LogMetrics(WorkerId(0), 1, Clock(0), 0.5, ("a",), (1.0,)),
             "names",
             ["a"] * 257,
-            "Log.names: expected a list of at most 256",
+            "LogMetrics.names: expected a list of at most 256",
         ),
-        (LrChange(1, 0.1, Clock(0)), "lr", None, "Rate.lr: expected a finite float, got None"),
+        (LrChange(1, 0.1, Clock(0)), "lr", None, "LrChange.lr: expected a finite float, got None"),
     ],
 )
 def test_invalid_field_is_named_in_error(message: Any, field: str, value: Any, text: str) -> None:

@@ -96,7 +96,7 @@ def test_invalid_report_interval_is_rejected(monkeypatch: pytest.MonkeyPatch, te
 
 def test_worker_uses_configured_report_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     welcome = SimpleNamespace(job=b"", config=SimpleNamespace(timeout_s=1.0))
-    worker = SimpleNamespace(reports=SimpleNamespace(measured_s=2.0), metrics=None)
+    worker = SimpleNamespace(reports=SimpleNamespace(metrics_interval_s=2.0), metrics=None)
     monkeypatch.setattr(processes, "ClusterDriver", lambda *_: SimpleNamespace(join=lambda *_: welcome))
     monkeypatch.setattr(processes, "Worker", lambda *_: worker)
     monkeypatch.setattr(processes, "Client", lambda worker: SimpleNamespace(_worker=worker, rank=0))

@@ -30,7 +30,7 @@ def config(tmp_path: Path) -> Path:
 def test_both_flag_spellings_set_the_stored_keys(capsys: Capture, run_cluster: Mock, flags: list[str]) -> None:
     assert psctl(capsys, "run", *flags, "train.py")[0] == 0
     (options,) = run_cluster.call_args.args
-    assert (options.dashboard, options.config) == (True, {"parts": "2"})
+    assert (options.page, options.config) == (True, {"parts": "2"})
 
 
 @pytest.mark.parametrize("source", ["dashboard = true\npipeline_stages = 2", "page = true\nparts = 2"])
@@ -38,7 +38,7 @@ def test_both_file_spellings_set_the_stored_keys(capsys: Capture, run_cluster: M
     config.write_text(source)
     assert psctl(capsys, "run", "--config", str(config), "train.py")[0] == 0
     (options,) = run_cluster.call_args.args
-    assert (options.dashboard, options.config) == (True, {"parts": 2})
+    assert (options.page, options.config) == (True, {"parts": 2})
     assert psctl(capsys, "run", "--config", str(config), "--parts", "4", "train.py")[0] == 0
     assert run_cluster.call_args.args[0].config == {"parts": "4"}
 

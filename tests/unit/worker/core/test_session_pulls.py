@@ -109,9 +109,9 @@ def test_late_flag_applies_to_one_clock_only() -> None:
 # ---- the cache of lazy models ---------------------------------------------------------------------------------------
 
 
-def cached(overlays: bool = False, min_clock: int = 0) -> Session:
+def cached(updates_cache: bool = False, min_clock: int = 0) -> Session:
     """Create an SSP session with staleness 2 that has pulled both slices."""
-    worker = session("ssp:staleness=2", slices=2, overlays=overlays)
+    worker = session("ssp:staleness=2", slices=2, updates_cache=updates_cache)
     pull(worker)
     worker.handle(0, values(1, [0, 1], min_clock=min_clock), 0.0)
     return worker
@@ -131,8 +131,8 @@ def test_cache_serves_pulls_within_staleness_bound() -> None:
 
 
 def test_pushed_slice_is_fetched_unless_cache_is_updated_locally() -> None:
-    for overlays, needed in ((False, [0]), (True, [])):
-        worker = cached(overlays)
+    for updates_cache, needed in ((False, [0]), (True, [])):
+        worker = cached(updates_cache)
         push(worker, 0)
         assert worker.slices_to_fetch(ids(0, 1)) == needed
 

@@ -18,7 +18,7 @@ def test_metrics_are_uploaded_at_configured_interval(interval_s: float, expected
     upload_times: list[float] = []
     now = 0.0
     worker = SimpleNamespace(
-        port=SimpleNamespace(now=lambda: now, measured=lambda metrics: upload_times.append(now)),
+        driver=SimpleNamespace(now=lambda: now, publish_metrics=lambda metrics: upload_times.append(now)),
         post=lambda to, message: None,
         metrics=SimpleNamespace(gauge=lambda name, value: None),
         session=SimpleNamespace(clock=0, lr=0.1),

@@ -19,8 +19,8 @@ def make_reporter(rank: int) -> StallReporter:
         rank=rank,
         config=SimpleNamespace(consistency="ssp:staleness=1"),
         keyspace=SimpleNamespace(describe=lambda slice_id: f"slice {slice_id}"),
-        port=SimpleNamespace(now=lambda: 9.0),
-        session=SimpleNamespace(heard={0: 8.0}),
+        driver=SimpleNamespace(now=lambda: 9.0),
+        session=SimpleNamespace(last_seen={0: 8.0}),
     )
     return StallReporter(cast(WorkerContext, worker))
 

@@ -23,8 +23,8 @@ class FakeWorker:
         self.closed = -1  # last clock that the servers have acknowledged
         self.session: Any = SimpleNamespace(model=consistency(model), clock=0, has_closed=lambda c: c <= self.closed)
         self.session.by_version, self.session.cadence = model.startswith("quorum"), consistency(model).cadence
-        self.port = SimpleNamespace(now=lambda: self.now)
-        self.missing = SimpleNamespace(verdicts=lambda: "verdicts")
+        self.driver = SimpleNamespace(now=lambda: self.now)
+        self.stalls = SimpleNamespace(describe_pushes=lambda: "pushes")
         self.stopped = None
         self.replies: list[Any] = []
         self.idle = 0
