@@ -136,7 +136,7 @@ def test_returning_dropped_worker_does_not_stop_others(harness: ProcessHarness) 
     assert wait_for_exit([int(pid)], END_S) == []
     harness.open_gate("0")
     _, _, err = run.wait(END_S)
-    assert "it was declared lost" in err, err
+    assert "Worker 1 was declared lost or restarted" in err, err
     assert_bytes_equal(harness.result("sum"), expected_sum({0: CLOCKS, 1: 2}))
 
 

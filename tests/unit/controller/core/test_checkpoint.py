@@ -209,6 +209,6 @@ def _cut(cut: int, *clocks: int) -> Any:
             )
 
         def __repr__(self) -> str:
-            return f"Cut({cut}, 7, {clocks})"
+            return f"CheckpointCut({cut}, 7, {clocks})"
 
     return CutMatcher()
