@@ -95,7 +95,14 @@ def expand_arms(experiment: Experiment) -> dict[str, tuple[Arm, Settings]]:
                     f"grid: Two arms would both be named {name!r}. Use grid values that distinguish them."
                 )
             by_name[name] = (arm, arm.settings | settings)
-    return by_name
+    excluded: set[str] = set()
+    for pattern in experiment.exclude:
+        if not (matches := fnmatch.filter(by_name, pattern)):
+            raise ConfigError(f"exclude: No arm matches {pattern!r}. Arms have names such as {next(iter(by_name))!r}.")
+        excluded.update(matches)
+    if excluded == by_name.keys():
+        raise ConfigError("exclude: Every arm is excluded. Remove a pattern.")
+    return {name: arm for name, arm in by_name.items() if name not in excluded}
 
 
 def tuning_sources(experiment: Experiment) -> dict[str, str]:
@@ -103,10 +110,12 @@ def tuning_sources(experiment: Experiment) -> dict[str, str]:
     tuning_point = experiment.tune.at if experiment.tune is not None else {}
     all_arms = expand_arms(experiment)
     names = {(arm.name, frozenset(settings.items())): name for name, (arm, settings) in all_arms.items()}
-    return {
-        name: names[arm.name, frozenset((settings | tuning_point).items())]
-        for name, (arm, settings) in all_arms.items()
-    }
+    sources = {}
+    for name, (arm, settings) in all_arms.items():
+        if (key := (arm.name, frozenset((settings | tuning_point).items()))) not in names:
+            raise ConfigError(f"exclude: {name!r} shares the tuning of an excluded arm. Change `exclude` or `tune.at`.")
+        sources[name] = names[key]
+    return sources
 
 
 def match_arms(experiment: Experiment, pattern: str) -> list[str]:

@@ -168,6 +168,7 @@ class Experiment(Section):
     faults: list[Fault] = []
     grid: dict[str, GridValues] = {}
     compare: list[Arm] = []
+    exclude: list[str] = []  # glob patterns of arm names that are left out
     tune: Tune | None = None
     report: Report
 
