@@ -23,7 +23,8 @@ find_package(nanobind CONFIG REQUIRED)
 
 set(CMAKE_CXX_STANDARD 20)
 nanobind_add_module(_native NB_STATIC NOMINSIZE native/module.cpp native/bind_elementwise.cpp native/bind_codecs.cpp
-                    native/bind_sparse.cpp native/bind_rows.cpp native/indices.cpp native/rows.cpp native/portable.cpp)
+                    native/bind_sparse.cpp native/bind_rows.cpp native/indices.cpp native/bind_hadamard.cpp
+                    native/rows.cpp native/portable.cpp)
 if(TARGET nanobind-static)
   set_target_properties(nanobind-static PROPERTIES UNITY_BUILD ON)  # compiles three times faster
 endif()
@@ -32,9 +33,9 @@ target_compile_options(_native PRIVATE -ffp-contract=off -fno-math-errno -fno-tr
 if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
   target_compile_definitions(_native PRIVATE PS_X86)
   target_sources(_native PRIVATE native/avx2.cpp native/avx512.cpp)
-  set_source_files_properties(native/avx2.cpp PROPERTIES COMPILE_OPTIONS "-mavx2;-mf16c")
+  set_source_files_properties(native/avx2.cpp PROPERTIES COMPILE_OPTIONS "-mavx2;-mfma;-mf16c")
   set_source_files_properties(native/avx512.cpp PROPERTIES COMPILE_OPTIONS
-    "-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mf16c;-mprefer-vector-width=512")
+    "-mavx512f;-mavx512bw;-mavx512dq;-mavx512vl;-mfma;-mf16c;-mprefer-vector-width=512")
 endif()
 install(TARGETS _native LIBRARY DESTINATION ps/kernels)
 

@@ -21,6 +21,7 @@ const KernelTable& table();  // the kernels of the selected dispatch target
 
 void bind_elementwise(nb::module_& m);
 void bind_codecs(nb::module_& m);
+void bind_hadamard(nb::module_& m);
 void bind_sparse(nb::module_& m);
 void bind_rows(nb::module_& m);
 

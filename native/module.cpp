@@ -36,7 +36,7 @@ const Target* targets() {
         {"avx512", &avx512_table,
          __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
              __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") && has_f16c()},
-        {"avx2", &avx2_table, __builtin_cpu_supports("avx2") && has_f16c()},
+        {"avx2", &avx2_table, __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") && has_f16c()},
         {"portable", &portable_table, true},
         {nullptr, nullptr, false},
     };
@@ -80,6 +80,7 @@ NB_MODULE(_native, m) {
     m.def("in_use", [] { return ps::in_use->name; }, "Return the name of the selected dispatch target.");
     ps::bind_elementwise(m);
     ps::bind_codecs(m);
+    ps::bind_hadamard(m);
     ps::bind_sparse(m);
     ps::bind_rows(m);
 }

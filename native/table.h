@@ -54,6 +54,21 @@ struct OneBitTerm {
     float weight, low, high;
 };
 
+// The shape of a slice in the rotated 1-bit format, and the byte offsets and sizes within its body.
+struct HadamardLayout {
+    size_t n, width;
+    bool scaled;
+    size_t scales_at, bits_at, bytes, row_scale_bytes, row_bit_bytes;
+};
+
+// One rotated 1-bit frame of a weighted sum.
+struct HadamardTerm {
+    HadamardLayout layout;
+    const uint8_t* body;
+    uint32_t seed;
+    float weight;
+};
+
 constexpr size_t CLIP_TILE = 32 * 1024;  // elements per partial sum; must match the reference
 
 // Codec kernels for float32 slices. `records` and `body` may be unaligned, and `residual` may be null.
@@ -65,6 +80,14 @@ struct Codecs {
     // Returns false, leaving `view` and `records` partially written, if a difference is not finite.
     bool (*onebit_move)(size_t n, const float* w, float* view, size_t group, bool mean_threshold, uint8_t* records);
     bool (*onebit_finite)(size_t bytes, const uint8_t* records, size_t group);
+    // `scratch` holds 2 * width floats for encoding, and width floats per term for decoding.
+    void (*hadamard_encode)(const HadamardLayout& layout, const float* grad, float* residual, uint32_t seed,
+                            uint8_t* body, float* scratch);
+    void (*hadamard_move)(const HadamardLayout& layout, const float* w, float* view, uint32_t seed, uint8_t* body,
+                          float* scratch);
+    void (*hadamard_decode_add)(const HadamardTerm& term, float* out, float* scratch);
+    void (*hadamard_mean)(size_t count, const HadamardTerm* terms, float total, float* out, float* scratch);
+    bool (*hadamard_valid)(const HadamardLayout& layout, const uint8_t* body);
     void (*sign_encode)(size_t n, const float* grad, float* residual, size_t group, uint8_t* records);
     void (*sign_decode_add)(size_t n, const uint8_t* records, size_t group, float* out, float weight);
     void (*int8_encode)(size_t n, const float* grad, float* residual, size_t block, float unit_max, uint8_t* body);

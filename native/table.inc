@@ -4,6 +4,7 @@
 
 #include "elementwise.inc"
 #include "onebit.inc"
+#include "hadamard.inc"
 #include "quantize.inc"
 #include "floats.inc"
 #include "sparse.inc"
@@ -17,6 +18,11 @@ constexpr ps::Codecs CODECS = {
     onebit_mean,
     onebit_move,
     onebit_finite,
+    hadamard::encode,
+    hadamard::move,
+    hadamard::decode_add,
+    hadamard::mean,
+    hadamard::valid,
     sign_encode,
     sign_decode_add,
     int8_encode,

@@ -11,7 +11,20 @@ result.
 
 from __future__ import annotations
 
-from ps.kernels import basic, compensation, factors, floats, lowrank, onebit, quantize, rows, sparse, threshold, updates
+from ps.kernels import (
+    basic,
+    compensation,
+    factors,
+    floats,
+    hadamard,
+    lowrank,
+    onebit,
+    quantize,
+    rows,
+    sparse,
+    threshold,
+    updates,
+)
 from ps.kernels.basic import dots, power, sum_of_squares
 from ps.kernels.blockwise import blocks
 from ps.kernels.dispatch import ACTIVE_BACKEND, available, kernel
@@ -43,6 +56,12 @@ onebit_decode_add = kernel(onebit.onebit_decode_add)
 onebit_mean = kernel(onebit.onebit_mean)
 onebit_move = kernel(onebit.onebit_move)
 onebit_finite = kernel(onebit.onebit_finite)
+hadamard_bytes = kernel(hadamard.hadamard_bytes)
+hadamard_encode = kernel(hadamard.hadamard_encode)
+hadamard_decode_add = kernel(hadamard.hadamard_decode_add)
+hadamard_mean = kernel(hadamard.hadamard_mean)
+hadamard_move = kernel(hadamard.hadamard_move)
+hadamard_valid = kernel(hadamard.hadamard_valid)
 sign_encode = kernel(onebit.sign_encode)
 sign_decode_add = kernel(onebit.sign_decode_add)
 int8_encode = kernel(quantize.int8_encode)
@@ -117,6 +136,12 @@ __all__ = [
     "onebit_mean",
     "onebit_move",
     "onebit_finite",
+    "hadamard_bytes",
+    "hadamard_encode",
+    "hadamard_decode_add",
+    "hadamard_mean",
+    "hadamard_move",
+    "hadamard_valid",
     "sign_encode",
     "sign_decode_add",
     "int8_encode",

@@ -1,0 +1,76 @@
+"""The default frame format of `onebit`: the signs of randomly rotated blocks.
+
+Plain sign quantization delivers large elements late, and momentum amplifies the delay. After a random rotation all
+coefficients are nearly Gaussian, so one scale makes the estimate nearly unbiased and nothing is systematically late
+(DRIVE: Vargaftik et al., NeurIPS 2021). Two measures keep the remaining noise out of Adam's second moment: gradient
+columns are normalized before the rotation, and each frame feeds back only a quarter of the residual.
+
+Frame: the common header (flags `ROTATED` and `SCALED`, option = row width), a u32 seed, and the body that
+`ps.kernels.hadamard` describes.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+
+from ps import kernels
+from ps.compression.base import Codec, Memory
+from ps.compression.frame import HEADER, VERSION, check_header, check_prefix, refuse
+from ps.types import Float32, UInt8
+
+ROTATED, SCALED = 2, 4
+# Narrower or shorter matrices would spend too many bits on padding and column scales. They are encoded like vectors,
+# in rows of `VECTOR_WIDTH` elements without column scales.
+ROWS_MIN, COLUMNS_MIN, VECTOR_WIDTH = 8, 16, 1024
+_PREFIX = struct.Struct(HEADER.format + "I")
+
+
+def frame_bytes(rows: int, columns: int, has_residual: bool) -> int:
+    """Return the exact length of a frame."""
+    return _PREFIX.size + kernels.hadamard_bytes(rows * columns, *_layout(rows, columns, has_residual))
+
+
+def encode(codec: Codec, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
+    """Implement `Codec.encode`."""
+    body, width, scaled, seed = _start_frame(codec, memory, frame)
+    kernels.hadamard_encode(grad_N, memory.residual_N, width, scaled, seed, body)
+    return _PREFIX.size + body.size
+
+
+def move(codec: Codec, w_N: Float32, view_N: Float32, memory: Memory, frame: UInt8) -> int | None:
+    """Implement `Codec.move`."""
+    body, width, _, seed = _start_frame(codec, memory, frame)
+    return _PREFIX.size + body.size if kernels.hadamard_move(w_N, view_N, width, seed, body) else None
+
+
+def check(codec: Codec, frame: UInt8, rows: int, columns: int) -> None:
+    """Implement `Codec.check`."""
+    flags, _ = check_prefix(codec, frame, rows * columns)
+    width, scaled = _layout(rows, columns, bool(flags & SCALED))
+    check_header(codec, frame, rows * columns, frame_bytes(rows, columns, scaled), ROTATED | SCALED * scaled, width)
+    if not kernels.hadamard_valid(frame[_PREFIX.size :], rows * columns, width, scaled):
+        refuse(codec, "block scale", "finite and in range", "a negative, oversized or non-finite one")
+
+
+def unpack(frame: UInt8) -> tuple[UInt8, int, bool, int]:
+    """Return the kernel arguments of a validated frame: body, width, scaled and seed."""
+    _, _, flags, width, _, seed = _PREFIX.unpack_from(frame.data)
+    return frame[_PREFIX.size :], width, bool(flags & SCALED), seed
+
+
+def _layout(rows: int, columns: int, has_residual: bool) -> tuple[int, bool]:
+    """Return the row width and whether columns are scaled.
+
+    Pulls have no residual and no column scales: only then does every frame shrink the error of the view.
+    """
+    return (columns, has_residual) if rows >= ROWS_MIN and columns >= COLUMNS_MIN else (VECTOR_WIDTH, False)
+
+
+def _start_frame(codec: Codec, memory: Memory, frame: UInt8) -> tuple[UInt8, int, bool, int]:
+    """Write the header with a fresh seed, and return the same tuple as `unpack`."""
+    width, scaled = _layout(memory.rows, memory.columns, memory.residual_N is not None)
+    seed = zlib.crc32(b"%d %d" % (memory.seed, memory.encoded))
+    memory.encoded += 1
+    _PREFIX.pack_into(frame.data, 0, codec.ID, VERSION, ROTATED | SCALED * scaled, width, memory.size, seed)
+    return frame[_PREFIX.size :][: kernels.hadamard_bytes(memory.size, width, scaled)], width, scaled, seed
