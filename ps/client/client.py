@@ -98,7 +98,9 @@ class Client(LbfgsMixin, P2PMixin):
             send_request,
         )
         worker.barriers = number
-        worker.session.invalidate_cache(worker.arrays.accumulators)
+        # A resumed script repeats its start-up barriers, which must not change the values that it continues from.
+        exact = worker.arrays.slices_with_compressed_pulls if worker.has_ticked else []
+        worker.session.invalidate_cache(worker.arrays.accumulators, exact)
         worker.step_timer.begin(worker.driver.now())
 
     def stop(self, reason: str) -> None:

@@ -87,6 +87,9 @@ class Tick:
     base_E: Counts
 
 
+EXACT_VALUES = 1 << 62  # in `Pull.mark_K`; no view ever reaches this version
+
+
 @message(5)
 @frozen
 class Pull:
@@ -97,7 +100,8 @@ class Pull:
         late: The previous tick missed its round. The worker then reads the current values, so that it does not wait for
             workers that are waiting for its push.
         seq_E: The server replies only after the worker's pushes up to these sequence numbers have a result.
-        mark_K: Version of the worker's view of each slice, or 0 if it has none. See `PullReply`.
+        mark_K: Version of the worker's view of each slice, or 0 if it has none. See `PullReply`. `EXACT_VALUES`
+            requests the server's own values instead. They arrive with view version 0, and no view changes.
     """
 
     worker: RankField

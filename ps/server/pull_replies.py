@@ -8,6 +8,7 @@ from ps.buffers import Buffer, InFlightCounter
 from ps.compression.codecs import RAW
 from ps.kernels.rows import UInt64
 from ps.messages import PullReply as ValuesMessage
+from ps.messages.data import EXACT_VALUES
 from ps.metrics import Metrics
 from ps.server.core.actions import AnswerPull
 from ps.server.core.ledger import Ledger
@@ -114,6 +115,8 @@ class PullReplySender:
         values = self._values
         if action.clock < 0:
             return values.reply_to_reader(index, version, view_version, min_clock)
+        if view_version == EXACT_VALUES and version == self._ledger.version_S[index]:  # older versions are views
+            return RAW, values.current[index].array, values.current[index], 0, version, min_clock
         if self._worker_views is not None and not values.is_raw_S[index]:
             item, current = values.slices[index], values.current[index]
             head = (action.to, action.id, index, item, current, action.clock, view_version)

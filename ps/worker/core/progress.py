@@ -53,6 +53,7 @@ class WorkerProgress:
         self.min_clock_S: list[int] = []
         self.view_version_S: list[int] = []  # view version for compressed pulls, or 0 if there is no view
         self.has_views = False  # at least one view version is nonzero
+        self.exact_slices = frozenset[int]()  # slices whose pulls bypass compression in this clock
         self.steps = self.cadence.stretch  # local steps between exchanges; a slow worker may take fewer
         self.shift_S: list[int] = []  # offset of each slice's rounds, in clocks
         self.round_S: list[int] = []  # with local steps, the pull round in which the slice was last fetched
@@ -141,6 +142,12 @@ class WorkerProgress:
         version_E = np.array([self.base_S[i] for i in slice_ids], np.int64)
         open_E = self.model.gate(clock_E, min_clock_E, version_E, False).tolist()
         return [i for i, is_open in zip(slice_ids, open_E, strict=True) if not (is_open and self._cache_is_valid(i))]
+
+    def begin_local_step(self) -> None:
+        """Withdraw a barrier's request for fresh values, because fetching them now would undo local steps."""
+        self.exact_slices = frozenset()
+        if self.has_invalidated:
+            self.invalidated_S, self.has_invalidated = [False] * len(self.invalidated_S), False
 
     def _cache_is_valid(self, slice_id: int) -> bool:
         """Return whether the slice is cached, has not been invalidated, and includes this worker's own pushes."""

@@ -29,6 +29,7 @@ from ps.messages import (
     TickAck,
     Waiting,
 )
+from ps.messages.data import EXACT_VALUES
 from ps.transport.priorities import send_priority
 from ps.types import Clock, WorkerId, server_peer
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
@@ -177,6 +178,8 @@ class Session(WorkerProgress):
         """Finish the current clock, and notify every shard if a push or pull can follow it."""
         cadence = self.cadence
         clock, self.clock = self.clock, Clock(self.clock + 1)
+        if self.exact_slices:
+            self.exact_slices = frozenset()
         self._begin_series()
         if self.clock % cadence.stretch and self.clock % cadence.pull_every:
             return []
@@ -193,7 +196,7 @@ class Session(WorkerProgress):
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
         """Start a pull of the given slices, and return its entry and the messages to send."""
         seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        entry = PullEntry(self._take_id(), self.reported_clock, {})
+        entry = PullEntry(self._take_id(), self.reported_clock, {}, exact=self.exact_slices)
         self.pulls[entry.id] = entry
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
@@ -246,13 +249,19 @@ class Session(WorkerProgress):
         """Return whether every shard has acknowledged the end of `clock`, and with it all pushes up to then."""
         return clock < self.closed_clock
 
-    def invalidate_cache(self, unsent: Iterable[int]) -> None:
+    def invalidate_cache(self, unsent: Iterable[int], exact: Iterable[int]) -> None:
         """Invalidate the cache after a barrier, so that the next pull fetches from the servers.
 
-        The slices in `unsent` stay valid, because they contain local steps that the servers have not received.
+        The slices in `unsent` stay valid, because they contain local steps that the servers have not received. Pulls
+        of the slices in `exact` bypass compression until the next tick.
         """
+        cadence = self.cadence
+        if cadence.elastic is not None or cadence.overlap or cadence.mix:
+            return  # these replicas differ from the servers' values by design
         self._first_id_after_barrier = self._next_id
-        self.invalidated_S = [self.cadence.carries == "gradient"] * len(self.invalidated_S)
+        self.exact_slices = frozenset(exact)
+        may_be_stale = cadence.carries == "gradient" or not self.is_synchronous
+        self.invalidated_S = [may_be_stale or i in self.exact_slices for i in range(len(self.invalidated_S))]
         for slice_id in unsent:
             self.invalidated_S[slice_id] = False
         self.has_invalidated = any(self.invalidated_S)
@@ -425,6 +434,8 @@ class Session(WorkerProgress):
         ids, seq_E = entry.missing[shard]
         late = 0 < entry.clock == self.late_clock + 1
         mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
+        if entry.exact:
+            mark_K = [EXACT_VALUES if i in entry.exact else self.view_version_S[i] for i in ids]
         oldest = min(self.pulls)
         body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
         return SendToShard(self._peers[shard], body)
@@ -486,7 +497,8 @@ class Session(WorkerProgress):
                 self.invalidated_S[slice_id] = False
             self.has_invalidated = any(self.invalidated_S)
         if message.mark_K:
-            self._set_view_versions(dict(zip(ids, message.mark_K, strict=True)))
+            marks = zip(ids, message.mark_K, strict=True)
+            self._set_view_versions({i: mark for i, mark in marks if mark or i not in entry.exact})
         if self.steps_locally:
             for slice_id in ids:
                 self.round_S[slice_id] = self._round(slice_id)

@@ -177,6 +177,10 @@ class WorkerArrays:
 
     # ---- compressed pulls -------------------------------------------------------------------------------------------
 
+    @property
+    def slices_with_compressed_pulls(self) -> list[int]:
+        return [i for i, item in enumerate(self.keyspace.slices) if self.codecs.pull_codec(item) is not None]
+
     def update_view(self, slice_id: int, codec: int, data: Array) -> Array:
         """Apply a pull frame to the slice's view and return the view. Raise FrameError if the frame is invalid."""
         item = self.keyspace.slices[slice_id]

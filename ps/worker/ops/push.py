@@ -71,6 +71,8 @@ class Pusher:
                 "push: Local steps on pushed gradients need local_lr > 0, but it is 0. Set local_lr in the consistency "
                 "model, or run your own optimizer and call client.step_to(values)."
             )
+        if self._cadence.carries == "delta":
+            self._session.begin_local_step()
         prepared = self.prepare(grads, weight, copy, timeout_s)
         if self._cadence.accumulates:
             for slice_id in prepared.ids:
@@ -100,6 +102,7 @@ class Pusher:
         if not self._session.has_cached(ids):
             raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
         self._worker.poll()
+        self._session.begin_local_step()
         for slice_id in ids:
             members = partial.get(slice_id)
             updated = arrays.gather(slice_id, values, copy=True, members=members)
