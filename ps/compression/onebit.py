@@ -86,3 +86,8 @@ class OneBit(Codec):
         memory.encoded += 1
         length = self.bytes_max(memory.rows, memory.columns)
         return put_header(self, frame[:length], memory.size, int(self.threshold == "mean"), self.group)
+
+
+def uses_rotation(codec: object) -> bool:
+    """Return whether `codec` is `onebit` in its rotated format."""
+    return isinstance(codec, OneBit) and codec.is_rotated

@@ -20,8 +20,8 @@ class Sign(Codec):
 
     Zero counts as positive.
 
-    Frame: option = group; per group, f32 scale | ceil(group / 32) u32 words, packed as in `onebit`. Size: 16 + ceil(n /
-    group) * (4 + 4 * ceil(group / 32)) bytes.
+    Frame: option = group; per group, f32 scale | ceil(group / 32) u32 words, packed as in `onebit:rotate=false`.
+    Size: 16 + ceil(n / group) * (4 + 4 * ceil(group / 32)) bytes.
 
     Reference: Karimireddy, Rebjock, Stich & Jaggi, ICML 2019, algorithm 1 (EF-signSGD), applied per group.
     """

@@ -167,7 +167,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
     def _with_checked_rules(self, allow_divergent: bool = False) -> RunConfig:
         """Validate the codecs of all per-parameter rules and return `self`."""
         for rule in self.parameters:
-            self._check_codecs("", self._apply_rules("", Options(**rule.changes())), allow_divergent)
+            self._check_codecs("", self.apply_rules("", Options(**rule.changes())), allow_divergent)
         return self
 
     def rates(self) -> Schedule:
@@ -195,11 +195,12 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         Raises:
             ConfigError: A codec is unknown or conflicts with another option.
         """
-        options = self._apply_rules(name, given)
+        options = self.apply_rules(name, given)
         self._check_codecs(name, options, allow_divergent=False)
         return options
 
-    def _apply_rules(self, name: str, options: Options) -> Options:
+    def apply_rules(self, name: str, options: Options) -> Options:
+        """Override `options` with the rules that match a parameter, without validating the result."""
         if options.slice_elements > self.slice_elements:
             options = replace(options, slice_elements=self.slice_elements)
         for rule in self.parameters:

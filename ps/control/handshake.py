@@ -21,7 +21,7 @@ TEXT_BYTES_MAX = 1024  # limit per string in a Hello, since they appear in error
 
 def numerics_id() -> str:
     """Return the version of the commit arithmetic. Peers with the same version compute bitwise identical results."""
-    return "1"
+    return "2"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class LinkEnd:
     may_reconnect: bool = False  # the controller may restart; messages are buffered until then
 
 
-def check_hello(hello: Hello, job: bytes) -> Refusal | None:
+def check_hello(hello: Hello, job: bytes, job_numerics_id: str = numerics_id()) -> Refusal | None:
     """Return a refusal if a Hello is invalid or incompatible with this job. The server count is not checked here."""
     texts = {
         "data_address": hello.data_address,
@@ -123,9 +123,9 @@ def check_hello(hello: Hello, job: bytes) -> Refusal | None:
     if hello.job not in (b"", job):
         actual = hello.job[:JOB_BYTES].hex()
         return Refusal("job", job.hex(), actual, "the peer belongs to another job, so correct or unset its PS_JOB")
-    if hello.numerics_id != numerics_id():
+    if hello.numerics_id != job_numerics_id:
         remedy = "use the same ps release on all hosts so that results are bitwise identical"
-        return Refusal("numerics_id", repr(numerics_id()), repr(hello.numerics_id[:80]), remedy)
+        return Refusal("numerics_id", repr(job_numerics_id), repr(hello.numerics_id[:80]), remedy)
     return _check_role(hello)
 
 

@@ -15,8 +15,9 @@ from ps.checkpoint.series import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.state_encoding import read_state
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
-from ps.config.auto_compression import Decision
+from ps.config.auto_compression import Decision, with_selected_codec
 from ps.config.every import every
+from ps.config.unrotated import unrotated, unrotated_parameter
 from ps.consistency import Gather
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
 from ps.controller.core.controller import Controller
@@ -141,7 +142,7 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
     if config.resume.isdecimal():
         checkpoints.resumed_from = int(config.resume)
         manifest = series.open(checkpoints.resumed_from)
-        _resume(controller, manifest)
+        _resume(controller, config, manifest)
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
 
@@ -156,19 +157,38 @@ def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, S
     return {data: union(done) for data, done in completed.items()}
 
 
-def _resume(controller: Controller, manifest: Manifest) -> None:
+def _restore_registration(
+    config: RunConfig, saved: RequestedParameters, resolved: tuple[Spec, ...], decision: Decision
+) -> tuple[RequestedParameters, tuple[Spec, ...], Decision]:
+    """Return a saved registration. Its codecs are fixed, except that the run may add `rotate=false` to `onebit`."""
+    specs = tuple(
+        unrotated_parameter(spec, config.apply_rules(spec.name, spec.to_parameter().options)) for spec in saved.specs
+    )
+    if not decision.spec:
+        return saved._replace(specs=specs), specs, decision
+    if config.compression and config.compression == unrotated(decision.spec):
+        decision = decision._replace(spec=config.compression)
+    resolved = tuple(
+        unrotated_parameter(final, with_selected_codec(config, spec.to_parameter().options, decision.spec))
+        for spec, final in zip(specs, resolved, strict=True)
+    )
+    return saved._replace(specs=specs), resolved, decision
+
+
+def _resume(controller: Controller, config: RunConfig, manifest: Manifest) -> None:
     registrations = []
     for parameters, registration in zip(manifest.parameters, manifest.job["batches"], strict=True):
         resolved = tuple(map(Spec.from_parameter, parameters))
         requested = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in registration["asked"]) or resolved
-        registrations.append(
-            (
-                RequestedParameters(requested, manifest.optimizer),
-                resolved,
-                Decision(registration["spec"], registration["why"]),
-            )
-        )
+        request = RequestedParameters(requested, manifest.optimizer)
+        decision = Decision(registration["spec"], registration["why"])
+        registrations.append(_restore_registration(config, request, resolved, decision))
     controller.registry.resume(registrations, f"as in checkpoint {manifest.number}")
+    if [item.pieces for item in controller.registry.keyspace.slices] != [item.pieces for item in manifest.slices]:
+        raise ConfigError(
+            f"resume: These codecs change which parameters share a slice in checkpoint {manifest.number}. Add "
+            "rotate=false to every use of onebit, or to none."
+        )
     controller.epoch_ended = manifest.job["epoch_ended"]
     min_clock = min(manifest.clocks.values(), default=manifest.clock)
     for rank, member in controller.members.items():

@@ -9,13 +9,16 @@ from pathlib import Path
 import numpy as np
 
 from ps.compression.codecs import Frame
+from ps.config.unrotated import unrotated_parameter
 from ps.errors import ConfigError, FrameError
 from ps.server.replay_log.format import (
     CRC,
     HEADER_LINE_MAX,
     PREFIX,
     PREFIX_BYTES,
+    UNROTATED_VERSION,
     Entry,
+    ParametersRegistered,
     RecordingHeader,
     decode_entry,
     recording_path,
@@ -61,11 +64,13 @@ class Recording:
                 if zlib.crc32(body.data, zlib.crc32(header)) != crc:
                     raise self._corruption_error(number, offset, "checksum mismatch in its contents.")
                 try:
-                    entry = decode_entry(header, body)
+                    entry, seconds, frames = decode_entry(header, body)
                 except FrameError as error:
                     raise self._corruption_error(number, offset, str(error)) from None
+                if isinstance(entry, ParametersRegistered) and self.header.version == UNROTATED_VERSION:
+                    entry = ParametersRegistered(tuple(map(unrotated_parameter, entry.specs)))
                 progress(offset)
-                yield entry
+                yield entry, seconds, frames
 
     def _corruption_error(self, number: int, offset: int, reason: str) -> FrameError:
         return FrameError(f"{self.path}: Entry {number}, before byte {offset}, is corrupt: {reason}")

@@ -87,6 +87,11 @@ def test_job_recovers_from_released_state_file(recovered: ControlServer, peers: 
     assert [peer.wait_for_end() for peer in peers.values()] == [("all workers are done", False)] * 3
 
 
+def test_recovered_job_refuses_peer_with_other_arithmetic(recovered: ControlServer) -> None:
+    with pytest.raises(ps.ConfigError, match=r"numerics_id: expected '1', got '2'.*same ps release"):
+        ScriptedPeer(recovered.address, recovered.job, Hello("worker", recovered.job))
+
+
 def key_paths(value: Any, prefix: str = "") -> set[str]:
     """Return the dotted path of every nested key. Peer names under `metrics` become `*`."""
     if isinstance(value, list):

@@ -68,7 +68,8 @@ def train(client: ps.Client, clocks: int) -> tuple[dict[str, np.ndarray], list[i
 def test_resumed_checkpoint_matches_uninterrupted_run(release: Path, tmp_path: Path) -> None:
     """The checkpoint at clock 6 holds Adam moments, 1-bit push and pull residuals, and custom script state."""
     shutil.copytree(release / "checkpoint", tmp_path / "stored")
-    options: dict[str, Any] = dict(workers=2, servers=2, optimizer="adam:lr=0.1", compression="onebit:min_elements=1")
+    options: dict[str, Any] = dict(workers=2, servers=2, optimizer="adam:lr=0.1")
+    options["compression"] = "onebit:min_elements=1,rotate=false"
     with ps.LocalCluster(seed=1, **options) as uninterrupted:
         expected = uninterrupted.run(partial(train, clocks=12))
     with ps.LocalCluster(seed=1, **options, checkpoint_dir=str(tmp_path / "stored"), resume="must") as resumed:

@@ -21,7 +21,7 @@ from ps.control.frames import (
     decode_peer_frame,
     encode_peer_frame,
 )
-from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello
+from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello, numerics_id
 from ps.control.resend_buffer import ACK_EVERY
 from ps.controller.build import build_controller
 from ps.controller.checkpoint_io import BackgroundFinalizer
@@ -77,6 +77,7 @@ class Router:
         self._memory_check = MemoryCheck(config)
         self._hold = hold
         self._reader_count = 0
+        self._numerics_id = numerics_id() if log is None else log.numerics_id
         self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
@@ -265,7 +266,7 @@ class Router:
 
     def _admit(self, connection: ControlConnection, hello: Hello) -> None:
         connection.hello = hello
-        if (refusal := check_hello(hello, self.job)) is not None:
+        if (refusal := check_hello(hello, self.job, self._numerics_id)) is not None:
             self.connections.refuse(connection, refusal)
         elif self.core.stopped is not None and (
             self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")

@@ -17,6 +17,7 @@ from typing import Any
 import msgpack
 
 from ps.config import RunConfig
+from ps.control.handshake import numerics_id
 from ps.errors import ConfigError
 
 FORMAT = "ps controller 1"
@@ -39,6 +40,7 @@ class WriteAheadLog:
     def __init__(self, path: Path, requested: RunConfig) -> None:
         self.path, self._requested = path, requested
         self.config, self.job, self.address = requested, b"", ""  # replaced by the header of an existing log
+        self.numerics_id = numerics_id()  # of the job's peers, which may outlive an upgrade of the controller
         self.entries: list[Entry] = []  # events read from an existing log
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -71,7 +73,7 @@ class WriteAheadLog:
     def write_header(self, config: RunConfig, job: bytes, address: str) -> None:
         """Write the header of a new job. A restarted controller listens at the same `address`."""
         header = [FORMAT, job, address, self._requested.model_dump_json(), config.model_dump_json()]
-        self._file.write(msgpack.packb(header))
+        self._file.write(msgpack.packb([*header, self.numerics_id]))
 
     def write(self, seconds: float, name: str, *args: Any) -> None:
         """Append one event. Raises OSError if the disk is full."""
@@ -93,12 +95,13 @@ class WriteAheadLog:
     def _read(self) -> None:
         records = _read_records(self.path)
         header = next(records, None)
-        if not isinstance(header, list) or len(header) != 5 or header[0] != FORMAT:
+        if not isinstance(header, list) or len(header) not in (5, 6) or header[0] != FORMAT:
             raise ConfigError(
                 f"state: {str(self.path)!r} is not a controller state file that this release can read. Use another "
                 "file, or delete it to start a new job."
             )
-        _, self.job, self.address, requested_json, config = header
+        _, self.job, self.address, requested_json, config = header[:5]
+        self.numerics_id = header[5] if len(header) > 5 else "1"
         saved, current = RunConfig.model_validate_json(requested_json).model_dump(), self._requested.model_dump()
         for name, value in current.items():
             if value != saved[name]:

@@ -1,6 +1,6 @@
 """The file format of a recording: a header line followed by length-prefixed, checksummed entries.
 
-    {"recording": 1, "shard": 0, "config": {...}, ...} CRC-32 in hex, newline
+    {"recording": 2, "shard": 0, "config": {...}, ...} CRC-32 in hex, newline
     entry, entry, ... (a complete recording ends with `RecordingEnd`)
 
 An entry consists of:
@@ -31,6 +31,7 @@ import numpy as np
 from ps import wire_fields
 from ps.compression.codecs import Frame
 from ps.config import RunConfig
+from ps.config.unrotated import unrotated_config
 from ps.errors import ConfigError, FrameError
 from ps.messages import Number, RecordedSpecs
 from ps.server.core.log_records import (
@@ -48,7 +49,8 @@ from ps.server.core.log_records import (
 )
 from ps.types import UInt8
 
-VERSION = 1
+VERSION = 2
+UNROTATED_VERSION = 1  # the same layout, but `onebit` means `onebit:rotate=false`
 PREFIX = struct.Struct("<IQI")
 CRC = struct.Struct("<I")
 PREFIX_BYTES = PREFIX.size + CRC.size
@@ -85,32 +87,35 @@ class RecordingHeader:
     shard: int
     job: str
     config: RunConfig
+    version: int = VERSION
 
     def line(self) -> bytes:
         """Encode the header as the first line of the file."""
         config = json.loads(self.config.model_dump_json())
-        text = json.dumps({"recording": VERSION, "shard": self.shard, "job": self.job, "config": config})
+        text = json.dumps({"recording": self.version, "shard": self.shard, "job": self.job, "config": config})
         return f"{text} {zlib.crc32(text.encode()):08x}\n".encode()
 
     @classmethod
     def read(cls, path: Path, line: bytes) -> RecordingHeader:
-        """Parse a recording's first line. Raises ConfigError if it is foreign, corrupt or of another format version."""
+        """Parse a recording's first line. Raises ConfigError if it is foreign, corrupt or of an unknown version."""
         text, _, crc = line.removesuffix(b"\n").rpartition(b" ")
         if not line.startswith(b'{"recording": '):
             raise ConfigError(f"{path}: This file is not a recording. Create one with `psctl run --record`.")
         if not line.endswith(b"\n") or crc != b"%08x" % zlib.crc32(text):
             raise ConfigError(f"{path}: The recording's header line is truncated or corrupt.")
         metadata = json.loads(text)
-        if metadata["recording"] != VERSION:
+        if metadata["recording"] not in (UNROTATED_VERSION, VERSION):
             raise ConfigError(
-                f"{path}: The recording has format version {metadata['recording']}, but this release reads version "
-                f"{VERSION}. Replay it with the release that created it."
+                f"{path}: The recording has format version {metadata['recording']}, but this release reads versions "
+                f"up to {VERSION}. Replay it with the release that created it."
             )
         try:
             config = RunConfig.check(metadata["config"], allow_divergent=True)
         except ConfigError as error:
             raise ConfigError(f"{path}: {error}") from None
-        return cls(metadata["shard"], metadata["job"], config)
+        if metadata["recording"] == UNROTATED_VERSION:
+            config = unrotated_config(config)
+        return cls(metadata["shard"], metadata["job"], config, metadata["recording"])
 
 
 def recording_path(folder: Path, shard: int) -> Path:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from ps.compression.onebit import uses_rotation
 from ps.server.storage.param_groups import SliceParamGroups
 from ps.server.storage.values import ParameterStore
 from ps.tables.snapshot import BucketSnapshot
@@ -43,6 +44,8 @@ def export_slice(values: ParameterStore, index: int) -> SliceState:
         memory = view.memory
         arrays |= {"view": view.values.array.copy()} | {f"view/{n}": a.copy() for n, a in memory.arrays.items()}
         metadata["view"] = [memory.seed, memory.encoded, memory.lr]
+        if uses_rotation(view.codec):
+            metadata["rotated"] = True
     if (groups := values.param_groups.get(index)) is not None:
         metadata["stepping"], group_arrays = groups.export_state()
         arrays |= {f"own/{name}": array for name, array in group_arrays.items()}
@@ -102,6 +105,10 @@ def restore_slice(values: ParameterStore, index: int, arrays: Mapping[str, Array
     fields = json.loads(metadata) if metadata else {}
     view = values.view[index]
     if view is not None and "view" in arrays:
+        if uses_rotation(view.codec) and not fields.get("rotated"):
+            # Under other codecs the values can drift far from the view, on which the workers trained. Rotated frames
+            # would close that gap within a few steps and spike the loss, so training continues from the view.
+            values.store(index, arrays["view"])
         view.reset(values.pool.copy(arrays["view"]))
         view.memory.seed, view.memory.encoded, view.memory.lr = fields["view"]
         view.memory.arrays |= {n.removeprefix("view/"): a for n, a in arrays.items() if n.startswith("view/")}

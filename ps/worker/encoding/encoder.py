@@ -21,6 +21,7 @@ from ps.compression import bundles, factors
 from ps.compression.base import Codec, Memory
 from ps.compression.codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Frame
 from ps.compression.factors import Factors
+from ps.compression.onebit import uses_rotation
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace
 from ps.types import Array, Float
@@ -167,6 +168,7 @@ class Encoder:
         """Return a copy of the codec state for a checkpoint, keyed by slice name."""
         return {
             self.keyspace.describe(slice_id): {**_export(memory), "owed": slice_id in self._needs_dense}
+            | ({"rotated": True} if uses_rotation(self.codec(slice_id)) else {})
             for slice_id, memory in self.memory.items()
         }
 
@@ -194,6 +196,9 @@ class Encoder:
                 self.memory[slice_id] = _restore(name, self._memory(slice_id), saved)
                 if saved["owed"]:
                     self._needs_dense.add(slice_id)
+                if uses_rotation(self.codec(slice_id)) and not saved.get("rotated"):
+                    # Other codecs can hold back a large residual. Delivering it within a few steps spikes the loss.
+                    del self.memory[slice_id]
 
     # ---- internals--------------------------------------------------------------------------------------------------
 

@@ -485,3 +485,36 @@ def test_resume_skips_corrupt_checkpoint_and_warns(tmp_path: Path, capsys: pytes
     assert run(train_until(36), **checkpointing) == expected
     stderr = capsys.readouterr().err
     assert f"{newest.name}/shard-0.safetensors: expected" in stderr and "Resuming from checkpoint" in stderr
+
+
+def test_switch_to_rotated_onebit_discards_undelivered_error(tmp_path: Path) -> None:
+    """With zero gradients after the switch, any change in the pulled values is a late update from the other codec."""
+
+    def train(client: ps.Client) -> list[bytes]:
+        client.register({"w": np.zeros((32, 64), np.float32)})
+        random, scale, pulled = np.random.default_rng(0), float(client.clock == 0), []
+        for _ in range(8):
+            pulled.append(client.pull()["w"].tobytes())
+            client.spend(0.05)
+            client.push({"w": scale * random.standard_t(2, (32, 64)) * (1 + client.rank * random.random(64))})
+            client.tick()
+        return pulled
+
+    options: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "optimizer": "sgd:lr=0.1"}
+    _, [before, *_] = run(train, compression="onebit:rotate=false", checkpoint_every="6clocks", **options)
+    _, [after, *_] = run(train, compression="onebit", resume="must", **options)
+    assert set(after) == {before[6]}
+
+
+def test_resume_rejects_codecs_that_split_a_bundle(tmp_path: Path) -> None:
+    def train(client: ps.Client) -> None:
+        values = {name: np.zeros(4, np.float32) for name in "ab"}
+        client.register(values, dict.fromkeys(values, ps.Options(push_compression="onebit")))
+        while client.clock < 8:
+            client.spend(0.05)
+            client.push_pull(values)
+
+    run(train, checkpoint_dir=str(tmp_path), checkpoint_every="6clocks")
+    rule = {"match": "a", "push_compression": "onebit:rotate=false"}
+    with pytest.raises(ps.ConfigError, match="Add rotate=false to every use of onebit"):
+        run(train, checkpoint_dir=str(tmp_path), parameters=(rule,))

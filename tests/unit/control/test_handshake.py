@@ -32,6 +32,7 @@ def test_valid_hello_is_accepted(hello: Hello) -> None:
         ("worker", {"job": b"\xff" * 16}, JOB.hex(), "ff" * 16),
         ("worker", {"job": b"x"}, JOB.hex(), "78"),
         ("worker", {"numerics_id": "abacus"}, numerics_id(), "abacus"),
+        ("worker", {"numerics_id": "1"}, numerics_id(), "1"),  # its `onebit` does not rotate
         ("worker", {"rank": -2}, "worker's rank", "-2"),
         ("reader", {"rank": 0}, "-1 from a reader", "0"),
         ("worker", {"data_address": "tcp://h:1"}, "none from a worker", "tcp://h:1"),
