@@ -156,6 +156,23 @@ def test_glob_pattern_selects_arms(tmp_path: Path) -> None:
         match_arms(experiment, "onebit")
 
 
+def test_excluded_arms_are_neither_checked_nor_run(tmp_path: Path) -> None:
+    run = RUN.replace("sgd", "onebit_adam")  # conflicts with async
+    actual = cells(tmp_path, HEAD + 'exclude = ["async*", "*=16"]' + run + GRID + REPORT)
+    assert [(cell.arm, cell.seed) for cell in actual] == [("bsp, width=8", seed) for seed in (1, 2, 3)]
+    assert count_cells(read_experiment(tmp_path / "e.toml")) == 3
+
+
+@pytest.mark.parametrize(
+    ("pattern", "message"),
+    [("ssp*", "No arm matches 'ssp"), ("*", "Every arm is excluded"), ("bsp, width=8", "'bsp, width=16' shares")],
+)
+def test_invalid_exclusion_is_rejected(tmp_path: Path, pattern: str, message: str) -> None:
+    tuned = RUN + GRID.replace("lr = [0.5]", "") + TUNE.replace("rate", "lr") + "at = {width = 8}"
+    with pytest.raises(ConfigError, match=f"exclude: {message}"):
+        cells(tmp_path, HEAD + f'exclude = ["{pattern}"]' + tuned + REPORT)
+
+
 def test_hosts_are_one_per_worker_then_one_per_server(tmp_path: Path) -> None:
     text = HEAD + RUN + GRID + REPORT
     dedicated = cells(tmp_path, text.replace("workers = 2", "workers = 2\nservers = 2"))[0]
