@@ -58,6 +58,8 @@ class ViewModel:
             self.held[worker, slice_id] = self.history[slice_id][version]
         elif frame.codec == RAW:  # optimizer state may follow the values
             self.held[worker, slice_id] = np.array(frame.data.view(item.dtype)[: item.size])
+            if (memory := self.memory.get((worker, slice_id))) is not None:
+                memory.encoded = 0
         elif frame.codec != UNCHANGED:
             assert codec is not None
             self.held[worker, slice_id] = self.held[worker, slice_id].copy()

@@ -115,6 +115,8 @@ class WorkerViews:
                 entry.view.advance(current.array)
             else:
                 entry.view.reset(current.hold())
+            if entry.view.frame is None:  # after a dense reply, random codecs continue as for a new view
+                entry.view.memory.encoded = 0
             entry.view_version, entry.id, entry.version, entry.min_clock = (
                 entry.view_version + 1,
                 id,
