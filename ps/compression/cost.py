@@ -136,7 +136,7 @@ def step_s(
 # ---- compression --------------------------------------------------------------------------------------------------
 
 # Single-core (encode, decode) rates of `onebit` in float32 bytes per second, with error feedback and a cold cache.
-CODEC_BYTES_PER_S = {True: (8e9, 15e9), False: (0.7e9, 1.0e9)}  # keyed by whether native kernels are in use
+CODEC_BYTES_PER_S = {True: (4e9, 14e9), False: (0.1e9, 0.5e9)}  # keyed by whether native kernels are in use
 
 
 def encoded_s(dense_bytes: int, encoded_bytes: int, link_bytes_per_s: float, native: bool) -> float:
