@@ -18,7 +18,8 @@ from ps.kernels import dispatch, onebit, updates
 from ps.types import Array, Float32
 
 GROUP, BLOCK = 512, 512  # elements
-WORKERS = 4  # frames averaged by onebit_mean
+WORKERS = 4  # frames averaged by onebit_mean and hadamard_mean
+WIDTH = 1024  # elements per row of a rotated frame
 HEADER_BYTES = 16  # frame header size, which limits the alignment of the body
 TOPK_RATIO = 0.01
 
@@ -152,6 +153,40 @@ def onebit_move(n: int) -> KernelCall:
     records, view = frame_body(-(-n // GROUP) * (8 + GROUP // 8)), np.zeros(n, np.float32)
     call = lambda: kernels.onebit_move(normal(n), view, GROUP, False, records)  # noqa: E731
     return KernelCall(call, 12 * n + records.size, (view, records))
+
+
+def _hadamard_frame(n: int, seed: int = 0, scaled: bool = True) -> tuple[Array, int, bool, int]:
+    width = min(n, WIDTH)
+    body = frame_body(kernels.hadamard_bytes(n, width, scaled))
+    kernels.hadamard_encode(normal(n), None, width, scaled, seed, body)
+    return body, width, scaled, seed
+
+
+@kernel_benchmark
+def hadamard_encode(n: int) -> KernelCall:
+    (body, width, scaled, seed), residual = _hadamard_frame(n), np.zeros(n, np.float32)
+    call = lambda: kernels.hadamard_encode(normal(n), residual, width, scaled, seed, body)  # noqa: E731
+    return KernelCall(call, 12 * n + body.size, (residual, body))
+
+
+@kernel_benchmark
+def hadamard_decode_add(n: int) -> KernelCall:
+    frame, out = _hadamard_frame(n), np.zeros(n, np.float32)
+    return KernelCall(lambda: kernels.hadamard_decode_add(*frame, out, 0.5), 8 * n + frame[0].size, (out,))
+
+
+@kernel_benchmark
+def hadamard_mean(n: int) -> KernelCall:
+    frames, out = [_hadamard_frame(n, seed) for seed in range(WORKERS)], np.zeros(n, np.float32)
+    call = lambda: kernels.hadamard_mean(frames, [1.0] * WORKERS, float(WORKERS), out)  # noqa: E731
+    return KernelCall(call, 4 * n + sum(frame[0].size for frame in frames), (out,))
+
+
+@kernel_benchmark
+def hadamard_move(n: int) -> KernelCall:
+    (body, width, _, seed), view = _hadamard_frame(n, scaled=False), np.zeros(n, np.float32)
+    call = lambda: kernels.hadamard_move(normal(n), view, width, seed, body)  # noqa: E731
+    return KernelCall(call, 12 * n + body.size, (view, body))
 
 
 @kernel_benchmark

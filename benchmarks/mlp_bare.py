@@ -24,7 +24,6 @@ from benchmarks.mlp_torch import BATCH, LR, WARM_UP, cpu_s, network
 from ps import kernels
 from ps.buffers import Pool
 from ps.compression.base import Memory
-from ps.compression.frame import HEADER_BYTES
 from ps.compression.onebit import OneBit
 
 Array = np.ndarray[Any, Any]
@@ -32,12 +31,18 @@ CODEC = OneBit()
 RAW_BELOW = 1024  # arrays with fewer elements are sent uncompressed
 
 
+def matrix_shape(parameter: torch.Tensor) -> tuple[int, int]:
+    """Return a parameter's rows and columns. A vector is one row."""
+    return parameter.numel() // parameter.shape[-1], parameter.shape[-1]
+
+
 class ServerParameter:
     """One parameter on the server."""
 
-    def __init__(self, size: int) -> None:
-        self.w, self.view, self.mean = (np.zeros(size, np.float32) for _ in range(3))
-        self.memory, self.frames = Memory(1, size, None), list[Array]()
+    def __init__(self, shape: tuple[int, int]) -> None:
+        self.shape = shape
+        self.w, self.view, self.mean = (np.zeros(shape[0] * shape[1], np.float32) for _ in range(3))
+        self.memory, self.frames = Memory(*shape, None), list[Array]()
 
     def commit(self, pool: Pool) -> bytes:
         """Apply the mean of the received gradients and return the frame that updates the workers' copies."""
@@ -45,12 +50,12 @@ class ServerParameter:
         if self.w.size < RAW_BELOW:
             self.w -= np.float32(LR) * np.mean([frame.view(np.float32) for frame in frames], axis=0, dtype=np.float32)
             return self.w.tobytes()
-        assert all(kernels.onebit_finite(frame[HEADER_BYTES:], CODEC.group) for frame in frames)
+        for frame in frames:
+            CODEC.check(frame, *self.shape)
         CODEC.mean(frames, [1.0] * len(frames), float(len(frames)), self.mean)
         kernels.sgd(self.w, self.mean, self.w, LR, 0.0)
-        frame = np.empty(CODEC.bytes_max(1, self.w.size), np.uint8)
-        CODEC.move(self.w, self.view, self.memory, frame, pool)
-        return frame.tobytes()
+        frame = np.empty(CODEC.bytes_max(*self.shape), np.uint8)
+        return frame[: CODEC.move(self.w, self.view, self.memory, frame, pool)].tobytes()
 
 
 def serve(endpoint: str, workers: int) -> None:
@@ -59,7 +64,7 @@ def serve(endpoint: str, workers: int) -> None:
     socket.bind(endpoint)
     pool, peers = Pool(), set[bytes]()
     linear = [module for module in network() if isinstance(module, torch.nn.Linear)]
-    values = [[ServerParameter(module.weight.numel()), ServerParameter(module.bias.numel())] for module in linear]
+    values = [[ServerParameter(matrix_shape(p)) for p in (module.weight, module.bias)] for module in linear]
     start, active = 0.0, workers
     while active:
         peer, layer, *frames = socket.recv_multipart(copy=False)
@@ -86,7 +91,7 @@ class Exchange:
         self.socket.connect(endpoint)
         linear = [module for module in model if isinstance(module, torch.nn.Linear)]
         self.layers = [[module.weight, module.bias] for module in linear]
-        self.memory = [[Memory(1, p.numel(), np.zeros(p.numel(), np.float32)) for p in layer] for layer in self.layers]
+        self.memory = [[CODEC.memory(*matrix_shape(p)) for p in layer] for layer in self.layers]
         self.ready, self.pending = [0] * len(self.layers), set[int]()
         for number, module in enumerate(linear):
             module.register_forward_pre_hook(self._forward_hook(number))
@@ -101,7 +106,7 @@ class Exchange:
             if values.size < RAW_BELOW:
                 values[:] = data.view(np.float32)
             else:
-                assert kernels.onebit_finite(data[HEADER_BYTES:], CODEC.group)
+                CODEC.check(data, *matrix_shape(parameter))
                 CODEC.decode_add(data, values, 1.0)
         self.pending.discard(int(layer.bytes))
 
@@ -128,7 +133,7 @@ class Exchange:
         assert kernels.all_finite(grad)
         if grad.size < RAW_BELOW:
             return grad.tobytes()
-        frame = np.empty(CODEC.bytes_max(1, grad.size), np.uint8)
+        frame = np.empty(CODEC.bytes_max(memory.rows, memory.columns), np.uint8)
         return frame[: CODEC.encode(grad, memory, frame)].tobytes()
 
 

@@ -8,6 +8,7 @@ import pytest
 import ps
 from ps.config import RunConfig
 from ps.config.auto_compression import select_codec, with_selected_codec
+from ps.kernels.dispatch import ACTIVE_BACKEND, NUMPY_BACKEND
 from ps.keyspace import Options, Parameter
 from ps.sim.network import Host, Network
 from ps.worker.ops import bandwidth_probe
@@ -37,10 +38,10 @@ def test_slow_link_enables_onebit_on_all_workers(
     consistency: str, seed: int | None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(bandwidth_probe, "measure_bandwidth", lambda worker, timeout_s: GIGABIT / 100)
-    raw, encoded = 4 * 4096, 16 + 8 * (8 + 64)  # bytes per slice of 4096 elements
+    raw, encoded = 4 * 4096, 20 + 64 * (2 + 8)  # bytes per slice of 4096 elements
     with ps.LocalCluster(workers=2, consistency=consistency, compression="auto", seed=seed) as cluster:
         for sizes in cluster.run(train):
-            assert sizes["pushed"] == 3 * (encoded + raw + 4 * 8)
+            assert sizes["pushed"] == 3 * (encoded + 64 + raw + 4 * 8)  # with 64 column scales
             first_pull = 2 * encoded * (consistency == "async") + 4 * 8  # repeats the values from `register`
             assert sizes["pulled"] == (2 * raw + 4 * 8) + first_pull + 2 * (2 * encoded + 4 * 8)
     assert capsys.readouterr().err.startswith("ps: compression onebit: ")
@@ -69,7 +70,12 @@ def test_fast_link_disables_compression(capsys: pytest.CaptureFixture[str]) -> N
 
 @pytest.mark.parametrize(
     ("parameters", "link", "spec"),
-    [([WIDE], GIGABIT, "onebit"), ([WIDE], 1000 * GIGABIT, "none"), ([NARROW], GIGABIT / 100, "none")],
+    [
+        ([WIDE], GIGABIT / 10, "onebit"),
+        ([WIDE], GIGABIT, "none" if ACTIVE_BACKEND == NUMPY_BACKEND else "onebit"),
+        ([WIDE], 1000 * GIGABIT, "none"),
+        ([NARROW], GIGABIT / 100, "none"),
+    ],
 )
 def test_codec_selection_depends_on_bandwidth_and_size(parameters: list[Parameter], link: float, spec: str) -> None:
     decision = select_codec(parameters, link)
@@ -100,5 +106,5 @@ def test_compression_summary_is_printed_once(
     with ps.LocalCluster(workers=3, consistency=consistency, compression="onebit") as cluster:
         cluster.run(register)
     (line,) = capsys.readouterr().err.splitlines()
-    sizes = "pushes onebit+raw, at most 0.1 MB; pulls onebit+raw, at most 0.1 MB"
+    sizes = "pushes onebit+raw, at most 0.2 MB; pulls onebit+raw, at most 0.2 MB"
     assert f"4.2 MB of parameters: {sizes}" in line and f"8.4 MB in each worker, {servers_mb}" in line

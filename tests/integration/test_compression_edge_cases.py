@@ -17,7 +17,7 @@ from ps.sim.loop import Simulator
 from ps.types import PeerId, WorkerId
 
 N = 64
-ONEBIT = "onebit:min_elements=0,group=16"
+ONEBIT = "onebit:min_elements=0"
 
 
 def pushed_bytes(client: ps.Client) -> int:
@@ -41,12 +41,14 @@ def test_warmup_length_is_the_same_for_push_and_push_pull(use_push_pull: bool) -
         return np.diff(sizes).tolist()
 
     with ps.LocalCluster(workers=1, push_compression=f"{ONEBIT},warmup=2", seed=1) as cluster:
-        frame = 16 + 4 * (8 + 4)
+        frame = 20 + 2 + N // 8
         assert cluster.run(train) == [[4 * N, 4 * N, frame, frame]]
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "async"])
-@pytest.mark.parametrize("codec", [ONEBIT, "fp16:min_elements=0", "topk:min_elements=0", "int8:min_elements=0"])
+@pytest.mark.parametrize(
+    "codec", [ONEBIT, f"{ONEBIT},group=16", "fp16:min_elements=0", "topk:min_elements=0", "int8:min_elements=0"]
+)
 def test_compressed_pulls_preserve_overflow(consistency: str, codec: str) -> None:
     def train(client: ps.Client) -> list[bool]:
         client.register({"w": np.zeros(N, np.float32)})

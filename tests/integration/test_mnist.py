@@ -140,9 +140,9 @@ def test_onebit_keeps_accuracy_and_sends_expected_bytes(mnist: Mnist) -> None:
     network = MLP._replace(epochs=3)
     accuracy, pushed, pulled = train_and_evaluate(network, "bsp", mnist, SEED, "onebit")
     assert accuracy >= 0.965, f"{accuracy:.2%} test accuracy"
-    frames = sum(16 + -(-n // 512) * (8 + 4 * 16) for n in (784 * 128, 128 * 10))
+    frames = sum(20 + n // 64 * (2 + 8) for n in (784 * 128, 128 * 10))
     raw, dense = 4 * (128 + 10), 4 * (784 * 128 + 128 * 10)
     clocks = network.epochs * len(mnist.train[0]) // (4 * network.batch)
-    assert pushed == clocks * (frames + raw)
+    assert pushed == clocks * (frames + 128 + raw)  # only the first matrix is wide enough for column scales
     assert pulled == dense + (clocks - 1) * frames + (clocks + 1) * raw  # `register` pulls uncompressed
-    assert (dense + raw) / (frames + raw) > 25
+    assert (dense + raw) / (frames + raw) > 24

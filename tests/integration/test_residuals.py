@@ -9,7 +9,7 @@ import pytest
 
 import ps
 
-SPEC = "onebit:min_elements=0,group=16"
+SPEC = "onebit:min_elements=0"
 N = 64
 
 

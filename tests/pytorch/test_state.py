@@ -25,7 +25,7 @@ Values = dict[str, torch.Tensor]
 Saved = tuple[Values, dict[str, Any]]  # parameters and worker state
 Train = Callable[[ps.Client, Values | None, dict[str, Any], int, list[Saved]], None]
 LOCAL: dict[str, Any] = {"consistency": "local:every=4", "optimizer": "sgd:lr=1"}
-COMPRESSED: dict[str, Any] = {"consistency": "bsp", "push_compression": "onebit:min_elements=0,group=16"}
+COMPRESSED: dict[str, Any] = {"consistency": "bsp", "push_compression": "onebit:min_elements=0"}
 
 
 def network() -> nn.Module:

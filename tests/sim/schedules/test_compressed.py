@@ -25,11 +25,12 @@ MODELS = {
     "async_local": "async_local:every=2,local_lr=0.5",
 }
 CODECS = {
-    "onebit": "onebit:group=8,min_elements=0",
+    "onebit": "onebit:min_elements=0",
     "onebit, warm-up": "onebit:group=16,min_elements=0,warmup=2,threshold=mean",
     "int8": "int8:block=16,min_elements=0",
     "fp16": "fp16:min_elements=0",
     "topk": "topk:ratio=0.1,min_elements=0",
+    "onebit, unrotated": "onebit:group=8,min_elements=0",
 }
 OPTIMIZERS = ["sgd:lr=0.5", "momentum:lr=0.1,decay=0.9", "adagrad:lr=0.1", "adam:lr=0.1"]
 SEEDS, SOAK_SEEDS = 3, 100

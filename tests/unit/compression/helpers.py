@@ -10,6 +10,7 @@ from ps.types import Float32, UInt8
 
 SPECS = (
     "onebit",
+    "onebit:rotate=false",
     "onebit:group=5",
     "onebit:group=33,threshold=mean",
     "sign:group=40",

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import math
 import struct
+from functools import cache
 from itertools import accumulate
 
 import numpy as np
+from numpy.typing import NDArray
 
 Single = np.float32
 
@@ -20,6 +22,8 @@ def decode(frame: bytes) -> list[float]:
     assert version == 1
     body = frame[16:]
     match codec_id:
+        case 1 if flags & 2:
+            return _rotated(body, n, option, bool(flags & 4))
         case 1:
             return _levels(body, n, option, 2)
         case 2:
@@ -59,6 +63,41 @@ def _levels(body: bytes, n: int, group: int, levels: int) -> list[float]:
         word = struct.unpack_from("<I", group_bytes, 4 * levels + i % group // 32 * 4)[0]
         low = first if levels == 2 else -first
         out.append(last if word >> (i % group % 32) & 1 else low)
+    return out
+
+
+@cache
+def hadamard_matrix(length: int) -> NDArray[np.float64]:
+    return np.array([[(-1.0) ** (i & j).bit_count() for j in range(length)] for i in range(length)])
+
+
+def rotated_blocks(n: int, width: int) -> list[tuple[range, int]]:
+    """Return the elements and the padded length of each block."""
+    rows = [range(n)[start : start + width] for start in range(0, n, width)]
+    blocks = [row[start : start + 64] for row in rows for start in range(0, len(row), 64)]
+    return [(block, max(16, 2 ** math.ceil(math.log2(len(block))))) for block in blocks]
+
+
+def column_factor(column: int, seed: int, exponent: int) -> float:
+    """Return a column's random sign times its scale."""
+    mixed = (column * 0x9E3779B9 + seed) % 2**32
+    mixed = (mixed ^ mixed >> 16) * 0x85EBCA6B % 2**32
+    mixed = (mixed ^ mixed >> 13) * 0xC2B2AE35 % 2**32
+    power, odd = divmod(exponent - 127, 2)
+    return (-1.0) ** (mixed >> 31) * 2.0**power * (1.5 if odd else 1) if exponent else 0.0
+
+
+def _rotated(body: bytes, n: int, width: int, scaled: bool) -> list[float]:
+    """Decode in float64. The products have fewer than 24 significant bits, so float32 gives the same values."""
+    seed, blocks, out = int.from_bytes(body[:4], "little"), rotated_blocks(n, width), []
+    exponents, body = (body[4 : 4 + width], body[4 + width :]) if scaled else (bytes([127] * width), body[4:])
+    assert len(body) == sum(2 + length // 8 for _, length in blocks)
+    bits = int.from_bytes(body[2 * len(blocks) :], "little")
+    for number, (block, length) in enumerate(blocks):
+        scale = _read_float(body[2 * number : 2 * number + 2], shift=True)
+        values = hadamard_matrix(length) @ [-scale if bits >> i & 1 else scale for i in range(length)]
+        out += [values[i - block.start] * column_factor(i % width, seed, exponents[i % width]) for i in block]
+        bits >>= length
     return out
 
 

@@ -28,6 +28,7 @@ from tests.unit.compression.helpers import (
 
 SHAPES = ((0, 1), (0, 5), (1, 1), (1, 7), (511, 1), (512, 1), (1, 513), (24, 40), (1000, 1))
 CONSERVING = (  # configurations with error feedback and without momentum or clipping
+    "onebit",
     "onebit:group=33",
     "onebit:threshold=mean",
     "sign",
@@ -132,7 +133,7 @@ def test_encoding_is_deterministic_and_seed_affects_only_random_codecs(spec: str
         return b"".join(encode(codec, normal(N, step), memory).tobytes() for step in range(4))
 
     assert run(5) == run(5)
-    assert (run(5) == run(6)) == (codec.ID not in (3, 10))
+    assert (run(5) == run(6)) == (codec.ID not in (3, 10) and spec != "onebit")
 
 
 @pytest.mark.parametrize(
@@ -210,7 +211,8 @@ def test_unaligned_buffer_gives_identical_frame(spec: str) -> None:
 def test_frame_sizes_match_documented_formulas(n: int) -> None:
     ceil = math.ceil
     formulas = {
-        "onebit": 16 + ceil(n / 512) * (8 + 64),
+        "onebit": 20 + sum(2 + length // 8 for _, length in oracle.rotated_blocks(n, 1024)),
+        "onebit:rotate=false": 16 + ceil(n / 512) * (8 + 64),
         "onebit:group=33": 16 + ceil(n / 33) * (8 + 4 * 2),
         "sign:group=33": 16 + ceil(n / 33) * (4 + 4 * 2),
         "qsgd": 16 + 4 * ceil(n / 512) + ceil(n * 4 / 8),

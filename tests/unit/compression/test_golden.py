@@ -13,11 +13,12 @@ import pytest
 
 from ps.types import UInt8
 from tests.unit.compression import oracle
-from tests.unit.compression.helpers import decoded, encode_first, make_codec, sawtooth
+from tests.unit.compression.helpers import decoded, encode, encode_first, make_codec, sawtooth
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 ROWS, COLUMNS = 10, 14
 VECTORS = {  # file -> spec; the gradient is sawtooth(140), the seed 7
+    "onebit_rotated": "onebit",
     "onebit_zero": "onebit:group=45",
     "onebit_mean": "onebit:group=45,threshold=mean",
     "sign": "sign:group=45",
@@ -54,6 +55,14 @@ def test_golden_frames_validate_and_match_independent_decoder(name: str) -> None
 def test_encoder_reproduces_golden_frames(name: str) -> None:
     frame, _ = encode_first(make_codec(VECTORS[name]), sawtooth(ROWS * COLUMNS), ROWS)
     assert frame.tobytes().hex() == golden(name).tobytes().hex()
+
+
+def test_onebit_reproduces_golden_frame_with_column_scales() -> None:
+    """The second frame also pins the error feedback and the sequence of seeds."""
+    codec, grad_N = make_codec("onebit"), sawtooth(8 * 83)
+    frame = encode(codec, grad_N, encode_first(codec, grad_N, 8)[1])
+    assert frame.tobytes().hex() == golden("onebit_rotated_scaled").tobytes().hex()
+    assert decoded(codec, frame, grad_N.size).tolist() == oracle.decode(frame.tobytes())
 
 
 def test_onebit_matches_worked_example() -> None:

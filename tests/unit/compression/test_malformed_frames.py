@@ -102,7 +102,9 @@ def test_wrong_codec_version_or_size_is_rejected(spec: str) -> None:
     ("sender_spec", "receiver_spec", "text"),
     [
         ("onebit:group=64", "onebit:group=32", "option: expected 32, got 64"),
-        ("onebit:threshold=mean", "onebit", "flags: expected 0, got 1"),
+        ("onebit:threshold=mean", "onebit:rotate=false", "flags: expected 0, got 1"),
+        ("onebit:rotate=false", "onebit", "flags: expected 2, got 0"),
+        ("onebit", "onebit:rotate=false", "flags: expected 0, got 6"),
         ("sign:group=64", "sign", "option: expected 512, got 64"),
         ("qsgd:levels=3", "qsgd", "flags: expected 263, got 259"),
         ("int8:block=8", "int8", "option: expected 512, got 8"),
@@ -122,7 +124,13 @@ def test_option_mismatch_is_named_in_error(sender_spec: str, receiver_spec: str,
 @pytest.mark.parametrize(
     ("spec", "offset", "patch_hex", "text"),
     [
-        ("onebit", 20, "0000807f", "v0, v1: expected finite, got NaN or Inf"),
+        ("onebit", 0, "01010200", "length: expected 98, got 115"),  # no column scales
+        ("onebit", 4, "00000000", "option: expected 17, got 0"),
+        ("onebit", 20 + COLUMNS, "807f0000", "block scale"),  # infinite
+        ("onebit", 20 + COLUMNS, "0000c07f", "block scale"),  # NaN
+        ("onebit", 20 + COLUMNS, "00800000", "block scale"),  # minus zero
+        ("onebit", 20 + COLUMNS + 2 * (ROWS - 2), "0000815b", "block scale"),  # the last one is just above 2^56
+        ("onebit:rotate=false", 20, "0000807f", "v0, v1: expected finite, got NaN or Inf"),
         ("sign", 16, "0000c07f", "scale: expected 0 to"),
         ("sign", 16, "00000080", "scale: expected 0 to"),
         ("qsgd", 16, "ffff7f7f", "norm / levels: expected 0 to"),

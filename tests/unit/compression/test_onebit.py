@@ -1,4 +1,4 @@
-"""Mathematical properties of the `onebit` and `sign` codecs."""
+"""Mathematical properties of the `onebit:rotate=false` and `sign` codecs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ def expected_bits(c_N: Float32, group: int, threshold: str) -> tuple[Float32, Bo
 @pytest.mark.parametrize("threshold", THRESHOLDS)
 @pytest.mark.parametrize("group", [1, 7, 64, 512, 70_000])
 def test_levels_are_means_on_each_side_of_threshold(threshold: str, group: int) -> None:
-    codec, c_N = make_codec(f"onebit:group={group},threshold={threshold}"), normal(150_000 if group > 10_000 else 2000)
+    codec, c_N = (
+        make_codec(f"onebit:rotate=false,group={group},threshold={threshold}"),
+        normal(150_000 if group > 10_000 else 2000),
+    )
     frame, memory = encode_first(codec, c_N)
     got_N, residual_N = decoded(codec, frame, c_N.size), residual(memory)
     threshold_N, bit_N = expected_bits(c_N, group, threshold)
@@ -39,7 +42,7 @@ def test_levels_are_means_on_each_side_of_threshold(threshold: str, group: int) 
 
 @pytest.mark.parametrize("threshold", THRESHOLDS)
 def test_residual_energy_is_input_minus_sent_energy(threshold: str) -> None:
-    codec, c_N = make_codec(f"onebit:threshold={threshold}"), normal(512 * 40)
+    codec, c_N = make_codec(f"onebit:rotate=false,threshold={threshold}"), normal(512 * 40)
     frame, memory = encode_first(codec, c_N)
     before, error = (float(np.square(x, dtype=np.float64).sum()) for x in (c_N, residual(memory)))
     sent = float(np.square(decoded(codec, frame, c_N.size), dtype=np.float64).sum())

@@ -14,7 +14,7 @@ from ps.tables.rows import Table
 from ps.units import format_memory
 
 N = 4 * 4096 * 256  # bytes of the matrix
-ONEBIT = 16 + 4096 * 256 // 512 * (8 + 64)  # 16 + C (8 + 4 ceil(R / 32)) bytes for C groups of R = 512
+ONEBIT = 20 + 256 + 4096 * 256 // 64 * (2 + 8)  # header, column scales, and a scale and 64 bits per block
 
 
 def estimate_totals(parameters: list[Parameter], **options: object) -> tuple[int, int, int]:

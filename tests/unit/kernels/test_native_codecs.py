@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ps.kernels import dispatch, factors, floats, lowrank, onebit, quantize, sparse, threshold
+from ps.kernels import dispatch, factors, floats, hadamard, lowrank, onebit, quantize, sparse, threshold
 from ps.types import Array, Float32, UInt8
 
 native = dispatch._native
@@ -421,3 +421,54 @@ def test_read_only_frames_are_accepted_as_input_only(target: str) -> None:
     native.scatter_add(index, frame[:4].view(np.float32), G.copy(), 1.0)
     with pytest.raises((TypeError, ValueError, BufferError)):
         native.onebit_encode(G, None, 40, False, frame)
+
+
+@pytest.mark.parametrize("mode", ["plain", "mixed", "tiny", "same", "zero", "small", "huge"])
+@pytest.mark.parametrize("scaled", [False, True])
+def test_hadamard_kernels_match_reference(target: str, scaled: bool, mode: str) -> None:
+    def values(n: int, seed: int) -> Float32:
+        factors = {"small": 2.0**-50 if scaled else 2.0**-97, "huge": 2.0**124}  # near the limits of the scales
+        return random_values(n, seed, mode) * np.float32(factors.get(mode, 1))
+
+    for case, width in enumerate([5, 1, 7, 15, 16, 17, 30, 32, 33, 63, 64, 65, 82, 99, 128, 204, 1024]):
+        n, seed = case % 9 * width + (width if scaled else case * 11 % width), 2**32 - 1 - case * 123456789
+        size, grad, out = hadamard.hadamard_bytes(n, width, scaled), values(n, case), values(n, case + 1)
+        assert native.hadamard_bytes(n, width, scaled) == size
+        frames = []
+        for residual in (None, values(n, case + 2)):
+            body = dirty_buffer(size, case % 4)
+            *_, body = assert_matches_reference(hadamard.hadamard_encode, grad, residual, width, scaled, seed, body)
+            assert hadamard.hadamard_valid(body, n, width, scaled) and native.hadamard_valid(body, n, width, scaled)
+            frames.append((body, width, scaled, seed))
+            assert_matches_reference(hadamard.hadamard_decode_add, *frames[-1], out, [1.0, -0.3, 0.0][case % 3])
+        body = dirty_buffer(hadamard.hadamard_bytes(n, width, False), case % 4)
+        *_, body = assert_matches_reference(hadamard.hadamard_move, grad, out, width, case, body)
+        frames.append((body, width, False, case))
+        assert_matches_reference(hadamard.hadamard_mean, frames, [1.0, 0.3, -2.0], [1.0, 2.3][case % 2], out)
+
+
+@pytest.mark.parametrize("value", [np.inf, -np.inf, np.nan])
+@pytest.mark.parametrize("position", [0, 69, 139])
+def test_hadamard_kernels_report_non_finite_input(target: str, position: int, value: float) -> None:
+    grad = random_values(140, 0, "plain")
+    grad[position] = value
+    for backend in (hadamard, native):
+        for scaled in (True, False):
+            body = dirty_buffer(hadamard.hadamard_bytes(140, 70, scaled), 1)
+            backend.hadamard_encode(grad, None, 70, scaled, 1, body)
+            assert not backend.hadamard_valid(body, 140, 70, scaled)
+        assert not backend.hadamard_move(grad, np.zeros_like(grad), 70, 1, body)
+
+
+@pytest.mark.parametrize(("width", "size", "text"), [(64, 9, "length"), (64, 11, "length"), (0, 10, "width")])
+def test_hadamard_kernels_reject_wrong_layout(width: int, size: int, text: str) -> None:
+    x, body = np.zeros(64, np.float32), np.zeros(size, np.uint8)
+    for kernel, *args in (
+        (native.hadamard_encode, x, None, width, False, 0, body),
+        (native.hadamard_decode_add, body, width, False, 0, x, 1.0),
+        (native.hadamard_mean, [(body, width, False, 0)], [1.0], 1.0, x),
+        (native.hadamard_move, x, x.copy(), width, 0, body),
+        (native.hadamard_valid, body, 64, width, False),
+    ):
+        with pytest.raises(ValueError, match=text):
+            kernel(*args)

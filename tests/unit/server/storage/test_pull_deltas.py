@@ -15,7 +15,7 @@ from ps.types import Float32
 
 N = 2000
 ITEM = Slice((), N, "float32", Options(), True, N, N)
-SPECS = ["onebit", "onebit:group=33,threshold=mean", "int8", "topk:ratio=0.01"]
+SPECS = ["onebit", "onebit:rotate=false", "onebit:group=33,threshold=mean", "int8", "topk:ratio=0.01"]
 
 
 def normal(seed: int) -> Float32:
