@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from typing import Any
 
 import torch
@@ -11,8 +13,10 @@ from transformers.trainer_pt_utils import find_batch_size
 from transformers.trainer_utils import has_length
 
 from ps.client.client import Client
-from ps.errors import ConfigError
+from ps.errors import ConfigError, DeadlineError
 from ps.torch import DistributedOptimizer
+
+log = logging.getLogger("ps")
 
 
 class Trainer(transformers.Trainer):  # type: ignore[misc]
@@ -45,6 +49,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.client = client
         self.distributed: DistributedOptimizer | None = None  # set when training starts
         self.add_callback(Follow(client))
+        self.add_callback(_RefreshModel(client))
 
     def create_optimizer(self, model: torch.nn.Module | None = None) -> torch.optim.Optimizer:
         """Create the Trainer's usual optimizer and wrap it in a `DistributedOptimizer`."""
@@ -94,3 +99,37 @@ class Follow(transformers.TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not control.should_training_stop:
             self.client.epoch_done(round(state.epoch) - 1)
+
+
+class _RefreshModel(transformers.TrainerCallback):  # type: ignore[misc]
+    """A Trainer callback that loads the servers' exact values before evaluating or saving, and when training ends."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._has_ended = client, False
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._has_ended = False
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if control.should_training_stop:  # the last checkpoint is saved before `on_train_end`
+            self.on_train_end(args, state, control)
+        elif control.should_save or control.should_evaluate:
+            with self._client.lock:
+                self._client._refresh(math.inf)
+
+    on_epoch_end = on_step_end
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        client = self._client
+        if self._has_ended:
+            return
+        self._has_ended = True
+        with client.lock:
+            was_mid_round = client._end_training(math.inf)
+            is_complete = state.global_step >= state.max_steps and not client.should_stop
+            if is_complete and not client._worker.session.is_lockstep:
+                try:  # bounded, because a worker with more steps to take may be waiting for this one to exit
+                    client.barrier(timeout=client.config.timeout_s)
+                except DeadlineError as error:
+                    log.warning("worker %d: The model lacks other workers' last updates. %s", client.rank, error)
+            client._refresh_final(was_mid_round, math.inf)

@@ -15,6 +15,7 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 RESIDUALS = "ps.compression"
+EXACT_SLICES = "ps.exact_slices"  # slices that bypassed pull compression after a barrier at the checkpoint's clock
 
 
 @dataclass
@@ -38,6 +39,8 @@ class CheckpointStateMixin(ClientBase):
         self.is_resuming = False  # true while restoring state from the same checkpoint as the servers' values
         self._resumed = worker.checkpointer.load_state()  # checkpoint entries, each restored when it is registered
         self.data_place = DataPosition(*self._resumed.pop(DATA_POSITION_KEY, ()))
+        worker.session.exact_slices = frozenset(self._resumed.pop(EXACT_SLICES, ()))
+        self._trains_after_barriers = False  # some step has started from a barrier's exact values
 
     def register_state(
         self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, moves_behind: bool = False
@@ -83,14 +86,21 @@ class CheckpointStateMixin(ClientBase):
         checkpointer = self._worker.checkpointer
         if checkpointer.is_due and checkpointer.begin():
             self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
-            if not self._deferred:
+            awaits_barrier = self._worker.session.is_lockstep and self._worker.arrays.slices_with_compressed_pulls
+            if not (self._deferred or awaits_barrier):
                 self._finish_state()
         checkpointer.report_writes()
 
-    def _finish_state(self) -> None:
+    def _finish_state(self, is_final: bool = False) -> None:
         """Add the deferred entries to the captured state and write it. Called at the next step or on close."""
+        exact = self._worker.session.pulled_exact
+        if exact and not is_final:
+            self._trains_after_barriers = True
         if self._captured is not None:
             state, self._captured = self._captured, None
+            # A longer run would have passed a periodic barrier here too, but not one that follows the training loop.
+            if exact and self._trains_after_barriers and not (is_final and self._worker.stopped is not None):
+                state[EXACT_SLICES] = sorted(exact)
             state |= {name: self._states[name][0]() for name in self._deferred}
             self._worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
 

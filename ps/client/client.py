@@ -11,6 +11,7 @@ from typing import Any, SupportsFloat
 from ps.client.base import synchronized
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.p2p import P2PMixin
+from ps.client.refresh import RefreshMixin
 from ps.client.validation import checked_number
 from ps.config.conflicts import check_conflicts
 from ps.config.features import DYNAMIC_LOCAL_STEPS
@@ -21,6 +22,7 @@ from ps.worker.ops.data_leases import DatasetLeases, enable_leases
 from ps.worker.runtime import Worker
 
 REASON_BYTES_MAX = 8000
+ALL_BARRIERS = 1 << 32  # more barriers than any script reaches
 
 
 @synchronized(
@@ -28,7 +30,7 @@ REASON_BYTES_MAX = 8000
     "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
     "close",
 )  # fmt: skip
-class Client(LbfgsMixin, P2PMixin):
+class Client(LbfgsMixin, RefreshMixin, P2PMixin):
     """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
 
     Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in
@@ -72,6 +74,9 @@ class Client(LbfgsMixin, P2PMixin):
         The next pull includes everything that was pushed before the barrier. A worker that was asked to leave does not
         wait. Until its first tick, a restarted worker skips the barriers that it had already passed.
 
+        Once the worker has ticked, pulls between a barrier and the next tick bypass compression, and the barrier loads
+        the servers' values into the models of `ps.torch` and `ps.jax`. Unsent local steps are kept.
+
         Raises:
             DeadlineError: A worker did not arrive in time. The message names it. Calling again resumes waiting at the
                 same barrier.
@@ -97,10 +102,8 @@ class Client(LbfgsMixin, P2PMixin):
             lambda: worker.stalls.describe_barrier(number),
             send_request,
         )
+        self._refresh(seconds)
         worker.barriers = number
-        # A resumed script repeats its start-up barriers, which must not change the values that it continues from.
-        exact = worker.arrays.slices_with_compressed_pulls if worker.has_ticked else []
-        worker.session.invalidate_cache(worker.arrays.accumulators, exact)
         worker.step_timer.begin(worker.driver.now())
 
     def stop(self, reason: str) -> None:
@@ -237,6 +240,8 @@ class Client(LbfgsMixin, P2PMixin):
     def close(self, error: str = "", *, timeout: float | None = None) -> None:
         """Leave the job after the servers have received this worker's pushes.
 
+        The models of `ps.torch` and `ps.jax` receive the servers' exact values first.
+
         Args:
             error: If not empty, report that training failed for this reason and leave without waiting.
             timeout: Seconds for each wait.
@@ -254,13 +259,15 @@ class Client(LbfgsMixin, P2PMixin):
         try:
             if not error:
                 seconds = self._timeout(timeout)
-                self._finish_pull()
-                self._finish_state()
-                worker.finish(seconds)
+                was_mid_round = self._end_training(seconds)
                 worker.settle("close", seconds)
                 worker.linger_for_peers(seconds)
                 for leases in self._leases.values():
                     leases.report()
+                if was_mid_round and self._replicas and not worker.is_leaving:
+                    # the workers that must finish this round may be waiting at a barrier
+                    self._post(Barrier(WorkerId(self.rank), worker.incarnation, worker.barriers + ALL_BARRIERS, True))
+                self._refresh_final(was_mid_round, seconds)
                 if not worker.is_leaving:  # otherwise the controller removes it, and its rank may already be reused
                     worker.perform(worker.session.leave(worker.driver.now()))
                     worker.wait(

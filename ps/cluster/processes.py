@@ -288,6 +288,7 @@ def _close_at_exit(client: Client, pid: int) -> None:
     """Close the client at interpreter exit, reporting any uncaught exception as the worker's failure."""
     if os.getpid() != pid:  # a forked child must not close its parent's client
         return
+    client._replicas.clear()  # the script has ended, so nothing would read a refreshed model
     error = getattr(sys, "last_value", None)
     client.close("" if error is None else "".join(traceback.format_exception(error)))
 

@@ -65,12 +65,14 @@ class DistributedOptimizer:
             client.register_state("ps.jax", lambda: to_numpy(named_leaves("state", self.state)), self._load_state)
         if self._tree.shapes:  # a model with only tables has no local copy to refresh
             client.idle_clock = self._idle_clock
+            client._replicas.append(self)
 
     @property
     def params(self) -> Any:
         """The current parameters as a pytree of `jax.Array`, with None in place of tables.
 
-        Reading it waits for the last step's pull. Later steps never modify the returned arrays.
+        Reading it waits for the last step's pull. Later steps never modify the returned arrays. After
+        `client.barrier()` or `client.close()`, these are the servers' exact values.
 
         Raises:
             DeadlineError: The pull timed out.
@@ -145,6 +147,14 @@ class DistributedOptimizer:
         """Fetch and return the latest parameters. After a barrier, they include every worker's updates."""
         self._params, self._pending, self._params_were_read = self._tree.unflatten(self.client.pull()), None, True
         return self._params
+
+    def refreshable(self, is_final: bool) -> list[str]:
+        """Return the names of the trained arrays. Internal."""
+        return [name for name in self._tree.shapes if name in self._trainable]
+
+    def refresh(self, values: Mapping[str, Array]) -> None:
+        """Replace the named leaves of `params`. Internal."""
+        self._params = self._tree.unflatten({**named_leaves("params", self._await_params()), **values})
 
     def _tick(self) -> None:
         fetches = not self._steps_locally or self.client.fetches_next

@@ -38,8 +38,9 @@ from ps.torch.param_groups import ParamGroupTracker
 from ps.torch.param_names import NameAssignment, name_registry
 from ps.torch.pending_params import wait_for_value
 from ps.torch.process_group import WorkerInfo, worker_processes
+from ps.torch.refresh import torch_replica
 from ps.torch.tensors import ParameterMirror, unwrap_compiled
-from ps.torch.write_detection import WriteDetector, record_baseline
+from ps.torch.write_detection import WriteDetector, record_baseline, record_digests
 from ps.types import Array
 
 log = logging.getLogger("ps")
@@ -59,6 +60,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     Direct writes to parameters, such as weight clipping, reach the servers if there is a single worker, or under `bsp`
     as long as workers do not write conflicting values. Otherwise the next step overwrites them.
+
+    `client.barrier()` and `client.close()` load the servers' exact values into the model, except for parameters that
+    the script has changed since the last step.
 
     Args:
         optimizer: The optimizer to wrap.
@@ -116,6 +120,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         check_conflicts(features)
         mirrors = [ParameterMirror(name, parameter) for name, parameter in _parameters(model).items()]
         self._worker = worker_processes(client, process_group, mirrors)
+        self._is_group = process_group is not None
         if client is not None:
             check_conflicts(features, client.config.settings())
         self._steps_locally, self._can_write = self._worker.call_client(
@@ -215,6 +220,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Record that these parameters hold freshly pulled values, as the baseline for write detection. Internal."""
         if self._detects_writes:
             record_baseline(mirrors)
+        elif self.client is not None:  # a refresh must still recognize the script's changes
+            record_digests(mirrors)
 
     @property
     def _detects_writes(self) -> bool:
@@ -339,6 +346,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
         for mirror in self._trained.values():
             wait_for_value(mirror.parameter)
 
+    def barrier(self, *, timeout: float | None = None) -> None:
+        """Call `client.barrier`, and refresh this optimizer's parameters on all ranks of `process_group`.
+
+        Every rank must call it. Without a process group, it is the same as `client.barrier`.
+        """
+        names = self._worker.call_client(lambda client: torch_replica(client).barrier(set(self._trained), timeout))
+        mirrors = [self._trained[name] for name in names]
+        if self.client is not None:
+            for mirror in mirrors:
+                mirror.read()  # the refresh may have used another optimizer's host copy
+        self._worker.load(mirrors)
+        self.came(mirrors)
+
     def follow_rate(self, client: Client) -> None:
         """Do nothing. It exists for compatibility; `step` sends learning rate changes automatically."""
 
@@ -414,8 +434,12 @@ class DistributedOptimizer(torch.optim.Optimizer):
             new = {name: mirrors[name] for name in assignment.new}
             self._worker.call_client(lambda client: self._register(client, new))
             self._worker.load(new.values())
-            if self._detects_writes:
-                record_baseline(new.values())
+            self.came(new.values())
+        if self.client is not None:
+            replica = torch_replica(self.client)
+            replica.mirrors |= self._trained
+            if self._is_group:
+                replica.shared.update(self._trained)
         self._group_tracker.add(assignment.groups)
         remove_gradient_hooks(self._trained.values())  # a replaced optimizer may have left hooks
         if self._overlap is not None:

@@ -10,6 +10,7 @@ import numpy as np
 import xxhash
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from ps.errors import ConfigError
 from ps.torch.tensors import ParameterMirror
 from ps.types import Array
 
@@ -39,6 +40,28 @@ def record_baseline(mirrors: Iterable[ParameterMirror]) -> None:
             np.copyto(baseline.copy, array)
 
 
+def record_digests(mirrors: Iterable[ParameterMirror]) -> None:
+    """Record a baseline for parameters that were just read or loaded, without another copy from their device."""
+    for mirror in mirrors:
+        _BASELINES[mirror.parameter] = Baseline(digest(mirror.array))
+
+
+def is_unchanged(mirror: ParameterMirror) -> bool:
+    """Return whether a parameter still holds its baseline value."""
+    try:
+        # reading waits for an overlapped pull, which renews the baseline
+        return not mirror.parameter.is_meta and digest(mirror.read()) == _BASELINES[mirror.parameter].digest
+    except ConfigError:  # converted to another dtype or shape
+        return False
+
+
+def keep_baseline_copies(mirrors: Mapping[str, ParameterMirror], fetch_previous: FetchValues) -> None:
+    """Fetch the last step's values for the parameters whose baseline has no copy yet."""
+    if without_copy := [name for name, mirror in mirrors.items() if _BASELINES[mirror.parameter].copy is None]:
+        for name, copy in fetch_previous(without_copy).items():
+            _BASELINES[mirrors[name].parameter].copy = copy
+
+
 class WriteDetector:
     """A detector of direct writes to one optimizer's parameters, such as weight clipping."""
 
@@ -64,12 +87,10 @@ class WriteDetector:
         Args:
             fetch_previous: Fetches the last step's values for parameters whose baseline has no copy yet.
         """
-        baselines = {name: _BASELINES[self._mirrors[name].parameter] for name in self.modified}
-        if without_copy := [name for name, baseline in baselines.items() if baseline.copy is None]:
-            for name, copy in fetch_previous(without_copy).items():
-                baselines[name].copy = copy
+        mirrors = {name: self._mirrors[name] for name in self.modified}
+        keep_baseline_copies(mirrors, fetch_previous)
         return {
-            name: _mask_unchanged(self._mirrors[name].read(), baseline.copy) for name, baseline in baselines.items()
+            name: _mask_unchanged(mirror.read(), _BASELINES[mirror.parameter].copy) for name, mirror in mirrors.items()
         }
 
 

@@ -116,6 +116,18 @@ class Worker(EventLoop):
         self.outbox.flush()
         return pull
 
+    def pull_final(self, names: list[str], timeout_s: float) -> dict[str, Array]:
+        """Return the servers' exact values, which also replace the cache without blending. Call `finish` first."""
+        arrays = self.arrays
+        self.session.exact_slices = frozenset(arrays.slices_with_compressed_pulls)
+        outputs, arrived = arrays.allocate_outputs(names, None), dict[int, Array]()
+        entry = self.start_pull(self.keyspace.slice_ids(names), outputs, arrived if arrays.has_cache else None)
+        PullFuture(self, entry, outputs, timeout_s).now()
+        for slice_id, values_N in arrived.items():
+            arrays.cache.pop(slice_id, None)
+            arrays.store(slice_id, values_N)
+        return outputs
+
     def _begin_pull(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups
     ) -> PullFuture:

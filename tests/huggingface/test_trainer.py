@@ -263,3 +263,17 @@ def test_unsupported_arguments_are_rejected(
 
     with ps.LocalCluster(seed=1) as cluster:
         cluster.run(train)
+
+
+@pytest.mark.parametrize("consistency", ["bsp", "ssp:staleness=3", "local:every=3"])
+def test_final_model_and_checkpoint_equal_servers(consistency: str, dataset: CharDataset, tmp_path: Path) -> None:
+    def train(client: ps.Client) -> Values:
+        training_args = make_arguments(tmp_path, max_steps=5, save_strategy="steps", save_steps=3)
+        trainer = Trainer(gpt2(), training_args, train_dataset=dataset, client=client)
+        trainer.train()
+        return {name: value.clone() for name, value in trainer.model.state_dict().items()}
+
+    with ps.LocalCluster(workers=2, seed=1, consistency=consistency, compression="onebit") as cluster:
+        models, saved = cluster.run(train), cluster.pull()
+    models.append(transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "checkpoint-5").state_dict())
+    assert all(torch.equal(model[name], torch.from_numpy(saved[name])) for model in models for name in saved)

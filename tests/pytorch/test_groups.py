@@ -45,6 +45,7 @@ class Case:
 
 
 PLAIN = Case()  # created on the main thread, because PyTorch's random state is process-wide
+SINGLE_PRECISION = Case(problem=Problem("mlp"))  # codecs skip float64
 
 
 @pytest.fixture(scope="module")
@@ -363,3 +364,21 @@ def test_nested_ddp_and_fsdp_modules_are_rejected() -> None:
         model = nn.Sequential(inner)
         with pytest.raises(ConfigError, match=message):
             DistributedOptimizer(torch.optim.SGD(model.parameters(), 0.1), model, None)
+
+
+def train_with_barriers(context: RankContext) -> tuple[dict[str, bytes], dict[str, bytes]]:
+    model, optimizer = wrap(context, SINGLE_PRECISION)
+    for step in range(4):
+        optimizer.zero_grad()
+        SINGLE_PRECISION.gradients(model, step, context.index)
+        optimizer.step()
+        optimizer.barrier()
+    pulled = {} if context.client is None else context.client.pull()
+    own = {name: parameter.detach().numpy().tobytes() for name, parameter in model.named_parameters()}
+    return own, {name: array.tobytes() for name, array in pulled.items()}
+
+
+@pytest.mark.parametrize("consistency", ["bsp", "async", "local:every=2"])
+def test_barrier_refreshes_all_ranks(world: GroupHarness, consistency: str) -> None:
+    results = assert_succeeded(world.run(train_with_barriers, consistency=consistency, compression="onebit"))
+    assert all(own == results[0][1] for own, _ in results)

@@ -71,7 +71,6 @@ class PullEntry:
     clock: Clock
     missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
     status: Waiting | None = None  # the latest reason that a shard gave for the delay
-    exact: frozenset[int] = frozenset()  # slices that bypass pull compression
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)

@@ -41,7 +41,10 @@ class WorkerProgress:
         self.is_synchronous = isinstance(decision, Gather)  # synchronous aggregation: pushes are committed in rounds
         # rounds are keyed by version, not by clock
         self.by_version = isinstance(decision, Gather) and decision.by == "version"
+        self.is_lockstep = self.is_synchronous and not self.by_version  # all workers read the same version in a clock
         self.steps_locally = self.cadence.steps_locally
+        # the local parameters differ from the servers' by design, even when a round has just ended
+        self.keeps_own_replica = self.cadence.elastic is not None or bool(self.cadence.overlap or self.cadence.mix)
         self.clock = Clock(0)
         self.reported_clock = Clock(0)  # last clock reported to the shards; ticks between exchanges are not sent
         self.shard_S: list[int] = []
@@ -54,6 +57,7 @@ class WorkerProgress:
         self.view_version_S: list[int] = []  # view version for compressed pulls, or 0 if there is no view
         self.has_views = False  # at least one view version is nonzero
         self.exact_slices = frozenset[int]()  # slices whose pulls bypass compression in this clock
+        self.pulled_exact = frozenset[int]()  # slices that have been pulled that way in this clock
         self.steps = self.cadence.stretch  # local steps between exchanges; a slow worker may take fewer
         self.shift_S: list[int] = []  # offset of each slice's rounds, in clocks
         self.round_S: list[int] = []  # with local steps, the pull round in which the slice was last fetched

@@ -80,6 +80,7 @@ class Session(WorkerProgress):
         # a series is a run of pushes to disjoint slices, which may be reordered
         self._series, self._in_series = 1, set[int]()
         self._first_id_after_barrier = 0  # pulls with a lower id were issued before the last barrier
+        self._exact_pulls: dict[int, frozenset[int]] = {}  # pull id -> slices that bypass compression
 
     # ---- joining and slices -----------------------------------------------------------------------------------------
 
@@ -178,8 +179,8 @@ class Session(WorkerProgress):
         """Finish the current clock, and notify every shard if a push or pull can follow it."""
         cadence = self.cadence
         clock, self.clock = self.clock, Clock(self.clock + 1)
-        if self.exact_slices:
-            self.exact_slices = frozenset()
+        if self.exact_slices or self.pulled_exact:
+            self.exact_slices = self.pulled_exact = frozenset()
         self._begin_series()
         if self.clock % cadence.stretch and self.clock % cadence.pull_every:
             return []
@@ -196,7 +197,10 @@ class Session(WorkerProgress):
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
         """Start a pull of the given slices, and return its entry and the messages to send."""
         seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        entry = PullEntry(self._take_id(), self.reported_clock, {}, exact=self.exact_slices)
+        entry = PullEntry(self._take_id(), self.reported_clock, {})
+        if self.exact_slices:
+            self._exact_pulls[entry.id] = self.exact_slices
+            self.pulled_exact |= self.exact_slices.intersection(slice_ids)
         self.pulls[entry.id] = entry
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
@@ -232,6 +236,7 @@ class Session(WorkerProgress):
     def cancel_pull(self, pull: PullEntry) -> None:
         """Cancel a pull and its retransmissions."""
         self.pulls.pop(pull.id, None)
+        self._exact_pulls.pop(pull.id, None)
         for shard in pull.missing:
             self.resends.cancel(("pull", shard, pull.id))
 
@@ -255,12 +260,11 @@ class Session(WorkerProgress):
         The slices in `unsent` stay valid, because they contain local steps that the servers have not received. Pulls
         of the slices in `exact` bypass compression until the next tick.
         """
-        cadence = self.cadence
-        if cadence.elastic is not None or cadence.overlap or cadence.mix:
-            return  # these replicas differ from the servers' values by design
+        if self.keeps_own_replica:
+            return
         self._first_id_after_barrier = self._next_id
         self.exact_slices = frozenset(exact)
-        may_be_stale = cadence.carries == "gradient" or not self.is_synchronous
+        may_be_stale = self.cadence.carries == "gradient" or not self.is_synchronous
         self.invalidated_S = [may_be_stale or i in self.exact_slices for i in range(len(self.invalidated_S))]
         for slice_id in unsent:
             self.invalidated_S[slice_id] = False
@@ -434,8 +438,8 @@ class Session(WorkerProgress):
         ids, seq_E = entry.missing[shard]
         late = 0 < entry.clock == self.late_clock + 1
         mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
-        if entry.exact:
-            mark_K = [EXACT_VALUES if i in entry.exact else self.view_version_S[i] for i in ids]
+        if exact := self._exact_pulls.get(entry.id):
+            mark_K = [EXACT_VALUES if i in exact else self.view_version_S[i] for i in ids]
         oldest = min(self.pulls)
         body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
         return SendToShard(self._peers[shard], body)
@@ -497,8 +501,8 @@ class Session(WorkerProgress):
                 self.invalidated_S[slice_id] = False
             self.has_invalidated = any(self.invalidated_S)
         if message.mark_K:
-            marks = zip(ids, message.mark_K, strict=True)
-            self._set_view_versions({i: mark for i, mark in marks if mark or i not in entry.exact})
+            marks, exact = zip(ids, message.mark_K, strict=True), self._exact_pulls.get(entry.id, ())
+            self._set_view_versions({i: mark for i, mark in marks if mark or i not in exact})
         if self.steps_locally:
             for slice_id in ids:
                 self.round_S[slice_id] = self._round(slice_id)

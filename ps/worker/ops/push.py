@@ -54,7 +54,6 @@ class Pusher:
             loop_checker,
         )
         self._cadence = worker.session.cadence
-        self._ends_with_clock = self._session.is_synchronous and not self._session.by_version
         self._pending_bundles: dict[int, PendingBundle] = {}  # by slice
 
     def push(
@@ -235,7 +234,7 @@ class Pusher:
         The pull then includes this worker's pushes, and no gradient is labeled with a newer base version than it was
         computed on. Clock-keyed rounds do not need this, because nothing is committed before the tick.
         """
-        if self._pending_bundles and not self._ends_with_clock:
+        if self._pending_bundles and not self._session.is_lockstep:
             self.flush_bundles(slice_ids)
 
     def send_accumulated(self, timeout_s: float) -> None:
