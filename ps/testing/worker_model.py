@@ -164,6 +164,9 @@ class WorkerModel:
                 self.checker.expect(weight == mean, "frames", f"worker {self.rank}: weight {weight} instead of {mean}")
         else:
             self._step_cache(entry.open)
+        for slice_id in entry.skipped if self.cadence.elastic is None else ():
+            if self.arrays.encoder.encodes(slice_id, entry.clock):
+                self._expected_frame(slice_id, weight)  # not sent, but the codec state advances
         for slice_id, (seq, base) in entry.open.items():
             frame = self.arrays.frames[entry.id][slice_id].frame
             decoded = self._decode(slice_id, frame)

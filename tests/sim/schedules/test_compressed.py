@@ -65,6 +65,10 @@ def test_push_only_codecs(push: str) -> None:
     check_schedules("async", range(10), push=push, optimizer="sgd:lr=0.5")
 
 
+def test_restarted_worker_encodes_slices_that_it_already_pushed() -> None:
+    check_schedules(MODELS["async_local"], [19], push=CODECS["onebit"], pull=CODECS["onebit"])
+
+
 def test_schedules_exercise_compression(monkeypatch: pytest.MonkeyPatch) -> None:
     """Guard against vacuous tests: most eligible frames must be compressed, in both directions."""
     pulls: Counter[int] = Counter()
