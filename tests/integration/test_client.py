@@ -377,7 +377,8 @@ def test_undecodable_pull_reply_is_requested_again(seed: int | None) -> None:
         assert not pull.is_done
         return float(pull.result()["w"][0])
 
-    options: dict[str, Any] = {"optimizer": "sgd:lr=0.5", "consistency": BSP, "pull_compression": "onebit"}
+    options: dict[str, Any] = {"optimizer": "sgd:lr=0.5", "consistency": BSP}
+    options["pull_compression"] = "onebit:rotate=false"  # encodes a constant exactly
     assert run(seed, train, **options) == [-0.5, -0.5]
 
 
