@@ -8,11 +8,11 @@ namespace hadamard {
 
 constexpr size_t BLOCK = 64;
 constexpr float GAIN = 1.5625f, FEEDBACK = 0.25f, HEADROOM = 0x1p-12f;
-constexpr uint32_t EXPONENT_MIN = 27;
+constexpr uint32_t EXPONENT_MIN = 27, DITHER_PERIOD = 8;
 constexpr float SCALE_MIN[] = {0x1p-100f, 0x1p-30f}, SCALE_MAX[] = {0x1p120f, 0x1p56f};
 
-// A block is held in registers of WIDTH floats. `transform_lanes` runs the butterflies within one register. Products
-// with +-1 are exact, so a fused multiply-add gives the same bits as the reference.
+// A block is held in registers of WIDTH floats. `transform_lanes` runs the butterflies within one register. Use
+// `multiply_add` only where the product is exact: it then gives the same bits whether or not it is fused.
 #if defined(__AVX2__)
 constexpr size_t WIDTH = 8;
 typedef float Reg __attribute__((vector_size(32)));
@@ -22,6 +22,7 @@ INLINE Reg transform_lanes(Reg x) {
     x = _mm256_fmadd_ps(x, Reg{1, 1, -1, -1, 1, 1, -1, -1}, Reg(_mm256_shuffle_epi32(__m256i(x), 0x4e)));
     return _mm256_fmadd_ps(x, Reg{1, 1, 1, 1, -1, -1, -1, -1}, _mm256_permute2f128_ps(x, x, 1));
 }
+INLINE Reg multiply_add(Reg a, Reg b, Reg c) { return _mm256_fmadd_ps(a, b, c); }
 INLINE Reg absolute(Reg x) { return _mm256_andnot_ps(_mm256_set1_ps(-0.0f), x); }
 INLINE uint8_t sign_byte(const Reg* x) { return uint8_t(_mm256_movemask_ps(*x)); }
 INLINE float sum_lanes(Reg x) {
@@ -41,6 +42,7 @@ INLINE Reg transform_lanes(Reg x) {
     x = x * Reg{1, -1, 1, -1} + Reg{x[1], x[0], x[3], x[2]};
     return x * Reg{1, 1, -1, -1} + Reg{x[2], x[3], x[0], x[1]};
 }
+INLINE Reg multiply_add(Reg a, Reg b, Reg c) { return a * b + c; }
 INLINE Reg absolute(Reg x) { return Reg(FourI(x) & 0x7fffffff); }
 INLINE uint8_t sign_byte(const Reg* x) {
     const FourI bits = (FourI(x[0]) >> 31 & FourI{1, 2, 4, 8}) | (FourI(x[1]) >> 31 & FourI{16, 32, 64, 128});
@@ -134,12 +136,14 @@ struct Cursor {
           bits(body + layout.bits_at + row * layout.row_bit_bytes) {}
 };
 
+INLINE uint32_t column_hash(size_t column, uint32_t seed) {
+    uint32_t hash = uint32_t(column) * 0x9e3779b9u + seed;
+    hash = (hash ^ hash >> 16) * 0x85ebca6bu;
+    return (hash ^ hash >> 13) * 0xc2b2ae35u;
+}
+
 void column_factors(const ps::HadamardLayout& layout, const uint8_t* body, uint32_t seed, float* factor) {
-    const auto sign = [seed](size_t column) {
-        uint32_t hash = uint32_t(column) * 0x9e3779b9u + seed;
-        hash = (hash ^ hash >> 16) * 0x85ebca6bu;
-        return (hash ^ hash >> 13) * 0xc2b2ae35u & 0x80000000u;
-    };
+    const auto sign = [seed](size_t column) { return column_hash(column, seed) & 0x80000000u; };
     const size_t width = layout.width;
     if (layout.scaled) {
         EACH(i, width) factor[i] = float_of((body[i] ? (body[i] + 127u) << 22 : 0u) | sign(i));
@@ -169,7 +173,8 @@ INLINE void encode_row(size_t columns, bool scaled, const float* inverse, Cursor
     });
 }
 
-// Passes each decoded register of a row to `output(block, k, x)`.
+// Passes each register of a row to `output(block, k, x, factor)`; it decodes to x * factor. A transformed sign has 6
+// significant bits, a scale 8 and a factor 2, so that product is exact.
 template <typename Output>
 INLINE void decode_row(size_t columns, const float* factor, Cursor<const uint8_t>& from, Output output) {
     each_block(columns, BODY(auto block) {
@@ -178,7 +183,7 @@ INLINE void decode_row(size_t columns, const float* factor, Cursor<const uint8_t
         Reg x[COUNT];
         UNROLLED(k, COUNT) x[k] = load_register(SIGN_TABLE.row[from.bits[k * WIDTH / 8]] + k * WIDTH % 8);
         transform_registers<COUNT, 8 / WIDTH>(x);
-        UNROLLED(k, COUNT) output(block, k, x[k] * scale * block.load(factor, k));
+        UNROLLED(k, COUNT) output(block, k, x[k] * scale, block.load(factor, k));
         from.scale += 2;
         from.bits += COUNT * WIDTH / 8;
     });
@@ -190,24 +195,35 @@ INLINE void each_row(const ps::HadamardLayout& layout, Body body) {
     for (size_t start = 0; start < n; start += width) body(start, n - start < width ? n - start : width);
 }
 
-void column_exponents(const ps::HadamardLayout& layout, const float* grad, const float* residual, float* energy,
-                      uint8_t* body) {
+// Adds the squares of ROWS rows to each column's sum, in row order.
+template <size_t ROWS>
+INLINE void add_squares(size_t width, const float* grad, const float* residual, float* energy) {
+    each_block(width, BODY(auto block) {
+        Reg sum[block.COUNT];
+        UNROLLED(k, block.COUNT) sum[k] = block.load(energy, k);
+        for (size_t at = 0; at < ROWS * width; at += width) {
+            UNROLLED(k, block.COUNT) {
+                Reg c = block.load(grad + at, k);
+                if (residual) c += FEEDBACK * block.load(residual + at, k);
+                sum[k] += c * c;
+            }
+        }
+        UNROLLED(k, block.COUNT) block.store(sum[k], energy, k);
+    });
+}
+
+void column_exponents(const ps::HadamardLayout& layout, const float* grad, const float* residual, uint32_t seed,
+                      float* energy, uint8_t* body) {
     const size_t width = layout.width;
     EACH(i, width) energy[i] = 0.0f;
-    each_row(layout, BODY(size_t start, size_t) {
-        each_block(width, BODY(auto block) {
-            block.prefetch(grad + start + PREFETCH);
-            if (residual) block.prefetch(residual + start + PREFETCH);
-            UNROLLED(k, block.COUNT) {
-                Reg c = block.load(grad + start, k);
-                if (residual) c += FEEDBACK * block.load(residual + start, k);
-                block.store(block.load(energy, k) + c * c, energy, k);
-            }
-        });
-    });
+    size_t at = 0;
+    if (residual)
+        for (; at + 4 * width <= layout.n; at += 4 * width) add_squares<4>(width, grad + at, residual + at, energy);
+    for (; at < layout.n; at += width) add_squares<1>(width, grad + at, residual ? residual + at : nullptr, energy);
+    const uint32_t dither = seed % DITHER_PERIOD ? 0 : 3;
     EACH(i, width) {
         const uint32_t exponent = bits_of(energy[i]) >> 23 & 0xffu;
-        body[i] = uint8_t(exponent < EXPONENT_MIN ? 0 : exponent);
+        body[i] = uint8_t(exponent < EXPONENT_MIN ? 0 : exponent - (column_hash(i, seed) >> 29 & dither));
     }
 }
 
@@ -218,22 +234,22 @@ void invert(size_t width, const float* factor, float* inverse) {
 void encode(const ps::HadamardLayout& layout, const float* grad, float* residual, uint32_t seed, uint8_t* body,
             float* scratch) {
     float *factor = scratch, *inverse = scratch + layout.width;
-    if (layout.scaled) column_exponents(layout, grad, residual, scratch, body);
+    if (layout.scaled) column_exponents(layout, grad, residual, seed, scratch, body);
     column_factors(layout, body, seed, factor);
     invert(layout.width, factor, inverse);
     Cursor<uint8_t> to(layout, body);
     Cursor<const uint8_t> from(layout, body);
     each_row(layout, BODY(size_t start, size_t columns) {
         const float* g = grad + start;
-        if (!residual)
-            return encode_row(columns, layout.scaled, inverse, to, BODY(auto block, size_t k) { return block.load(g, k); });
+        const auto gradient = BODY(auto block, size_t k) { return block.load(g, k); };
+        if (!residual) return encode_row(columns, layout.scaled, inverse, to, gradient);
         float* e = residual + start;
         encode_row(columns, layout.scaled, inverse, to, BODY(auto block, size_t k) {
             if (k == 0) block.prefetch(g + PREFETCH), block.prefetch(e + PREFETCH);
             return block.load(g, k) + FEEDBACK * block.load(e, k);
         });
-        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x) {
-            block.store(block.load(g, k) + block.load(e, k) - x, e, k);
+        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            block.store(multiply_add(-x, f, block.load(g, k) + block.load(e, k)), e, k);
         });
     });
 }
@@ -250,44 +266,54 @@ void move(const ps::HadamardLayout& layout, const float* w, float* view, uint32_
             if (k == 0) block.prefetch(w + start + PREFETCH), block.prefetch(v + PREFETCH);
             return block.load(w + start, k) - block.load(v, k);
         });
-        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x) { block.store(block.load(v, k) + x, v, k); });
+        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            block.store(multiply_add(x, f, block.load(v, k)), v, k);
+        });
     });
 }
 
-INLINE void add_row(size_t columns, const float* factor, Cursor<const uint8_t>& from, float weight, float* out) {
-    decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x) {
-        if (k == 0) block.prefetch(out + PREFETCH);
-        block.store(block.load(out, k) + weight * x, out, k);
-    });
+// out = (out + weight * decoded) / total, for one row.
+INLINE void add_row(size_t columns, const float* factor, Cursor<const uint8_t> from, float weight, float total,
+                    float* out) {
+    if (weight == 1.0f && total == 1.0f) {
+        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            if (k == 0) block.prefetch(out + PREFETCH);
+            block.store(multiply_add(x, f, block.load(out, k)), out, k);
+        });
+    } else if (total == 1.0f) {
+        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            block.store(block.load(out, k) + weight * (x * f), out, k);
+        });
+    } else {
+        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            block.store((block.load(out, k) + weight * (x * f)) / total, out, k);
+        });
+    }
+}
+
+// Adds the term's rows from element `begin` to `end`, then divides them by `total`.
+void add_rows(const ps::HadamardTerm& term, const float* factor, size_t begin, size_t end, float total, float* out) {
+    const ps::HadamardLayout layout = term.layout;
+    const size_t width = layout.width;
+    for (size_t at = begin, row = begin / width; at < end; at += width, ++row)
+        add_row(end - at < width ? end - at : width, factor, {layout, term.body, row}, term.weight, total, out + at);
 }
 
 void decode_add(const ps::HadamardTerm& term, float* out, float* scratch) {
     column_factors(term.layout, term.body, term.seed, scratch);
-    Cursor<const uint8_t> from(term.layout, term.body);
-    each_row(term.layout, BODY(size_t start, size_t columns) { add_row(columns, scratch, from, term.weight, out + start); });
+    add_rows(term, scratch, 0, term.layout.n, 1.0f, out);
 }
 
-// Row by row, so that the sum stays in the cache while all terms are added.
+// A few rows at a time, so that the sum stays in the cache while all terms are added.
 void mean(size_t count, const ps::HadamardTerm* terms, float total, float* out, float* scratch) {
-    const size_t width = terms[0].layout.width;
-    for (size_t k = 0; k < count; ++k) column_factors(terms[k].layout, terms[k].body, terms[k].seed, scratch + k * width);
-    size_t row = 0;
-    each_row(terms[0].layout, BODY(size_t start, size_t columns) {
-        float* sum = out + start;
-        EACH(i, columns) sum[i] = 0.0f;
-        for (size_t t = 0; t < count; ++t) {
-            Cursor<const uint8_t> from(terms[t].layout, terms[t].body, row);
-            const float weight = terms[t].weight;
-            if (t + 1 < count || total == 1.0f) {
-                add_row(columns, scratch + t * width, from, weight, sum);
-                continue;
-            }
-            decode_row(columns, scratch + t * width, from, BODY(auto block, size_t k, Reg x) {
-                block.store((block.load(sum, k) + weight * x) / total, sum, k);
-            });
-        }
-        ++row;
-    });
+    const size_t n = terms[0].layout.n, width = terms[0].layout.width, tile = (2047 / width + 1) * width;
+    EACH(k, count) column_factors(terms[k].layout, terms[k].body, terms[k].seed, scratch + k * width);
+    for (size_t begin = 0; begin < n; begin += tile) {
+        const size_t end = n - begin < tile ? n : begin + tile;
+        EACH(i, end - begin) out[begin + i] = 0.0f;
+        for (size_t k = 0; k < count; ++k)
+            add_rows(terms[k], scratch + k * width, begin, end, k + 1 < count ? 1.0f : total, out);
+    }
 }
 
 bool valid(const ps::HadamardLayout& layout, const uint8_t* body) {

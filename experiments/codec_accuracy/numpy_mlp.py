@@ -7,6 +7,7 @@ initialization are those of `tasks.mlp`.
 from __future__ import annotations
 
 import argparse
+from itertools import islice
 
 import numpy as np
 from task_data import fashion_mnist  # type: ignore[import-not-found]  # sibling module
@@ -45,14 +46,14 @@ def gradients(params: dict[str, Array], x: Array, y: Array) -> dict[str, Array]:
     return {"w1": d_hidden.T @ x, "b1": d_hidden.sum(0), "w2": d_logits.T @ hidden, "b2": d_logits.sum(0)}
 
 
-def train(client: ps.Client, spec: str, epochs: int) -> None:
+def train(client: ps.Client, spec: str, steps: int) -> None:
     """Train with the optimizer `spec`: on the worker under DiLoCo, otherwise on the servers."""
     x, y, test_x, test_y = fashion_mnist()
     is_local = client.config.model().cadence.carries == "delta"
     params = client.register(initialize(client.seed), optimizer="" if is_local else spec)
     inner = optimizer(spec)
     state = {name: [np.zeros(value.size, np.float32) for _ in inner.state] for name, value in params.items()}
-    for images, labels in ps.data.shard((x, y), client, batch=BATCH, epochs=epochs):
+    for images, labels in islice(ps.data.shard((x, y), client, batch=BATCH, epochs=1000), steps):
         grads = gradients(params, images / np.float32(255), labels)
         if not is_local:
             client.push_pull(grads, out=params)
@@ -73,7 +74,7 @@ def train(client: ps.Client, spec: str, epochs: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("optimizer", help="optimizer spec, such as momentum:lr=0.05,decay=0.9")
-    parser.add_argument("--epochs", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=240, help="235 steps of four workers are one epoch")
     args = parser.parse_args()
     with ps.connect() as client:
-        train(client, args.optimizer, args.epochs)
+        train(client, args.optimizer, args.steps)

@@ -24,11 +24,9 @@ def main() -> None:
             cross_entropy(model(to_input(inputs)), targets).backward()
             optimizer.step()
             if client.clock in task.evaluate_at:
-                client.barrier()
+                client.barrier()  # the model now holds the values that --save would write
                 if client.rank == 0:
-                    saved = task.model()
-                    saved.load_state_dict({name: torch.from_numpy(value) for name, value in client.pull().items()})
-                    client.log(**task.evaluate(saved))
+                    client.log(**task.evaluate(model))
 
 
 if __name__ == "__main__":

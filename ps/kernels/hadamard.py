@@ -25,6 +25,9 @@ GAIN = 1.5625
 FEEDBACK = np.float32(0.25)  # fraction of the residual that each frame tries to deliver
 HEADROOM = np.float32(2.0**-12)  # keeps the sum of 64 coefficients of any finite block finite
 EXPONENT_MIN = 27  # a column whose sum of squares is below 2^-100 decodes to zero
+# In a very sparse block, only the largest element is sent. A column's scale grows with its residual, so the same
+# element could win forever. One frame in this many therefore perturbs the column scales at random.
+DITHER_PERIOD = 8
 # Range of block scales, without and with column scales. Smaller ones become zero, which keeps a decaying residual away
 # from slow subnormal numbers. Larger ones are clamped, so that every frame decodes to finite values.
 SCALE_RANGE = {False: (2.0**-100, 2.0**120), True: (2.0**-30, 2.0**56)}
@@ -62,7 +65,8 @@ def hadamard_encode(
     if scaled:
         energy_W = np.cumsum(np.square(c_N).reshape(-1, width), axis=0)[-1]  # cumsum fixes the order of addition
         exponent_W = (energy_W.view(np.uint32) >> 23) & 0xFF
-        body[:width] = np.where(exponent_W < EXPONENT_MIN, 0, exponent_W)
+        dither_W = (_column_hashes(width, seed) >> 29) & (0 if seed % DITHER_PERIOD else 3)
+        body[:width] = np.where(exponent_W < EXPONENT_MIN, 0, exponent_W - dither_W)
     factor_W = _column_factors(body, width, scaled, seed)
     inverse_W = np.where(factor_W == 0, factor_W, HEADROOM / factor_W)
     for blocks in _split(body, c_N.size, width, scaled):
@@ -143,15 +147,20 @@ def _split(body: UInt8, n: int, width: int, scaled: bool) -> Iterator[_Blocks]:
             yield _Blocks(elements, tail, _padded(rest), scale_RB[:, full:], bits_RB[:, 8 * full :])
 
 
-def _column_factors(body: UInt8, width: int, scaled: bool, seed: int) -> Float32:
-    """Return each column's random sign times its scale. The signs come from MurmurHash3's 32-bit finalizer."""
-    hash_W = np.arange(width, dtype=np.uint32) * np.uint32(0x9E3779B9) + np.uint32(seed)
+def _column_hashes(width: int, seed: int) -> Array:
+    """Return random bits for each column, from MurmurHash3's 32-bit finalizer."""
+    hash_W: Array = np.arange(width, dtype=np.uint32) * np.uint32(0x9E3779B9) + np.uint32(seed)
     hash_W = (hash_W ^ (hash_W >> 16)) * np.uint32(0x85EBCA6B)
     hash_W = (hash_W ^ (hash_W >> 13)) * np.uint32(0xC2B2AE35)
+    return hash_W
+
+
+def _column_factors(body: UInt8, width: int, scaled: bool, seed: int) -> Float32:
+    """Return each column's random sign times its scale."""
     exponent_W = body[:width].astype(np.uint32) if scaled else np.full(width, 127, np.uint32)
     # Halving the bit pattern approximates the square root of 2^(exponent - 127): 1, 1.5, 2, 3, 4, ...
     bits_W = (exponent_W > 0) * ((exponent_W + np.uint32(127)) << 22)
-    factor_W: Float32 = (bits_W | (hash_W & np.uint32(0x80000000))).view(np.float32)
+    factor_W: Float32 = (bits_W | (_column_hashes(width, seed) & np.uint32(0x80000000))).view(np.float32)
     return factor_W
 
 
