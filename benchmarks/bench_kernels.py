@@ -14,7 +14,7 @@ import numpy as np
 
 from benchmarks.harness import Bench, checksum, seeded_normal
 from ps import kernels
-from ps.kernels import dispatch, onebit, updates
+from ps.kernels import dispatch, onebit, optimizers
 from ps.types import Array, Float32
 
 GROUP, BLOCK = 512, 512  # elements
@@ -104,7 +104,7 @@ def adam(n: int) -> KernelCall:
 
 @kernel_benchmark
 def adam_numpy(n: int) -> KernelCall:
-    return _adam(n, updates.adam)
+    return _adam(n, optimizers.adam)
 
 
 def _onebit_encode(n: int, run: Callable[..., None]) -> KernelCall:

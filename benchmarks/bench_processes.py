@@ -20,7 +20,7 @@ import zmq
 from benchmarks.harness import Bench, checksum
 from ps import kernels
 from ps.client.client import Client
-from ps.cluster.processes import join_worker, keep_freed_memory
+from ps.cluster.join_cluster import join_worker, keep_freed_memory
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.transport.key import Key, make_key, read_key
@@ -32,7 +32,7 @@ IN_FLIGHT = 4  # echo messages in flight; more would overflow the CPU cache and 
 HEADER = bytes(60)
 ZMQ_ECHO = """
 import zmq
-from ps.cluster.processes import keep_freed_memory
+from ps.cluster.join_cluster import keep_freed_memory
 keep_freed_memory()
 socket = zmq.Context().socket(zmq.ROUTER)
 print(socket.bind_to_random_port("tcp://127.0.0.1"), flush=True)

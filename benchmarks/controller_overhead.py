@@ -19,7 +19,7 @@ import numpy as np
 
 import ps
 from ps.config import RunConfig
-from ps.sim.loop import Simulator
+from ps.sim.simulator import Simulator
 
 GROUPS = 0, 64, 8, 1  # clocks between controller requests; 0 means never
 COMPUTE_S = 0.002  # per step

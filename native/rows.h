@@ -1,4 +1,4 @@
-// Embedding row storage, indexed by 64-bit key. The reference implementation is in ps/kernels/rows.py.
+// Embedding row storage, indexed by 64-bit key. The reference implementation is in ps/kernels/embedding_rows.py.
 #pragma once
 
 #include <cstddef>

@@ -4,7 +4,7 @@
 RENAMED: dict[str, dict[str, str]] = {
     "ps.buffers": {"Empty": "Allocator", "UnderWay": "InFlightCounter", "own_memory": "allocate_private"},
     "ps.checkpoint.export": {"Change": "BucketDelta"},
-    "ps.checkpoint.folder": {"Folder": "DirectoryBackend"},
+    "ps.checkpoint.filesystem_store": {"Folder": "DirectoryBackend"},
     "ps.checkpoint.manifest": {"SUM": "CHECKSUM_PREFIX", "SlicePlace": "SliceLocation", "parsed": "parse_manifest"},
     "ps.checkpoint.object_store": {
         "Bucket": "ObjectStoreBackend",
@@ -18,7 +18,11 @@ RENAMED: dict[str, dict[str, str]] = {
         "PartReader": "CheckpointFileReader",
         "write_part": "write_checkpoint_file",
     },
-    "ps.checkpoint.series": {"BEGUN": "MARKER_FILE", "READERS": "VERIFY_THREADS", "Series": "CheckpointSeries"},
+    "ps.checkpoint.numbered_checkpoints": {
+        "BEGUN": "MARKER_FILE",
+        "READERS": "VERIFY_THREADS",
+        "Series": "CheckpointSeries",
+    },
     "ps.checkpoint.state_encoding": {"TREE": "TREE_TENSOR"},
     "ps.checkpoint.store": {"Store": "CheckpointStore"},
     "ps.checkpoint.safetensors_format": {
@@ -33,7 +37,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "packed": "encode_safetensors",
         "unpacked": "parse_header",
     },
-    "ps.checkpoint.writer": {"Write": "WriteFile", "Writer": "CheckpointWriter"},
+    "ps.checkpoint.background_writer": {"Write": "WriteFile", "Writer": "CheckpointWriter"},
     "ps.cli.checkpoints": {"Row": "CheckpointRow"},
     "ps.cli.common": {
         "PORT": "DEFAULT_PORT",
@@ -72,14 +76,14 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.client.lbfgs": {"Gradient": "LossAndGradient", "MinimisingCalls": "LbfgsMixin", "SAME": "RELATIVE_TOLERANCE"},
     "ps.client.overrides": {"TellingCalls": "OverridesMixin"},
-    "ps.client.p2p": {"MailCalls": "P2PMixin"},
+    "ps.client.pipeline_p2p": {"MailCalls": "P2PMixin"},
     "ps.client.reader": {"LOOK_S": "POLL_INTERVAL_S", "Take": "SliceCallback", "Wanted": "OutstandingRead"},
     "ps.client.snapshot": {"Kept": "SnapshotCache", "Renewal": "SnapshotBuilder"},
     "ps.client.training": {"TrainingCalls": "TrainingMixin"},
     "ps.client.validation": {"Fitted": "CheckedGradient", "nonfinite": "report_nonfinite"},
     "ps.cluster.colocated": {"SHARES_MAX": "SHARDS_PER_MACHINE_MAX", "counted": "resolve_counts"},
     "ps.cluster.local": {"HERE": "CURRENT_CLIENT", "Plain": "SyncTrain"},
-    "ps.cluster.processes": {
+    "ps.cluster.join_cluster": {
         "ClusterPort": "ClusterDriver",
         "DIALS": "RESOLVER_THREADS",
         "KEEP_BYTES": "TRIM_THRESHOLD_BYTES",
@@ -103,12 +107,12 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.compression": {"wrong_id": "codec_id_error"},
     "ps.compression.base": {"TAKEN": "RESERVED_IDS", "wrong_id": "codec_id_error"},
-    "ps.compression.bundles": {
+    "ps.compression.partial_bundles": {
         "SOME": "ps.messages.codec_ids:PARTIAL_BUNDLE",
         "elements": "element_indices",
         "incomplete": "find_partial",
     },
-    "ps.compression.codecs": {"SAME": "UNCHANGED", "SOME": "PARTIAL_BUNDLE", "checked": "validate_frame"},
+    "ps.compression.slice_codecs": {"SAME": "UNCHANGED", "SOME": "PARTIAL_BUNDLE", "checked": "validate_frame"},
     "ps.compression.cost": {
         "Choice": "PushCost",
         "Machine": "HardwareProfile",
@@ -127,7 +131,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "sent_by": "make_broadcast_tag",
         "shared": "shared_buffer",
     },
-    "ps.compression.overrides": {
+    "ps.compression.override_frames": {
         "HEAD": "OVERRIDE_HEADER",
         "NOTES": "ps.messages.codec_ids:OVERRIDE_IDS",
         "RULE": "OPTIMIZER_OVERRIDE",
@@ -138,8 +142,8 @@ RENAMED: dict[str, dict[str, str]] = {
         "rules_of": "decode_overrides",
         "write": "apply_written",
     },
-    "ps.compression.sparse": {"HALVES": "FP16_FLAG", "Values": "ValueFormat", "put_largest": "encode_largest"},
-    "ps.compression.summary": {
+    "ps.compression.sparse_frame": {"HALVES": "FP16_FLAG", "Values": "ValueFormat", "put_largest": "encode_largest"},
+    "ps.compression.startup_summary": {
         "WHY": "ELIGIBILITY_HINT",
         "in_mb": "ps.units:format_bytes",
         "summary": "describe_compression",
@@ -165,7 +169,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "joined": "join_address",
         "that_answers": "find_listening_address",
     },
-    "ps.control.agents": {"refusal_of": "decode_refusal"},
+    "ps.control.job_submission_client": {"refusal_of": "decode_refusal"},
     "ps.control.frames": {
         "Alive": "HeartbeatFrame",
         "Body": "MessageFrame",
@@ -186,7 +190,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "machine_name": "machine_id",
     },
     "ps.control.key_check": {"KEY_S": "KEY_CHECK_INTERVAL_S", "LOOK_S": "PROBE_TIMEOUT_S"},
-    "ps.control.link": {
+    "ps.control.controller_connection": {
         "ALIVE_S": "HEARTBEAT_S",
         "ANEW_S": "RECONNECT_TIMEOUT_S",
         "ANEW_S_MAX": "RECONNECT_TIMEOUT_S_MAX",
@@ -196,7 +200,12 @@ RENAMED: dict[str, dict[str, str]] = {
         "REDIAL_S": "RETRY_S",
         "WAY_S": "LOOP_SLACK_S",
     },
-    "ps.control.loop": {"END_S": "SHUTDOWN_S", "enter": "acquire", "is_here": "in_loop_thread", "leave": "release"},
+    "ps.control.asyncio_thread": {
+        "END_S": "SHUTDOWN_S",
+        "enter": "acquire",
+        "is_here": "in_loop_thread",
+        "leave": "release",
+    },
     "ps.control.outbox": {"Outbox": "FrameQueue"},
     "ps.control.resend_buffer": {"GOT_EVERY": "ACK_EVERY", "Kept": "ResendBuffer"},
     "ps.controller.checkpoint_io": {
@@ -244,7 +253,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.controller.core.lbfgs.work_queue": {"COPIES": "COPIES_MAX", "Portions": "WorkQueue"},
     "ps.controller.core.members": {"Member": "WorkerRecord"},
-    "ps.controller.core.pipeline": {"HERE": "LOCAL_PREFIX", "Parts": "PipelineGroups"},
+    "ps.controller.core.pipeline_peers": {"HERE": "LOCAL_PREFIX", "Parts": "PipelineGroups"},
     "ps.controller.core.registration": {
         "Batch": "RegistrationState",
         "Batches": "ParameterRegistry",
@@ -260,7 +269,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.controller.memory_estimate": {"Bill": "MemoryEstimate", "bill_of": "estimate_memory"},
     "ps.controller.rpc.connection": {"Line": "ControlConnection", "misplaced": "check_sender"},
     "ps.controller.rpc.failover": {"Replacing": "ps.controller.rpc.router:Router", "TOGETHER_S": "SIGNAL_SKEW_S"},
-    "ps.controller.rpc.jobs": {
+    "ps.controller.rpc.job_submission": {
         "Agent": "AgentConnection",
         "Jobs": "JobScheduler",
         "WorkerEnd": "AgentWorkerExit",
@@ -278,7 +287,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "PASSING": "UNLOGGED_MESSAGES",
         "TIMER_S_MAX": "ps.controller.rpc.recovery:TIMER_S_MAX",
     },
-    "ps.controller.rpc.servers": {
+    "ps.controller.rpc.server_table": {
         "ASLEEP_S": "SUSPEND_THRESHOLD_S",
         "LOOK_S": "HEARTBEAT_CHECK_S",
         "Servers": "ServerTable",
@@ -286,7 +295,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.controller.rpc.wal": {"EventLog": "WriteAheadLog"},
     "ps.controller.status": {"of_job": "job_status"},
     "ps.data": {"Rows": "RowGetter"},
-    "ps.data.rows": {"Rows": "RowGetter"},
+    "ps.data.row_indexing": {"Rows": "RowGetter"},
     "ps.doctor.cluster": {
         "DIALS": "MAX_PARALLEL_PROBES",
         "SCHEME": "TCP_SCHEME",
@@ -356,7 +365,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "git": "run_git",
         "processor": "cpu_model",
     },
-    "ps.experiments.findings": {
+    "ps.experiments.arm_comparisons": {
         "COST_WORDS": "COST_NAMES",
         "Finding": "Comparison",
         "Words": "GapFormatter",
@@ -376,7 +385,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "on_hosts": "run_on_hosts",
         "place_of": "make_placement",
     },
-    "ps.experiments.packages": {"need": "require_packages"},
+    "ps.experiments.dependency_check": {"need": "require_packages"},
     "ps.experiments.plots": {
         "HIDDEN": "CROPPED_FRACTION",
         "MARKS": "MARKERS_PER_LINE",
@@ -391,7 +400,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "stalenesses": "plot_staleness",
         "times": "plot_step_breakdown",
     },
-    "ps.experiments.points": {
+    "ps.experiments.metrics_parquet": {
         "FIGURES": "SYSTEM_METRICS_PREFIX",
         "FIGURES_S": "SYSTEM_METRICS_INTERVAL_S",
         "axis_of": "time_axis",
@@ -399,7 +408,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "points": "build_points",
         "wholly_read": "wrap_parquet_errors",
     },
-    "ps.experiments.ranks": {"Log": "RankLogReader"},
+    "ps.experiments.ddp_baseline_launcher": {"Log": "RankLogReader"},
     "ps.experiments.report": {"Group": "ReportSection", "state": "format_progress", "warnings": "collect_warnings"},
     "ps.experiments.results": {
         "COUNTS": "INT_COLUMNS",
@@ -417,7 +426,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "steps": "count_steps",
         "waited_for": "pull_wait_times",
     },
-    "ps.experiments.runner": {"end_of": "read_end_event", "finish": "write_results"},
+    "ps.experiments.run_cell": {"end_of": "read_end_event", "finish": "write_results"},
     "ps.experiments.statistics": {
         "BOOTSTRAP_LEAST": "BOOTSTRAP_MIN_PAIRS",
         "FLAT": "DEGENERATE_ERROR_RATIO",
@@ -427,13 +436,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "judge": "rank_arms",
         "paired": "paired_interval",
     },
-    "ps.experiments.style": {
+    "ps.experiments.plot_style": {
         "COLOURS": "COLORS",
         "Picture": "RenderedPlot",
         "picture": "render_plot",
         "styled": "plot_style",
     },
-    "ps.experiments.summary": {
+    "ps.experiments.seed_aggregation": {
         "AXIS_WORDS": "AXIS_DESCRIPTIONS",
         "Summary": "ArmSummary",
         "by_axis": "group_by_axis",
@@ -441,7 +450,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "choices": "names_without_conditions",
         "settings_text": "format_settings",
     },
-    "ps.experiments.sweep": {
+    "ps.experiments.sweep_scheduler": {
         "CHOSEN": "TUNED_SETTINGS_FILE",
         "Running": "RunningCell",
         "View": "SweepView",
@@ -453,8 +462,8 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.experiments.tables": {"COST_HEADS": "COST_HEADERS", "shown": "format_spread"},
     "ps.experiments.token_bucket": {"layout_of": "build_layout", "place_of": "make_placement"},
-    "ps.experiments.trace": {"LATENCIES": "LATENCY_BUCKETS_S", "LOOP": "LOOP_SPANS", "SIZES": "SIZE_BUCKETS"},
-    "ps.experiments.virtual": {"Measured": "LazyPeerMetrics", "network_of": "build_network"},
+    "ps.experiments.trace_export": {"LATENCIES": "LATENCY_BUCKETS_S", "LOOP": "LOOP_SPANS", "SIZES": "SIZE_BUCKETS"},
+    "ps.experiments.simulate_cell": {"Measured": "LazyPeerMetrics", "network_of": "build_network"},
     "ps.intervals": {"united": "union", "without": "difference"},
     "ps.jax.optimizer_map": {"TWINS": "OPTAX_EQUIVALENTS", "optax_of": "to_optax"},
     "ps.jax.trees": {
@@ -466,7 +475,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.kernels": {"IN_USE": "ACTIVE_BACKEND", "bits_of_levels": "bits_per_code"},
     "ps.kernels.dispatch": {"IN_USE": "ACTIVE_BACKEND", "TWIN": "NUMPY_BACKEND"},
     "ps.kernels.factors": {"PIECE": "TILE_ELEMENTS"},
-    "ps.kernels.groups": {
+    "ps.kernels.quantization_groups": {
         "PIECE": "TILE_ELEMENTS",
         "bits_of": "float_bits",
         "corrected": "add_residual",
@@ -476,9 +485,9 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.kernels.lowrank": {"DROP": "DEPENDENCE_TOLERANCE", "orthonormalise": "orthonormalize"},
     "ps.kernels.quantize": {"bits_of_levels": "bits_per_code"},
-    "ps.kernels.rows": {"STEP": "SPLITMIX_INCREMENT"},
+    "ps.kernels.embedding_rows": {"STEP": "SPLITMIX_INCREMENT"},
     "ps.kernels.threshold": {"CLIP_PIECE": "CLIP_TILE_ELEMENTS"},
-    "ps.kernels.updates": {"blend_square": "update_mean_square"},
+    "ps.kernels.optimizers": {"blend_square": "update_mean_square"},
     "ps.keyspace": {
         "ASKED_MAX": "SLICE_ID_CACHE_SIZE",
         "Kind": "BundleKey",
@@ -562,7 +571,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "placed": "place_on_hosts",
     },
     "ps.launch.engines.ray": {"ROOM_S": "RESERVE_TIMEOUT_S", "planned": "describe_plan"},
-    "ps.launch.engines.relay": {
+    "ps.launch.engines.remote_process_proxy": {
         "BEGUN": "START_MARKER",
         "ENDS": "FATAL_SIGNALS",
         "LAST_LINES": "TAIL_LINES",
@@ -587,15 +596,23 @@ RENAMED: dict[str, dict[str, str]] = {
         "planned": "describe_plan",
         "task": "run_task",
     },
-    "ps.launch.engines.submitting": {"PLANNED": "PLAN_FORMATTERS", "submitted": "dry_run_or_submit"},
-    "ps.launch.engines.tunnel_agent": {"INDEX": "POD_INDEX_VARIABLE", "dial": "connect", "stay": "run_tunnel_agent"},
-    "ps.launch.engines.tunnel_server": {
+    "ps.launch.engines.dry_run_and_sbatch": {"PLANNED": "PLAN_FORMATTERS", "submitted": "dry_run_or_submit"},
+    "ps.launch.engines.stdio_tunnel_agent": {
+        "INDEX": "POD_INDEX_VARIABLE",
+        "dial": "connect",
+        "stay": "run_tunnel_agent",
+    },
+    "ps.launch.engines.stdio_tunnel_server": {
         "ATTACH": "STDIO_COMMAND",
         "END_S": "CLOSE_TIMEOUT_S",
         "LOOK_S": "POLL_S",
         "Slots": "TunnelServer",
     },
-    "ps.launch.engines.tunnel_stdio": {"HEAD": "FRAME_HEADER", "LOST": "CONNECTION_LOST_CODE", "frame": "encode_frame"},
+    "ps.launch.engines.stdio_tunnel_client": {
+        "HEAD": "FRAME_HEADER",
+        "LOST": "CONNECTION_LOST_CODE",
+        "frame": "encode_frame",
+    },
     "ps.launch.job.exit_status": {
         "End": "ExitKind",
         "Outcome": "JobOutcome",
@@ -639,7 +656,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "table": "render_table",
         "write": "write_line",
     },
-    "ps.launch.job.workers": {"Losses": "LossReceiver", "START_S": "REJOIN_S", "Workers": "WorkerTracker"},
+    "ps.launch.job.worker_exits": {"Losses": "LossReceiver", "START_S": "REJOIN_S", "Workers": "WorkerTracker"},
     "ps.launch.options": {
         "BESIDE": "PREREQUISITES",
         "Deed": "ScheduledFault",
@@ -677,7 +694,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "without_values": "describe_missing_peers",
     },
     "ps.launch.serve.follower": {"ASK_S": "SYNC_RETRY_S", "follow": "run_follower"},
-    "ps.launch.serve.pool": {"LOOK_S": "POLL_S", "MOVE_S": "MIGRATION_S", "serve_many": "run_server_pool"},
+    "ps.launch.serve.server_pool": {"LOOK_S": "POLL_S", "MOVE_S": "MIGRATION_S", "serve_many": "run_server_pool"},
     "ps.launch.serve.primary": {"SPARE_JOIN_S": "STANDBY_JOIN_S", "SPARE_S": "STANDBY_RETRY_S"},
     "ps.launch.sinks": {"LOG_TO": "DEFAULT_SINKS", "sinks_of": "create_sinks"},
     "ps.launch.sinks.queued": {"Call": "SinkCall", "Queued": "QueuedSink"},
@@ -752,7 +769,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Worker": "RankField",
         "Written": "CheckpointFileWritten",
     },
-    "ps.messages.data": {
+    "ps.messages.data_plane": {
         "Ask": "PushStatusRequest",
         "Ticked": "TickAck",
         "Values": "PullReply",
@@ -790,7 +807,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Partner": "PeerStarted",
         "PartnerOver": "PeerEnded",
     },
-    "ps.messages.shards": {
+    "ps.messages.server_control": {
         "Confirmed": "CommandAck",
         "Copied": "FollowerStatus",
         "Cut": "CheckpointCut",
@@ -807,7 +824,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Rate": "LrChange",
         "Rest": "WorkerIdle",
     },
-    "ps.messages.workers": {
+    "ps.messages.worker_control": {
         "BatchAsked": "RegistrationPoll",
         "BatchReady": "RegistrationReady",
         "Enrolled": "EnrollReply",
@@ -881,7 +898,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.server.core.async_commit": {"Arrivals": "AsyncCommitter", "NOTED_MAX": "OVERRIDE_VERSIONS_MAX"},
     "ps.server.core.checkpoint_cut": {"Cuts": "CheckpointTracker"},
     "ps.server.core.context": {"Desk": "ShardContext", "Settled": "ResultsByWorker"},
-    "ps.server.core.gate": {"Gate": "PullGate"},
+    "ps.server.core.pull_gate": {"Gate": "PullGate"},
     "ps.server.core.ledger": {"VERDICTS_KEPT": "RESULTS_RETAINED"},
     "ps.server.core.log_records": {
         "Added": "SlicesAdded",
@@ -897,7 +914,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Stays": "PendingPushes",
     },
     "ps.server.core.pulls": {"NO_MARKS": "NO_VIEW_VERSIONS", "NO_NEWS": "NO_SLICES", "Pulls": "PullQueue"},
-    "ps.server.core.slices": {"Slices": "OwnedSlices"},
+    "ps.server.core.owned_slices": {"Slices": "OwnedSlices"},
     "ps.server.core.sync_commit": {"Rounds": "SyncCommitter"},
     "ps.server.core.worker_state": {"Member": "ShardWorkerState", "Parked": "ParkedPull"},
     "ps.server.lbfgs": {"FOR_VECTORS": "LBFGS_MESSAGES", "Vectors": "LbfgsVectors"},
@@ -937,7 +954,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Telling": "StepDescriptors",
         "all_have": "were_broadcast",
     },
-    "ps.server.storage.param_groups": {
+    "ps.server.storage.slice_param_groups": {
         "Group": "MemberGroup",
         "Kept": "OwnerState",
         "Stepped": "AppliedStep",
@@ -959,13 +976,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "taken_to_lead": "export_for_replica",
     },
     "ps.server.storage.values": {"Values": "ParameterStore"},
-    "ps.server.validation": {"Payloads": "PayloadValidator"},
+    "ps.server.payload_validation": {"Payloads": "PayloadValidator"},
     "ps.sim.cluster": {"Virtual": "VirtualBackend"},
     "ps.sim.network": {"EXACT": "TIME_TOLERANCE", "FREE": "UNLIMITED", "Then": "Callback"},
     "ps.sim.replicas": {"ASK_S": "SYNC_RETRY_S", "Copies": "SimulatedReplication", "LATER_S": "KILL_RETRY_S"},
     "ps.sim.scale": {"SHAPES": "ps.sim.scale_context:SHAPES", "Shape": "ps.sim.scale_context:Shape"},
     "ps.sim.script_threads": {"Killed": "ScriptKilled", "closed_lock": "acquired_lock"},
-    "ps.sim.staleness": {"Imposed": "StalenessInjector", "delays": "parse_delays"},
+    "ps.sim.imposed_staleness": {"Imposed": "StalenessInjector", "delays": "parse_delays"},
     "ps.spark.columns": {
         "arrays_of": "columns_to_arrays",
         "function_of": "import_function",
@@ -1000,7 +1017,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Width": "Scale",
         "first": "build_initializer",
     },
-    "ps.tables.keys": {
+    "ps.tables.id_hashing": {
         "BACK": "UNMIX_MULTIPLIERS",
         "FLOATS": "FLOAT_IDS_HINT",
         "WORD": "WORD_BYTES",
@@ -1019,7 +1036,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.tables.undo": {"Undo": "UndoLog"},
     "ps.testing.consistency": {"BEYOND": "FAR_AHEAD", "LATER": "LARGE_CLOCKS", "LIVE": "WORKER_COUNTS"},
-    "ps.testing.faults": {
+    "ps.testing.fault_schedules": {
         "Cut": "Partition",
         "Kill": "ServerCrash",
         "Late": "LateStart",
@@ -1035,7 +1052,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Witness": "InvariantChecker",
     },
     "ps.testing.optimizers": {"CUTS": "SPLIT_POINTS"},
-    "ps.testing.peers": {
+    "ps.testing.transport_helpers": {
         "Releases": "ReleaseCounter",
         "is_taken": "try_send",
         "numbered": "numbered_message",
@@ -1043,7 +1060,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "refusal": "send_error",
     },
     "ps.testing.pull_delta_model": {"Views": "ViewModel"},
-    "ps.testing.schedules": {
+    "ps.testing.fault_injection": {
         "Cut": "Partition",
         "Kill": "ServerCrash",
         "Late": "LateStart",
@@ -1057,7 +1074,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.testing.worker_model": {"Life": "WorkerModel"},
     "ps.torch.embedding": {"embeddings_of": "find_embeddings"},
     "ps.torch.factors": {"Hook": "TransientHook"},
-    "ps.torch.gradients": {"Gradients": "GradientCollector", "Thin": "Factorizer"},
+    "ps.torch.prepare_gradients": {"Gradients": "GradientCollector", "Thin": "Factorizer"},
     "ps.torch.param_names": {"Enrolled": "NameAssignment", "Names": "NameRegistry", "names_of": "name_registry"},
     "ps.torch.optimizer_map": {
         "Group": "ParamGroup",
@@ -1066,7 +1083,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "twins_of": "server_specs",
     },
     "ps.torch.overlap": {"Owner": "OverlapOwner", "unhook": "remove_gradient_hooks"},
-    "ps.torch.param_groups": {"Rules": "ParamGroupTracker", "Told": "OptimizerSettings"},
+    "ps.torch.param_group_tracker": {"Rules": "ParamGroupTracker", "Told": "OptimizerSettings"},
     "ps.torch.pending_params": {
         "ABOUT_IT": "METADATA_GETTERS",
         "Awaited": "PendingParameter",
@@ -1104,7 +1121,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Written": "WriteDetector",
         "remember": "record_baseline",
     },
-    "ps.transport.connections": {"Flight": "InFlightMessage", "Way": "Connection"},
+    "ps.transport.zmq_peer_state": {"Flight": "InFlightMessage", "Way": "Connection"},
     "ps.transport.curve": {
         "Door": "Authenticator",
         "PLACE": "ZAP_ENDPOINT",
@@ -1129,7 +1146,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "REMEDY": "CREATE_KEY_HINT",
         "VARIABLE": "KEY_ENV",
     },
-    "ps.transport.link_rates": {
+    "ps.transport.emulated_nics": {
         "Cards": "EmulatedNics",
         "Host": "EmulatedHost",
         "Layout": "Topology",
@@ -1137,7 +1154,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.transport.memory": {"Item": "InboxEntry"},
     "ps.transport.outbox": {"Copied": "ReplicationProgress"},
-    "ps.transport.packing": {
+    "ps.transport.zmq_framing": {
         "ALIGNED": "ALIGNMENT",
         "FAR": "RDMA_DESCRIPTOR",
         "PLACED": "SHM_DESCRIPTOR",
@@ -1181,7 +1198,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Region": "SharedRegion",
         "mapped": "map_peer_region",
     },
-    "ps.transport.sockets": {
+    "ps.transport.zmq_sockets": {
         "ASKS": "KEEPALIVE_PROBES",
         "ASK_S": "KEEPALIVE_INTERVAL_S",
         "IDLE_S": "KEEPALIVE_IDLE_S",
@@ -1252,7 +1269,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.worker.core.retransmit": {"Due": "RetransmitTimer", "Resends": "RetransmitTimers"},
     "ps.worker.core.session": {"NOTHING_THIN": "ALL_DENSE", "VERDICTS": "STATUS_BY_CODE", "cut": "split_into_chunks"},
     "ps.worker.encoding.accumulator": {"Sum": "GradientAccumulator"},
-    "ps.worker.encoding.arrays": {"Arrays": "WorkerArrays", "Collected": "AccumulatedUpdate"},
+    "ps.worker.encoding.array_store": {"Arrays": "WorkerArrays", "Collected": "AccumulatedUpdate"},
     "ps.worker.encoding.bundling": {
         "Held": "PendingBundle",
         "Some": "PartialGradient",
@@ -1269,10 +1286,10 @@ RENAMED: dict[str, dict[str, str]] = {
         "Patience": "WaitDeadline",
         "WHY_MAX": "DESCRIPTION_CHARS_MAX",
     },
-    "ps.worker.io.driver": {"Port": "Driver", "TransportPort": "TransportDriver"},
+    "ps.worker.io.clock_and_network": {"Port": "Driver", "TransportPort": "TransportDriver"},
     "ps.worker.io.event_loop": {
         "Engine": "EventLoop",
-        "Hear": "ps.worker.io.features:Handler",
+        "Hear": "ps.worker.io.feature_hooks:Handler",
         "Lent": "ps.worker.ops.data_leases:DatasetLeases",
     },
     "ps.worker.io.factor_broadcast": {
@@ -1280,19 +1297,19 @@ RENAMED: dict[str, dict[str, str]] = {
         "Broadcast": "FactorBroadcast",
         "NEAR": "CLOCK_WINDOW",
     },
-    "ps.worker.io.p2p": {
+    "ps.worker.io.pipeline_p2p": {
         "Letter": "OutgoingMessage",
         "MAIL_BYTES_MAX": "UNCONSUMED_BYTES_MAX",
         "PROMPT_BYTES": "IMMEDIATE_ACK_BYTES",
     },
-    "ps.worker.io.payloads": {
+    "ps.worker.io.payload_transfer": {
         "PLAIN": "PLAIN_SGD",
         "Payloads": "PayloadTransfer",
         "Sending": "PayloadTransfer",
         "Sink": "PullTarget",
         "Take": "GradientSource",
     },
-    "ps.worker.io.reports": {
+    "ps.worker.io.progress_reports": {
         "LEASE_BEATS": "HEARTBEATS_PER_LEASE",
         "MEASURED_S": "METRICS_INTERVAL_S",
         "Reports": "ProgressReporter",

@@ -10,14 +10,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ps.checkpoint.folder import DirectoryBackend
+from ps.checkpoint.filesystem_store import DirectoryBackend
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
 from ps.checkpoint.process_files import CheckpointFileReader
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece, numpy_dtype
-from ps.tables.keys import export_names, keys_to_ids
+from ps.tables.id_hashing import export_names, keys_to_ids
 from ps.types import Array, Int64
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import unquote, urlsplit
 
-from ps.checkpoint.folder import DirectoryBackend
+from ps.checkpoint.filesystem_store import DirectoryBackend
 from ps.errors import ConfigError
 
 if TYPE_CHECKING:

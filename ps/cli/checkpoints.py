@@ -18,7 +18,7 @@ from ps.strict_json import json_text
 
 if TYPE_CHECKING:
     from ps.checkpoint.manifest import Manifest
-    from ps.checkpoint.series import CheckpointSeries
+    from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 
 CHECKPOINTS_HELP = """List, verify or export the checkpoints of a run.
 
@@ -79,7 +79,9 @@ def checkpoints(
     as_json: bool = typer.Option(False, "--json", help="Print the listing as JSON."),
 ) -> int:
     """List the checkpoints at `url`, or export one, and return the exit code."""
-    from ps.checkpoint.series import CheckpointSeries  # imported lazily so that usage errors are reported quickly
+    from ps.checkpoint.numbered_checkpoints import (
+        CheckpointSeries,  # imported lazily so that usage errors are reported quickly
+    )
     from ps.checkpoint.store import CheckpointStore
 
     if export is not None:

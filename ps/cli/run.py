@@ -203,7 +203,7 @@ def run(**flags: Any) -> int:
             if value:
                 raise ConfigError(f"{flag}: This option requires --on ENGINE.")
     else:
-        from ps.launch.engines.submitting import dry_run_or_submit  # imported lazily: local runs do not need it
+        from ps.launch.engines.dry_run_and_sbatch import dry_run_or_submit  # imported lazily: local runs do not need it
 
         if (code := dry_run_or_submit(run, sys.argv[2:], dry_run)) is not None:
             return code

@@ -9,7 +9,7 @@ import typer
 from ps.cli.common import report_errors
 from ps.cli.sweep import JOBS_HELP, run_sweep
 from ps.experiments.config_file import in_virtual_time, parse_experiment, read_experiment
-from ps.experiments.sweep import FOLDER
+from ps.experiments.sweep_scheduler import FOLDER
 from ps.experiments.tables import markdown
 from ps.launch.config_file import read_text
 from ps.predict.profile import read_profile

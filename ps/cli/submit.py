@@ -12,7 +12,7 @@ from ps.cli.common import key_flag, report_errors
 from ps.cli.flags import ADDRESS_METAVAR, CONTROLLER_HELP, require_controller
 from ps.cli.help_sections import SectionedCommand
 from ps.control import control_pb2 as pb
-from ps.control.agents import submit as submit_job
+from ps.control.job_submission_client import submit as submit_job
 from ps.transport.key import key_in
 
 SUBMIT_HELP = """Submit a job to a cluster's agents and follow its progress.

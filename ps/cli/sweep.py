@@ -15,8 +15,8 @@ from ps.cli.common import report_errors
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell, check_cells, count_cells, match_arms
 from ps.experiments.config_file import read_experiment, schema
-from ps.experiments.packages import require_packages
-from ps.experiments.sweep import FOLDER, Sweep, resolve_jobs
+from ps.experiments.dependency_check import require_packages
+from ps.experiments.sweep_scheduler import FOLDER, Sweep, resolve_jobs
 
 if TYPE_CHECKING:
     from rich.progress import Progress

@@ -9,7 +9,7 @@ import typer
 from ps.cli.common import report_errors
 from ps.errors import ConfigError
 from ps.experiments.tables import markdown
-from ps.experiments.trace import chrome_trace, latency_table, read_peers
+from ps.experiments.trace_export import chrome_trace, latency_table, read_peers
 from ps.strict_json import json_text
 
 DIR_HELP = "Log directory of a run (ps-logs/...) or of a sweep cell (cells/ID)."

@@ -10,11 +10,11 @@ from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
 from ps.client.lbfgs import LbfgsMixin
-from ps.client.p2p import P2PMixin
-from ps.client.refresh import RefreshMixin
+from ps.client.model_refresh import RefreshMixin
+from ps.client.pipeline_p2p import P2PMixin
 from ps.client.validation import checked_number
+from ps.config.conflict_features import DYNAMIC_LOCAL_STEPS
 from ps.config.conflicts import check_conflicts
-from ps.config.features import DYNAMIC_LOCAL_STEPS
 from ps.errors import ConfigError
 from ps.messages import Barrier, Done, EpochDone, ExamplesSkipped, SetLr, Stop
 from ps.types import Clock, WorkerId

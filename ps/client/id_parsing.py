@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from ps.errors import ConfigError
-from ps.tables.keys import FLOAT_IDS_HINT, column_to_ids
+from ps.tables.id_hashing import FLOAT_IDS_HINT, column_to_ids
 from ps.types import Array, Int64
 
 TEXT, INTEGERS = (str, bytes), (int, np.integer)

@@ -13,8 +13,8 @@ from ps import kernels
 from ps.client.overrides import OverridesMixin
 from ps.client.training import TrainingMixin
 from ps.client.validation import checked_mapping, checked_number
+from ps.config.conflict_features import COMPRESSED_PARAMETERS, HALF_PRECISION, LBFGS, TABLES
 from ps.config.conflicts import check_conflicts
-from ps.config.features import COMPRESSED_PARAMETERS, HALF_PRECISION, LBFGS, TABLES
 from ps.errors import ConfigError
 from ps.messages import MEMORY_MAX, MinimizeResult, WorkItem
 from ps.types import Array, Int64

@@ -11,20 +11,20 @@ import numpy as np
 from ps import wire
 from ps.client.snapshot import Snapshot, SnapshotBuilder, SnapshotCache, checked_age, checked_timeout, checked_version
 from ps.client.validation import checked_names, checked_rows
-from ps.compression.codecs import RAW, UNCHANGED
+from ps.compression.slice_codecs import RAW, UNCHANGED
 from ps.config import RunConfig
 from ps.consistency import Cadence
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
-from ps.kernels.rows import UInt64
+from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
 from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, PullReply, Read, Stop
 from ps.tables.frame import decode_page, pack_keys
-from ps.tables.keys import keys_to_ids
+from ps.tables.id_hashing import keys_to_ids
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, Array, Float32, Int64, PeerId, WorkerId, server_peer
-from ps.worker.encoding.arrays import WorkerArrays
+from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.table_rows import PulledRows
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 
 POLL_INTERVAL_S = 1.0  # interval at which a wait checks whether the reader was closed or the servers exited
 

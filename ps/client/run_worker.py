@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ps.client.client import Client
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 from ps.worker.runtime import Worker
 
 

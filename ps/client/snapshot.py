@@ -10,7 +10,7 @@ from ps.client.validation import checked_number
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace
 from ps.types import Array
-from ps.worker.encoding.arrays import WorkerArrays
+from ps.worker.encoding.array_store import WorkerArrays
 
 
 @dataclass(frozen=True, slots=True, repr=False, eq=False)

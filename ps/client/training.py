@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ps.client.checkpoint_state import CheckpointStateMixin
-from ps.client.table_rules import check_names, check_tables
+from ps.client.table_validation import check_names, check_tables
 from ps.client.validation import (
     Gradients,
     checked_grads,

@@ -69,7 +69,7 @@ class LocalCluster:
         network: Simulated transfer and compute costs (`ps.sim.network.Network`). By default a message takes 1 to 2 ms.
             Requires `seed`.
         staleness: Exact staleness, in commits, to impose on the pushes of a single asynchronous worker; see
-            `ps.sim.staleness`. Requires `seed`.
+            `ps.sim.imposed_staleness`. Requires `seed`.
         **options: Other `ps.config.RunConfig` options, named like the flags of `psctl run`.
 
     Example:
@@ -328,9 +328,9 @@ def connect(role: str = "worker", *, key: str | None = None) -> Client | Reader:
     if role == "worker" and (client := CURRENT_CLIENT.get()) is not None:
         return client
     if os.environ.get("PS_CONTROLLER"):
-        from ps.cluster import processes
+        from ps.cluster import join_cluster
 
-        return processes.join_worker(key) if role == "worker" else processes.join_reader(key)
+        return join_cluster.join_worker(key) if role == "worker" else join_cluster.join_reader(key)
     if role != "worker":
         raise ConfigError(
             "connect: A reader needs a running cluster, but PS_CONTROLLER is not set. Set it, or use "

@@ -26,7 +26,7 @@ from ps.transport.base import Message, Unreachable
 from ps.transport.memory import MemoryNetwork, MemoryTransport
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.wire import JOB_BYTES
-from ps.worker.io.driver import TransportDriver
+from ps.worker.io.clock_and_network import TransportDriver
 from ps.worker.runtime import Worker
 
 IDLE_S = 0.5  # maximum time between timer checks

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.compression.base import Codec, Memory
-from ps.compression.sparse import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
+from ps.compression.sparse_frame import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
 from ps.compression.topk import selected_count
 from ps.errors import ConfigError
 from ps.types import Float32, UInt8
@@ -30,7 +30,7 @@ class Dgc(Codec):
 
     The density falls by a factor of 4 every `stage` frames until it reaches `ratio`: 25, 6.25, 1.6, 0.4, 0.1%.
 
-    Frame: see `ps.compression.sparse`, with k = max(1, ceil(density * n)). Size: as for `topk`.
+    Frame: see `ps.compression.sparse_frame`, with k = max(1, ceil(density * n)). Size: as for `topk`.
 
     Reference: Lin, Han, Mao, Wang & Dally, ICLR 2018, sections 3.1 to 3.3.
     """

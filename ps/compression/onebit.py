@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.buffers import Pool
-from ps.compression import rotated
+from ps.compression import onebit_rotated
 from ps.compression.base import Codec, Memory
 from ps.compression.frame import HEADER_BYTES, check_header, put_header, refuse
 from ps.types import Float32, UInt8
@@ -20,7 +20,7 @@ DEFAULT_GROUP = 512
 
 @dataclass(frozen=True)
 class OneBit(Codec):
-    """Send one bit per element: the signs of randomly rotated blocks (see `ps.compression.rotated`).
+    """Send one bit per element: the signs of randomly rotated blocks (see `ps.compression.onebit_rotated`).
 
     With `rotate=false`, or with a non-default `group` or `threshold`, this is the original 1-bit SGD (Seide et al.,
     Interspeech 2014, section 3), which loses accuracy with momentum and Adam. Each element is then replaced by the mean
@@ -43,19 +43,19 @@ class OneBit(Codec):
 
     def bytes_max(self, rows: int, columns: int) -> int:
         if self.is_rotated:
-            return rotated.frame_bytes(rows, columns, self.error_feedback)
+            return onebit_rotated.frame_bytes(rows, columns, self.error_feedback)
         return HEADER_BYTES + -(-rows * columns // self.group) * (8 + 4 * kernels.words(self.group))
 
     def encode(self, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
         if self.is_rotated:
-            return rotated.encode(self, grad_N, memory, frame)
+            return onebit_rotated.encode(self, grad_N, memory, frame)
         records = self._start_frame(memory, frame)
         kernels.onebit_encode(grad_N, memory.residual_N, self.group, self.threshold == "mean", records)
         return HEADER_BYTES + records.size
 
     def check(self, frame: UInt8, rows: int, columns: int) -> None:
         if self.is_rotated:
-            rotated.check(self, frame, rows, columns)
+            onebit_rotated.check(self, frame, rows, columns)
             return
         length, flags = self.bytes_max(rows, columns), int(self.threshold == "mean")
         records = check_header(self, frame, rows * columns, length, flags, self.group)
@@ -64,19 +64,19 @@ class OneBit(Codec):
 
     def decode_add(self, frame: UInt8, out_N: Float32, weight: float) -> None:
         if self.is_rotated:
-            kernels.hadamard_decode_add(*rotated.unpack(frame), out_N, weight)
+            kernels.hadamard_decode_add(*onebit_rotated.unpack(frame), out_N, weight)
         else:
             kernels.onebit_decode_add(frame[HEADER_BYTES:], self.group, out_N, weight)
 
     def mean(self, frames: Sequence[UInt8], weights: Sequence[float], total: float, out_N: Float32) -> None:
         if self.is_rotated and frames:
-            kernels.hadamard_mean([rotated.unpack(frame) for frame in frames], weights, total, out_N)
+            kernels.hadamard_mean([onebit_rotated.unpack(frame) for frame in frames], weights, total, out_N)
         else:
             kernels.onebit_mean([frame[HEADER_BYTES:] for frame in frames], weights, total, self.group, out_N)
 
     def move(self, w_N: Float32, view_N: Float32, memory: Memory, frame: UInt8, pool: Pool) -> int | None:
         if self.is_rotated:
-            return rotated.move(self, w_N, view_N, memory, frame)
+            return onebit_rotated.move(self, w_N, view_N, memory, frame)
         records = self._start_frame(memory, frame)
         is_finite = kernels.onebit_move(w_N, view_N, self.group, self.threshold == "mean", records)
         return HEADER_BYTES + records.size if is_finite else None

@@ -10,7 +10,7 @@ from pydantic import Field
 
 from ps import kernels
 from ps.compression.base import Codec, Memory
-from ps.compression.sparse import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
+from ps.compression.sparse_frame import ValueFormat, add_sparse, check_sparse, encode_largest, frame_bytes_max
 from ps.types import Float32, UInt8
 
 
@@ -20,8 +20,8 @@ class TopK(Codec):
 
     Lower indices win ties. Values are sent exactly as float32, or as scaled float16.
 
-    Frame: see `ps.compression.sparse`. Size: 16 + min(4k, ceil(n / 8), varint length) bytes, plus 4k for float32 values
-    or 4 * ceil(k / 2048) + 2k for float16.
+    Frame: see `ps.compression.sparse_frame`. Size: 16 + min(4k, ceil(n / 8), varint length) bytes, plus 4k for float32
+    values or 4 * ceil(k / 2048) + 2k for float16.
 
     References: Aji & Heafield, EMNLP 2017, section 3; Stich, Cordonnier & Jaggi, NeurIPS 2018.
     """

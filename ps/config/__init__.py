@@ -10,14 +10,14 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, Field, ValidationError
 
-from ps.compression.codecs import Codecs
-from ps.config.codec_rules import AUTO, chosen
-from ps.config.codec_rules import wrong_pull as wrong_pull
-from ps.config.codec_rules import wrong_push as wrong_push
+from ps.compression.slice_codecs import Codecs
+from ps.config.codec_selection import AUTO, chosen
+from ps.config.codec_selection import wrong_pull as wrong_pull
+from ps.config.codec_selection import wrong_push as wrong_push
+from ps.config.conflict_features import GRADIENT_OPTIMIZER, PULL_CODEC, PUSH_CODEC, Settings
 from ps.config.conflicts import CONFLICTS, check_conflicts, find_conflict
 from ps.config.every import every
 from ps.config.factor_broadcast import wrong_sharing as wrong_sharing
-from ps.config.features import GRADIENT_OPTIMIZER, PULL_CODEC, PUSH_CODEC, Settings
 from ps.config.pipeline import wrong_split as wrong_split
 from ps.consistency import Consistency, consistency
 from ps.errors import ConfigError

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ps.compression.base import Codec
-from ps.compression.codecs import Codecs
 from ps.compression.cost import encoded_s, transfer_s
+from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
-from ps.config.codec_rules import AUTO
+from ps.config.codec_selection import AUTO
 from ps.kernels.dispatch import ACTIVE_BACKEND, NUMPY_BACKEND
 from ps.keyspace import Keyspace, Options, Parameter
 from ps.units import format_bytes

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-import ps.config.features as f
-from ps.config.features import Feature, Settings
+import ps.config.conflict_features as f
+from ps.config.conflict_features import Feature, Settings
 from ps.errors import ConfigError
 
 

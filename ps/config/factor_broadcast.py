@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from ps.compression.codecs import Codecs
+from ps.compression.slice_codecs import Codecs
+from ps.config.conflict_features import FACTOR_BROADCAST, Settings
 from ps.config.conflicts import find_conflict
-from ps.config.features import FACTOR_BROADCAST, Settings
 from ps.consistency import Consistency
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from ps.config.conflict_features import PIPELINE, Settings
 from ps.config.conflicts import find_conflict
-from ps.config.features import PIPELINE, Settings
 from ps.consistency import Consistency
 
 

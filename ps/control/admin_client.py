@@ -6,8 +6,8 @@ import json
 from typing import Any
 
 from ps.control import control_pb2 as pb
+from ps.control.grpc_channels import SERVICE, channel, grpc
 from ps.control.key_check import check_key
-from ps.control.rpc import SERVICE, channel, grpc
 from ps.errors import ConfigError, DeadlineError
 from ps.transport.key import Key
 

@@ -10,14 +10,14 @@ from threading import Thread
 from typing import Any
 
 from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import CheckpointFile
-from ps.checkpoint.series import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.state_encoding import read_state
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
 from ps.config.auto_compression import Decision, with_selected_codec
 from ps.config.every import every
-from ps.config.unrotated import unrotated, unrotated_parameter
+from ps.config.onebit_migration import unrotated, unrotated_parameter
 from ps.consistency import Gather
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
 from ps.controller.core.controller import Controller

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from operator import add
 
 from ps.compression.base import Codec
-from ps.compression.codecs import Codecs
+from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency import Cadence, Gather
 from ps.keyspace import Slice

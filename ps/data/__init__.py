@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from ps.client.client import Client
+from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
-from ps.config.features import DATA_LEASES
-from ps.data.rows import RowGetter, rows_of
+from ps.data.row_indexing import RowGetter, rows_of
 from ps.errors import ConfigError
 from ps.intervals import Span
 from ps.keyspace import NAME_BYTES_MAX

@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ps.errors import ConfigError
-from ps.experiments.findings import Comparison, compare_arms, describe_method, pluralize
-from ps.experiments.packages import require_packages
+from ps.experiments.arm_comparisons import Comparison, compare_arms, describe_method, pluralize
+from ps.experiments.dependency_check import require_packages
+from ps.experiments.plot_style import RenderedPlot
 from ps.experiments.plots import is_plot_name, plot_group, plot_overviews
 from ps.experiments.results import Results
-from ps.experiments.style import RenderedPlot
-from ps.experiments.summary import AXIS_DESCRIPTIONS, ArmSummary, group_by_axis, group_by_condition, summarize
+from ps.experiments.seed_aggregation import AXIS_DESCRIPTIONS, ArmSummary, group_by_axis, group_by_condition, summarize
 from ps.experiments.tables import (
     Table,
     condition_table,

@@ -16,10 +16,10 @@ from pydantic import BaseModel, ValidationError
 from ps.errors import ConfigError, FrameError
 from ps.experiments.cells import Cell, Settings, belongs_to, count_cells, expand_arms, expand_grid
 from ps.experiments.config_file import Experiment, Tune, read_experiment
-from ps.experiments.packages import require_packages
-from ps.experiments.points import Axis, time_axis, wrap_parquet_errors
+from ps.experiments.dependency_check import require_packages
+from ps.experiments.metrics_parquet import Axis, time_axis, wrap_parquet_errors
 from ps.experiments.statistics import Floats
-from ps.experiments.sweep import TUNED_SETTINGS_FILE, is_valid_result, read_json_object
+from ps.experiments.sweep_scheduler import TUNED_SETTINGS_FILE, is_valid_result, read_json_object
 from ps.metrics import Snapshot
 from ps.plugins import format_validation_error
 

@@ -11,13 +11,19 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from ps.experiments.arm_comparisons import Comparison, format_target
 from ps.experiments.cells import Settings, expand_grid
 from ps.experiments.config_file import Tune
-from ps.experiments.findings import Comparison, format_target
 from ps.experiments.results import Results
 from ps.experiments.run_metrics import COSTS, network_mb, pull_wait_times
-from ps.experiments.summary import ArmSummary, Spread, format_settings, group_by_condition, names_without_conditions
-from ps.experiments.sweep import score
+from ps.experiments.seed_aggregation import (
+    ArmSummary,
+    Spread,
+    format_settings,
+    group_by_condition,
+    names_without_conditions,
+)
+from ps.experiments.sweep_scheduler import score
 
 Row = tuple[str, ...]
 COST_HEADERS = {"seconds": "s to target", "mb": "MB to target", "commits": "updates to target"}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from ps.experiments.cells import Cell
 from ps.launch.options import ProcessPlacement
-from ps.transport.link_rates import EmulatedHost, Topology
+from ps.transport.emulated_nics import EmulatedHost, Topology
 
 
 def make_placement(cell: Cell, folder: Path) -> Callable[[str], ProcessPlacement]:

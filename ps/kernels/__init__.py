@@ -13,43 +13,43 @@ from __future__ import annotations
 
 from ps.kernels import (
     basic,
-    compensation,
+    dcasgd,
+    embedding_rows,
     factors,
-    floats,
     hadamard,
+    half_precision,
     lowrank,
     onebit,
+    optimizers,
     quantize,
-    rows,
     sparse,
     threshold,
-    updates,
 )
 from ps.kernels.basic import dots, power, sum_of_squares
 from ps.kernels.blockwise import blocks
 from ps.kernels.dispatch import ACTIVE_BACKEND, available, kernel
-from ps.kernels.floats import HALF_BITS_MAX, HALF_BLOCK, SCALE_BITS_MAX, SCALE_BITS_MIN, split_halves
-from ps.kernels.groups import FLOAT32_MAX
+from ps.kernels.half_precision import HALF_BITS_MAX, HALF_BLOCK, SCALE_BITS_MAX, SCALE_BITS_MIN, split_halves
 from ps.kernels.lowrank import factor, product_add, product_bound
 from ps.kernels.onebit import words
+from ps.kernels.quantization_groups import FLOAT32_MAX
 from ps.kernels.quantize import INT8_LEVELS, bits_per_code, random_key, unit_max
 
 all_finite = kernel(basic.all_finite)
 weighted_sum = kernel(basic.weighted_sum)
 scale_into = kernel(basic.scale_into)
 divide = kernel(basic.divide)
-compensate = kernel(compensation.compensate)
-compensate_adaptive = kernel(compensation.compensate_adaptive)
+compensate = kernel(dcasgd.compensate)
+compensate_adaptive = kernel(dcasgd.compensate_adaptive)
 factors_add = kernel(factors.factors_add)
-add = kernel(updates.add)
-sgd = kernel(updates.sgd)
-momentum = kernel(updates.momentum)
-nesterov = kernel(updates.nesterov)
-adagrad = kernel(updates.adagrad)
-rmsprop = kernel(updates.rmsprop)
-adam = kernel(updates.adam)
-ftrl_start = kernel(updates.ftrl_start)
-ftrl = kernel(updates.ftrl)
+add = kernel(optimizers.add)
+sgd = kernel(optimizers.sgd)
+momentum = kernel(optimizers.momentum)
+nesterov = kernel(optimizers.nesterov)
+adagrad = kernel(optimizers.adagrad)
+rmsprop = kernel(optimizers.rmsprop)
+adam = kernel(optimizers.adam)
+ftrl_start = kernel(optimizers.ftrl_start)
+ftrl = kernel(optimizers.ftrl)
 
 onebit_encode = kernel(onebit.onebit_encode)
 onebit_decode_add = kernel(onebit.onebit_decode_add)
@@ -69,11 +69,11 @@ int8_decode_add = kernel(quantize.int8_decode_add)
 qsgd_encode = kernel(quantize.qsgd_encode)
 qsgd_decode_add = kernel(quantize.qsgd_decode_add)
 qsgd_code_max = kernel(quantize.qsgd_code_max)
-half_encode = kernel(floats.half_encode)
-half_decode_add = kernel(floats.half_decode_add)
-bfloat_encode = kernel(floats.bfloat_encode)
-bfloat_decode_add = kernel(floats.bfloat_decode_add)
-bits_max = kernel(floats.bits_max)
+half_encode = kernel(half_precision.half_encode)
+half_decode_add = kernel(half_precision.half_decode_add)
+bfloat_encode = kernel(half_precision.bfloat_encode)
+bfloat_decode_add = kernel(half_precision.bfloat_decode_add)
+bits_max = kernel(half_precision.bits_max)
 threshold_count = kernel(threshold.threshold_count)
 threshold_sparse = kernel(threshold.threshold_sparse)
 threshold_dense = kernel(threshold.threshold_dense)
@@ -95,12 +95,12 @@ varint_encode = kernel(sparse.varint_encode)
 varint_decode = kernel(sparse.varint_decode)
 varint_fault = kernel(sparse.varint_fault)
 scaled_add = kernel(lowrank.scaled_add)
-Rows = kernel(rows.Rows)
-keys_fault = kernel(rows.keys_fault)
-group_keys = kernel(rows.group_keys)
-sum_rows = kernel(rows.sum_rows)
-uniform_rows = kernel(rows.uniform_rows)
-normal_rows = kernel(rows.normal_rows)
+Rows = kernel(embedding_rows.Rows)
+keys_fault = kernel(embedding_rows.keys_fault)
+group_keys = kernel(embedding_rows.group_keys)
+sum_rows = kernel(embedding_rows.sum_rows)
+uniform_rows = kernel(embedding_rows.uniform_rows)
+normal_rows = kernel(embedding_rows.normal_rows)
 
 __all__ = [
     "ACTIVE_BACKEND",

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import FLOAT32_MAX, TILE_ELEMENTS, Float64
+from ps.kernels.quantization_groups import FLOAT32_MAX, TILE_ELEMENTS, Float64
 from ps.types import Float32
 
 # a column is linearly dependent if orthogonalization leaves at most this fraction of its norm

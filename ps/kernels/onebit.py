@@ -1,4 +1,4 @@
-"""Kernels of the `onebit` and `sign` codecs. See `ps.kernels.groups` for the shape suffixes."""
+"""Kernels of the `onebit` and `sign` codecs. See `ps.kernels.quantization_groups` for the shape suffixes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from ps.kernels.groups import add_residual, lane_sums, residual_range, round_to_float32, select, tiles
+from ps.kernels.quantization_groups import add_residual, lane_sums, residual_range, round_to_float32, select, tiles
 from ps.types import Array, Bool, Float32, UInt8
 
 

@@ -1,4 +1,5 @@
-"""Integer quantization kernels of the `int8` and `qsgd` codecs. See `ps.kernels.groups` for the shape suffixes.
+"""Integer quantization kernels of the `int8` and `qsgd` codecs. See `ps.kernels.quantization_groups` for the shape
+suffixes.
 
 An element is represented as q * unit, with an integer |q| <= levels and one float32 step size, the unit, per block.
 Units are clamped so that levels * unit is finite.
@@ -10,7 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import (
+from ps.kernels.quantization_groups import (
     FLOAT32_MAX,
     TILE_ELEMENTS,
     UInt32,

@@ -1,4 +1,4 @@
-"""Sparsification kernels of the `topk` and `dgc` codecs. See `ps.kernels.groups` for the shape suffixes.
+"""Sparsification kernels of the `topk` and `dgc` codecs. See `ps.kernels.quantization_groups` for the shape suffixes.
 
 `index_K` is uint32 and strictly ascending. It is encoded as plain u32, as a bitmap (element i is bit i mod 8 of byte i
 div 8), or as LEB128 varints of index_0 followed by the gaps index_j - index_(j-1) - 1.
@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import TILE_ELEMENTS, UInt32
+from ps.kernels.quantization_groups import TILE_ELEMENTS, UInt32
 from ps.types import Array, Float32, UInt8
 
 VARINT_BYTES_MAX = 5  # enough for any gap below 2^32

@@ -1,4 +1,4 @@
-"""Kernels of the `threshold` codec. See `ps.kernels.groups` for the shape suffixes."""
+"""Kernels of the `threshold` codec. See `ps.kernels.quantization_groups` for the shape suffixes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.kernels.groups import TILE_ELEMENTS, add_residual, lane_sums
+from ps.kernels.quantization_groups import TILE_ELEMENTS, add_residual, lane_sums
 from ps.types import Float32, UInt8
 
 CLIP_TILE_ELEMENTS = 32 * 1024  # elements per partial sum in `threshold_clip`; changing it changes the rounding

@@ -9,9 +9,9 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from ps.cluster.processes import JOIN_S, job_id
+from ps.cluster.join_cluster import JOIN_S, job_id
 from ps.control import control_pb2 as pb
-from ps.control.agents import AgentLink
+from ps.control.job_submission_client import AgentLink
 from ps.errors import ConfigError
 from ps.launch.job.monitor import POLL_S
 from ps.launch.job.sink_fanout import make_log_dir

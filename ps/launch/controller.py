@@ -17,7 +17,7 @@ from pathlib import Path
 
 from ps.config import RunConfig
 from ps.control.addresses import is_wildcard
-from ps.controller.rpc.jobs import AgentWorkerExit
+from ps.controller.rpc.job_submission import AgentWorkerExit
 from ps.controller.rpc.service import ControlServer
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
@@ -27,7 +27,7 @@ from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.submit_output import MissingPeerReporter, SubmitterView
 from ps.launch.job.terminal import PlainView, RunView, write_line
-from ps.launch.job.workers import WorkerTracker
+from ps.launch.job.worker_exits import WorkerTracker
 from ps.launch.options import LOG_DIR, cluster_environment
 from ps.launch.process.supervisor import ProcessExit, Supervisor
 from ps.launch.save import FINISH_CLOCK_S, describe_missing_peers, partial_file, save_command

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 from ps.cluster.colocated import is_colocated, resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
+from ps.config.conflict_features import RECORDING, RESTART_AFTER_DROP
 from ps.config.conflicts import check_conflicts
-from ps.config.features import RECORDING, RESTART_AFTER_DROP
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import METRICS_INTERVAL_S

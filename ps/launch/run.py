@@ -25,7 +25,7 @@ from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor, Monitored
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.system_metrics import SystemMetrics
 from ps.launch.job.terminal import RunView, open_view, write_line
-from ps.launch.job.workers import SETTLE_S, WorkerTracker
+from ps.launch.job.worker_exits import SETTLE_S, WorkerTracker
 from ps.launch.options import (
     RunOptions,
     ScheduledFault,

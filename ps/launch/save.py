@@ -57,7 +57,7 @@ def save_parameters(path: Path) -> None:
         Error: Connecting or pulling failed.
         OSError: The file could not be written.
     """
-    from ps.tables.keys import export_names  # imported lazily: loads NumPy
+    from ps.tables.id_hashing import export_names  # imported lazily: loads NumPy
 
     with ps.connect(role="reader") as reader:
         values = reader.pull()

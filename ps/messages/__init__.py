@@ -11,7 +11,7 @@ to each other, but not to the slices.
 from __future__ import annotations
 
 from ps.messages.codec_ids import FACTORS, RAW, UNCHANGED
-from ps.messages.data import (
+from ps.messages.data_plane import (
     Gap,
     Init,
     InitDone,
@@ -70,7 +70,7 @@ from ps.messages.lbfgs import (
     WorkResult,
 )
 from ps.messages.p2p import BlockedOnReceive, P2PAck, P2PMessage, PeerEnded, PeerFactors, PeerStarted, PeerStatusRequest
-from ps.messages.shards import (
+from ps.messages.server_control import (
     AssignFollower,
     CheckpointCut,
     CommandAck,
@@ -89,7 +89,7 @@ from ps.messages.shards import (
     WorkerIdle,
     WorkerLost,
 )
-from ps.messages.workers import (
+from ps.messages.worker_control import (
     LOG_VALUES_MAX,
     Barrier,
     BarrierOpen,

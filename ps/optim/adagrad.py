@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 
 from ps import kernels
-from ps.kernels.rows import Rows, UInt32
+from ps.kernels.embedding_rows import Rows, UInt32
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Float32
 

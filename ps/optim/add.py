@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from ps import kernels
-from ps.kernels.rows import Rows, UInt32
+from ps.kernels.embedding_rows import Rows, UInt32
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Float32
 

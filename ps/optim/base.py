@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from ps.kernels.rows import Rows, UInt32
+from ps.kernels.embedding_rows import Rows, UInt32
 from ps.types import Float, Float32
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ps import kernels
-from ps.kernels.rows import Rows, UInt32
+from ps.kernels.embedding_rows import Rows, UInt32
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Float32
 

@@ -14,8 +14,8 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.experiments.cells import Cell, untuned_cells
 from ps.experiments.config_file import Experiment
+from ps.experiments.simulate_cell import build_network
 from ps.experiments.tables import Table
-from ps.experiments.virtual import build_network
 from ps.predict.profile import CompressionOptions, Measured
 from ps.sim.network import Network
 from ps.sim.scale import Outcome, keyspace_of, simulate

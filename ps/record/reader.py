@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from ps.compression.codecs import Frame
-from ps.config.unrotated import unrotated_parameter
+from ps.compression.slice_codecs import Frame
+from ps.config.onebit_migration import unrotated_parameter
 from ps.errors import ConfigError, FrameError
 from ps.server.replay_log.format import (
     CRC,

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, fields, replace
 import numpy as np
 
 from ps.buffers import Buffer
-from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.overrides import OptimizerOverride, decode_overrides, encode_overrides
+from ps.compression.override_frames import OptimizerOverride, decode_overrides, encode_overrides
+from ps.compression.slice_codecs import RAW, Codecs, Frame
 from ps.config import RunConfig
-from ps.config.codec_rules import AUTO
+from ps.config.codec_selection import AUTO
 from ps.config.pipeline import count_pipelines
 from ps.consistency import Cadence, Gather
 from ps.errors import ConfigError, FrameError
@@ -39,7 +39,7 @@ from ps.server.core.log_records import (
 from ps.server.replay_log.format import ParametersRegistered, RecordingEnd
 from ps.server.storage.values import checksum
 from ps.types import Array
-from ps.worker.encoding.arrays import WorkerArrays
+from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.encoder import EncodedFrame, Encoder, encoder_seed
 
 

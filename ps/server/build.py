@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ps.buffers import Allocator, allocate_private
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.background_writer import CheckpointWriter
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.writer import CheckpointWriter
 from ps.config import RunConfig
 from ps.consistency import Gather
 from ps.metrics import Metrics

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import partial
 
 from ps.buffers import Buffer, InFlightCounter
-from ps.compression.codecs import RAW
-from ps.kernels.rows import UInt64
+from ps.compression.slice_codecs import RAW
+from ps.kernels.embedding_rows import UInt64
 from ps.messages import PullReply as ValuesMessage
-from ps.messages.data import EXACT_VALUES
+from ps.messages.data_plane import EXACT_VALUES
 from ps.metrics import Metrics
 from ps.server.core.actions import AnswerPull
 from ps.server.core.ledger import Ledger

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 from ps import wire
 from ps.buffers import Allocator, allocate_private
-from ps.checkpoint.writer import CheckpointWriter
-from ps.compression.codecs import RAW, Codecs, Frame
-from ps.compression.overrides import find_write_conflict
+from ps.checkpoint.background_writer import CheckpointWriter
+from ps.compression.override_frames import find_write_conflict
+from ps.compression.slice_codecs import RAW, Codecs, Frame
+from ps.config.conflict_features import RECORDING, TABLES
 from ps.config.conflicts import check_conflicts
-from ps.config.features import RECORDING, TABLES
 from ps.errors import Error, FrameError, PeerError
 from ps.messages import (
     AssignFollower,
@@ -59,6 +59,7 @@ from ps.server.core.log_records import (
 from ps.server.core.shard import Shard
 from ps.server.core.sync_commit import SyncCommitter
 from ps.server.lbfgs import LBFGS_MESSAGES, LbfgsVectors
+from ps.server.payload_validation import PayloadValidator
 from ps.server.pull_replies import PullReplySender
 from ps.server.replay_log.format import ParametersRegistered
 from ps.server.replay_log.writer import Recorder
@@ -67,7 +68,6 @@ from ps.server.replication.stream import ReplicationSender
 from ps.server.storage.pull_deltas import WorkerViews
 from ps.server.storage.slice_state import restore_slice
 from ps.server.storage.values import ParameterStore, checksum
-from ps.server.validation import PayloadValidator
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, PeerId, worker_peer

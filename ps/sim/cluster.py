@@ -17,11 +17,11 @@ from ps.config import RunConfig
 from ps.controller.status import status
 from ps.errors import ConfigError, DeadlineError
 from ps.metrics import Snapshot
-from ps.sim.loop import JOB, Simulator
 from ps.sim.network import Network
 from ps.sim.script_threads import Script, ScriptKilled
+from ps.sim.simulator import JOB, Simulator
 from ps.types import PeerId, server_peer, worker_peer
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 
 R = TypeVar("R")
 CLOSE_S = 5.0  # how long `close` waits for threads before abandoning them

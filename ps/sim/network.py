@@ -21,7 +21,7 @@ from functools import partial
 from ps.errors import ConfigError
 from ps.server.core.log_records import Commit
 from ps.server.core.shard import Shard
-from ps.sim.timeline import Timeline
+from ps.sim.event_queue import Timeline
 from ps.types import CONTROLLER, PeerId
 
 Callback = Callable[[], None]

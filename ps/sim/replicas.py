@@ -10,8 +10,8 @@ from ps.messages import ReplicationAck, ReplicationEntry, SyncRequest
 from ps.server.replication.follower import Follower
 from ps.server.replication.stream import ReplicationReceiver, ReplicationSender
 from ps.server.runtime import Server
-from ps.sim.links import Links
-from ps.sim.timeline import Timeline
+from ps.sim.event_queue import Timeline
+from ps.sim.link_faults import Links
 from ps.transport.base import Message
 from ps.types import PeerId
 

@@ -1,8 +1,8 @@
 """Payload-free simulation of large clusters, using the real worker and server cores without threads or arrays.
 
 A slice has a size but no contents. Each worker is a generator that computes and then calls `push_pull`, like
-`ps.worker.runtime`. The timing, batching and chunking of messages match the full simulator in `ps.sim.loop`, and tests
-check that both give the same times.
+`ps.worker.runtime`. The timing, batching and chunking of messages match the full simulator in `ps.sim.simulator`, and
+tests check that both give the same times.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from random import Random
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.sim.network import Network
-from ps.sim.peers import ShardPeer, WorkerPeer
 from ps.sim.scale_context import Outcome, Profile, ScaleContext, Watch, keyspace_of
+from ps.sim.scale_peers import ShardPeer, WorkerPeer
 
 __all__ = ["Cluster", "Outcome", "Profile", "keyspace_of", "random_of", "simulate"]
 

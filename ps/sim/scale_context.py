@@ -18,9 +18,9 @@ from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
 from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck
 from ps.server.core.log_records import Record
-from ps.sim.loop import JOB
+from ps.sim.event_queue import Timeline
 from ps.sim.network import Network, Wires
-from ps.sim.timeline import Timeline
+from ps.sim.simulator import JOB
 from ps.types import PeerId
 from ps.worker.core.progress import can_reproduce_updates
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from ps.buffers import allocate_private
 from ps.metrics import Metrics
+from ps.sim.event_queue import Timeline
 from ps.sim.network import Network
-from ps.sim.timeline import Timeline
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, PeerId
 

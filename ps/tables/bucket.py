@@ -9,16 +9,16 @@ from typing import Any
 import numpy as np
 
 from ps import kernels
-from ps.kernels.rows import WAITING, UInt32, UInt64
+from ps.kernels.embedding_rows import WAITING, UInt32, UInt64
 from ps.keyspace import Parameter, Slice
 from ps.optim.base import Optimizer, Step
 from ps.tables.eviction import Evictor, entries, max_bucket_rows
 from ps.tables.frame import CURSOR_LOW_BITS, CURSOR_SHIFT, KEY_BYTES, decode, encode, encode_page, page_rows
+from ps.tables.id_hashing import make_salt
 from ps.tables.initializers import build_initializer
-from ps.tables.keys import make_salt
-from ps.tables.placeholders import PLACEHOLDER, has_placeholders
 from ps.tables.rows import unique_keys
 from ps.tables.snapshot import BucketSnapshot, array_name
+from ps.tables.unadmitted_rows import PLACEHOLDER, has_placeholders
 from ps.tables.undo import UndoLog
 from ps.types import Array, Float32, UInt8
 
@@ -74,7 +74,7 @@ class TableBucket:
         """Copy the rows for `key_U` into the flat array `values`.
 
         A missing row reads as its initial value. With `admit > 1` it reads as zeros instead, so that it does not affect
-        pooled sums (see `ps.tables.placeholders`).
+        pooled sums (see `ps.tables.unadmitted_rows`).
         """
         missing_U = np.empty(len(key_U), np.uint32)
         count = self._rows.read(key_U, values, missing_U)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from ps.kernels.rows import WAITING, Rows, UInt32, UInt64
+from ps.kernels.embedding_rows import WAITING, Rows, UInt32, UInt64
 from ps.keyspace import Parameter
 
 Bools: TypeAlias = NDArray[np.bool_]

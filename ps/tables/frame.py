@@ -9,7 +9,7 @@ import numpy as np
 
 from ps import kernels
 from ps.errors import FrameError
-from ps.kernels.rows import UInt64
+from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Slice
 from ps.types import Array, Float32, UInt8
 

@@ -13,7 +13,7 @@ from typing import Annotated
 from pydantic import Field
 
 from ps import kernels
-from ps.kernels.rows import UInt64
+from ps.kernels.embedding_rows import UInt64
 from ps.plugins import build
 from ps.types import Float32
 

@@ -9,12 +9,12 @@ import numpy as np
 
 from ps import kernels
 from ps.errors import ConfigError, FrameError
-from ps.kernels.rows import UInt32, UInt64, mix
+from ps.kernels.embedding_rows import UInt32, UInt64, mix
 from ps.keyspace import Options, Parameter
 from ps.tables.frame import FRAME_BYTES_MAX, KEY_BYTES, encode
+from ps.tables.id_hashing import ids_to_uint64
 from ps.tables.initializers import build_initializer
-from ps.tables.keys import ids_to_uint64
-from ps.tables.placeholders import PlaceholderTracker, has_placeholders
+from ps.tables.unadmitted_rows import PlaceholderTracker, has_placeholders
 from ps.types import Array, Float32, Int64, UInt8
 
 

@@ -7,7 +7,7 @@ from threading import RLock
 
 import numpy as np
 
-from ps.kernels.rows import NONE, WAITING, Rows, UInt64
+from ps.kernels.embedding_rows import NONE, WAITING, Rows, UInt64
 from ps.tables.eviction import Evictor, IndexEntries, entries, key_subrange
 from ps.types import Array
 

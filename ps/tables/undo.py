@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from ps.kernels.rows import UInt64
+from ps.kernels.embedding_rows import UInt64
 from ps.types import Array, Float32
 
 

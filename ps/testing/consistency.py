@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from ps.consistency import Cadence, Consistency, Gather, OnArrival, consistency
-from ps.testing.schedules import check_schedules
+from ps.testing.fault_injection import check_schedules
 from ps.types import Bool, Int64
 
 WORKER_COUNTS = range(1, 17)  # workers

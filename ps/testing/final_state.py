@@ -12,8 +12,8 @@ from ps.errors import StoppedError
 from ps.messages import PushStatus
 from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
-from ps.sim.loop import Simulator
 from ps.sim.script_threads import Script
+from ps.sim.simulator import Simulator
 from ps.testing.invariants import InvariantChecker
 from ps.testing.worker_model import WorkerModel
 

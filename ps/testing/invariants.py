@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ps.compression.codecs import RAW, Frame
+from ps.compression.slice_codecs import RAW, Frame
 from ps.config import RunConfig
 from ps.consistency import Consistency, Gather
 from ps.consistency.bsp import BulkSynchronous

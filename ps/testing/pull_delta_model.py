@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from ps.compression.base import Codec, Memory
-from ps.compression.codecs import FACTORS, RAW, UNCHANGED, Codecs, Frame
+from ps.compression.slice_codecs import FACTORS, RAW, UNCHANGED, Codecs, Frame
 from ps.keyspace import Keyspace
 from ps.types import Array
 

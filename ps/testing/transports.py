@@ -19,7 +19,7 @@ from threading import Event
 
 import numpy as np
 
-from ps.testing.peers import (
+from ps.testing.transport_helpers import (
     DEADLINE_S,
     SERVER,
     SLACK_BYTES,

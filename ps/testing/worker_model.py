@@ -11,8 +11,8 @@ import numpy as np
 from ps.client.client import Client
 from ps.client.validation import Gradients
 from ps.compression.base import Memory
-from ps.compression.codecs import FACTORS, RAW, Frame
 from ps.compression.factors import Factors
+from ps.compression.slice_codecs import FACTORS, RAW, Frame
 from ps.messages import PullReply, PushResults, PushStatus, TickAck
 from ps.optim.base import Step
 from ps.tables.rows import Rows

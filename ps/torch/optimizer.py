@@ -13,8 +13,8 @@ import torch
 
 from ps.client.client import Client
 from ps.compression.factors import Factors
+from ps.config.conflict_features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PROCESS_GROUP, TORCH_SCALER
 from ps.config.conflicts import check_conflicts
-from ps.config.features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PROCESS_GROUP, TORCH_SCALER
 from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.tables.rows import Rows
@@ -31,14 +31,14 @@ from ps.torch.checkpoint_state import (
 )
 from ps.torch.embedding import find_embeddings
 from ps.torch.factors import LinearFactors
-from ps.torch.gradients import GradientCollector
+from ps.torch.model_refresh import torch_replica
 from ps.torch.optimizer_map import group_lr, has_moments
 from ps.torch.overlap import Overlap, remove_gradient_hooks
-from ps.torch.param_groups import ParamGroupTracker
+from ps.torch.param_group_tracker import ParamGroupTracker
 from ps.torch.param_names import NameAssignment, name_registry
 from ps.torch.pending_params import wait_for_value
+from ps.torch.prepare_gradients import GradientCollector
 from ps.torch.process_group import WorkerInfo, worker_processes
-from ps.torch.refresh import torch_replica
 from ps.torch.tensors import ParameterMirror, unwrap_compiled
 from ps.torch.write_detection import WriteDetector, record_baseline, record_digests
 from ps.types import Array

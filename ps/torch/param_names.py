@@ -12,7 +12,7 @@ from ps.client.client import Client
 from ps.keyspace import Options
 from ps.optim import optimizer
 from ps.torch.embedding import Embedding
-from ps.torch.param_groups import OptimizerSettings
+from ps.torch.param_group_tracker import OptimizerSettings
 
 
 class NameAssignment(NamedTuple):

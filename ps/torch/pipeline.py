@@ -15,7 +15,7 @@ import torch
 
 from ps.client.client import Client
 from ps.errors import ConfigError, StoppedError
-from ps.torch.shared_state import ConstantGuard, SharedState, find_shared_state
+from ps.torch.pipeline_tied_weights import ConstantGuard, SharedState, find_shared_state
 from ps.torch.tensors import from_array, to_array
 
 log = logging.getLogger("ps")

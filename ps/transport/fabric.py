@@ -25,9 +25,9 @@ import numpy as np
 from ps.buffers import Buffer, Pool
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
-from ps.transport.packing import RDMA_DESCRIPTOR
 from ps.transport.shm_buffers import DESCRIPTOR_HEADER, has_shareable_buffers, to_descriptor_message
 from ps.transport.shm_region import SEGMENT_BYTES, ZERO_COPY_MIN_BYTES, SharedRegion
+from ps.transport.zmq_framing import RDMA_DESCRIPTOR
 from ps.types import Array, PeerId
 
 log = logging.getLogger("ps")

@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 from ps.errors import OutboxFull
 from ps.metrics import Metrics
 from ps.transport.base import Message, Transport, Unreachable
-from ps.transport.link_rates import EmulatedNics
+from ps.transport.emulated_nics import EmulatedNics
 from ps.transport.outbox import Outbox
-from ps.transport.packing import wire_bytes
 from ps.transport.priorities import Backlog
+from ps.transport.zmq_framing import wire_bytes
 from ps.types import PeerId
 
 TURN_S = 0.005  # length of one reservation on the slower NIC

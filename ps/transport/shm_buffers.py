@@ -23,8 +23,8 @@ import numpy as np
 
 from ps.errors import OutboxFull
 from ps.transport.base import Message, Unreachable
-from ps.transport.packing import SHM_DESCRIPTOR
 from ps.transport.shm_region import TOKEN_BYTES, ZERO_COPY_MIN_BYTES, SharedRegion
+from ps.transport.zmq_framing import SHM_DESCRIPTOR
 from ps.types import Array
 
 HELD_MAX = 1024  # zero-copy messages that a receiver may hold per sender; further messages are copied

@@ -33,11 +33,14 @@ from zmq.utils.monitor import recv_monitor_message
 from ps.buffers import allocate_private
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
-from ps.transport.connections import Connection, InFlightMessage
 from ps.transport.curve import Authenticator, configure_client, configure_server
 from ps.transport.fabric import RdmaDevice, RdmaPeer
 from ps.transport.key import Key
-from ps.transport.packing import (
+from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
+from ps.transport.shm_peers import ACK, NO_OFFER, ZeroCopyPeers
+from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
+from ps.transport.wakeup import Waker
+from ps.transport.zmq_framing import (
     LARGE_BYTES,
     OFFER,
     PLAIN,
@@ -48,10 +51,8 @@ from ps.transport.packing import (
     pack_frames,
     unpack_frames,
 )
-from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
-from ps.transport.shm_peers import ACK, NO_OFFER, ZeroCopyPeers
-from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
-from ps.transport.sockets import (
+from ps.transport.zmq_peer_state import Connection, InFlightMessage
+from ps.transport.zmq_sockets import (
     FLUSH_S,
     UNREAD_MAX,
     close_monitor,
@@ -60,8 +61,7 @@ from ps.transport.sockets import (
     new_socket,
     open_monitor,
 )
-from ps.transport.sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # re-exported for compatibility
-from ps.transport.wakeup import Waker
+from ps.transport.zmq_sockets import FRAME_BYTES_MAX as FRAME_BYTES_MAX  # re-exported for compatibility
 from ps.types import Array, PeerId
 
 CONNECT_TIMEOUT_S = 2.0  # a peer disconnected for longer is unreachable; until then, its messages are queued

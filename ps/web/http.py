@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from urllib.parse import parse_qsl, urlsplit
 
-from ps.control import loop as loops
+from ps.control import asyncio_thread
 from ps.control.addresses import is_loopback, join_address, split_address
 from ps.errors import ConfigError
 
@@ -80,9 +80,9 @@ class HttpServer:
         self._handler = handler
         self._connections = 0
         self._executor = ThreadPoolExecutor(1, "ps http")
-        self._loop = loops.acquire()
+        self._loop = asyncio_thread.acquire()
         try:
-            self._server = loops.call(self._loop, self._listen(port), CALL_S, f"binding {address}")
+            self._server = asyncio_thread.call(self._loop, self._listen(port), CALL_S, f"binding {address}")
         except (OSError, UnicodeError) as error:
             self._release_resources()
             raise ConfigError(
@@ -100,8 +100,8 @@ class HttpServer:
         server, self._server = self._server, None  # type: ignore[assignment]
         if server is not None:
             self._loop.call_soon_threadsafe(server.close)
-            if not loops.in_loop_thread():
-                loops.call(self._loop, self._drain(), CALL_S, "finishing HTTP responses")
+            if not asyncio_thread.in_loop_thread():
+                asyncio_thread.call(self._loop, self._drain(), CALL_S, "finishing HTTP responses")
             self._release_resources()
 
     def release_after_fork(self) -> None:
@@ -119,8 +119,8 @@ class HttpServer:
                     await asyncio.sleep(0.01)
 
     def _release_resources(self) -> None:
-        self._executor.shutdown(wait=not loops.in_loop_thread(), cancel_futures=True)
-        loops.release()
+        self._executor.shutdown(wait=not asyncio_thread.in_loop_thread(), cancel_futures=True)
+        asyncio_thread.release()
 
     async def _listen(self, port: int) -> asyncio.Server:
         return await asyncio.start_server(self._serve, self._host, port, limit=HEAD_BYTES_MAX)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeAlias
 
-from ps.checkpoint.writer import CheckpointWriter
+from ps.checkpoint.background_writer import CheckpointWriter
 from ps.messages import Done
 from ps.metrics import Metrics
 from ps.tables.rows import Lookup
@@ -13,11 +13,11 @@ from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.factor_broadcast import FactorBroadcast
 from ps.worker.io.join import enroll
-from ps.worker.io.p2p import Mailboxes
+from ps.worker.io.pipeline_p2p import Mailboxes
 from ps.worker.ops.checkpoint import WorkerCheckpointer
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overlapped_sync import OverlappedSync

@@ -10,11 +10,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from ps.testing.peers import SERVER, OpenPeer, attempts, numbered_message, receive
+from ps.testing.transport_helpers import SERVER, OpenPeer, attempts, numbered_message, receive
 from ps.testing.transports import CHECKS
 from ps.transport.base import Message, Transport
+from ps.transport.emulated_nics import EmulatedHost, EmulatedNics, Topology
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.link_rates import EmulatedHost, EmulatedNics, Topology
 from ps.transport.memory import MemoryNetwork
 from ps.transport.shaped import ShapedTransport
 from ps.transport.zmq import ZmqTransport

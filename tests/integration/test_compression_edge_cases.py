@@ -12,8 +12,8 @@ from ps.config import RunConfig
 from ps.controller.build import build_controller
 from ps.keyspace import Parameter
 from ps.messages import Enroll, Register, Rejected, Spec
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import PeerId, WorkerId
 
 N = 64

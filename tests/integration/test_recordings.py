@@ -17,7 +17,7 @@ from ps.errors import ConfigError, Error
 from ps.record.reader import Recording, open_recordings
 from ps.record.replay import Replay
 from ps.server.replay_log.format import RecordingEnd, encode_entry, encode_prefix, recording_path
-from ps.sim.loop import Simulator
+from ps.sim.simulator import Simulator
 from tests.recording_helpers import MOMENTUM, record, train, train_one_slice
 from tests.sim.helpers import end_scripts
 

@@ -16,7 +16,7 @@ from ps.metrics import series
 from ps.record.reader import open_recordings
 from ps.record.replay import Replay, ReplayOptions, final_values
 from ps.server.core.log_records import ClockFinished, Commit, LrChanged, Record, WorkerJoined
-from ps.sim.loop import Simulator
+from ps.sim.simulator import Simulator
 from ps.types import Array
 from tests.recording_helpers import (
     CLOCKS,

@@ -10,8 +10,8 @@ import pytest
 import ps
 from ps.cli.status import table_sizes
 from ps.config import RunConfig
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from tests.integration.helpers import DEADLINE_S, make_cluster
 from tests.integration.test_tables import train
 

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 
 import ps
 from ps.checkpoint.export import export
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.types import Array

@@ -12,8 +12,8 @@ from torch import nn
 
 import ps
 import ps.torch
-from ps.sim.loop import Simulator
 from ps.sim.script_threads import Script
+from ps.sim.simulator import Simulator
 from ps.types import PeerId, worker_peer
 from tests.pytorch.models import run
 from tests.sim.helpers import restart, simulate

@@ -21,8 +21,8 @@ import pytest
 import ps
 from ps.config import RunConfig
 from ps.control.admin_client import fetch_status
-from ps.control.agents import AgentLink, submit
 from ps.control.handshake import Hello
+from ps.control.job_submission_client import AgentLink, submit
 from ps.controller.rpc.service import ControlServer
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.messages import Barrier, BarrierOpen, CaptureState, CheckpointCut, PrimaryChanged, WorkerLost

@@ -49,7 +49,7 @@ def test_worker_modules_of_the_first_release_import():
     from ps.worker.payloads import Payloads, Sink
 
     assert cut([0, 1], [8, 8]) == [[0, 1]]
-    assert Payloads.__module__ == Sink.__module__ == "ps.worker.io.payloads"
+    assert Payloads.__module__ == Sink.__module__ == "ps.worker.io.payload_transfer"
 
 
 def test_python_m_runs_a_moved_module(tmp_path):

@@ -17,9 +17,9 @@ from ps.config import RunConfig
 from ps.server.core.ledger import Ledger
 from ps.server.core.log_records import Commit, PushRefused, Record
 from ps.server.runtime import Server
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.script_threads import Script
+from ps.sim.simulator import Simulator
 from ps.types import Array, PeerId, worker_peer
 
 FAULTS = LinkFaults(drop=0.1, repeat=0.1, reorder=0.2)  # default faults on data links

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import zmq
 
-from ps.control.rpc import grpc
+from ps.control.grpc_channels import grpc
 
 FORBIDDEN = [
     (subprocess.Popen, "__init__"),

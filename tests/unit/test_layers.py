@@ -9,6 +9,7 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
+from ps.moved import MOVED
 from tests.released.source import syntax_trees
 
 # The children of each package, from the bottom layer up. Children in the same layer must not import each other.
@@ -34,7 +35,7 @@ LAYERS = {
     ],
     "ps.worker": ["core", "encoding", "io", "ops", "runtime", "lbfgs"],
     "ps.server": [
-        "core validation",
+        "core payload_validation",
         "storage replay_log",
         "checkpoint replication lbfgs pull_replies",
         "runtime",
@@ -49,7 +50,7 @@ PURE = """
     __future__ array bisect collections dataclasses enum functools heapq itertools math numpy sys.maxsize typing
     ps.buffers ps.compression ps.config ps.consistency ps.errors ps.intervals ps.keyspace ps.messages ps.optim
     ps.types ps.wire ps.wire_fields ps.tables.initializers ps.transport.priorities
-    ps.checkpoint.series.shard_file ps.checkpoint.series.worker_file
+    ps.checkpoint.numbered_checkpoints.shard_file ps.checkpoint.numbered_checkpoints.worker_file
 """
 
 
@@ -112,3 +113,9 @@ def test_every_package_states_its_job() -> None:
     trees = syntax_trees()
     for package in {name.rpartition(".")[0] for name in import_graph()}:
         assert package in trees and ast.get_docstring(trees[package]), package
+
+
+def test_source_does_not_import_old_module_paths() -> None:
+    for module, tree in syntax_trees().items():
+        for name in imported_names(tree):
+            assert name not in MOVED and name.rpartition(".")[0] not in MOVED, module

@@ -12,7 +12,7 @@ from typing import Protocol
 
 import numpy as np
 
-from ps.checkpoint.series import shard_file, worker_file
+from ps.checkpoint.numbered_checkpoints import shard_file, worker_file
 from ps.config.every import CheckpointInterval
 from ps.intervals import Spans
 from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten

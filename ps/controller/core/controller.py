@@ -20,7 +20,7 @@ from ps.controller.core.data_leases import LeaseManager
 from ps.controller.core.deadlock import DeadlockDetector
 from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
 from ps.controller.core.members import Members, WorkerRecord
-from ps.controller.core.pipeline import PipelineGroups
+from ps.controller.core.pipeline_peers import PipelineGroups
 from ps.controller.core.registration import CodecChooser, ParameterRegistry
 from ps.controller.core.replica_roles import ReplicaRoles
 from ps.intervals import Spans

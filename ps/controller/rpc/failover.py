@@ -14,7 +14,7 @@ from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.recovery import Recovery
-from ps.controller.rpc.servers import HEARTBEAT_CHECK_S, ServerTable
+from ps.controller.rpc.server_table import HEARTBEAT_CHECK_S, ServerTable
 from ps.messages import Promote
 from ps.types import server_peer
 

@@ -10,7 +10,7 @@ from ps.control.handshake import Goodbye, Hello, Refusal
 from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.recovery import Recovery
-from ps.controller.rpc.servers import ServerTable
+from ps.controller.rpc.server_table import ServerTable
 
 RECONNECT_S = 3.0  # time for a replaceable server to reconnect to a restarted controller
 

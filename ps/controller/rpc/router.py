@@ -34,7 +34,7 @@ from ps.controller.rpc.memory_check import MemoryCheck
 from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
 from ps.controller.rpc.reconnect import RECONNECT_S, Reconnect
 from ps.controller.rpc.recovery import Recovery
-from ps.controller.rpc.servers import ServerTable
+from ps.controller.rpc.server_table import ServerTable
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status
 from ps.errors import FrameError

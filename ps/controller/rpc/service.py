@@ -11,13 +11,13 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError
 
 from ps.config import RunConfig
+from ps.control import asyncio_thread
 from ps.control import control_pb2 as pb
-from ps.control import loop as loops
+from ps.control.grpc_channels import SERVICE, add_port, aio, grpc, options
 from ps.control.handshake import HELLO_S
-from ps.control.rpc import SERVICE, add_port, aio, grpc, options
 from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.connection_table import FLUSH_S
-from ps.controller.rpc.jobs import AgentWorkerExit, JobScheduler
+from ps.controller.rpc.job_submission import AgentWorkerExit, JobScheduler
 from ps.controller.rpc.metric_queue import LoggedMetrics
 from ps.controller.rpc.router import Router
 from ps.controller.rpc.wal import WriteAheadLog
@@ -89,11 +89,11 @@ class ControlServer:
         """
         with self._lock:
             assert self._loop is None, "started twice"
-            loop = loops.acquire()
+            loop = asyncio_thread.acquire()
             try:
-                loops.call(loop, self._listen(), CALL_S, f"binding {self._host}:{self._port}")
+                asyncio_thread.call(loop, self._listen(), CALL_S, f"binding {self._host}:{self._port}")
             except BaseException:
-                loops.release()
+                asyncio_thread.release()
                 raise
             self._loop = loop
         return self._address
@@ -205,9 +205,11 @@ class ControlServer:
             if loop is None:
                 return
             try:
-                loops.call(loop, self._shut_down(), FLUSH_S + CALL_S, f"closing the controller at {self._address}")
+                asyncio_thread.call(
+                    loop, self._shut_down(), FLUSH_S + CALL_S, f"closing the controller at {self._address}"
+                )
             finally:
-                loops.release()
+                asyncio_thread.release()
 
     def _in_loop(self, function: Callable[[], T]) -> T:
         """Call `function` on the event loop thread and return its result.
@@ -225,7 +227,7 @@ class ControlServer:
             if self.outcome is not None:  # after `close`, no other thread changes the state
                 return function()
             raise ConfigError("The controller is not running; call start() first.")
-        return loops.call(loop, invoke(), CALL_S, f"waiting for the controller at {self._address}")
+        return asyncio_thread.call(loop, invoke(), CALL_S, f"waiting for the controller at {self._address}")
 
     def detach(self) -> None:
         """Shut down without ending the job, so that another controller can take over from the write-ahead log."""

@@ -15,7 +15,7 @@ from uuid import uuid4
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import BackendRequest, parse_engine_args
-from ps.launch.engines.tunnel_server import TunnelServer
+from ps.launch.engines.stdio_tunnel_server import TunnelServer
 
 FLAG = "--on kubernetes"
 START_S = 300.0  # allows time to pull an image or add a node
@@ -62,7 +62,7 @@ def _job_manifest(name: str, workers: int, flags: dict[str, Any]) -> dict[str, A
     container = {
         "name": "ps",
         "image": flags["image"],
-        "command": ["python", "-P", "-m", "ps.launch.engines.tunnel_agent"],
+        "command": ["python", "-P", "-m", "ps.launch.engines.stdio_tunnel_agent"],
         "env": [{"name": "PS_SLOT", "valueFrom": {"secretKeyRef": {"name": name, "key": "slot"}}}],
         "resources": {"requests": resources, "limits": {key: resources[key] for key in resources if key != "cpu"}},
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},

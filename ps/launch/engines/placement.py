@@ -11,7 +11,7 @@ from dataclasses import replace
 from ps.config import RunConfig
 from ps.control.addresses import is_loopback
 from ps.errors import ConfigError
-from ps.launch.engines import relay
+from ps.launch.engines import remote_process_proxy
 from ps.launch.engines.base import BackendRequest, LauncherBackend, assign_host
 from ps.launch.engines.host_probe import ProbedHost, probe_hosts
 from ps.launch.engines.kubernetes import Kubernetes
@@ -31,7 +31,7 @@ ENGINES: dict[str | None, Callable[[BackendRequest], LauncherBackend]] = {
     "ray": Ray,
     "spark": Spark,
 }
-RELAY_COMMAND = (sys.executable, "-I", "-S", relay.__file__)
+RELAY_COMMAND = (sys.executable, "-I", "-S", remote_process_proxy.__file__)
 
 
 def create_backend(options: RunOptions, workers: int) -> LauncherBackend:
@@ -83,7 +83,7 @@ class ProcessPlacer:
         if kind == "controller":
             return ProcessPlacement((), self._local_address)
         host = self._hosts[assign_host(self._engine, int(number))]
-        command = (*RELAY_COMMAND, *self._engine.command(host.name), relay.SEPARATOR)
+        command = (*RELAY_COMMAND, *self._engine.command(host.name), remote_process_proxy.SEPARATOR)
         address = self._engine.address(host.name) if isinstance(self._engine, Kubernetes) else host.address
         return ProcessPlacement(command, address, self._worker_env(int(number), host) if kind == "worker" else {})
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import BackendRequest, check_reachable, parse_engine_args
-from ps.launch.engines.tunnel_agent import run_tunnel_agent
-from ps.launch.engines.tunnel_server import TunnelServer
+from ps.launch.engines.stdio_tunnel_agent import run_tunnel_agent
+from ps.launch.engines.stdio_tunnel_server import TunnelServer
 
 FLAG = "--on ray"
 RESERVE_TIMEOUT_S = 60.0  # allows time for other jobs to finish or nodes to be added

@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from typing import Any
 
-from ps.launch.engines.relay import EXIT_MARKER, START_MARKER
+from ps.launch.engines.remote_process_proxy import EXIT_MARKER, START_MARKER
 from ps.launch.job.monitor import POLL_S
 from ps.launch.process.supervisor import Supervisor
 from ps.transport.key import KEY_ENV, hidden

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from ps import wire
-from ps.cluster.processes import ClusterDriver
+from ps.cluster.join_cluster import ClusterDriver
 from ps.control.handshake import ControlWelcome
 from ps.errors import FrameError, OutboxFull
 from ps.launch.process.signals import SignalWatcher

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import NoReturn
 
 from ps import wire
-from ps.cluster.processes import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
+from ps.cluster.join_cluster import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
 from ps.config import RunConfig
+from ps.control.controller_connection import JobEndedError, ServerNotNeededError
 from ps.control.handshake import Hello, LinkEnd
-from ps.control.link import JobEndedError, ServerNotNeededError
 from ps.errors import DeadlineError, Error, OutboxFull, StoppedError
 from ps.launch.process.signals import SignalWatcher
 from ps.launch.serve.follower import run_follower

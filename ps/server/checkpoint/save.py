@@ -9,11 +9,11 @@ from functools import partial
 
 import numpy as np
 
+from ps.checkpoint.background_writer import CheckpointWriter
+from ps.checkpoint.numbered_checkpoints import shard_file
 from ps.checkpoint.process_files import CheckpointFile, write_checkpoint_file
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec
-from ps.checkpoint.series import shard_file
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.writer import CheckpointWriter
 from ps.messages import CheckpointFileWritten
 from ps.server.core.actions import CaptureSlices
 from ps.server.core.ledger import Ledger

@@ -8,9 +8,9 @@ from itertools import compress
 from ps.messages import Pull, Read
 from ps.server.core.actions import AnswerPull, ReportPullWait
 from ps.server.core.context import ShardContext
-from ps.server.core.gate import PullGate
 from ps.server.core.log_records import SlicesSent
-from ps.server.core.slices import OwnedSlices
+from ps.server.core.owned_slices import OwnedSlices
+from ps.server.core.pull_gate import PullGate
 from ps.server.core.worker_state import ParkedPull
 from ps.types import PeerId, worker_peer
 from ps.wire import CHUNK_BYTES

@@ -41,13 +41,13 @@ from ps.optim.schedules import Schedule
 from ps.server.core.actions import Action, PruneVersions, ReleaseFrames, RetainFrames, ShardSend, StoreInitialValues
 from ps.server.core.checkpoint_cut import CheckpointTracker
 from ps.server.core.context import ResultsByWorker, ShardContext
-from ps.server.core.gate import PullGate
 from ps.server.core.ledger import RESULTS_RETAINED, Ledger
 from ps.server.core.log_records import Commit, LrChanged, PendingPushes, PushRefused, SlicesInitialized
 from ps.server.core.membership import Membership
+from ps.server.core.owned_slices import OwnedSlices
+from ps.server.core.pull_gate import PullGate
 from ps.server.core.pulls import PullQueue
 from ps.server.core.resume_state import ResumeState
-from ps.server.core.slices import OwnedSlices
 from ps.server.core.sync_commit import SyncCommitter
 from ps.server.core.worker_state import OpenTick
 from ps.types import CONTROLLER, Clock, PeerId

@@ -29,9 +29,9 @@ import msgpack
 import numpy as np
 
 from ps import wire_fields
-from ps.compression.codecs import Frame
+from ps.compression.slice_codecs import Frame
 from ps.config import RunConfig
-from ps.config.unrotated import unrotated_config
+from ps.config.onebit_migration import unrotated_config
 from ps.errors import ConfigError, FrameError
 from ps.messages import Number, RecordedSpecs
 from ps.server.core.log_records import (

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from ps.compression.codecs import Frame
+from ps.compression.slice_codecs import Frame
 from ps.errors import ConfigError
 from ps.server.replay_log.format import (
     Entry,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from ps.compression.codecs import Frame
+from ps.compression.slice_codecs import Frame
 from ps.keyspace import Slice
 from ps.optim import optimizer
 from ps.server.core.ledger import Ledger

@@ -17,7 +17,7 @@ import msgpack
 import numpy as np
 
 from ps import wire_fields
-from ps.compression.codecs import Frame
+from ps.compression.slice_codecs import Frame
 from ps.errors import FrameError
 from ps.keyspace import Options, Piece, Slice
 from ps.messages import ReplicationAck, ReplicationEntry, Spec, SyncRequest

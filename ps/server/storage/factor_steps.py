@@ -9,10 +9,10 @@ import numpy as np
 
 from ps.buffers import Buffer
 from ps.compression import factor_step, factors
-from ps.compression.codecs import FACTORS, RAW, UNCHANGED, Frame
+from ps.compression.slice_codecs import FACTORS, RAW, UNCHANGED, Frame
 from ps.server.core.log_records import Commit
-from ps.server.storage.param_groups import AppliedStep
 from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, SliceReply
+from ps.server.storage.slice_param_groups import AppliedStep
 from ps.types import UInt8
 
 

@@ -19,7 +19,7 @@ import numpy as np
 
 from ps.buffers import Buffer, Pool
 from ps.compression.base import Codec, Memory
-from ps.compression.codecs import RAW, Codecs
+from ps.compression.slice_codecs import RAW, Codecs
 from ps.keyspace import Slice
 from ps.types import Array, Float, PeerId, UInt8
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ps.compression.onebit import uses_rotation
-from ps.server.storage.param_groups import SliceParamGroups
+from ps.server.storage.slice_param_groups import SliceParamGroups
 from ps.server.storage.values import ParameterStore
 from ps.tables.snapshot import BucketSnapshot
 from ps.types import Array

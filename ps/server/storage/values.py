@@ -14,16 +14,16 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from ps.buffers import Allocator, Buffer, Pool, allocate_private
-from ps.compression import bundles
-from ps.compression.codecs import PARTIAL_BUNDLE, RAW, UNCHANGED, Codecs, Frame
-from ps.compression.overrides import apply_written, decode_overrides
+from ps.compression import partial_bundles
+from ps.compression.override_frames import apply_written, decode_overrides
+from ps.compression.slice_codecs import PARTIAL_BUNDLE, RAW, UNCHANGED, Codecs, Frame
 from ps.keyspace import Slice
 from ps.messages.codec_ids import OPTIMIZER_OVERRIDE, OVERRIDE_IDS, WRITTEN_VALUES
 from ps.optim.base import Optimizer, Step
 from ps.server.core.log_records import Commit
 from ps.server.storage.factor_steps import StepDescriptors, were_broadcast
-from ps.server.storage.param_groups import AppliedStep, SliceParamGroups
 from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, PullView, SliceReply
+from ps.server.storage.slice_param_groups import AppliedStep, SliceParamGroups
 from ps.tables.bucket import TableBucket
 from ps.types import Array, Float, Int64
 
@@ -227,7 +227,7 @@ class ParameterStore:
         grads = [self._densify(item, frame, weight, weight_M) for frame, weight, weight_M in rows]
         if not self.synchronous and self.optimizer.TAKES == "mean":
             weight_CM = (weight_CM > 0).astype(item.dtype)
-        return bundles.mean(item, weight_CM, grads, takes_sum, out_N)
+        return partial_bundles.mean(item, weight_CM, grads, takes_sum, out_N)
 
     def _densify(self, item: Slice, frame: Frame, weight: float, weight_M: Float) -> Float:
         """Decode a frame into a full-length gradient, and write each bundle member's weight to `weight_M`."""
@@ -238,9 +238,9 @@ class ParameterStore:
         if frame.codec != PARTIAL_BUNDLE:
             self.codecs.decode_add(item, frame, grad_N, 1.0)
             return grad_N
-        members, values, weights = bundles.decode(item, frame.data)
+        members, values, weights = partial_bundles.decode(item, frame.data)
         weight_M[:], weight_M[members] = 0, weights
-        grad_N[bundles.element_indices(item, members)] = values
+        grad_N[partial_bundles.element_indices(item, members)] = values
         return grad_N
 
     def step(

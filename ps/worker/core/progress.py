@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from ps.compression.codecs import Codecs
+from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency import Consistency, Gather
 from ps.keyspace import Parameter

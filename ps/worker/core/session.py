@@ -29,7 +29,7 @@ from ps.messages import (
     TickAck,
     Waiting,
 )
-from ps.messages.data import EXACT_VALUES
+from ps.messages.data_plane import EXACT_VALUES
 from ps.transport.priorities import send_priority
 from ps.types import Clock, WorkerId, server_peer
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ps import kernels
-from ps.compression.bundles import element_indices
+from ps.compression.partial_bundles import element_indices
 from ps.keyspace import Slice
 from ps.types import Float, Int64
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ps.buffers import Buffer
-from ps.compression.bundles import element_indices
+from ps.compression.partial_bundles import element_indices
 from ps.keyspace import Slice
 from ps.types import Float, Int64
 from ps.worker.core.actions import PushHandle

@@ -17,11 +17,11 @@ import numpy as np
 
 from ps import kernels
 from ps.buffers import Buffer, Pool
-from ps.compression import bundles, factors
+from ps.compression import factors, partial_bundles
 from ps.compression.base import Codec, Memory
-from ps.compression.codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Frame
 from ps.compression.factors import Factors
 from ps.compression.onebit import uses_rotation
+from ps.compression.slice_codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Frame
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace
 from ps.types import Array, Float
@@ -115,7 +115,7 @@ class Encoder:
             self._rescale(memory, lr)
             values_K = values_K + memory.residual_N[grad.indices]
             memory.residual_N[grad.indices] = 0
-        data = bundles.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
+        data = partial_bundles.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
         grad.values.release()
         return EncodedFrame(PARTIAL_BUNDLE, Buffer(self.pool, data, lent=True))
 
@@ -143,8 +143,8 @@ class Encoder:
             self._needs_dense.add(slice_id)
         elif packed.codec == PARTIAL_BUNDLE:
             assert memory.residual_N is not None
-            members, values, _ = bundles.decode(item, packed.frame.data)
-            memory.residual_N[bundles.element_indices(item, members)] += values
+            members, values, _ = partial_bundles.decode(item, packed.frame.data)
+            memory.residual_N[partial_bundles.element_indices(item, members)] += values
         elif packed.codec == RAW or codec is None:
             assert memory.residual_N is not None
             memory.residual_N += packed.frame.data

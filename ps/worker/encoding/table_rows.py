@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from ps.buffers import Buffer, Pool, aligned
 from ps.compression.factors import Factors
-from ps.kernels.rows import UInt64
+from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
 from ps.messages.codec_ids import TABLE_ROWS
 from ps.tables.frame import NO_KEYS

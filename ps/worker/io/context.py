@@ -18,9 +18,9 @@ from ps.types import PeerId
 from ps.worker.core.actions import PushHandle
 from ps.worker.core.progress import can_reproduce_updates
 from ps.worker.core.session import Session
-from ps.worker.encoding.arrays import WorkerArrays
+from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.encoder import EncodedFrame, encoder_seed
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 
 
 class WorkerContext:

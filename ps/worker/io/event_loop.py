@@ -1,6 +1,6 @@
 """The worker's event loop, which receives messages, runs timers and executes the session's actions.
 
-It runs in the caller's thread. Optional features attach through `ps.worker.io.features`.
+It runs in the caller's thread. Optional features attach through `ps.worker.io.feature_hooks`.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from ps.types import CONTROLLER, Array, PeerId, server_peer, worker_peer
 from ps.worker.core.actions import Action, Deliver, PullEntry, PushSettled
 from ps.worker.encoding.encoder import EncodedFrame
 from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.context import WorkerContext
 from ps.worker.io.deadlines import SUSPENDED_S, WaitDeadline
-from ps.worker.io.driver import Driver
-from ps.worker.io.features import FeatureRegistry
-from ps.worker.io.payloads import PayloadTransfer, PullTarget
-from ps.worker.io.reports import ProgressReporter
+from ps.worker.io.feature_hooks import FeatureRegistry
+from ps.worker.io.payload_transfer import PayloadTransfer, PullTarget
+from ps.worker.io.progress_reports import ProgressReporter
 from ps.worker.io.stall_report import StallReporter
 
 

@@ -14,9 +14,9 @@ import numpy as np
 
 from ps import wire
 from ps.compression import factor_step, factors
-from ps.compression.codecs import FACTORS, Frame
 from ps.compression.cost import HardwareProfile, transfer_s
-from ps.compression.overrides import OptimizerOverride
+from ps.compression.override_frames import OptimizerOverride
+from ps.compression.slice_codecs import FACTORS, Frame
 from ps.errors import FrameError
 from ps.messages import PeerEnded, PeerFactors, PeerStarted, PullReply
 from ps.transport.base import Message
@@ -24,7 +24,7 @@ from ps.types import Array, Float, PeerId, WorkerId, worker_peer
 from ps.worker.core.actions import PushEntry
 from ps.worker.encoding.encoder import index_shared_buffers
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks
 
 CLOCK_WINDOW = 2  # factors are retained within this many clocks of the worker's own
 Key: TypeAlias = tuple[int, int, int, int]  # (slice, worker, broadcast tag, sequence number)

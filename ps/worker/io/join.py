@@ -7,7 +7,7 @@ from ps.errors import ConfigError, DeadlineError, FrameError, StoppedError
 from ps.messages import Enroll, EnrollReply, Rejected, Stop
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, WorkerId
-from ps.worker.io.driver import Driver
+from ps.worker.io.clock_and_network import Driver
 
 RETRY_S = 0.01  # interval between send attempts under backpressure
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from ps.messages import GradientsAck, MinimizeResult, PointReply, WorkItem, WorkRequest, WorkResult
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
-from ps.worker.io.features import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks
 from ps.worker.lbfgs.exchange import NamedArrays, PointExchange
 from ps.worker.runtime import Worker
 

@@ -14,7 +14,7 @@ from ps.transport.base import Message
 from ps.types import Array, PeerId, server_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks
 
 SIZES = (1 << 10, 1 << 20)  # probe sizes in bytes; subtracting their round-trip times cancels the latency
 TRIES = 3  # per size; the minimum is used, because interference only adds time

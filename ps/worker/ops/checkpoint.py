@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from ps.checkpoint.background_writer import CheckpointWriter
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries, worker_file
 from ps.checkpoint.process_files import CheckpointFile
-from ps.checkpoint.series import CheckpointSeries, worker_file
 from ps.checkpoint.state_encoding import read_state, write_state
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.writer import CheckpointWriter
 from ps.messages import CaptureState, StateCaptured
 from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks
 
 DATA_POSITION_KEY = "ps.data_place"  # the only state entry that a newly added rank inherits
 POLL_S = 0.05  # polling interval while waiting for writes at shutdown

@@ -13,8 +13,8 @@ from ps.intervals import Span, Spans, difference, union
 from ps.messages import RATE_MAX, LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import FeatureHooks
-from ps.worker.io.reports import REPORT_S
+from ps.worker.io.feature_hooks import FeatureHooks
+from ps.worker.io.progress_reports import REPORT_S
 
 UNREACHABLE = 1 << 40  # a clock or version larger than any run reaches
 

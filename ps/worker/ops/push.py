@@ -10,7 +10,7 @@ import numpy as np
 
 from ps import kernels
 from ps.buffers import Buffer
-from ps.compression import bundles, factors
+from ps.compression import factors, partial_bundles
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.tables.rows import MergedRows
@@ -21,7 +21,7 @@ from ps.worker.encoding.encoder import EncodedFrame
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.encoding.table_rows import NO_ROWS, PushedRows
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.payloads import GradientSource
+from ps.worker.io.payload_transfer import GradientSource
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import fetch
@@ -97,7 +97,7 @@ class Pusher:
     def step_to(self, values: Mapping[str, Array], weight: float) -> None:
         """Store locally optimized parameters in the cache. Their change is sent as a delta when the round ends."""
         keyspace, arrays = self._worker.keyspace, self._arrays
-        ids, partial = keyspace.slice_ids(values), bundles.find_partial(keyspace, values)
+        ids, partial = keyspace.slice_ids(values), partial_bundles.find_partial(keyspace, values)
         if not self._session.has_cached(ids):
             raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
         self._worker.poll()
@@ -105,7 +105,9 @@ class Pusher:
         for slice_id in ids:
             members = partial.get(slice_id)
             updated = arrays.gather(slice_id, values, copy=True, members=members)
-            indices = slice(None) if members is None else bundles.element_indices(keyspace.slices[slice_id], members)
+            indices = (
+                slice(None) if members is None else partial_bundles.element_indices(keyspace.slices[slice_id], members)
+            )
             arrays.cache[slice_id][indices] = updated.array
             updated.release()
             arrays.get_accumulator(slice_id).add_weight(self._session.clock, weight, members)
@@ -124,7 +126,7 @@ class Pusher:
             if tables.frame_sizes
             else keyspace.slice_ids(grads)
         )
-        partial = bundles.find_partial(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
+        partial = partial_bundles.find_partial(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
         if not session.has_cached(ids) or (self._cadence.carries == "delta" and session.slices_to_fetch(ids)):
             self._loop_checker.on_fetch()
             self.before_pull(ids)
@@ -163,7 +165,7 @@ class Pusher:
             grad = clipped[slice_id] if clipped else arrays.gather(slice_id, dense, not may_alias, members)
             if members is None:
                 return grad
-            indices = bundles.element_indices(keyspace.slices[slice_id], members)
+            indices = partial_bundles.element_indices(keyspace.slices[slice_id], members)
             return PartialGradient(members, indices, grad, np.full(len(members), weight))
 
         return PreparedPush(

@@ -10,7 +10,7 @@ import numpy as np
 
 from ps import wire
 from ps.buffers import Buffer, Pool
-from ps.compression.summary import describe_compression
+from ps.compression.startup_summary import describe_compression
 from ps.config.auto_compression import AUTO, with_selected_codec
 from ps.config.pipeline import count_pipelines
 from ps.errors import ConfigError, DeadlineError, StoppedError
@@ -30,7 +30,7 @@ from ps.types import CONTROLLER, Array, PeerId, WorkerId
 from ps.worker.core.progress import can_reproduce_updates
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.io.event_loop import EventLoop
-from ps.worker.io.features import FeatureHooks
+from ps.worker.io.feature_hooks import FeatureHooks
 from ps.worker.ops.bandwidth_probe import ensure_bandwidth
 
 REGISTRATION_BYTES_MAX = 48 << 20  # leaves room for the placement data within the 64 MiB header limit

@@ -11,11 +11,11 @@ from typing import cast
 import pytest
 
 from ps.client.client import Client
-from ps.cluster import processes
-from ps.cluster.processes import JOIN_S, ClusterDriver
+from ps.cluster import join_cluster
+from ps.cluster.join_cluster import JOIN_S, ClusterDriver
 from ps.control.handshake import HELLO_S, Hello, LinkEnd
 from ps.errors import ConfigError
-from ps.transport.link_rates import EmulatedHost, Topology
+from ps.transport.emulated_nics import EmulatedHost, Topology
 from ps.types import PeerId
 from tests.integration.control.peers import WAIT_S, ScriptedCluster
 
@@ -52,30 +52,30 @@ def test_forked_child_does_not_close_parents_client() -> None:
             closed.append(error)
 
     client = cast(Client, Recorder())
-    processes._close_at_exit(client, os.getpid() + 1)
+    join_cluster._close_at_exit(client, os.getpid() + 1)
     assert closed == []
-    processes._close_at_exit(client, os.getpid())
+    join_cluster._close_at_exit(client, os.getpid())
     assert closed == [""]
 
 
 def test_stages_on_one_machine_get_unique_endpoints() -> None:
     """Containers may share the network namespace and all have PID 1."""
-    assert len({processes._listen_endpoint("127.0.0.1:7070", b"job") for _ in range(3)}) == 3
+    assert len({join_cluster._listen_endpoint("127.0.0.1:7070", b"job") for _ in range(3)}) == 3
 
 
 def test_non_integer_variable_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PS_SHARD", "one")
     with pytest.raises(ConfigError, match="environment variable PS_SHARD: expected an integer, got 'one'"):
-        processes.int_from_env("PS_SHARD", -1)
+        join_cluster.int_from_env("PS_SHARD", -1)
     monkeypatch.delenv("PS_SHARD")
-    assert processes.int_from_env("PS_SHARD", -1) == -1
+    assert join_cluster.int_from_env("PS_SHARD", -1) == -1
 
 
 @pytest.mark.parametrize(("text", "seconds"), [(None, 2.0), ("0.5", 0.5), ("5.0", 2.0)])
 def test_report_interval_is_capped(monkeypatch: pytest.MonkeyPatch, text: str | None, seconds: float) -> None:
     if text is not None:
         monkeypatch.setenv("PS_FIGURES_S", text)
-    assert processes.report_interval_s(2.0) == seconds
+    assert join_cluster.report_interval_s(2.0) == seconds
 
 
 def test_invalid_links_variable_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -91,17 +91,17 @@ def test_invalid_links_variable_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp
 def test_invalid_report_interval_is_rejected(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
     monkeypatch.setenv("PS_FIGURES_S", text)
     with pytest.raises(ConfigError, match=f"environment variable PS_FIGURES_S: expected seconds > 0, got '{text}'"):
-        processes.report_interval_s(2.0)
+        join_cluster.report_interval_s(2.0)
 
 
 def test_worker_uses_configured_report_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     welcome = SimpleNamespace(job=b"", config=SimpleNamespace(timeout_s=1.0))
     worker = SimpleNamespace(reports=SimpleNamespace(metrics_interval_s=2.0), metrics=None)
-    monkeypatch.setattr(processes, "ClusterDriver", lambda *_: SimpleNamespace(join=lambda *_: welcome))
-    monkeypatch.setattr(processes, "Worker", lambda *_: worker)
-    monkeypatch.setattr(processes, "Client", lambda worker: SimpleNamespace(_worker=worker, rank=0))
+    monkeypatch.setattr(join_cluster, "ClusterDriver", lambda *_: SimpleNamespace(join=lambda *_: welcome))
+    monkeypatch.setattr(join_cluster, "Worker", lambda *_: worker)
+    monkeypatch.setattr(join_cluster, "Client", lambda worker: SimpleNamespace(_worker=worker, rank=0))
     monkeypatch.setattr("atexit.register", lambda *_: None)
     monkeypatch.setenv("PS_CONTROLLER", "127.0.0.1:1")
     monkeypatch.setenv("PS_FIGURES_S", "0.25")
-    processes.join_worker()
+    join_cluster.join_worker()
     assert worker.reports.metrics_interval_s == 0.25

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from ps import wire
 from ps.config import RunConfig
+from ps.control.controller_connection import ControlLink
 from ps.control.handshake import Hello, LinkEnd, Role
-from ps.control.link import ControlLink
 from ps.controller.rpc.service import ControlServer
 from ps.messages import Done, Enroll, EnrollReply, PlaceSlices, SlicesPlaced, Spec
 from ps.transport.key import Key

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from ps.cluster import processes
-from ps.cluster.processes import ClusterDriver
+from ps.cluster import join_cluster
+from ps.cluster.join_cluster import ClusterDriver
 from ps.control.addresses import find_listening_address
 from ps.control.handshake import Hello
 from ps.transport.base import Message
@@ -46,7 +46,7 @@ def test_resolution_picks_the_address_that_is_listening(address: str) -> None:
 def test_unreachable_server_logs_warning_with_remedy(host: str, caplog: pytest.LogCaptureFixture) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         endpoint = f"tcp://{host}:{listener.getsockname()[1]}"
-    assert processes._resolve_endpoint(3, endpoint) == endpoint
+    assert join_cluster._resolve_endpoint(3, endpoint) == endpoint
     assert f"Server 3 does not respond at {endpoint}. " in caplog.text and "--advertise" in caplog.text
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from ps.control import key_check
 from ps.control.admin_client import ask_stop, fetch_status
-from ps.control.agents import AgentLink, submit
+from ps.control.controller_connection import ControlLink
 from ps.control.handshake import Hello
+from ps.control.job_submission_client import AgentLink, submit
 from ps.control.key_check import check_key
-from ps.control.link import ControlLink
 from ps.errors import DeadlineError
 from ps.transport.key import Key, OtherKey, make_key, read_key
 from tests.integration.control.peers import WAIT_S, ScriptedCluster, send_done

@@ -19,12 +19,12 @@ import pytest
 
 from ps import wire
 from ps.config import RunConfig
-from ps.control import link as links
+from ps.control import controller_connection
 from ps.control.addresses import split_address
+from ps.control.controller_connection import ControlLink
 from ps.control.frames import encode_controller_frame
+from ps.control.grpc_channels import SERVICE, grpc
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd
-from ps.control.link import ControlLink
-from ps.control.rpc import SERVICE, grpc
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.messages import Done, ProgressReport
@@ -203,8 +203,8 @@ def test_link_survives_forked_children() -> None:
 import multiprocessing, queue
 from ps.config import RunConfig
 from ps.control.handshake import Hello, LinkEnd
-from ps.control.link import ControlLink
-from ps.control.rpc import SERVICE, grpc
+from ps.control.controller_connection import ControlLink
+from ps.control.grpc_channels import SERVICE, grpc
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError
 
@@ -234,7 +234,7 @@ server.close()
 
 
 def test_send_raises_instead_of_blocking_on_stalled_stream(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links, "HEADER_BYTES_MAX", 1000)
+    monkeypatch.setattr(controller_connection, "HEADER_BYTES_MAX", 1000)
     stuck, free = threading.Event(), threading.Event()
 
     def hold(_: bytes) -> None:

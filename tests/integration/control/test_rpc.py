@@ -10,7 +10,7 @@ from pathlib import Path
 import grpc._cython.cygrpc as grpc_library
 
 from ps.control.addresses import split_address
-from ps.control.rpc import options
+from ps.control.grpc_channels import options
 from tests.integration.control.peers import WAIT_S, ScriptedCluster
 
 # The HTTP/2 client preface and frame types (RFC 9113).

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ps.control.link import ServerNotNeededError
+from ps.control.controller_connection import ServerNotNeededError
 from ps.errors import StoppedError
 from ps.messages import (
     AssignFollower,

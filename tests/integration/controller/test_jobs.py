@@ -11,11 +11,11 @@ import pytest
 from ps import wire
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
-from ps.control.agents import AgentLink, submit
+from ps.control.controller_connection import ControlLink
+from ps.control.grpc_channels import SERVICE, grpc
 from ps.control.handshake import Hello, LinkEnd
-from ps.control.link import ControlLink
-from ps.control.rpc import SERVICE, grpc
-from ps.controller.rpc.jobs import ARGS_MAX, JOB_BYTES_MAX
+from ps.control.job_submission_client import AgentLink, submit
+from ps.controller.rpc.job_submission import ARGS_MAX, JOB_BYTES_MAX
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.messages import Enroll

@@ -158,7 +158,7 @@ def test_peer_does_not_abandon_connection_that_reached_controller(
     job: RestartableJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A busy controller replies late. If the peer disconnected before then, it would be declared lost."""
-    monkeypatch.setattr("ps.control.link.RECONNECT_TIMEOUT_S", 1e-3)
+    monkeypatch.setattr("ps.control.controller_connection.RECONNECT_TIMEOUT_S", 1e-3)
     job.join("server", data_address="tcp://127.0.0.1:1001")
     workers = [job.join("worker") for _ in range(2)]
     for rank, peer in enumerate(workers):

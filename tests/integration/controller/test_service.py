@@ -17,8 +17,8 @@ from ps import wire
 from ps.config import RunConfig
 from ps.control import control_pb2 as pb
 from ps.control.frames import FromController, MessageFrame, decode_controller_frame, encode_peer_frame
+from ps.control.grpc_channels import SERVICE, grpc
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal
-from ps.control.rpc import SERVICE, grpc
 from ps.controller.rpc import router
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError
@@ -107,7 +107,7 @@ def test_killed_worker_process_is_lost() -> None:
 import sys
 from ps import wire
 from ps.control.handshake import Hello
-from ps.control.link import ControlLink
+from ps.control.controller_connection import ControlLink
 from ps.messages import Enroll
 link = ControlLink(sys.argv[1], Hello("worker"), lambda raw: print("enrolled", flush=True), print)
 link.send(wire.encode(link.welcome.job, Enroll(-1, False, 1)))

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import pytest
 
 from ps.errors import ConfigError
-from ps.experiments import netlab, runner
+from ps.experiments import netlab, run_cell
 from ps.experiments.cells import Cell, untuned_cells
 from ps.experiments.config_file import parse_experiment
 
@@ -88,7 +88,7 @@ def test_network_name_depends_only_on_sweep_and_slot(
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "cell.json").write_text(cell.model_dump_json())
         monkeypatch.setattr(sys, "argv", ["runner", "--slot", str(slot), str(folder)])
-        assert runner.main() == 0
+        assert run_cell.main() == 0
         networks.append(os.environ["NETLAB"])
     first, again, other_slot, other_sweep = networks
     assert first == again and len({first, other_slot, other_sweep}) == 3

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from ps.errors import ConfigError
-from ps.experiments import netlab, runner, sweep
+from ps.experiments import netlab, run_cell, sweep_scheduler
 from ps.experiments.cells import Cell, final_cells, tuning_cells
 from ps.experiments.config_file import parse_experiment
 from ps.experiments.results import read_results
-from ps.experiments.sweep import TUNED_SETTINGS_FILE, Sweep, is_valid_result, resolve_jobs
+from ps.experiments.sweep_scheduler import TUNED_SETTINGS_FILE, Sweep, is_valid_result, resolve_jobs
 from tests.unit.experiments.sweeps import FakeRun, metric_rows, write_cell, write_sweep
 
 TOML = """
@@ -144,8 +144,8 @@ def test_unwritable_tuning_result_stops_sweep(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
     (tmp_path / "sweep" / f"{TUNED_SETTINGS_FILE}.part").mkdir()
     sweep = make_sweep(tmp_path, TOML)
-    assert not sweep.run() and sweep.io_failed
-    assert isinstance(sweep.view, RecordingView) and sweep.view.lines[-1].startswith(
+    assert not sweep.run() and sweep_scheduler.io_failed
+    assert isinstance(sweep.view, RecordingView) and sweep_scheduler.view.lines[-1].startswith(
         "Sweep stopped: [Errno 21] Is a directory"
     )
 
@@ -183,7 +183,7 @@ def test_kill_grace_period_covers_netlab_cleanup(
         raise OSError("stop here")
 
     monkeypatch.setattr(netlab, "unavailable_reason", lambda: None)
-    monkeypatch.setattr(sweep, "Supervisor", supervisor)
+    monkeypatch.setattr(sweep_scheduler, "Supervisor", supervisor)
     with closing(make_sweep(tmp_path, PLAIN.replace("[run]", f'world = "{world}"\n[run]'))) as work:
         work.prepare()
         assert not work.run()
@@ -218,7 +218,7 @@ def run(monkeypatch: pytest.MonkeyPatch, folder: Path, cell: Cell, environment: 
     (folder / "environment.json").write_text(environment)
     write_cell(folder, cell, None)
     monkeypatch.setattr(sys, "argv", ["runner", str(folder / "cells" / cell.id)])
-    return runner.main()
+    return run_cell.main()
 
 
 def test_runner_rejects_edited_script(
@@ -248,7 +248,7 @@ def test_truncated_simulation_log_produces_no_outcome(
         (folder / "run.jsonl").write_text('{"event": "start"}\n{"time": 1, "ra')
         return {"exit_code": 0, "began": 0.0}
 
-    monkeypatch.setattr(runner, "run_virtual", write_truncated_log)
+    monkeypatch.setattr(run_cell, "run_virtual", write_truncated_log)
     (tmp_path / "train.py").write_text("")
     cell = tuning_cells(parse_experiment(tmp_path / "e.toml", TOML), tmp_path)[0]
     assert run(monkeypatch, tmp_path, cell) == 2
@@ -263,7 +263,7 @@ def test_startup_error_is_last_output_line(
         print("psctl run: no port is free", file=sys.stderr)
         return 1
 
-    monkeypatch.setattr(runner, "run_cluster", broken)
+    monkeypatch.setattr(run_cell, "run_cluster", broken)
     (tmp_path / "train.py").write_text("")
     toml = PLAIN.replace("[run]", 'world = "processes"\n[run]')
     [cell] = final_cells(parse_experiment(tmp_path / "e.toml", toml), tmp_path, {"e": {}})

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ps.cluster.processes import ClusterDriver
+from ps.cluster.join_cluster import ClusterDriver
 from ps.config import RunConfig
 from ps.control.handshake import LinkEnd
 from ps.launch.serve import primary
 from ps.metrics import Metrics
-from ps.testing.peers import SERVER, WORKER, numbered_message, receive, send
+from ps.testing.transport_helpers import SERVER, WORKER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
 from ps.web.auth import HttpAuthenticator
 from ps.web.http import Request

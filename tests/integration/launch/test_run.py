@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
 from ps.errors import ConfigError

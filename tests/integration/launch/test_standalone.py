@@ -16,7 +16,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from ps.control.admin_client import ask_stop, fetch_status
-from ps.experiments.trace import read_peers
+from ps.experiments.trace_export import read_peers
 from tests.integration.processes.helpers import wait_until
 
 CHECKOUT = Path(__file__).resolve().parents[3]

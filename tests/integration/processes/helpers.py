@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ps.control import control_pb2 as pb
-from ps.control.rpc import SERVICE, channel
+from ps.control.grpc_channels import SERVICE, channel
 from ps.transport.fabric import PROVIDER_ENV
 from ps.transport.key import Key
 

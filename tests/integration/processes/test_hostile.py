@@ -18,12 +18,12 @@ import zmq
 from zmq.utils.monitor import recv_monitor_message
 
 from ps import wire
-from ps.control.rpc import SERVICE, grpc
+from ps.control.grpc_channels import SERVICE, grpc
 from ps.messages import Join, Pull, Push, Rejected
 from ps.transport.curve import configure_client
 from ps.transport.key import Key, make_key, read_key
-from ps.transport.packing import pack_frames, unpack_frames
 from ps.transport.zmq import FRAME_BYTES_MAX
+from ps.transport.zmq_framing import pack_frames, unpack_frames
 from ps.types import Clock, WorkerId
 from tests.integration.processes.helpers import (
     ProcessHarness,

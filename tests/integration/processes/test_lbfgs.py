@@ -9,7 +9,7 @@ import sys
 
 import numpy as np
 
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from tests.integration.processes.helpers import SCRIPTS, ProcessHarness, status, wait_until
 from tests.lbfgs_reference import logistic, reference_lbfgs

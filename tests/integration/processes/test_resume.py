@@ -8,7 +8,7 @@ import signal
 import numpy as np
 import pytest
 
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from tests.integration.processes.helpers import ProcessHarness, RunningCommand, descendants, is_server, wait_until
 

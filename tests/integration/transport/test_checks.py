@@ -10,7 +10,7 @@ from threading import Condition, Event, Thread
 import pytest
 
 from ps.errors import OutboxFull
-from ps.testing import peers, transports
+from ps.testing import transport_helpers, transports
 from ps.testing.transports import CHECKS, check_transport
 from ps.transport.base import Message, Transport, Unreachable
 from ps.transport.memory import MemoryNetwork, MemoryTransport
@@ -80,7 +80,7 @@ class DelayedTransport:
                 return None
 
 
-def delayed_network() -> peers.OpenPeer:
+def delayed_network() -> transport_helpers.OpenPeer:
     network = MemoryNetwork()
 
     def open_peer(address: PeerId, *, queued_bytes_max: int) -> Transport:
@@ -108,7 +108,7 @@ class DuplicatingTransport(MemoryTransport):
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         super().send_nowait(to, message)
-        if peers.number_of(message) == 499:
+        if transport_helpers.number_of(message) == 499:
             super().send_nowait(to, message)
 
 
@@ -178,7 +178,7 @@ class SleepsThroughClose(MemoryTransport):
     def recv(self, timeout: float) -> tuple[PeerId, Message] | None:
         arrived = super().recv(timeout)
         if arrived is None and self.is_closed:
-            Event().wait(min(timeout, 4 * peers.DEADLINE_S))
+            Event().wait(min(timeout, 4 * transport_helpers.DEADLINE_S))
         return arrived
 
 
@@ -220,7 +220,7 @@ CAUGHT_BY = {
 
 @pytest.mark.parametrize("broken", CAUGHT_BY, ids=lambda broken: broken.__name__)
 def test_faulty_transport_fails_check(broken: type[MemoryTransport], monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (peers, transports):
+    for module in (transport_helpers, transports):
         monkeypatch.setattr(module, "DEADLINE_S", 0.1)
     monkeypatch.setattr("ps.transport.memory.MemoryTransport", broken)
     with pytest.raises((AssertionError, TimeoutError)):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.testing.peers import SERVER, WORKER, ReleaseCounter, receive, send, send_until_unreachable
+from ps.testing.transport_helpers import SERVER, WORKER, ReleaseCounter, receive, send, send_until_unreachable
 from ps.transport.base import Message
 from ps.transport.key import Key, make_key, read_key
 from ps.transport.zmq import ZmqTransport

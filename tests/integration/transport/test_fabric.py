@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from ps.errors import ConfigError
-from ps.testing.peers import DEADLINE_S, SERVER, attempts, number_of, numbered_message, receive, send
+from ps.testing.transport_helpers import DEADLINE_S, SERVER, attempts, number_of, numbered_message, receive, send
 from ps.transport import fabric
 from ps.transport.zmq import ZmqTransport
 from ps.types import PeerId
@@ -25,7 +25,7 @@ JOB = bytes(16)
 OTHER = PeerId("worker:1")
 ECHO_SCRIPT = """
 import sys
-from ps.testing.peers import SERVER, numbered_message, receive, send
+from ps.testing.transport_helpers import SERVER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
 transport = ZmqTransport("worker:1", bytes(16), lambda to: sys.argv[1])
 transport.enable_zero_copy(True)

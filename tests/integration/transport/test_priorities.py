@@ -8,7 +8,7 @@ from threading import Event
 import numpy as np
 import pytest
 
-from ps.testing.peers import SERVER, WORKER, number_of, numbered_message, receive, receive_numbers, send
+from ps.testing.transport_helpers import SERVER, WORKER, number_of, numbered_message, receive, receive_numbers, send
 from ps.transport.base import Message
 from ps.transport.priorities import Backlog
 from ps.transport.zmq import ZmqTransport

@@ -11,7 +11,16 @@ from contextlib import closing, contextmanager
 import numpy as np
 import pytest
 
-from ps.testing.peers import DEADLINE_S, SERVER, ReleaseCounter, attempts, number_of, numbered_message, receive, send
+from ps.testing.transport_helpers import (
+    DEADLINE_S,
+    SERVER,
+    ReleaseCounter,
+    attempts,
+    number_of,
+    numbered_message,
+    receive,
+    send,
+)
 from ps.transport.base import Message
 from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
 from ps.transport.zmq import ZmqTransport
@@ -23,7 +32,7 @@ OTHER = PeerId("worker:1")
 HOLDER_SCRIPT = """
 import sys
 import numpy as np
-from ps.testing.peers import SERVER, numbered_message, receive, send
+from ps.testing.transport_helpers import SERVER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
 transport = ZmqTransport("worker:1", bytes(16), lambda to: sys.argv[1])
 transport.enable_zero_copy()

@@ -11,7 +11,16 @@ import numpy as np
 import pytest
 import zmq
 
-from ps.testing.peers import DEADLINE_S, SERVER, WORKER, number_of, numbered_message, receive, receive_numbers, send
+from ps.testing.transport_helpers import (
+    DEADLINE_S,
+    SERVER,
+    WORKER,
+    number_of,
+    numbered_message,
+    receive,
+    receive_numbers,
+    send,
+)
 from ps.transport.base import Message
 from ps.transport.zmq import FRAME_BYTES_MAX, ZmqTransport
 from ps.types import PeerId

@@ -10,7 +10,7 @@ import pytest
 from ps import keyspace
 from ps.client.client import Client
 from ps.keyspace import Options
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from tests.sim.helpers import APPLY_S, FAULTS, assert_bitwise_equal, simulate
 from tests.sim.oracles.problem import SLICE_ELEMENTS, Problem
 

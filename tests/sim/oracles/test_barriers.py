@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from ps.client.client import Client
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from tests.sim.helpers import restart, simulate
 
 CLOCKS, STEP_S = 5, 0.1

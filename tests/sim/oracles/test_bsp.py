@@ -11,7 +11,7 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.keyspace import Options
 from ps.optim import OPTIMIZERS, WRAPPERS
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from tests.cases import sampled_product
 from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, simulate

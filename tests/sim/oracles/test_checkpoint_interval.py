@@ -11,7 +11,7 @@ import pytest
 
 import ps
 from ps.checkpoint.manifest import Manifest
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 import ps
 from ps.client.client import Client
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import Array, worker_peer
 from tests.cases import sampled_product
 from tests.sim.helpers import HEAVY_FAULTS, MODELS, SimulationResult, restart, simulate

@@ -10,8 +10,8 @@ from ps import wire
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.messages import Init
-from ps.sim.loop import JOB, Simulator
 from ps.sim.network import Host, Network
+from ps.sim.simulator import JOB, Simulator
 from ps.transport.base import Message
 from ps.types import PeerId
 

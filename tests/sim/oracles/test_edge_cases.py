@@ -11,9 +11,9 @@ import pytest
 from ps.client.client import Client
 from ps.errors import PeerError, StoppedError
 from ps.keyspace import Options
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.script_threads import Script
+from ps.sim.simulator import Simulator
 from ps.types import Array, PeerId
 from tests.cases import sampled_product
 from tests.sim.helpers import SimulationResult, restart, simulate

@@ -13,7 +13,7 @@ import pytest
 
 from ps import keyspace
 from ps.client.client import Client
-from ps.sim.loop import Simulator
+from ps.sim.simulator import Simulator
 from ps.transport.base import Message
 from ps.types import CONTROLLER, Array, PeerId
 from tests.cases import sampled_product

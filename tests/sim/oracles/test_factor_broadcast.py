@@ -16,9 +16,9 @@ from ps.compression.factor_step import descriptor_bytes
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.messages import PeerFactors
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.network import Host, Network
+from ps.sim.simulator import Simulator
 from ps.types import Array, Clock, WorkerId, worker_peer
 from ps.worker.core.actions import PushEntry
 from ps.worker.encoding.factor_choice import SchemeSelector

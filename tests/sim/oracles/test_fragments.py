@@ -10,8 +10,8 @@ import pytest
 
 from ps import keyspace
 from ps.client.client import Client
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import Array
 from tests.cases import sampled_product
 from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, restart, simulate

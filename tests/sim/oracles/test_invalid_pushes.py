@@ -12,9 +12,9 @@ from ps import wire
 from ps.client.client import Client
 from ps.errors import PeerError
 from ps.messages import Push
-from ps.sim.links import LinkFaults
-from ps.sim.loop import JOB, Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.script_threads import Script
+from ps.sim.simulator import JOB, Simulator
 from ps.transport.base import Message
 from ps.types import Clock, PeerId, WorkerId, server_peer, worker_peer
 from ps.worker.ops.push_future import Refused

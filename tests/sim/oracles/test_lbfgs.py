@@ -11,8 +11,8 @@ import pytest
 
 import ps
 from ps.server.lbfgs import LbfgsVectors
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.transport.base import Message
 from ps.types import Array, PeerId
 from tests.lbfgs_reference import ROWS, SHAPES, SIZE, Loss, flatten, logistic, reference_lbfgs, unflatten

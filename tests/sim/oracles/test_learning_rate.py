@@ -7,7 +7,7 @@ import pytest
 
 from ps.client.client import Client
 from ps.server.core.log_records import LrChanged
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, simulate
 from tests.sim.oracles.problem import BUNDLE, DOUBLE, Problem, Values, combine

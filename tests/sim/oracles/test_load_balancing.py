@@ -10,7 +10,7 @@ import pytest
 
 import ps
 from ps.client.client import Client
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from tests.sim.helpers import SimulationResult, simulate
 

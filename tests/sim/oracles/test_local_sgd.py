@@ -10,7 +10,7 @@ import pytest
 
 from ps import keyspace
 from ps.client.client import Client
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Accumulated
 from tests.sim.helpers import APPLY_S, FAULTS, SimulationResult, assert_bitwise_equal, relative_error, simulate

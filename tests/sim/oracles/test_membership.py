@@ -13,8 +13,8 @@ from ps.client.client import Client
 from ps.consistency import Gather
 from ps.errors import StoppedError
 from ps.server.core.log_records import WorkerJoined, WorkerLeft
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import Array, worker_peer
 from tests.cases import sampled_product
 from tests.sim.helpers import FAULTS, HEAVY_FAULTS, MODELS, SimulationResult, assert_bitwise_equal, restart, simulate

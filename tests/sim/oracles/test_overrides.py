@@ -10,7 +10,7 @@ import pytest
 import ps
 from ps.record.reader import open_recordings
 from ps.record.replay import Replay, ReplayOptions, final_values
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from tests.recording_helpers import record, replay_all
 from tests.sim.helpers import MODELS, SimulationResult, restart, simulate

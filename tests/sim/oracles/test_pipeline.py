@@ -13,8 +13,8 @@ import pytest
 from ps.client.client import Client
 from ps.data import shard
 from ps.errors import ConfigError, StoppedError
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import Array
 from tests.sim.helpers import HEAVY_FAULTS, restart, simulate
 
@@ -135,7 +135,7 @@ def test_slow_stage_does_not_time_out(loss: str) -> None:
 def test_unread_arrays_are_discarded_with_warning(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("ps.client.p2p.UNCONSUMED_BYTES_MAX", 100)
+    monkeypatch.setattr("ps.client.pipeline_p2p.UNCONSUMED_BYTES_MAX", 100)
 
     def leave_unread(client: Client) -> int:
         params = client.register({f"p{client.part}": np.zeros(2)})

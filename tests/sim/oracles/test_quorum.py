@@ -10,7 +10,7 @@ import pytest
 from ps.client.client import Client
 from ps.keyspace import Options
 from ps.server.core.log_records import Commit, Record, WorkerJoined, WorkerLeft
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Applied, PushFuture, Refused, Verdict
 from tests.sim.helpers import SimulationResult, simulate

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 import ps
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.background_writer import CheckpointWriter
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.writer import CheckpointWriter
 from tests.cases import sampled_product
 from tests.sim.helpers import restart, simulate
 

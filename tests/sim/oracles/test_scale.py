@@ -17,9 +17,9 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.messages import Leave, LeaveDone, Pull, PullReply, Push, PushResults, PushStatusRequest, Tick, TickAck
 from ps.server.core.log_records import Record
-from ps.sim.loop import JOB
 from ps.sim.network import Host, Network
 from ps.sim.scale import Cluster, Outcome, Profile, random_of, simulate
+from ps.sim.simulator import JOB
 from ps.types import Clock, WorkerId
 from tests.sim.helpers import record_key
 

@@ -12,7 +12,7 @@ from ps import keyspace
 from ps.client.client import Client
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Applied
 from tests.sim.helpers import MODELS, assert_bitwise_equal, simulate

@@ -16,9 +16,9 @@ from ps.errors import ConfigError, DeadlineError
 from ps.keyspace import Options, Piece
 from ps.server.core.log_records import Commit
 from ps.server.storage.values import ParameterStore
-from ps.sim.links import LinkFaults
-from ps.sim.loop import JOB, Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.script_threads import Script
+from ps.sim.simulator import JOB, Simulator
 from ps.types import Array, PeerId
 from tests.sim.helpers import APPLY_S, FAULTS, end_scripts
 

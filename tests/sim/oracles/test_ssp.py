@@ -16,8 +16,8 @@ import pytest
 from ps.client.client import Client
 from ps.keyspace import Options
 from ps.server.core.log_records import Commit
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 from ps.types import Array, Int64
 from tests.sim.helpers import FAULTS, SimulationResult, simulate
 

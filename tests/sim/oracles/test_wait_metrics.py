@@ -8,9 +8,9 @@ import pytest
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.metrics import series
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
 from ps.sim.network import Host, Network
+from ps.sim.simulator import Simulator
 from tests.sim.helpers import simulate
 
 CLOCKS, SLOW_S = 6, 0.5

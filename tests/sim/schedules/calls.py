@@ -19,7 +19,7 @@ from unittest import mock
 import numpy as np
 
 from ps.server.core.shard import Shard
-from ps.testing.schedules import draw_schedule, run_schedule
+from ps.testing.fault_injection import draw_schedule, run_schedule
 from ps.worker.core.session import Session
 from tests.sim.schedules.test_schedules import MODELS
 

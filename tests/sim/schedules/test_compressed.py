@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from ps.testing.fault_injection import ScheduleRun, check_schedules, draw_schedule
 from ps.testing.pull_delta_model import ViewModel
-from ps.testing.schedules import ScheduleRun, check_schedules, draw_schedule
 
 MODELS = {
     "bsp": "bsp",

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from ps.compression.codecs import FACTORS, RAW
+from ps.compression.slice_codecs import FACTORS, RAW
 from ps.messages import PushStatus
-from ps.testing.schedules import ScheduleRun, check_schedules, draw_schedule
+from ps.testing.fault_injection import ScheduleRun, check_schedules, draw_schedule
 from ps.types import Array, Float
 from ps.worker.encoding.encoder import Encoder
 from ps.worker.io.factor_broadcast import FactorBroadcast

@@ -13,8 +13,8 @@ import ps
 from ps.server.core.log_records import PendingPushes
 from ps.server.core.membership import Membership
 from ps.server.core.shard import Shard
-from ps.testing import schedules
-from ps.testing.schedules import check_schedule, check_schedules, draw_schedule, run_schedule
+from ps.testing import fault_injection
+from ps.testing.fault_injection import check_schedule, check_schedules, draw_schedule, run_schedule
 from ps.transport.outbox import Outbox
 from ps.worker.core.session import Session
 from tests.cases import sampled_product
@@ -66,7 +66,7 @@ BUGS: dict[str, tuple[type[Any], str, Any, str, int, str]] = {
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_detected_by_expected_check(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target, method, bug, model, seed, check = BUGS[name]
-    monkeypatch.setattr(schedules, "EVENTS_MAX", 3000)  # some bugs make the run endless
+    monkeypatch.setattr(fault_injection, "EVENTS_MAX", 3000)  # some bugs make the run endless
     schedule = draw_schedule(seed, model, kills=KILLS)
     check_schedule(schedule, model)
     monkeypatch.setattr(target, method, bug)

@@ -7,7 +7,7 @@ import pytest
 
 from ps.client.client import Client
 from ps.keyspace import Options
-from ps.sim.links import LinkFaults
+from ps.sim.link_faults import LinkFaults
 from tests.sim.helpers import simulate
 
 ONE = np.ones(2, np.float32)

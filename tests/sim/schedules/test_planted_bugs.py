@@ -19,8 +19,8 @@ from ps.server.core.shard import Shard
 from ps.server.core.sync_commit import SyncCommitter
 from ps.server.pull_replies import PullReplySender
 from ps.server.storage.pull_deltas import SliceReply
-from ps.testing import schedules
-from ps.testing.schedules import ScheduleReport, ScheduleRun, check_schedule, draw_schedule, run_schedule, shrink
+from ps.testing import fault_injection
+from ps.testing.fault_injection import ScheduleReport, ScheduleRun, check_schedule, draw_schedule, run_schedule, shrink
 from ps.testing.worker_model import WorkerModel
 from ps.types import Bool, Int64
 from ps.worker.encoding.encoder import EncodedFrame, Encoder
@@ -130,7 +130,9 @@ def test_planted_bug_is_detected_by_expected_check(name: str, monkeypatch: pytes
 def test_shrunk_schedule_fails_the_same_check(monkeypatch: pytest.MonkeyPatch) -> None:
     planted = BUGS["double apply"]
     monkeypatch.setattr(planted.target, planted.method, planted.bug)
-    monkeypatch.setattr(schedules, "EVENTS_MAX", 5000)  # in some schedules, this bug causes endless retransmission
+    monkeypatch.setattr(
+        fault_injection, "EVENTS_MAX", 5000
+    )  # in some schedules, this bug causes endless retransmission
     report = first_failure(planted, faults_min=5)
     assert report is not None
     long = report.schedule

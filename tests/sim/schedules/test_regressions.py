@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ps.testing.schedules import (
+from ps.testing.fault_injection import (
     Crash,
     FaultSchedule,
     LateStart,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from ps.testing.schedules import check_schedules
+from ps.testing.fault_injection import check_schedules
 
 SEEDS, SOAK_SEEDS = 500, 10_000
 CHUNK = 50  # seeds per test, so that xdist can distribute them

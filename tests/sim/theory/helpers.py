@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.server.core.log_records import Commit, Record
-from ps.sim.links import LinkFaults
-from ps.sim.loop import Simulator
+from ps.sim.link_faults import LinkFaults
+from ps.sim.simulator import Simulator
 
 F64 = NDArray[np.float64]
 LINK_S = 1e-6  # constant message latency, negligible compared with a step

@@ -10,7 +10,7 @@ import pytest
 
 import ps
 from ps.errors import ConfigError
-from ps.sim.staleness import parse_delays
+from ps.sim.imposed_staleness import parse_delays
 from tests.sim.theory.helpers import F64, run_with_staleness
 from tests.sim.theory.test_begets_momentum import A_N, COMMITS, WORKERS, heavy_ball
 from tests.sim.theory.test_noise_floor import BURN_IN, LR, SIGMA, closed_form

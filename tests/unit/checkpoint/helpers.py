@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from ps.checkpoint.manifest import Manifest, SliceLocation, values_name
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import write_checkpoint_file
-from ps.checkpoint.series import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.state_encoding import write_state
 from ps.keyspace import Keyspace, Parameter, numpy_dtype
 from ps.types import Array

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from ps.checkpoint.series import CheckpointSeries, shard_file
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file
 from ps.checkpoint.store import CheckpointStore
 from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint
 from tests.unit.cli.test_cli import psctl

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint
 

@@ -9,7 +9,7 @@ from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from ps.checkpoint.export import export
-from ps.checkpoint.series import CheckpointSeries
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from tests.unit.checkpoint.helpers import sample_parameters, write_checkpoint

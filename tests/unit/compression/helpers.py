@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ps.compression import Codec, Memory, compressor
-from ps.kernels import floats, groups, lowrank, quantize, sparse, threshold
+from ps.kernels import half_precision, lowrank, quantization_groups, quantize, sparse, threshold
 from ps.types import Float32, UInt8
 
 SPECS = (
@@ -30,7 +30,14 @@ SPECS = (
     "powersgd",
     "powersgd:rank=4",
 )
-TILED_MODULES = (floats, groups, lowrank, quantize, sparse, threshold)  # modules that use the tile size constant
+TILED_MODULES = (
+    half_precision,
+    quantization_groups,
+    lowrank,
+    quantize,
+    sparse,
+    threshold,
+)  # modules that use the tile size constant
 
 
 def make_codec(spec: str) -> Codec:

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.compression.codecs import Codecs
+from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency.ssp import StaleSynchronous
 from ps.errors import ConfigError

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from ps.compression.codecs import Codecs
-from ps.config import RunConfig, wrong_pull, wrong_push, wrong_sharing, wrong_split
-from ps.config import features as f
+from ps.compression.slice_codecs import Codecs
+from ps.config import RunConfig, conflict_features, wrong_pull, wrong_push, wrong_sharing, wrong_split
 from ps.config.conflicts import CONFLICTS, Conflict, check_conflicts
 from ps.errors import ConfigError
 from ps.keyspace import Options
@@ -16,44 +15,44 @@ from ps.launch.options import RunOptions
 
 NESTEROV = "nesterov:lr=0.7,decay=0.9"
 DILOCO = {"consistency": "local", "optimizer": NESTEROV}
-ENABLED_BY: dict[f.Feature, dict[str, Any]] = {
-    f.PIPELINE: {"parts": 2, "workers": 2},
-    f.UNEVEN_WORKERS: {"workers": 3},
-    f.WORKER_RANGE: {"workers_max": 4},
-    f.SERVER_RANGE: {"server_machines": 1},
-    f.FACTOR_BROADCAST: {"factors": "workers"},
-    f.REPLICATION: {"replicas": 2},
-    f.CLIP_NORM: {"clip_norm": 1},
-    f.CLIP_VALUE: {"clip_value": 1},
-    f.EPOCH_SHARE: {"epoch_share": 0.5},
-    f.CHECKPOINT_INTERVAL: {"checkpoint_every": "1min", "checkpoint_dir": "."},
-    f.REQUIRED_RESUME: {"resume": "must", "checkpoint_dir": "."},
-    f.NO_CHECKPOINT_DIR: {"checkpoint_dir": None},
-    f.SHORTENED_STEPS: {"stragglers": "pareto", "compute_s": 1},
-    f.REAL_COMPUTE_TIME: {"compute_s": None},
-    f.NOT_BSP: {"consistency": "async"},
-    f.NOT_PLAIN_BSP: {"consistency": "async"},
-    f.QUORUM: {"consistency": "quorum:n=1"},
-    f.ELASTIC_AVERAGING: {"consistency": "easgd:alpha=0.1"},
-    f.IRREGULAR_COMMITS: {"consistency": "async"},
-    f.ACCUMULATED_PUSHES: {"consistency": "local"},
-    f.WORKER_SIDE_UPDATES: {"consistency": "local"},
-    f.GRADIENT_OPTIMIZER: {"optimizer": "sgd:lr=1"},
-    f.PER_CLOCK_OPTIMIZER: {"optimizer": "onebit_adam:lr=1"},
-    f.DELAY_COMPENSATION: {"optimizer": "dcasgd:lam=1+sgd:lr=1"},
-    f.DENSE_OPTIMIZER: {"optimizer": "adam:lr=1"},
-    f.PUSH_CODEC: {"push_compression": "dgc"},
-    f.PULL_CODEC: {"pull_compression": "topk"},
-    f.PULL_CODEC_OR_AUTO: {"compression": "auto"},
-    f.REJECTED_OPTIMIZER: {"optimizer": NESTEROV},
-    f.UNSUPPORTED_PAYLOAD: {"consistency": "local"},
-    f.PUSH_ONLY_CODEC: {"pull_compression": "qsgd"},
-    f.UNSTABLE_PUSHES: {**DILOCO, "push_compression": "topk"},
-    f.UNSTABLE_PULLS: DILOCO,
+ENABLED_BY: dict[conflict_features.Feature, dict[str, Any]] = {
+    conflict_features.PIPELINE: {"parts": 2, "workers": 2},
+    conflict_features.UNEVEN_WORKERS: {"workers": 3},
+    conflict_features.WORKER_RANGE: {"workers_max": 4},
+    conflict_features.SERVER_RANGE: {"server_machines": 1},
+    conflict_features.FACTOR_BROADCAST: {"factors": "workers"},
+    conflict_features.REPLICATION: {"replicas": 2},
+    conflict_features.CLIP_NORM: {"clip_norm": 1},
+    conflict_features.CLIP_VALUE: {"clip_value": 1},
+    conflict_features.EPOCH_SHARE: {"epoch_share": 0.5},
+    conflict_features.CHECKPOINT_INTERVAL: {"checkpoint_every": "1min", "checkpoint_dir": "."},
+    conflict_features.REQUIRED_RESUME: {"resume": "must", "checkpoint_dir": "."},
+    conflict_features.NO_CHECKPOINT_DIR: {"checkpoint_dir": None},
+    conflict_features.SHORTENED_STEPS: {"stragglers": "pareto", "compute_s": 1},
+    conflict_features.REAL_COMPUTE_TIME: {"compute_s": None},
+    conflict_features.NOT_BSP: {"consistency": "async"},
+    conflict_features.NOT_PLAIN_BSP: {"consistency": "async"},
+    conflict_features.QUORUM: {"consistency": "quorum:n=1"},
+    conflict_features.ELASTIC_AVERAGING: {"consistency": "easgd:alpha=0.1"},
+    conflict_features.IRREGULAR_COMMITS: {"consistency": "async"},
+    conflict_features.ACCUMULATED_PUSHES: {"consistency": "local"},
+    conflict_features.WORKER_SIDE_UPDATES: {"consistency": "local"},
+    conflict_features.GRADIENT_OPTIMIZER: {"optimizer": "sgd:lr=1"},
+    conflict_features.PER_CLOCK_OPTIMIZER: {"optimizer": "onebit_adam:lr=1"},
+    conflict_features.DELAY_COMPENSATION: {"optimizer": "dcasgd:lam=1+sgd:lr=1"},
+    conflict_features.DENSE_OPTIMIZER: {"optimizer": "adam:lr=1"},
+    conflict_features.PUSH_CODEC: {"push_compression": "dgc"},
+    conflict_features.PULL_CODEC: {"pull_compression": "topk"},
+    conflict_features.PULL_CODEC_OR_AUTO: {"compression": "auto"},
+    conflict_features.REJECTED_OPTIMIZER: {"optimizer": NESTEROV},
+    conflict_features.UNSUPPORTED_PAYLOAD: {"consistency": "local"},
+    conflict_features.PUSH_ONLY_CODEC: {"pull_compression": "qsgd"},
+    conflict_features.UNSTABLE_PUSHES: {**DILOCO, "push_compression": "topk"},
+    conflict_features.UNSTABLE_PULLS: DILOCO,
 }
 
 
-def enable(*features: f.Feature) -> None:
+def enable(*features: conflict_features.Feature) -> None:
     options = {name: value for feature in features if feature.detect for name, value in ENABLED_BY[feature].items()}
     config = RunConfig.check(options)
     check_conflicts({feature: True for feature in features if not feature.detect}, config.settings())

@@ -13,7 +13,7 @@ from pyarrow import parquet
 
 from ps.experiments.cells import Cell, Settings, expand_arms, final_cells, tuning_cells
 from ps.experiments.config_file import read_experiment
-from ps.experiments.sweep import TUNED_SETTINGS_FILE
+from ps.experiments.sweep_scheduler import TUNED_SETTINGS_FILE
 from ps.metrics import Metrics
 
 Row = tuple[float, int, int, float, float, float, str, float]

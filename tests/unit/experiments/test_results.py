@@ -11,7 +11,7 @@ import pytest
 from pyarrow import parquet
 
 from ps.errors import ConfigError
-from ps.experiments import packages
+from ps.experiments import dependency_check
 from ps.experiments.cells import Cell
 from ps.experiments.results import read_results
 from ps.experiments.tables import tuning_table
@@ -184,6 +184,6 @@ def test_malformed_snapshot_raises_on_access(tmp_path: Path) -> None:
 
 
 def test_missing_package_error_names_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(packages, "find_spec", lambda name: None)
+    monkeypatch.setattr(dependency_check, "find_spec", lambda name: None)
     with pytest.raises(ConfigError, match=r"^The pyarrow package .*pip install 'paramserver\[experiments\]'$"):
         read_results(tmp_path)

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ps.errors import ConfigError
-from ps.kernels import basic, compensation, dispatch, updates
+from ps.kernels import basic, dcasgd, dispatch, optimizers
 from ps.types import Float
 
 native = dispatch._native
@@ -64,20 +64,20 @@ def check_updates(
 ) -> None:
     w, g, a = (random_values(n, dtype, seed + i) for i in range(3))
     square, out = np.abs(random_values(n, dtype, seed + 3)), np.zeros(n, dtype)
-    assert_matches_reference(updates.add, w, g, out)
-    assert_matches_reference(updates.sgd, w, g, out, lr, wd)
-    assert_matches_reference(updates.momentum, w, g, a, out, lr, wd, decay)
-    assert_matches_reference(updates.nesterov, w, g, a, out, lr, wd, decay)
-    assert_matches_reference(updates.adagrad, w, g, square, out, lr, wd, eps)
-    assert_matches_reference(updates.rmsprop, w, g, square, out, lr, wd, decay, eps)
+    assert_matches_reference(optimizers.add, w, g, out)
+    assert_matches_reference(optimizers.sgd, w, g, out, lr, wd)
+    assert_matches_reference(optimizers.momentum, w, g, a, out, lr, wd, decay)
+    assert_matches_reference(optimizers.nesterov, w, g, a, out, lr, wd, decay)
+    assert_matches_reference(optimizers.adagrad, w, g, square, out, lr, wd, eps)
+    assert_matches_reference(optimizers.rmsprop, w, g, square, out, lr, wd, decay, eps)
     for decoupled in (False, True):
         assert_matches_reference(
-            updates.adam, w, g, a, square, out, lr, wd, decoupled, decay, 0.999, eps, 1.0 - decay, 0.001
+            optimizers.adam, w, g, a, square, out, lr, wd, decoupled, decay, 0.999, eps, 1.0 - decay, 0.001
         )
-    assert_matches_reference(updates.ftrl_start, w, a, decay, lr)
-    assert_matches_reference(updates.ftrl, w, g, a, square, out, lr, wd, decay, lr)
-    assert_matches_reference(compensation.compensate, w, g, a, out, lr)
-    assert_matches_reference(compensation.compensate_adaptive, w, g, a, square, out, lr, decay, 1e-3)
+    assert_matches_reference(optimizers.ftrl_start, w, a, decay, lr)
+    assert_matches_reference(optimizers.ftrl, w, g, a, square, out, lr, wd, decay, lr)
+    assert_matches_reference(dcasgd.compensate, w, g, a, out, lr)
+    assert_matches_reference(dcasgd.compensate_adaptive, w, g, a, square, out, lr, decay, 1e-3)
 
 
 @settings(max_examples=60, deadline=None)
@@ -105,7 +105,7 @@ def test_basic_kernels_match_reference(target: str) -> None:
 def test_output_may_alias_weights(target: str) -> None:
     w, g = random_values(5000, np.float32, 1), random_values(5000, np.float32, 2)
     expected = np.empty_like(w)
-    updates.sgd(w, g, expected, 0.1, 0.01)
+    optimizers.sgd(w, g, expected, 0.1, 0.01)
     native.sgd(w, g, w, 0.1, 0.01)
     assert w.tobytes() == expected.tobytes()
 

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ps.kernels import dispatch, factors, floats, hadamard, lowrank, onebit, quantize, sparse, threshold
+from ps.kernels import dispatch, factors, hadamard, half_precision, lowrank, onebit, quantize, sparse, threshold
 from ps.types import Array, Float32, UInt8
 
 native = dispatch._native
@@ -157,12 +157,14 @@ def check_blocks(n: int, block: int, seed: int, mode: str, weight: float, offset
     blocks = -(-n // block)
     *_, frame = assert_matches_reference(quantize.int8_encode, g, e, block, dirty_buffer(4 * blocks + n, offset))
     assert_matches_reference(quantize.int8_decode_add, frame, block, out, weight)
-    *_, frame = assert_matches_reference(floats.half_encode, g, e, block, dirty_buffer(4 * blocks + 2 * n, offset))
-    assert_matches_reference(floats.half_decode_add, frame, block, out, weight)
-    assert_matches_reference(floats.bits_max, frame[4 * blocks :].view(np.float16))
-    *_, frame = assert_matches_reference(floats.bfloat_encode, g, e, dirty_buffer(2 * n, offset))
-    assert_matches_reference(floats.bfloat_decode_add, frame, out, weight)
-    assert_matches_reference(floats.bits_max, frame.view(np.uint16))
+    *_, frame = assert_matches_reference(
+        half_precision.half_encode, g, e, block, dirty_buffer(4 * blocks + 2 * n, offset)
+    )
+    assert_matches_reference(half_precision.half_decode_add, frame, block, out, weight)
+    assert_matches_reference(half_precision.bits_max, frame[4 * blocks :].view(np.float16))
+    *_, frame = assert_matches_reference(half_precision.bfloat_encode, g, e, dirty_buffer(2 * n, offset))
+    assert_matches_reference(half_precision.bfloat_decode_add, frame, out, weight)
+    assert_matches_reference(half_precision.bits_max, frame.view(np.uint16))
 
 
 @given(
@@ -312,11 +314,13 @@ def test_float16_rounding_matches_reference_for_all_values_and_ties(target: str)
     between = (half[:-1] + half[1:]) / 2  # exact ties
     g = np.concatenate([half, upper, between, np.nextafter(between, np.float32(0))])
     g = np.concatenate([g, -g])
-    assert_matches_reference(floats.half_encode, g, g / 3, g.size, np.zeros(4 + 2 * g.size, np.uint8))
-    *_, frame = assert_matches_reference(floats.half_encode, g, None, g.size, np.zeros(4 + 2 * g.size, np.uint8))
-    assert_matches_reference(floats.half_decode_add, frame, g.size, g, 1.0)
+    assert_matches_reference(half_precision.half_encode, g, g / 3, g.size, np.zeros(4 + 2 * g.size, np.uint8))
+    *_, frame = assert_matches_reference(
+        half_precision.half_encode, g, None, g.size, np.zeros(4 + 2 * g.size, np.uint8)
+    )
+    assert_matches_reference(half_precision.half_decode_add, frame, g.size, g, 1.0)
     all_halves = np.concatenate([frame[:4], np.arange(0x7C00, dtype=np.uint16).view(np.uint8)])
-    assert_matches_reference(floats.half_decode_add, all_halves, g.size, np.ones(0x7C00, np.float32), 1.0)
+    assert_matches_reference(half_precision.half_decode_add, all_halves, g.size, np.ones(0x7C00, np.float32), 1.0)
 
 
 def test_very_large_group_matches_reference(target: str) -> None:

@@ -12,10 +12,10 @@ from ps import wire
 from ps.errors import PeerError
 from ps.messages import POINT, VALUES, CombineVectors, DotProducts, GradientsAck, Rejected, Term, WorkGradients
 from ps.server.lbfgs import PairwiseSum
-from ps.sim.loop import JOB
+from ps.sim.simulator import JOB
 from ps.transport.base import Message
 from ps.types import CONTROLLER, Array, PeerId
-from tests.unit.server.test_validation import SHAPE, start_server
+from tests.unit.server.test_payload_validation import SHAPE, start_server
 
 SIZE = math.prod(SHAPE) + 10_000  # total trainable elements
 

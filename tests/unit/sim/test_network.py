@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from ps.errors import ConfigError
+from ps.sim.event_queue import Timeline
 from ps.sim.network import Card, Host, Lane, Network, Processor, Wires
-from ps.sim.timeline import Timeline
 from ps.types import CONTROLLER, PeerId
 
 W0, W1, W2, S0, S1 = (PeerId(name) for name in ("worker:0", "worker:1", "worker:2", "server:0", "server:1"))

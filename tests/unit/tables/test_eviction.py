@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from ps.kernels.rows import mix
+from ps.kernels.embedding_rows import mix
 from ps.keyspace import Keyspace, Options
 from ps.optim import optimizer
 from ps.optim.base import Step

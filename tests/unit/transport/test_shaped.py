@@ -14,10 +14,10 @@ import pytest
 from ps.errors import OutboxFull
 from ps.transport import shaped
 from ps.transport.base import Message, Unreachable
-from ps.transport.link_rates import EmulatedHost, EmulatedNics, Topology, reservation_table_path
+from ps.transport.emulated_nics import EmulatedHost, EmulatedNics, Topology, reservation_table_path
 from ps.transport.memory import MemoryNetwork
-from ps.transport.packing import wire_bytes
 from ps.transport.shaped import TURN_S, FlowScheduler, ShapedFlow, ShapedTransport
+from ps.transport.zmq_framing import wire_bytes
 from ps.types import PeerId
 
 RATE = 1e6  # bytes per second

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ps.checkpoint.series import shard_file, worker_file
+from ps.checkpoint.numbered_checkpoints import shard_file, worker_file
 from ps.config.every import CheckpointInterval
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
 from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten

@@ -13,7 +13,7 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
-from ps.compression.codecs import RAW, Frame
+from ps.compression.slice_codecs import RAW, Frame
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.record.reader import Recording

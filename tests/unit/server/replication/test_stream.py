@@ -14,7 +14,7 @@ from ps.errors import FrameError
 from ps.messages import AssignFollower, ReplicationAck, ReplicationEntry, SyncRequest
 from ps.server.build import build_follower
 from ps.server.replication.stream import ReplicationReceiver, decode_stream_message, encode_stream_message
-from ps.sim.loop import JOB, Simulator
+from ps.sim.simulator import JOB, Simulator
 from ps.transport.base import Message
 from ps.types import PeerId
 

@@ -8,7 +8,7 @@ import pytest
 from ps.buffers import Pool
 from ps.compression import Codec, compressor
 from ps.compression.base import Memory
-from ps.compression.codecs import RAW, Codecs, Frame
+from ps.compression.slice_codecs import RAW, Codecs, Frame
 from ps.keyspace import Options, Slice
 from ps.server.storage.pull_deltas import PullView
 from ps.types import Float32

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.compression.codecs import RAW, Frame
+from ps.compression.slice_codecs import RAW, Frame
 from ps.keyspace import Options, Slice
 from ps.optim import optimizer
 from ps.server.core.ledger import Ledger

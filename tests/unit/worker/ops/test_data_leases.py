@@ -10,7 +10,7 @@ import pytest
 from ps.consistency import consistency
 from ps.messages import LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import WorkerId
-from ps.worker.io.reports import REPORT_S
+from ps.worker.io.progress_reports import REPORT_S
 from ps.worker.ops.data_leases import DatasetLeases
 
 
