@@ -144,8 +144,8 @@ def test_unwritable_tuning_result_stops_sweep(tmp_path: Path) -> None:
     write_sweep(tmp_path, TOML, tuned, {"e": {"lr": 0.3}})
     (tmp_path / "sweep" / f"{TUNED_SETTINGS_FILE}.part").mkdir()
     sweep = make_sweep(tmp_path, TOML)
-    assert not sweep.run() and sweep_scheduler.io_failed
-    assert isinstance(sweep.view, RecordingView) and sweep_scheduler.view.lines[-1].startswith(
+    assert not sweep.run() and sweep.io_failed
+    assert isinstance(sweep.view, RecordingView) and sweep.view.lines[-1].startswith(
         "Sweep stopped: [Errno 21] Is a directory"
     )
 

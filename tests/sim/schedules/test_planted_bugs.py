@@ -130,9 +130,8 @@ def test_planted_bug_is_detected_by_expected_check(name: str, monkeypatch: pytes
 def test_shrunk_schedule_fails_the_same_check(monkeypatch: pytest.MonkeyPatch) -> None:
     planted = BUGS["double apply"]
     monkeypatch.setattr(planted.target, planted.method, planted.bug)
-    monkeypatch.setattr(
-        fault_injection, "EVENTS_MAX", 5000
-    )  # in some schedules, this bug causes endless retransmission
+    # in some schedules, this bug causes endless retransmission
+    monkeypatch.setattr(fault_injection, "EVENTS_MAX", 5000)
     report = first_failure(planted, faults_min=5)
     assert report is not None
     long = report.schedule

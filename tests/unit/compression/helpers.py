@@ -30,6 +30,7 @@ SPECS = (
     "powersgd",
     "powersgd:rank=4",
 )
+# modules that use the tile size constant
 TILED_MODULES = (
     half_precision,
     quantization_groups,
@@ -37,7 +38,7 @@ TILED_MODULES = (
     quantize,
     sparse,
     threshold,
-)  # modules that use the tile size constant
+)
 
 
 def make_codec(spec: str) -> Codec:
