@@ -59,7 +59,9 @@ class CheckpointRow:
 
 @report_errors("checkpoints")
 def checkpoints(
-    url: str = typer.Argument(..., metavar="URL", help="Checkpoint directory or URL.", show_default=False),
+    url: str = typer.Argument(
+        ..., metavar="URL", help="Directory or URL of a run's checkpoints (its --checkpoint-dir).", show_default=False
+    ),
     check: bool = typer.Option(False, "--check", help="Verify checksums in addition to file sizes. Reads all data."),
     export: str | None = typer.Option(
         None,

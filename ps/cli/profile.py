@@ -57,7 +57,9 @@ def format_profile(measured: Measured) -> str:
 
 def add_to(app: typer.Typer) -> None:
     """Register the `profile` command. Arguments after SCRIPT are passed to the script."""
-    out = typer.Option(DEFAULT_OUTPUT, "--out", "-o", metavar="FILE", help="Output file for the profile.")
+    out = typer.Option(
+        DEFAULT_OUTPUT, "--out", "-o", metavar="FILE", help="JSON file to write the measured per-step costs to."
+    )
     parameters = [
         make_parameter("out", str, out),
         *(option for option in config_options() if option.name not in FIXED_OPTIONS),

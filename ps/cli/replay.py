@@ -45,7 +45,9 @@ def option(metavar: str, help: str) -> Any:
 
 @report_errors("replay")
 def replay(
-    folder: str = typer.Argument(..., metavar="DIR", help="Directory of the recording.", show_default=False),
+    folder: str = typer.Argument(
+        ..., metavar="DIR", help="Directory of server updates written by `psctl run --record`.", show_default=False
+    ),
     optimizer: str = option("SPEC", "Override the server-side optimizer, for example with adam:lr=0.001."),
     lr: float = option("X", "Override the base learning rate. The schedule and 1/(live workers) scaling still apply."),
     schedule: str = option("SPEC", "Override the learning-rate schedule."),

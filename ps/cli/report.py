@@ -13,7 +13,9 @@ from ps.experiments.results import read_results
 
 @report_errors("report")
 def report(
-    folder: str = typer.Argument(..., metavar="DIR", help="Results directory of psctl sweep.", show_default=False),
+    folder: str = typer.Argument(
+        ..., metavar="DIR", help="Directory of per-run metrics written by psctl sweep.", show_default=False
+    ),
     out: str = typer.Option(None, metavar="FOLDER", help="Output directory. [default: DIR/report]", show_default=False),
 ) -> int:
     """Generate a report from the results of a sweep.

@@ -17,12 +17,14 @@ from ps.predict.simulate import CLOCKS, check_workers, predict_experiment, predi
 
 OUT_HELP = f"Results directory, or CSV file with --profile. [default: {FOLDER}/NAME-virtual, or NAME-predicted.csv]"
 PROFILE_HELP = "Simulate timing only, using this output of psctl profile. Repeat for each codec in the experiment."
-CLOCKS_HELP = "Number of clocks to simulate per worker with --profile."
+CLOCKS_HELP = "Number of clocks (training steps) to simulate per worker with --profile."
 
 
 @report_errors("simulate")
 def simulate(
-    file: Path = typer.Argument(..., metavar="FILE", help="An experiment file (TOML).", show_default=False),
+    file: Path = typer.Argument(
+        ..., metavar="FILE", help="TOML file that lists the training configurations to compare.", show_default=False
+    ),
     profile: list[Path] = typer.Option([], metavar="FILE", help=PROFILE_HELP, show_default=False),
     clocks: int = typer.Option(CLOCKS, metavar="N", min=1, help=CLOCKS_HELP),
     out: Path | None = typer.Option(None, "--out", "-o", metavar="PATH", help=OUT_HELP, show_default=False),
@@ -33,7 +35,7 @@ def simulate(
     Works like psctl sweep, but always uses virtual time, regardless of the file's `world` key. View the results with
     psctl report DIR.
 
-    With --profile, no training is done. Instead, the time per clock of each arm is predicted, for any number of
+    With --profile, no training is done. Instead, the step time of each configuration is predicted, for any number of
     workers.
     """
     if not profile:

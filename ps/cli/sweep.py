@@ -22,18 +22,20 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 
-OUT_HELP = f"Results directory. [default: {FOLDER}/NAME]"
-ONLY_HELP = "Run only the experiment arms whose names match this glob, such as '*onebit*'."
-JOBS_HELP = "Number of cells to run in parallel. [default: one per core in virtual time, otherwise 1]"
+OUT_HELP = f"Directory for each run's metrics and logs. [default: {FOLDER}/NAME]"
+ONLY_HELP = "Run only the configurations (arms) whose names match this glob, such as '*onebit*'."
+JOBS_HELP = "Number of training runs to execute in parallel. [default: one per core in virtual time, otherwise 1]"
 
 
 @report_errors("sweep")
 def sweep(
-    file: Path | None = typer.Argument(None, metavar="FILE", help="An experiment file (TOML).", show_default=False),
+    file: Path | None = typer.Argument(
+        None, metavar="FILE", help="TOML file that lists the training configurations to compare.", show_default=False
+    ),
     out: Path | None = typer.Option(None, metavar="DIR", help=OUT_HELP, show_default=False),
     jobs: int | None = typer.Option(None, metavar="N", min=1, help=JOBS_HELP, show_default=False),
     only: str = typer.Option("*", metavar="PATTERN", help=ONLY_HELP),
-    check: bool = typer.Option(False, "--check", help="Validate the file and count its cells without running them."),
+    check: bool = typer.Option(False, "--check", help="Validate the file and count its runs without starting them."),
     print_schema: bool = typer.Option(False, "--schema", help="Print the JSON Schema of experiment files."),
 ) -> int:
     """Run all configurations of an experiment file.

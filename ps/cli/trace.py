@@ -12,8 +12,8 @@ from ps.experiments.tables import markdown
 from ps.experiments.trace_export import chrome_trace, latency_table, read_peers
 from ps.strict_json import json_text
 
-DIR_HELP = "Log directory of a run (ps-logs/...) or of a sweep cell (cells/ID)."
-OUT_HELP = "Output file, to open in ui.perfetto.dev or chrome://tracing."
+DIR_HELP = "Log directory with the timing spans of a traced run: ps-logs/..., or cells/ID in a sweep."
+OUT_HELP = "Timeline file to write, to open in ui.perfetto.dev or chrome://tracing."
 
 
 @report_errors("trace")

@@ -26,7 +26,7 @@ class Replica(Protocol):
 
 
 class RefreshMixin(TrainingMixin):
-    """Client methods that bring replicas up to date where they may lag behind the servers."""
+    """Client methods that load the servers' values into this worker's PyTorch or JAX models (its replicas)."""
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
@@ -34,7 +34,10 @@ class RefreshMixin(TrainingMixin):
         self._refreshed_at: dict[str, int] = {}  # name -> clock of the last refresh
 
     def _refresh(self, timeout_s: float) -> None:
-        """Make this clock's pulls fresh and exact, and refresh the replicas. Unsent local steps are kept."""
+        """Make this clock's pulls fresh and uncompressed, and load them into the models.
+
+        Unsent local steps are kept.
+        """
         worker, session = self._worker, self._worker.session
         if not worker.has_ticked:
             # A resumed script repeats its start-up barriers, which must not change the values that it continues from.
@@ -50,7 +53,7 @@ class RefreshMixin(TrainingMixin):
             self._refreshed_at |= dict.fromkeys(names, self.clock)
 
     def _end_training(self, timeout_s: float) -> bool:
-        """Send everything that this worker still holds back. Return whether that ended a round early."""
+        """Send this worker's unsent updates. Return whether that ended a round of local steps early."""
         self._finish_pull()
         self._finish_state(is_final=True)
         is_mid_round = bool(self._worker.arrays.accumulators)

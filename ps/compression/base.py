@@ -115,7 +115,7 @@ class Codec(ABC):
             kernels.divide(out_N, total, out_N)
 
     def move(self, w_N: Float32, view_N: Float32, memory: Memory, frame: UInt8, pool: Pool) -> int | None:
-        """Compress a pull: encode w - view without a residual, and add the decoded difference to the view.
+        """Compress a pull: encode the server's values minus the worker's, and add the decoded result to the latter.
 
         Args:
             w_N: The server's current values.

@@ -106,7 +106,7 @@ def shared_buffer(factors: Factors) -> Float32:
 
 
 def make_broadcast_tag(incarnation: int) -> int:
-    """Return the broadcast tag of a worker incarnation. It is nonzero, and consecutive incarnations differ."""
+    """Return the nonzero tag that marks factors as sent to all workers. It changes when the sender restarts."""
     return 1 + incarnation % 0xFFFF
 
 

@@ -27,25 +27,28 @@ _PREFIX = struct.Struct(HEADER.format + "I")
 
 
 def frame_bytes(rows: int, columns: int, has_residual: bool) -> int:
-    """Return the exact length of a frame."""
+    """Return the exact length in bytes of a frame for a slice of this shape."""
     return _PREFIX.size + kernels.hadamard_bytes(rows * columns, *_layout(rows, columns, has_residual))
 
 
 def encode(codec: Codec, grad_N: Float32, memory: Memory, frame: UInt8) -> int:
-    """Implement `Codec.encode`."""
+    """Write a gradient's rotated signs to `frame`, update the residual and return the frame's length in bytes."""
     body, width, scaled, seed = _start_frame(codec, memory, frame)
     kernels.hadamard_encode(grad_N, memory.residual_N, width, scaled, seed, body)
     return _PREFIX.size + body.size
 
 
 def move(codec: Codec, w_N: Float32, view_N: Float32, memory: Memory, frame: UInt8) -> int | None:
-    """Implement `Codec.move`."""
+    """Encode the server's values minus the worker's (`view_N`), and add the decoded difference to `view_N`.
+
+    Returns the frame's length in bytes, or None if the difference is not finite.
+    """
     body, width, _, seed = _start_frame(codec, memory, frame)
     return _PREFIX.size + body.size if kernels.hadamard_move(w_N, view_N, width, seed, body) else None
 
 
 def check(codec: Codec, frame: UInt8, rows: int, columns: int) -> None:
-    """Implement `Codec.check`."""
+    """Raise FrameError unless the frame's header, length and block scales are valid for a slice of this shape."""
     flags, _ = check_prefix(codec, frame, rows * columns)
     width, scaled = _layout(rows, columns, bool(flags & SCALED))
     check_header(codec, frame, rows * columns, frame_bytes(rows, columns, scaled), ROTATED | SCALED * scaled, width)
@@ -54,7 +57,7 @@ def check(codec: Codec, frame: UInt8, rows: int, columns: int) -> None:
 
 
 def unpack(frame: UInt8) -> tuple[UInt8, int, bool, int]:
-    """Return the kernel arguments of a validated frame: body, width, scaled and seed."""
+    """Return a validated frame's body, its row width, whether it has column scales, and its rotation seed."""
     _, _, flags, width, _, seed = _PREFIX.unpack_from(frame.data)
     return frame[_PREFIX.size :], width, bool(flags & SCALED), seed
 
@@ -62,7 +65,8 @@ def unpack(frame: UInt8) -> tuple[UInt8, int, bool, int]:
 def _layout(rows: int, columns: int, has_residual: bool) -> tuple[int, bool]:
     """Return the row width and whether columns are scaled.
 
-    Pulls have no residual and no column scales: only then does every frame shrink the error of the view.
+    Pulls have no residual and use no column scales. Only without column scales is every frame certain to move the
+    worker's values closer to the server's.
     """
     return (columns, has_residual) if rows >= ROWS_MIN and columns >= COLUMNS_MIN else (VECTOR_WIDTH, False)
 

@@ -23,7 +23,7 @@ from ps.types import Float, Int64, UInt8
 
 
 def find_partial(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
-    """Find the bundles that `names` covers only partly, and return slice id -> positions of the named members."""
+    """Find the shared slices that `names` covers only partly; return slice id -> positions of the named parameters."""
     names = list(names)
     counts = Counter(keyspace.slices_of[name].start for name in names)
     partial_ids = {slice_id for slice_id, count in counts.items() if count < len(keyspace.slices[slice_id].pieces)}
@@ -38,7 +38,7 @@ def find_partial(keyspace: Keyspace, names: Iterable[str]) -> dict[int, Int64]:
 
 
 def element_indices(item: Slice, positions: Int64) -> Int64:
-    """Return the indices within the slice of the given members' elements, in order."""
+    """Return the element indices, in order, of the parameters at positions `members` in a shared slice."""
     pieces = [item.pieces[position] for position in positions.tolist()]
     offset_K, size_K = np.array([(piece.offset, piece.stop) for piece in pieces], np.int64).reshape(-1, 2).T
     last_K = np.cumsum(size_K)
@@ -50,14 +50,14 @@ def element_indices(item: Slice, positions: Int64) -> Int64:
 
 
 def encode(item: Slice, positions: Int64, values: Float, weights: Float) -> UInt8:
-    """Encode the values of the given members, with each member's weight (its number of examples)."""
+    """Encode values for some of the parameters sharing a slice, each with its weight (its number of examples)."""
     bits_M = np.zeros(len(item.pieces), np.bool_)
     bits_M[positions] = True
     return np.concatenate((values.view(np.uint8), weights.astype(item.dtype).view(np.uint8), np.packbits(bits_M)))
 
 
 def decode(item: Slice, frame: UInt8) -> tuple[Int64, Float, Float]:
-    """Return the member positions, values and weights of a frame that has passed `check`."""
+    """Return the parameter positions, values and weights of a frame that has passed `check`."""
     bitmap_bytes = -(-len(item.pieces) // 8)
     positions = np.flatnonzero(np.unpackbits(frame[-bitmap_bytes:], count=len(item.pieces)))
     numbers = frame[:-bitmap_bytes].view(item.dtype)
@@ -66,7 +66,7 @@ def decode(item: Slice, frame: UInt8) -> tuple[Int64, Float, Float]:
 
 
 def check(item: Slice, frame: UInt8) -> None:
-    """Raise FrameError unless `frame` is a valid partial push to this bundle."""
+    """Raise FrameError unless `frame` is a valid push for some of the parameters sharing this slice."""
     members = len(item.pieces)
     if members < 2:
         _reject("members", "a slice of several parameters", members)
@@ -93,7 +93,7 @@ def _reject(field: str, expected: object, got: object) -> NoReturn:
 
 
 def mean(item: Slice, weight_CM: Float, grads: Sequence[Float], adds: bool, out_N: Float) -> Int64 | None:
-    """Compute each member's weighted mean gradient over the pushes that include it.
+    """Compute each parameter's weighted mean gradient over the pushes that include it.
 
     The result is bitwise what the member would get in a slice of its own, or zero if no push includes it.
 

@@ -14,7 +14,7 @@ ELIGIBILITY_HINT = "it applies only to trainable float32 parameters with at leas
 def describe_compression(
     slices: Sequence[Slice], codecs: Codecs, workers: int, shared: bool, is_first: bool = True
 ) -> str:
-    """Describe the push size, pull size and extra memory of one registration, or return "" if there is no compression.
+    """Describe the push size, pull size and extra memory of these parameters, or return "" if there is no compression.
 
     Args:
         slices: The newly registered slices.

@@ -160,7 +160,7 @@ def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, S
 def _restore_registration(
     config: RunConfig, saved: RequestedParameters, resolved: tuple[Spec, ...], decision: Decision
 ) -> tuple[RequestedParameters, tuple[Spec, ...], Decision]:
-    """Return a saved registration. Its codecs are fixed, except that the run may add `rotate=false` to `onebit`."""
+    """Return a saved `register` call. Its codecs are fixed, but the run may add `rotate=false` to `onebit`."""
     specs = tuple(
         unrotated_parameter(spec, config.apply_rules(spec.name, spec.to_parameter().options)) for spec in saved.specs
     )
@@ -224,7 +224,7 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
 
 
 def _describe_registration(registration: RegistrationState) -> Mapping[str, Any]:
-    """Describe a registration for the manifest.
+    """Describe one `register` call for the checkpoint manifest.
 
     The stored key `asked` holds the requested specs if they differ from the final ones.
     """

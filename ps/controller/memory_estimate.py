@@ -97,7 +97,7 @@ def estimate_memory(config: RunConfig, slices: Sequence[Slice], shard_S: Sequenc
 
 
 def _server_bytes(config: RunConfig, optimizer: Optimizer, codecs: Codecs, item: Slice, is_synchronous: bool) -> int:
-    """Return a slice's server memory: weights, optimizer state, pushes of the open round, and views."""
+    """Return a slice's server memory: weights, optimizer state, pushes of the open round, and copies for pulls."""
     if not item.trainable:
         return item.nbytes
     n, workers = item.nbytes, config.workers
@@ -108,7 +108,7 @@ def _server_bytes(config: RunConfig, optimizer: Optimizer, codecs: Codecs, item:
 
 
 def _worker_bytes(config: RunConfig, cadence: Cadence, codecs: Codecs, item: Slice) -> int:
-    """Return a slice's worker memory: unacknowledged pushes, cache, accumulators, residuals and views."""
+    """Return a slice's worker memory: unacknowledged pushes, cache, accumulators, residuals and decoded pulls."""
     if not item.trainable:
         return 0
     codec = codecs.push_codec(item)

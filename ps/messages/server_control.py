@@ -179,7 +179,7 @@ class CheckpointCut:
 @message(74)
 @frozen
 class CutMissed:
-    """Shard -> controller: a checkpoint cut arrived too late, because a slice had already advanced past it."""
+    """Shard -> controller: a checkpoint request came too late, because a slice had passed the requested clock."""
 
     shard: Number
     cut: Number

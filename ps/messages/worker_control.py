@@ -77,7 +77,7 @@ class Register:
 @message(43)
 @frozen
 class RegisterReply:
-    """Controller -> worker: the shard assigned to each slice of a registration.
+    """Controller -> worker: the shard assigned to each slice of the newly registered parameters.
 
     If `initialize` is set, this worker must send the initial values to the servers and report `RegistrationReady`. It
     then receives a second reply, together with all other workers.
@@ -96,7 +96,7 @@ class RegisterReply:
 @message(59)
 @frozen
 class RegistrationReady:
-    """Worker -> controller: the servers have the initial values for this registration."""
+    """Worker -> controller: the servers have the initial values for the parameters of one `register` call."""
 
     worker: RankField
     incarnation: Number
@@ -106,7 +106,7 @@ class RegistrationReady:
 @message(68)
 @frozen
 class RegistrationPoll:
-    """Worker -> controller: a status request for a pending registration. The `Waiting` reply names the blocker."""
+    """Worker -> controller: ask what blocks a pending `register` call. The `Waiting` reply names the worker."""
 
     worker: RankField
     incarnation: Number
@@ -224,7 +224,7 @@ class LeaseRequest:
 @message(66)
 @frozen
 class LeaseGranted:
-    """Controller -> worker: a lease on positions [start, stop) of one epoch, empty once the data is exhausted.
+    """Controller -> worker: a lease on examples [start, stop) of one epoch, empty once the data is exhausted.
 
     Attributes:
         floor: All positions below this one are complete.

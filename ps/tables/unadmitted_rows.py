@@ -27,7 +27,7 @@ _READ_OVERHEAD_BYTES = 256
 
 
 def has_placeholders(table: Parameter) -> bool:
-    """Return whether an unadmitted id reads as something other than its initial value."""
+    """Return whether an id pushed too rarely to have a row reads as something other than its initial value."""
     return table.admit > 1 and not isinstance(build_initializer(table.first), Zeros)
 
 

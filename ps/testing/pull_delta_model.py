@@ -13,7 +13,7 @@ from ps.types import Array
 
 
 class ViewModel:
-    """The expected worker views, derived only from each version's values and never from reported view versions."""
+    """The values that workers should hold after compressed pulls (views), derived only from the servers' values."""
 
     def __init__(
         self, codecs: Codecs, keyspace: Keyspace, shared: bool, history: Mapping[int, Mapping[int, Array]]
@@ -28,11 +28,11 @@ class ViewModel:
         return self.codecs.pull_codec(self.keyspace.slices[slice_id])
 
     def start(self, slice_id: int, version: int) -> None:
-        """Start a slice's view from its initial values."""
+        """Record a slice's initial values as those that workers start from."""
         self.by_version[slice_id] = {version: self.history[slice_id][version]}
 
     def commit(self, slice_id: int, version: int, clock: int) -> None:
-        """Record the view for a version just added to the history, advancing it by one frame if it is shared."""
+        """Record the values that workers should hold at a new version, compressed if they all get the same frames."""
         codec, values = self.codec(slice_id), self.history[slice_id][version]
         if codec is not None and self.shared and clock > codec.warmup:
             values = self._advance(codec, -1, slice_id, self.by_version[slice_id][version - 1], values)
@@ -67,7 +67,7 @@ class ViewModel:
         return self.held[worker, slice_id]
 
     def _advance(self, codec: Codec, worker: int, slice_id: int, view: Array, values: Array) -> Array:
-        """Return the view after applying one encoded frame of its difference to `values`."""
+        """Return a worker's values after one compressed pull of their difference to `values`."""
         item = self.keyspace.slices[slice_id]
         with np.errstate(all="ignore"):
             if not np.isfinite(values - view).all():

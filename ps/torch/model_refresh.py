@@ -37,7 +37,7 @@ class TorchReplica:
         self._refreshed = list(values)
 
     def barrier(self, names: set[str], timeout: float | None) -> list[str]:
-        """Run a barrier that refreshes `names` even if they are shared, and return those that need a broadcast."""
+        """Run a barrier that refreshes `names` even in a process group, and return those to broadcast to that group."""
         shared, self.shared, self._refreshed = self.shared, self.shared - names, []
         try:
             self._client.barrier(timeout=timeout)

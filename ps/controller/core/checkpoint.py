@@ -178,7 +178,7 @@ class CheckpointCoordinator:
         return {rank: _round_up(latest[rank // self._stages] + self._lead_clocks, step) for rank in clocks}
 
     def _next_cut(self, clock: int) -> int:
-        """Return the earliest cut at or after `clock`: the first exchange at or after the end of an interval."""
+        """Return the earliest checkpoint clock from `clock` on: the first server exchange once an interval ends."""
         previous_exchange = _round_up(clock, self._exchange_period) - self._exchange_period
         return _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), self._exchange_period)
 
@@ -203,7 +203,7 @@ class CheckpointCoordinator:
             self._announce_cut([attempt.clocks.get(other, 0) for other in range(max(attempt.clocks) + 1)])
 
     def on_cut_missed(self, cut: int, now: float) -> None:
-        """Retry further ahead, because a shard has already passed the cut or has received new slices."""
+        """Retry the checkpoint at a later clock, because a shard has passed the requested one or has new slices."""
         self._now = now
         if self._attempt is not None and cut == self._attempt.cut:
             self._lead_clocks *= 2

@@ -17,7 +17,7 @@ CLOCK_LEAD_MAX = 1 << 20  # clocks that a request may be ahead of the worker's l
 
 @dataclass(slots=True)
 class LeasedDataset:
-    """The lease state of one dataset. Positions that are neither free nor held are done."""
+    """The controller's record of which examples of a dataset are free or leased to a worker. The rest are done."""
 
     name: str
     examples: int
@@ -42,7 +42,7 @@ class LeasedDataset:
 
     @property
     def floor(self) -> int:
-        """The lowest position that is not done."""
+        """The position of the first unfinished example, counted across all epochs."""
         starts = [spans[0][0] for spans in (self.free, *self.held.values()) if spans]
         return min(starts, default=self.examples * self.epochs)
 

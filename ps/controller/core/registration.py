@@ -34,12 +34,12 @@ class RegistrationState:
 
     @property
     def arrived(self) -> set[int]:
-        """The ranks that have made this registration, whether or not their requests agree."""
+        """The ranks that have made this `register` call, whether or not their parameters agree."""
         return self.votes.voters | self.non_owners
 
 
 class ParameterRegistry:
-    """All parameter registrations of a job, and the resulting placement of slices.
+    """The controller's record of a job's `register` calls (registrations), and the resulting placement of slices.
 
     Args:
         choose_codecs: Assigns codecs to parameters if the run uses `compression=auto`.
@@ -80,7 +80,7 @@ class ParameterRegistry:
             self.registrations[-1].ready = self.registrations[-1].is_resumed = True
 
     def on_initialized(self, number: int, rank: int) -> None:
-        """Record that the initial values of a registration have reached the shards."""
+        """Record that the initial values of one `register` call's parameters have reached the shards."""
         if number < len(self.registrations):
             self.registrations[number].ready = True
             self._wait_for(number, rank)
@@ -171,7 +171,7 @@ class ParameterRegistry:
         self._notify_other_stages(number)
 
     def on_placed(self, shard: int, epoch: int) -> None:
-        """Record that a shard has confirmed all registrations up to this placement epoch."""
+        """Record that a shard has created its slices for all `register` calls up to placement number `epoch`."""
         for number in range(self._confirmed[shard], len(self.registrations)):
             registration = self.registrations[number]
             if registration.placement.epoch > epoch:
@@ -196,7 +196,7 @@ class ParameterRegistry:
             self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
 
     def _report_awaited_stage(self, number: int, rank: int) -> None:
-        """Tell a worker which pipeline stage has yet to make this registration.
+        """Tell a worker which pipeline stage has yet to make this `register` call.
 
         Stages register in turn, so the registration number identifies the stage.
         """
@@ -210,12 +210,12 @@ class ParameterRegistry:
             self._fail_uninitialized(number)
 
     def _fail_uninitialized(self, number: int) -> None:
-        """Fail the job, because every worker that could initialize this registration is gone."""
+        """Fail the job, because every worker that could initialize these parameters is gone."""
         stage = number % self._stages
         self._context.stop(f"all workers of pipeline stage {stage} were lost before initializing its parameters", True)
 
     def _wait_for(self, number: int, rank: int) -> None:
-        """Mark a worker as blocked until the registration is initialized."""
+        """Mark a worker as blocked until the shards have these parameters' initial values."""
         registration = self.registrations[number]
         registration.waiting.add(rank)
         self._pending.add(number)
@@ -250,7 +250,7 @@ class ParameterRegistry:
         return next((rank for rank in self._context.members.live if rank not in registration.non_owners), -1)
 
     def _awaited(self, number: int) -> int:
-        """Return the rank that is holding up a registration, or -1."""
+        """Return the rank that is holding up a `register` call, or -1."""
         registration, context = self.registrations[number], self._context
         if not registration.ready:
             return (

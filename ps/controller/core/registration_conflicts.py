@@ -21,7 +21,7 @@ class RequestedParameters(NamedTuple):
 
 
 class RegistrationVotes:
-    """The distinct requests for one registration, and the ranks that made each.
+    """The distinct parameter lists that workers passed to one `register` call, and the ranks that passed each.
 
     The first request is the active one, but a majority can outvote it.
     """

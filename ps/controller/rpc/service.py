@@ -162,7 +162,7 @@ class ControlServer:
         self._in_loop(self._router.request_checkpoint)
 
     def release(self) -> None:
-        """Cancel `hold`, so that servers and readers exit as soon as the job has ended."""
+        """Stop keeping servers and readers alive for the final weights, so that they exit once the job has ended."""
         self._in_loop(self._router.release)
 
     def take_logs(self) -> list[LoggedMetrics]:

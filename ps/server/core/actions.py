@@ -41,7 +41,7 @@ class ReleaseFrames:
 
 @frozen
 class ReleaseUnfinished:
-    """An action that releases a worker's retained frames with sequence numbers above `kept_S` (one limit per slice)."""
+    """An action that frees a worker's pushes to each slice whose sequence numbers exceed its entry in `kept_S`."""
 
     worker: int
     kept_S: list[int]
@@ -90,7 +90,7 @@ class ReplicatePending:
 
 @frozen
 class PruneVersions:
-    """An action that frees the retained versions below `version_S` (one limit per slice), which no worker needs."""
+    """An action that frees each slice's versions older than its entry in `version_S`, which no worker needs."""
 
     version_S: list[int]
 

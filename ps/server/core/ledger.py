@@ -163,7 +163,7 @@ class Ledger:
     # ---- serialization ----
 
     def arrays(self) -> list[Array]:
-        """Export the ledger as arrays for `restore`, except for `rates` and `ahead`."""
+        """Export the ledger as arrays for `restore`, without learning rates and the pushes of unfinished clocks."""
         rows = (self.ids_S, self.version_S, self.steps_S, self.ready_S)
         members = (self.live_W, self.done_W, self.joined_W, self.incarnation_W)
         workers, slices = len(self.live_W), len(self.ids_S)

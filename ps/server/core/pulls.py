@@ -1,4 +1,4 @@
-"""Pull handling: each pull is parked until the gate opens, and large pulls are answered incrementally."""
+"""A shard's pull handling: a pull waits (is parked) until its slices are readable; large ones are answered in parts."""
 
 from __future__ import annotations
 

@@ -23,5 +23,5 @@ class ResumeState:
     lr_changes: list[LrChanged] = field(default_factory=list)
 
     def pushes_ahead(self, slice_ids: set[int]) -> list[tuple[int, int, int]]:
-        """Return the entries of `ahead` that belong to the given slices."""
+        """Return the pushes to these slices that the checkpoint includes although their clock was unfinished."""
         return [push for push in self.ahead if push[0] in slice_ids]

@@ -113,7 +113,7 @@ class SyncCommitter:
             self.blocked.discard(worker)
 
     def _awaited_rows(self, exclude: Collection[int] = ()) -> list[list[int]]:
-        """Return the `done_WS` rows of the workers that rounds wait for. If none is live, departed workers count."""
+        """Return each live worker's count of finished rounds per slice. If none is live, departed workers count."""
         live_W, none_live = self.ledger.live_W, not self.ledger.live
         return [done_S for w, done_S in enumerate(self.done_WS) if (live_W[w] or none_live) and w not in exclude]
 
@@ -131,7 +131,7 @@ class SyncCommitter:
     # ---- clocks -----------------------------------------------------------------------------------------------------
 
     def prefix_S(self, worker: int) -> list[int]:
-        """Return, per slice, the sequence number up to which all the worker's pushes have a result (or GATHERED)."""
+        """Return, per slice, the sequence number up to which the worker's pushes have a result or joined a round."""
         return self.admitted_WS[worker]
 
     def gate_clock_E(self, worker: int, slices: list[int], clock: int) -> list[int]:

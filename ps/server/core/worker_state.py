@@ -1,4 +1,4 @@
-"""Per-worker state that a shard does not replicate: open ticks, parked pulls and the time of last contact."""
+"""A shard's unreplicated state for each worker: unacknowledged ticks, waiting pulls and the time of last contact."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ps.messages import Pull
 
 @dataclass(slots=True)
 class OpenTick:
-    """A tick that is still waiting for push results on some slices."""
+    """A worker's end-of-clock message that this shard has not acknowledged because some of its pushes are pending."""
 
     clock: int
     pending: dict[int, int]  # open slice -> sequence number of the clock's last push
@@ -19,7 +19,7 @@ class OpenTick:
 
 @dataclass(slots=True)
 class ParkedPull:
-    """The unanswered part of a pull that is blocked by the gate."""
+    """The part of a worker's pull that this shard holds back until the worker may read those slices."""
 
     pull: Pull
     pending: dict[int, int]  # slice -> sequence number of the worker's own push that must be processed first

@@ -84,7 +84,7 @@ class Follower:
         self.pending[pending.worker] = pending, frames
 
     def prune_versions(self, version_S: Sequence[int]) -> None:
-        """Free the retained versions below `version_S` (one limit per slice)."""
+        """Free each slice's versions older than its entry in `version_S`."""
         self.values.prune_versions(version_S)
 
     def uncommitted_pushes(self) -> list[tuple[PendingPushes, dict[tuple[int, int, int], Frame]]]:

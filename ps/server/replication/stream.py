@@ -157,7 +157,7 @@ class ReplicationSender:
         )
 
     def prune_versions(self, version_S: Sequence[int]) -> None:
-        """Tell the follower to free the retained versions below `version_S`."""
+        """Tell the follower to free each slice's versions older than its entry in `version_S`."""
         self._send("forget", [list(version_S)], [])
 
     def on_ack(self, position: int) -> None:

@@ -33,20 +33,20 @@ class PullView:
     """The server's copy of the values that workers reconstructed for one slice, and the last frame applied to it."""
 
     def __init__(self, codec: Codec, item: Slice, pool: Pool, values: Buffer) -> None:
-        """Create a view, taking ownership of one reference to `values`."""
+        """Start tracking workers that hold `values`, taking ownership of one reference to that buffer."""
         self.codec, self.pool, self.values = codec, pool, values
         self.memory = Memory(item.rows, item.columns, None)
         self.frame: Buffer | None = None  # None if the last update replaced the view entirely
         self.frame_bytes = 0
 
     def reset(self, values: Buffer) -> None:
-        """Replace the view with `values`, taking ownership of one reference."""
+        """Replace the server's copy of the workers' values with `values`, taking ownership of one reference."""
         self._drop_frame()
         self.values.release()
         self.values = values
 
     def advance(self, w_N: Float) -> None:
-        """Encode the difference to `w_N` as one frame and apply that frame to the view."""
+        """Compress `w_N` minus the workers' values into a frame, and apply it to the server's copy of those values."""
         self._drop_frame()
         if self.values.holders > 1:
             self._copy(self.values.array)
@@ -59,7 +59,7 @@ class PullView:
         self.frame, self.frame_bytes = frame, length
 
     def last_frame(self) -> tuple[int, Array, Buffer]:
-        """Return (codec, payload, backing buffer) of the last update: its frame, or the full view after a reset."""
+        """Return (codec, payload, backing buffer) of the last update: its frame, or all values after a reset."""
         if self.frame is None:
             return RAW, self.values.array, self.values
         return self.codec.ID, self.frame.array[: self.frame_bytes], self.frame
@@ -82,7 +82,7 @@ class PullView:
 
 @dataclass(slots=True)
 class WorkerView:
-    """One worker's view of a slice, with the details of the last reply so that a retried pull gets the same one."""
+    """The server's copy of one worker's values of a slice, with the last reply's details for a retried pull."""
 
     view: PullView
     view_version: int
@@ -92,7 +92,7 @@ class WorkerView:
 
 
 class WorkerViews:
-    """The views used by asynchronous consistency models: one per worker and slice."""
+    """The server's copies of the values that each worker holds, for compressed pulls under asynchronous models."""
 
     def __init__(self, codecs: Codecs, pool: Pool) -> None:
         self.codecs, self.pool = codecs, pool
@@ -102,7 +102,9 @@ class WorkerViews:
         self, to: PeerId, id: int, index: int, item: Slice, current: Buffer, clock: int, view_version: int,
         version: int, min_clock: int,
     ) -> SliceReply:  # fmt: skip
-        """Advance a worker's view of a slice and return the reply to its pull `id`, made at `clock`."""
+        """Return the reply to a worker's pull `id`, made at `clock`, and apply it to the copy of that worker's
+        values.
+        """
         codec = self.codecs.pull_codec(item)
         assert codec is not None
         worker_views = self.views.setdefault(to, {})
@@ -126,6 +128,6 @@ class WorkerViews:
         return *entry.view.last_frame(), entry.view_version, entry.version, entry.min_clock
 
     def remove_worker(self, worker: PeerId) -> None:
-        """Release all views of a departed worker."""
+        """Free the server's copies of a departed worker's values."""
         for entry in self.views.pop(worker, {}).values():
             entry.view.release()

@@ -1,4 +1,4 @@
-"""Parameter groups: updating the members of one slice with different optimizers, learning rates or step counts."""
+"""Server-side updates of the parameters sharing a slice (its members) with different optimizers, rates or steps."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ps.types import Float, Int64
 
 
 class MemberGroup(NamedTuple):
-    """Members of a slice that are updated together. `indices` selects their elements; None means the whole slice."""
+    """Parameters of a slice that are updated together. `indices` selects their elements; None means all."""
 
     indices: Int64 | None
     rule: OptimizerOverride | None  # None means the run's optimizer
@@ -36,7 +36,7 @@ class AppliedStep(NamedTuple):
 
 
 class OwnerState:
-    """A slice's step counts and state arrays for one of the training script's optimizers. M: members of the slice."""
+    """A slice's step counts and state arrays for one of the training script's optimizers. M: its parameters."""
 
     def __init__(self, steps_M: list[int]) -> None:
         self.steps_M = steps_M  # steps of each member
@@ -44,7 +44,7 @@ class OwnerState:
 
 
 class SliceParamGroups:
-    """The optimizer overrides for the members of one slice, and the state of each optimizer involved.
+    """The optimizer overrides for the parameters sharing one slice, and the state of each optimizer involved.
 
     M: members, the parameters packed into the slice. An owner is the index of an optimizer in the training script.
     `default` and `default_state` are the run's optimizer and its state arrays.
@@ -59,7 +59,7 @@ class SliceParamGroups:
     def set_override(
         self, members: Int64, rule: OptimizerOverride, default: Optimizer, default_state: Sequence[Float]
     ) -> None:
-        """Assign an optimizer override to the given members, resetting their state if it is incompatible."""
+        """Assign an optimizer override to some of the slice's parameters, resetting their state if incompatible."""
         owner_state = self._states.setdefault(rule.owner, OwnerState([0] * len(self.rule_M)))
         to_reset = [member for member in members.tolist() if self._needs_reset(self.rule_M[member], rule, default)]
         if to_reset:
@@ -72,7 +72,7 @@ class SliceParamGroups:
             self.rule_M[member] = rule
 
     def _needs_reset(self, previous: OptimizerOverride | None, rule: OptimizerOverride, default: Optimizer) -> bool:
-        """Return whether a member's existing optimizer state is unusable under the new override."""
+        """Return whether a parameter's existing optimizer state is unusable under the new override."""
         if previous is None:
             return rule.owner == 0 and (not self._slice.trainable or rule.optimizer.state != default.state)
         return rule.owner == previous.owner and rule.optimizer.state != previous.optimizer.state
@@ -87,7 +87,7 @@ class SliceParamGroups:
         members: Int64 | None,
         step: Step,
     ) -> None:
-        """Update the given members (None means all) as if each had its own slice. Other members are unchanged.
+        """Update the given parameters (None means all) as if each had its own slice. The others are unchanged.
 
         `step` carries the run's learning rate, which each override rescales.
         """
@@ -98,7 +98,7 @@ class SliceParamGroups:
             self._update_group(group, default, default_state, w_N, grad_N, out_N, step)
 
     def _advance_groups(self, members: Sequence[int]) -> list[MemberGroup]:
-        """Advance the members' step counts and group them by override and step count."""
+        """Advance these parameters' step counts and group them by override and step count."""
         grouped: dict[tuple[OptimizerOverride | None, int], list[int]] = {}
         for member in members:
             rule = self.rule_M[member]
@@ -146,7 +146,7 @@ class SliceParamGroups:
         return rule.optimizer, replace(group_step, lr=step.lr / default.lr * rule.lr, weight_decay=decay)
 
     def last_step(self, default: Optimizer, default_state: Sequence[Float], step: Step) -> AppliedStep:
-        """Describe the last update of a single-member slice. `step` carries the run's learning rate."""
+        """Describe the last update of a slice with one parameter. `step` carries the run's learning rate."""
         rule, owner = self.rule_M[0], _owner(self.rule_M[0])
         optimizer, group_step = self._resolve(MemberGroup(None, rule, self._states[owner].steps_M[0]), default, step)
         state = self._state_of(optimizer, owner, default, default_state)
@@ -155,7 +155,7 @@ class SliceParamGroups:
     def _state_of(
         self, optimizer: Optimizer, owner: int, default: Optimizer, default_state: Sequence[Float]
     ) -> list[Float]:
-        """Return an owner's optimizer state arrays for the slice, allocating any that are missing."""
+        """Return the slice's state arrays for the script's optimizer number `owner`, allocating any missing ones."""
         if owner == 0 and self._slice.trainable and optimizer.state == default.state:
             return list(default_state)
         arrays = self._states[owner].state

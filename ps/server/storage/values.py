@@ -182,7 +182,7 @@ class ParameterStore:
         return self.view[index] is None and not self.optimizer.needs_base
 
     def _describe_step(self, commit: Commit) -> AppliedStep:
-        """Describe how the most recent commit updated a single-member slice."""
+        """Describe how the most recent commit updated a slice that holds a single parameter."""
         index, step = commit.slice, self._hyperparameters(commit)
         if index in self.param_groups:
             return self.param_groups[index].last_step(self.optimizer, self.state[index], step)
@@ -230,7 +230,7 @@ class ParameterStore:
         return partial_bundles.mean(item, weight_CM, grads, takes_sum, out_N)
 
     def _densify(self, item: Slice, frame: Frame, weight: float, weight_M: Float) -> Float:
-        """Decode a frame into a full-length gradient, and write each bundle member's weight to `weight_M`."""
+        """Decode a frame into a full-length gradient, and write each parameter's push weight to `weight_M`."""
         weight_M[:] = weight
         if frame.codec == RAW:
             return frame.data
@@ -344,7 +344,7 @@ class ParameterStore:
         self.base[worker, index] = self.current[index].hold()
 
     def prune_versions(self, version_S: Sequence[int]) -> None:
-        """Free the retained versions below `version_S` (one limit per slice)."""
+        """Free each slice's versions older than its entry in `version_S`."""
         for retained, version in zip(self.retained, version_S, strict=True):
             for old in [v for v in retained if v < version]:
                 retained.pop(old).release()

@@ -168,7 +168,7 @@ class WorkerProgress:
         self.clock = Clock(self.clock - self.clock % stretch + stretch - 1)
 
     def matches_views(self, message: PullReply) -> bool:
-        """Return whether every frame of a pull reply applies to the view version that this worker holds."""
+        """Return whether each compressed difference in a pull reply is relative to the values this worker holds."""
         return not message.codec_K or all(
             codec == RAW or self.view_version_S[slice_id] + (codec != UNCHANGED) == mark
             for slice_id, codec, mark in zip(message.slice_E, message.codec_K, message.mark_K, strict=True)
@@ -178,14 +178,14 @@ class WorkerProgress:
 
     @property
     def is_repeating_clock(self) -> bool:
-        """Whether an earlier incarnation partly completed this clock, so that some of its pushes will be skipped."""
+        """Whether this worker partly completed this clock before it restarted, so some pushes will be skipped."""
         has_applied_pushes = any(
             count > 0 and clock >= self.clock for (_, clock), count in self.already_applied.items()
         )
         return has_applied_pushes or any(clock > self.clock for clock in self.finished_S)
 
     def _is_repeated(self, slice_id: int) -> bool:
-        """Return whether an earlier incarnation already made this push to the slice, and count that push as matched."""
+        """Return whether this worker made this push to the slice before it restarted, and count it as matched."""
         repeated = self.already_applied[slice_id, self.clock] > 0
         if repeated:
             self.already_applied[slice_id, self.clock] -= 1

@@ -11,9 +11,9 @@ from ps.types import Float, Int64
 
 
 class GradientAccumulator:
-    """The weighted gradient sum of one slice, and the total weight of each of its M member parameters.
+    """The weighted gradient sum of one slice, and the total weight of each of the M parameters that share it.
 
-    Weights are averaged over the clocks in which a member was pushed, so pushing parameters together or one at a time
+    Weights are averaged over the clocks in which a parameter was pushed, so pushing parameters together or separately
     gives the same result.
     """
 
@@ -25,7 +25,7 @@ class GradientAccumulator:
         self._last_M = np.full(members, -1)  # clock of the last push
 
     def add_weight(self, clock: int, weight: float, members: Int64 | None) -> None:
-        """Record the weight of a push in `clock` for the given bundle members, or for all if None."""
+        """Record the weight of a push in `clock` for the slice's parameters at positions `members` (None for all)."""
         selection = slice(None) if members is None else members
         before_M = self._weight_M[selection]
         after_M = before_M + weight
@@ -44,7 +44,7 @@ class GradientAccumulator:
 
     @property
     def weight_M(self) -> Float:
-        """The mean weight per clock of each member, or 0 if it was not pushed.
+        """The mean weight per clock of each parameter in the slice, or 0 if it was not pushed.
 
         It is exact when all weights are equal.
         """
@@ -52,7 +52,7 @@ class GradientAccumulator:
         return weight_M
 
     def mean(self, out_N: Float) -> None:
-        """Write each member's gradient sum divided by its mean weight to `out_N`, or zeros if it was not pushed."""
+        """Write each parameter's gradient sum divided by its mean weight to `out_N`, or zeros if it was not pushed."""
         assert self.total_N is not None
         weight_M = self.weight_M
         kernels.divide(self.total_N, weight_M.max(), out_N)

@@ -182,7 +182,10 @@ class WorkerArrays:
         return [i for i, item in enumerate(self.keyspace.slices) if self.codecs.pull_codec(item) is not None]
 
     def update_view(self, slice_id: int, codec: int, data: Array) -> Array:
-        """Apply a pull frame to the slice's view and return the view. Raise FrameError if the frame is invalid."""
+        """Apply a pull frame to this worker's reconstruction of the slice (its view), and return the new values.
+
+        Raises FrameError if the frame is invalid.
+        """
         item = self.keyspace.slices[slice_id]
         view_N = self.view.get(slice_id)
         if codec == RAW:

@@ -14,7 +14,7 @@ from ps.worker.core.actions import PushHandle
 
 
 class PartialGradient(NamedTuple):
-    """A gradient for a subset of the parameters in a bundle."""
+    """Gradients for some of the parameters that share a slice. `members` holds their positions in the slice."""
 
     members: Int64
     indices: Int64  # indices of the members' elements within the slice
@@ -23,7 +23,10 @@ class PartialGradient(NamedTuple):
 
 
 class PendingBundle:
-    """A buffer that holds gradients for part of a bundle until the rest is pushed. `handle` is set once it is sent."""
+    """A worker's buffer of gradients for a shared slice, held until all of the slice's parameters are pushed.
+
+    `handle` is set once the buffer is sent.
+    """
 
     def __init__(self, item: Slice, buffer: Buffer) -> None:
         self.item, self.buffer = item, buffer
@@ -31,23 +34,23 @@ class PendingBundle:
         self.handle: PushHandle | None = None
 
     def can_merge(self, members: Int64 | None) -> bool:
-        """Return whether a push of these members (None for all) does not overlap the buffered ones."""
+        """Return whether none of the parameters at these positions (None for all) has a buffered gradient yet."""
         return members is not None and not self.weight_M[members].any()
 
     def add(self, grad: PartialGradient) -> None:
-        """Copy a partial gradient into the bundle and release its buffer."""
+        """Copy gradients for some of the parameters sharing this slice, then release the source buffer."""
         self.weight_M[grad.members] = grad.weights
         self.buffer.array[grad.indices] = grad.values.array
         grad.values.release()
 
     @property
     def is_complete(self) -> bool:
-        """Whether every member of the bundle has a gradient."""
+        """Whether every parameter sharing this slice has a gradient."""
         return bool(self.weight_M.all())
 
 
 def select_pushed_members(item: Slice, grad: Buffer, weight_M: Float) -> Buffer | PartialGradient:
-    """Return a slice's full gradient if all members have equal weight, or else only the members with nonzero weight.
+    """Return a slice's full gradient if its parameters have equal push weights, or else the parts with nonzero weight.
 
     The function takes ownership of the buffer.
     """

@@ -109,7 +109,7 @@ class Encoder:
         return EncodedFrame(RAW, self._with_residual(slice_id, raw))
 
     def _pack_partial(self, slice_id: int, grad: PartialGradient, lr: float) -> EncodedFrame:
-        """Encode part of a bundle uncompressed, adding and clearing the residuals of only those members."""
+        """Encode gradients for some of a slice's parameters uncompressed, adding and clearing only their residuals."""
         values_K, memory = grad.values.array, self.memory.get(slice_id)
         if memory is not None and memory.residual_N is not None:
             self._rescale(memory, lr)

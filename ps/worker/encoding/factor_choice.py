@@ -53,7 +53,7 @@ class SchemeSelector:
         return scheme != "dense"
 
     def broadcast_tag(self, name: str, k: int) -> int:
-        """Return the broadcast tag for factors with `k` rows, or 0 if only servers get them.
+        """Return a nonzero frame tag if factors with `k` rows should go to all workers, or 0 if only to servers.
 
         See `ps.compression.factors`.
         """

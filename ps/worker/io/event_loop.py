@@ -279,7 +279,7 @@ class EventLoop(WorkerContext):
             handle.final.update(settled.final)
 
     def _on_late_frame(self, slice_id: int, packed: EncodedFrame) -> None:
-        """Requeue the content of a frame that missed its round."""
+        """Keep a gradient or override that the server refused as late, so that this worker can send it again."""
         self.metrics.count("refused_pushes", reason="late")
         if packed.codec in OVERRIDE_IDS:
             self.late_overrides.append((slice_id, packed))

@@ -161,7 +161,7 @@ class FactorBroadcast:
         return len(self._find_frames(slice_id, summands)) == len(summands)
 
     def step(self, slice_id: int, frame: Array) -> Float:
-        """Reproduce the server's commit from a step descriptor, and return the slice's updated view."""
+        """Repeat the server's optimizer step, described by `frame`, on this worker's values and return them."""
         worker, (summands, total, step, spec) = self._worker, factor_step.decode(frame)
         arrays, item = worker.arrays, worker.keyspace.slices[slice_id]
         view_N, grad = arrays.view[slice_id], arrays.pool.take(item.dtype, item.size)

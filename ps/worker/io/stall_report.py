@@ -90,7 +90,7 @@ class StallReporter:
         return f"minimize: waiting for {self.describe_blocker(self.worker.blocker)} to finish the remaining examples"
 
     def describe_registration(self, number: int) -> str:
-        """Describe a registration that is waiting for a server's acknowledgment or for another worker."""
+        """Describe a `register` call that is waiting for a server's acknowledgment or for another worker."""
         if self.worker.blocker is None or self.worker.blocker.id != number:
             return f"register: a server has not acknowledged registration {number}"
         return f"register: registration {number} is waiting for {self.describe_blocker(self.worker.blocker)}"

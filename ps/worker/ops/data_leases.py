@@ -70,7 +70,7 @@ class DatasetLeases:
         return self._grant is not None and self._grant.start == self._grant.stop
 
     def begin(self, timeout_s: float) -> None:
-        """Finish, without pushing, the clocks that an earlier incarnation started on other examples."""
+        """Finish, without pushing, the clocks that this worker began on other examples before it restarted."""
         while self._worker.session.is_repeating_clock:
             self._idle_clock(timeout_s)
 

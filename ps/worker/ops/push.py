@@ -189,7 +189,7 @@ class Pusher:
     # ---- partially pushed bundles -----------------------------------------------------------------------------------
 
     def buffer_partial_bundles(self, prepared: PreparedPush) -> tuple[list[int], dict[int, PendingBundle]]:
-        """Buffer the partially pushed bundles, first sending any buffered gradient that this push overlaps.
+        """Buffer gradients that cover only some of a slice's parameters, first sending any that this push overlaps.
 
         Returns:
             The ids of the slices to send now, and the pending bundles of the other slices.
@@ -214,9 +214,9 @@ class Pusher:
         return [i for i in prepared.ids if i not in held] if held else prepared.ids, held
 
     def flush_bundles(self, slice_ids: Iterable[int] | None = None) -> None:
-        """Send the buffered bundles of the given slices even if incomplete.
+        """Send the gradients buffered for these slices, even if some of their parameters have not been pushed.
 
-        By default, send overrides and then all bundles.
+        By default, send overrides and then all buffered gradients.
         """
         if slice_ids is None and self._worker.has_overrides:
             self._overrides.send(self._worker.config.timeout_s)
@@ -231,7 +231,7 @@ class Pusher:
             flushed[slice_id].handle = push
 
     def before_pull(self, slice_ids: Iterable[int]) -> None:
-        """Send the buffered bundles of slices that are about to be pulled.
+        """Send the gradients that this worker has buffered for slices that are about to be pulled.
 
         The pull then includes this worker's pushes, and no gradient is labeled with a newer base version than it was
         computed on. Clock-keyed rounds do not need this, because nothing is committed before the tick.
@@ -267,7 +267,7 @@ class Pusher:
         self._send_slices(updates)
 
     def _send_slices(self, grads: Mapping[int, tuple[Buffer, Float]]) -> dict[int, PushHandle]:
-        """Send full-length slice gradients, omitting members with zero weight, and return each slice's push handle."""
+        """Send full-length slice gradients, omitting zero-weight parameters, and return each slice's push handle."""
         slices, cache, handles = self._worker.keyspace.slices, self._arrays.cache, {}
 
         def get_gradient(slice_id: int) -> Buffer | PartialGradient:

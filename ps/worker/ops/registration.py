@@ -139,7 +139,7 @@ class Registrar:
             print(f"ps: {text}", file=sys.stderr, flush=True)
 
     def _await_reply(self, number: int, timeout_s: float) -> RegisterReply:
-        """Wait for the controller's reply to a registration. Raise StoppedError if the job stops first."""
+        """Wait for the controller's reply to a `register` call. Raise StoppedError if the job stops first."""
         worker = self._worker
         worker.blocker = None
 
@@ -187,7 +187,7 @@ def _encode_initial_rows(table: MergedRows | None, bucket: int, pool: Pool) -> B
 
 
 def _encode_registration(job: bytes, register: Register) -> Message:
-    """Serialize a registration. Raise ConfigError if it is too large for one message."""
+    """Serialize a request to register parameters. Raise ConfigError if it is too large for one message."""
     remedy = "register them in several calls, the same on all workers"
     if (count := len(register.specs)) > REGISTRATION_PARAMETERS_MAX:
         raise ConfigError(
