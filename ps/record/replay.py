@@ -268,6 +268,7 @@ class Replay:
         if worker not in self._encoders:
             seed = encoder_seed(self.config.seed, worker)
             self._encoders[worker] = Encoder(self.keyspace, self.values.codecs, self.values.pool, seed)
+        self._encoders[worker].has_stateful_optimizer = bool(self.values.optimizer.state)
         return self._encoders[worker]
 
 

@@ -254,9 +254,10 @@ class WorkerModel:
                 seed = self.arrays.encoder._seed(slice_id)
                 self.memory[slice_id] = codec.memory(item.rows, item.columns, seed)
         memory = self.memory[slice_id]
-        if memory.residual_N is not None and memory.lr not in (0, rate) and rate:
+        rescales = rate > memory.lr or not self.worker.optimizer.state
+        if memory.residual_N is not None and memory.lr not in (0, rate) and rate and rescales:
             memory.residual_N *= memory.residual_N.dtype.type(memory.lr / rate)
-        memory.lr = rate
+        memory.lr = rate or memory.lr
         return memory
 
     def _handle(self, shard: int, message: Any, now: float) -> Any:

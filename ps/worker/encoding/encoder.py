@@ -65,6 +65,8 @@ class Encoder:
     def __init__(self, keyspace: Keyspace, codecs: Codecs, pool: Pool, seed: int = 0) -> None:
         self.keyspace, self.codecs, self.pool, self.seed = keyspace, codecs, pool, seed
         self.memory: dict[int, Memory] = {}  # by slice; an uncompressed slice has an entry only while it has a residual
+        self.has_stateful_optimizer = False  # whether the run's optimizer has state, such as momentum
+        self.stateful_overrides: dict[int, bool] = {}  # the same, for slices with an optimizer override
         self._codec: dict[int, Codec | None] = {}
         self._needs_dense: set[int] = set()  # slices whose factored push was rejected
 
@@ -81,7 +83,7 @@ class Encoder:
         memory = self.memory.get(slice_id) if codec is None else self._memory(slice_id)
         if memory is None:  # no codec and no residual
             return EncodedFrame(RAW, grad)
-        self._rescale(memory, lr)
+        self._rescale(slice_id, memory, lr)
         if codec is None or not self.encodes(slice_id, clock):
             self._needs_dense.discard(slice_id)
             return EncodedFrame(RAW, self._with_residual(slice_id, grad))
@@ -112,7 +114,7 @@ class Encoder:
         """Encode gradients for some of a slice's parameters uncompressed, adding and clearing only their residuals."""
         values_K, memory = grad.values.array, self.memory.get(slice_id)
         if memory is not None and memory.residual_N is not None:
-            self._rescale(memory, lr)
+            self._rescale(slice_id, memory, lr)
             values_K = values_K + memory.residual_N[grad.indices]
             memory.residual_N[grad.indices] = 0
         data = partial_bundles.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
@@ -135,7 +137,7 @@ class Encoder:
         if item.table is not None or not self.codecs.has_error_feedback(item):
             return
         memory = self._memory(slice_id)
-        self._rescale(memory, lr)
+        self._rescale(slice_id, memory, lr)
         codec = self.codec(slice_id)
         if packed.codec == FACTORS:
             assert memory.residual_N is not None
@@ -231,10 +233,18 @@ class Encoder:
             del self.memory[slice_id]
         return corrected
 
-    def _rescale(self, memory: Memory, lr: float) -> None:
-        """Scale the residual by old lr / new lr, so that it still represents the same parameter update."""
-        if memory.residual_N is not None and memory.lr and lr and lr != memory.lr:
-            kernels.scale_into(memory.residual_N, memory.lr / lr, memory.residual_N)
+    def _rescale(self, slice_id: int, memory: Memory, lr: float) -> None:
+        """Scale the residual by old lr / new lr, so that it still represents the same parameter update.
+
+        It is never scaled up for a stateful optimizer, whose moments would retain the inflated gradient and apply it at
+        later, possibly much higher, learning rates.
+        """
+        if not lr:  # the residual keeps the scale of the last nonzero learning rate
+            return
+        if memory.residual_N is not None and memory.lr and lr != memory.lr:
+            is_stateful = self.stateful_overrides.get(slice_id, self.has_stateful_optimizer)
+            if lr > memory.lr or not is_stateful:
+                kernels.scale_into(memory.residual_N, memory.lr / lr, memory.residual_N)
         memory.lr = lr
 
 

@@ -47,6 +47,7 @@ class WorkerContext:
         has_cache = model.cadence.lazy or model.cadence.steps_locally
         seed = encoder_seed(self.config.seed, self.rank)
         self.arrays = WorkerArrays(self.keyspace, model.cadence, has_cache, codecs, seed, driver.empty)
+        self.arrays.encoder.has_stateful_optimizer = bool(self.optimizer.state)
         self.stopped: Stop | None = None
         self.blocker: Waiting | None = None  # the controller's latest report of the worker that blocks this one
         self.status_replies = 0  # number of replies that have identified a blocking worker
@@ -84,6 +85,7 @@ class WorkerContext:
         """Update the local configuration after the servers have switched to the script's optimizer."""
         self.config = self.config.with_optimizer(optimizer)
         self.optimizer = self.config.rule()
+        self.arrays.encoder.has_stateful_optimizer = bool(self.optimizer.state)
         self.session.updates_cache = can_reproduce_updates(self.config)
 
     def check_process(self) -> None:

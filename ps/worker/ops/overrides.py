@@ -54,6 +54,9 @@ class OverrideQueue:
         for slice_id in touched:
             first = self._overrides[slice_id][0]
             self._worker.arrays.lr_multipliers[slice_id] = 1.0 if first is None else first.lr / run_optimizer.lr
+            self._worker.arrays.encoder.stateful_overrides[slice_id] = any(
+                (run_optimizer if entry is None else entry.optimizer).state for entry in self._overrides[slice_id]
+            )
         if self._worker.session.updates_cache:  # pulls are served from a locally updated cache
             self._worker.session.updates_cache = all(self._is_plain_sgd(slice_id) for slice_id in touched)
 

@@ -201,6 +201,34 @@ def test_residual_is_rescaled_when_override_changes_lr() -> None:
     simulate(train, seed=1, workers=1, push_compression="onebit")
 
 
+@pytest.mark.parametrize(
+    ("optimizer", "override", "dip"),
+    [
+        ("momentum:lr=0.05", None, [1e-7] * 3),
+        ("sgd:lr=0.05", "momentum:lr=1", [1e-7] * 3),
+        ("sgd:lr=0.05", "adam:lr=1", [1e-7] * 3),
+        ("sgd:lr=0.05", "sgd:lr=1", [1e-7, 0.0]),
+    ],
+)
+def test_compressed_training_recovers_from_dip_in_lr(optimizer: str, override: str | None, dip: list[float]) -> None:
+    def train(client: ps.Client) -> float:
+        client.register({"a": np.random.default_rng(1).standard_normal(1024).astype(np.float32)})
+        value = client.pull()["a"]
+        for lr in [0.05] * 3 + dip + [0.05] * 40:
+            if override is None:
+                client.set_lr(lr)
+            else:
+                client.step_by(["a"], override, lr)
+            value = client.push_pull({"a": value})["a"]
+        return float(value.std())
+
+    exact, compressed = (
+        simulate(train, seed=1, workers=1, servers=1, optimizer=optimizer, push_compression=codec).results[0]
+        for codec in ("none", "onebit")
+    )
+    assert compressed < 2 * exact
+
+
 @pytest.mark.parametrize("seed", range(6))
 def test_extra_override_after_restart_does_not_duplicate_gradients(seed: int) -> None:
     def train(client: ps.Client) -> float:
