@@ -20,8 +20,8 @@ from ps.compression.frame import HEADER, VERSION, check_header, check_prefix, re
 from ps.types import Float32, UInt8
 
 ROTATED, SCALED = 2, 4
-# Narrower or shorter matrices would spend too many bits on padding and column scales. They are encoded like vectors,
-# in rows of `VECTOR_WIDTH` elements without column scales.
+# Shorter matrices would spend too many bits on column scales, and narrower ones on padding. They are encoded like
+# vectors, in rows of `VECTOR_WIDTH` elements.
 ROWS_MIN, COLUMNS_MIN, VECTOR_WIDTH = 8, 16, 1024
 _PREFIX = struct.Struct(HEADER.format + "I")
 
@@ -68,7 +68,9 @@ def _layout(rows: int, columns: int, has_residual: bool) -> tuple[int, bool]:
     Pulls have no residual and use no column scales. Only without column scales is every frame certain to move the
     worker's values closer to the server's.
     """
-    return (columns, has_residual) if rows >= ROWS_MIN and columns >= COLUMNS_MIN else (VECTOR_WIDTH, False)
+    # Pushes pay for the padding of narrow rows, because Adam would amplify noise that leaks into unused embedding rows.
+    columns_min = 2 if has_residual else COLUMNS_MIN
+    return (columns, has_residual) if rows >= ROWS_MIN and columns >= columns_min else (VECTOR_WIDTH, False)
 
 
 def _start_frame(codec: Codec, memory: Memory, frame: UInt8) -> tuple[UInt8, int, bool, int]:

@@ -143,6 +143,7 @@ def test_onebit_keeps_accuracy_and_sends_expected_bytes(mnist: Mnist) -> None:
     frames = sum(20 + n // 64 * (2 + 8) for n in (784 * 128, 128 * 10))
     raw, dense = 4 * (128 + 10), 4 * (784 * 128 + 128 * 10)
     clocks = network.epochs * len(mnist.train[0]) // (4 * network.batch)
-    assert pushed == clocks * (frames + 128 + raw)  # only the first matrix is wide enough for column scales
+    padding = 128 * (2 + 2) - 128 * 10 // 64 * (2 + 8)  # pushes give each row of 10 its own block of 16
+    assert pushed == clocks * (frames + padding + 128 + 10 + raw)  # with one scale per column
     assert pulled == dense + (clocks - 1) * frames + (clocks + 1) * raw  # `register` pulls uncompressed
     assert (dense + raw) / (frames + raw) > 24

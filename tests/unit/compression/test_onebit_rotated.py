@@ -20,7 +20,7 @@ LAYOUTS = {  # shape -> row width, and whether pushes have column scales
     (24, 100): (100, True),
     (16, 129): (129, True),
     (7, 160): (1024, False),
-    (70, 15): (1024, False),
+    (1050, 1): (1024, False),
 }
 each_shape = pytest.mark.parametrize("shape", LAYOUTS, ids=str)
 
@@ -140,3 +140,12 @@ def test_column_scales_are_rejected_for_a_vector() -> None:
     frame, _ = encode_first(CODEC, normal(8 * 1024), 8)
     with pytest.raises(FrameError, match="flags: expected 2, got 6"):
         CODEC.check(frame, 1, 8 * 1024)
+
+
+@pytest.mark.parametrize("columns", [2, 8, 10])
+def test_unused_rows_of_a_narrow_embedding_receive_no_noise(columns: int) -> None:
+    memory, used_N = CODEC.memory(200, columns), np.repeat(np.arange(200) % 3 == 0, columns)
+    for step in range(100):
+        grad_N = normal(memory.size, step) * used_N
+        assert not decoded(CODEC, encode(CODEC, grad_N, memory), memory.size)[~used_N].any()
+        assert norm(residual(memory)) < 3 * norm(grad_N)
