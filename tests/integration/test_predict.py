@@ -97,7 +97,7 @@ def test_profile_rejects_script_with_too_few_steps(file: Path) -> None:
         ),
         (("simulate", "e.toml", "--profile", "e.toml"), "The profile is not valid JSON"),
         (("simulate", "e.toml", "--profile", "old.json"), "version: expected 3, got 0. Regenerate it"),
-        (("simulate", "none.toml"), "none.toml: expected a TOML file"),
+        (("simulate", "none.toml"), "none.toml: Cannot read the TOML file"),
         (("profile", "none.py"), "SCRIPT: expected a Python file, got 'none.py', which does not exist"),
         (("profile", "--compression", "onebti", "train.py"), "onebti"),
         (("profile", "--workers", "2", "train.py"), "No such option: --workers"),

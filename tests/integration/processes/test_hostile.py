@@ -298,5 +298,5 @@ def send_random_bytes_to_controller(stack: ExitStack, target: Target) -> None:
     frames = (b"", bytes(100), rng.bytes(1000))
     for frame in frames:
         (reply,) = channel.stream_stream(f"/{SERVICE}/Join")(iter([frame]), timeout=ANSWER_S)
-        assert b"a Hello of this release" in reply
+        assert b"a valid Hello" in reply
     assert status(target.controller)["refused"] == len(frames)

@@ -98,7 +98,7 @@ def test_key_is_accepted_from_flag_file_variable_and_argument(harness: ProcessHa
     assert cluster_status.code == 0 and "server  state" in cluster_status.out, cluster_status.err
     for name, key_flags in (("without", []), ("other", ["--key", other_key(harness)])):
         refused = cluster.start("stop", *key_flags, name=f"stop-{name}").wait(END_S)
-        assert refused.code == 2 and refused.err.endswith(f"; {KEY_HINT}\n"), refused.err
+        assert refused.code == 2 and refused.err.endswith(f". {KEY_HINT}\n"), refused.err
     assert status(cluster.address, read_key(str(key)))["stopped"] is None
     assert cluster.start("stop", PS_KEY=str(key)).wait(END_S).code == 0
     assert [process.wait(END_S).code for process in (worker, server, cluster.controller)] == [0, 0, 0]
@@ -114,19 +114,22 @@ def test_key_mismatch_is_reported_promptly(harness: ProcessHarness, key: Path, k
         "status": [],
     }
     args_by_role |= {"agent": [], "submit": ["train.py"]}
+    reasons = {"other": "uses a different key" if keyed else "uses no key", "none": "requires a cluster key"}
     rejected_peers = []
     for role, argv in args_by_role.items():
         command = "worker" if role == "agent" else role
         for name, key_flags in (("other", ["--key", other]), ("none", [])):
             if keyed or key_flags:
-                rejected_peers.append(cluster.start(command, *key_flags, *argv, name=f"{role}-{name}"))
-    for peer in rejected_peers:
+                rejected_peers.append((cluster.start(command, *key_flags, *argv, name=f"{role}-{name}"), reasons[name]))
+    for peer, reason in rejected_peers:
         code, _, err = peer.wait(END_S)
-        assert code != 0 and f"controller at {cluster.address}: expected one with" in err and KEY_HINT in err, err
+        assert code != 0 and f"controller at {cluster.address} {reason}" in err and KEY_HINT in err, err
     diagnosis = cluster.start("doctor", "--key", other).wait(END_S)
-    assert diagnosis.code == 1 and f"ok       key: {other} in use" in diagnosis.out and KEY_HINT in diagnosis.out, (
-        diagnosis
-    )
+    assert (
+        diagnosis.code == 1
+        and f"ok       key: {other} in use" in diagnosis.out
+        and KEY_HINT.rstrip(".") in diagnosis.out
+    ), diagnosis
     cluster_status = status(cluster.address, read_key(str(key)) if keyed else None)
     assert cluster_status["stopped"] is None and not cluster_status["agents"]
 

@@ -36,17 +36,19 @@ def test_random_schedules_with_server_crashes(first: int, name: str) -> None:
     check_schedules(model, range(first, first + CHUNK), kills=KILLS, **options)
 
 
-def skip_tick_resend(self: Session, shard: int, now: float, moved: Callable[..., None] = Session.on_failover) -> None:
+def skip_tick_resend(
+    self: Session, shard: int, now: float, on_failover: Callable[..., None] = Session.on_failover
+) -> None:
     """Bug: do not resend the last tick, although the gathered pushes that closed it died with the server."""
     self._last_tick.pop(shard, None)
-    moved(self, shard, now)
+    on_failover(self, shard, now)
 
 
 def report_open_clock(
-    self: Membership, worker: int, stays: Callable[..., PendingPushes] = Membership.pending_pushes
+    self: Membership, worker: int, pending_pushes: Callable[..., PendingPushes] = Membership.pending_pushes
 ) -> PendingPushes:
     """Bug: report a clock as finished to a new follower while its tick still waits for a lost push."""
-    return replace(stays(self, worker), clock=self.context.members[worker].clock)
+    return replace(pending_pushes(self, worker), clock=self.context.members[worker].clock)
 
 
 def do_nothing(*_: Any) -> None:
@@ -54,10 +56,10 @@ def do_nothing(*_: Any) -> None:
 
 
 BUGS: dict[str, tuple[type[Any], str, Any, str, int, str]] = {
-    "the last tick is not sent again": (Session, "moved", skip_tick_resend, "bsp", 2, "liveness"),
+    "the last tick is not sent again": (Session, "on_failover", skip_tick_resend, "bsp", 2, "liveness"),
     "a leave does not wait": (Session, "_has_unacked", lambda self, shard: False, "bsp", 73, "exactly once"),
     "a departed worker's pushes are lost": (Membership, "_replicate_pending", do_nothing, "bsp", 40, "exactly once"),
-    "an open clock counts as closed": (Membership, "stays", report_open_clock, "quorum:n=2", 67, "reads"),
+    "an open clock counts as closed": (Membership, "pending_pushes", report_open_clock, "quorum:n=2", 67, "reads"),
     "a leave is not acknowledged again": (Shard, "_repeat_leave_ack", do_nothing, "ssp:staleness=2", 12, "liveness"),
     "replies precede replication": (Outbox, "_submit", Outbox._send_or_queue, "bsp", 0, "verdicts"),
 }
