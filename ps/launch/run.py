@@ -255,6 +255,8 @@ class RunAttempt:
         """Poll the controller, classify worker exits, kill unresponsive servers and inject due faults."""
         outcome, now = self.monitor.poll(), time.monotonic()
         self.workers.poll(now)
+        if self.failure is not None and self.failure.culprit in map(server_peer, range(self.config.servers)):
+            self.server_lost = True  # the controller may notice the loss before the process's exit is seen
         hanging = self.monitor.status["given_up_names"][self.hung_servers_killed :]
         self.hung_servers_killed += len(hanging)
         for name in hanging:  # already replaced by failover

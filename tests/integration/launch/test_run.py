@@ -240,6 +240,14 @@ until_stopped()
     assert launch.err.endswith("[server 0] killed by SIGKILL; no output\n")
 
 
+def test_run_restarts_when_controller_notices_server_loss_first(launch: Launcher) -> None:
+    folder = str(launch.folder / "checkpoints")
+    write_checkpoint(CheckpointSeries(CheckpointStore(folder)), {"w": np.zeros(3)}, clock=5)
+    config = {"checkpoint_dir": folder, "resume": "1"}
+    assert launch('send("server", 0); until_stopped()', config=config, max_restarts=1) == 1
+    assert "Restarting all processes from the last checkpoint (restart 1 of 1)." in launch.err
+
+
 def test_stop_when(launch: Launcher) -> None:
     script = 'send("clock 1"); send("log val_acc", 0.5 if rank else 0.98); until_stopped(); send("done")'
     assert launch(script, workers=2, stop_when="val_acc>=0.97") == 0, launch.err
