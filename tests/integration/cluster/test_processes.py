@@ -48,6 +48,9 @@ def test_forked_child_does_not_close_parents_client() -> None:
     closed: list[str] = []
 
     class Recorder:
+        def __init__(self) -> None:
+            self._replicas: list[object] = []
+
         def close(self, error: str) -> None:
             closed.append(error)
 

@@ -80,7 +80,10 @@ def test_bundling_does_not_affect_workers_with_different_subsets(consistency: st
     assert_bundling_invariant(lambda options: simulate(make_train(options), **config))
 
 
-@pytest.mark.parametrize("extra", [{"clip_norm": 1.0}, {"clip_value": 0.5}, {"push_compression": "onebit"}])
+# Rotation is off because its random signs are seeded by the slice id, which depends on the bundling.
+@pytest.mark.parametrize(
+    "extra", [{"clip_norm": 1.0}, {"clip_value": 0.5}, {"push_compression": "onebit:rotate=false"}]
+)
 def test_bundling_does_not_affect_clipping_or_compression(extra: dict[str, Any]) -> None:
     assert_bundling_invariant(lambda options: simulate(make_train(options), seed=5, workers=2, optimizer=ADAM, **extra))
 

@@ -18,7 +18,7 @@ from tests.unit.compression.helpers import decoded, encode, encode_first, make_c
 GOLDEN = Path(__file__).resolve().parents[2] / "golden"
 ROWS, COLUMNS = 10, 14
 VECTORS = {  # file -> spec; the gradient is sawtooth(140), the seed 7
-    "onebit_rotated": "onebit",
+    "onebit_rotated": "onebit:error_feedback=false",  # no column scales, as in pulls
     "onebit_zero": "onebit:group=45",
     "onebit_mean": "onebit:group=45,threshold=mean",
     "sign": "sign:group=45",
