@@ -107,10 +107,9 @@ def test_error_names_missing_or_mismatched_file(record_dir: Path, damage: Callab
 
 
 def test_unknown_format_version_is_rejected(record_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ps.server.replay_log.format.VERSION", 99)
     record(record_dir)
-    monkeypatch.undo()
-    with pytest.raises(ConfigError, match=r"server-0\.record: .* version 99, but this release reads"):
+    monkeypatch.setattr("ps.server.replay_log.format.VERSION", 1)  # an older reader
+    with pytest.raises(ConfigError, match=r"server-0\.record: .* version 2, but .* versions up to 1\."):
         open_recordings(record_dir)
 
 
