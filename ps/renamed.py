@@ -212,7 +212,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "KEPT": "CHECKPOINTS_KEPT",
         "LEASED": "LEASE_STATE_PREFIX",
         "add_checkpoints": "enable_checkpoints",
-        "goes_on": "resolve_resume",
+        "goes_on": "ps.controller.resume:resolve_resume",
     },
     "ps.controller.core.actions": {"Send": "ControlSend"},
     "ps.controller.core.checkpoint": {

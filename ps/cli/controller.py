@@ -22,7 +22,7 @@ from ps.cli.flags import (
 from ps.cli.help_sections import SectionedCommand
 from ps.cli.run import config_options, stop_rule_options
 from ps.control.addresses import check_exposure
-from ps.controller.checkpoint_io import resolve_resume
+from ps.controller.resume import resolve_resume
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.launch.config_file import ControllerFile

@@ -20,7 +20,7 @@ from ps.client.reader import Reader
 from ps.client.snapshot import Snapshot, SnapshotCache
 from ps.cluster.colocated import resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
-from ps.controller.checkpoint_io import resolve_resume
+from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, DeadlineError, StoppedError
 from ps.metrics import Snapshot as MetricsSnapshot
 from ps.server.replay_log.format import create_recording_dir

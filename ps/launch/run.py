@@ -15,8 +15,8 @@ from typing import Protocol
 
 from ps.cluster.colocated import endpoint
 from ps.config import RunConfig
-from ps.controller.checkpoint_io import resolve_resume
 from ps.controller.core.checkpoint import FINAL_CHECKPOINT_TIMEOUT_S
+from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, Error
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView

@@ -1,0 +1,118 @@
+"""Resuming a job: selecting a checkpoint, checking the settings against it, and restoring the controller."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ps.checkpoint.manifest import Manifest
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore
+from ps.config import RunConfig
+from ps.config.auto_compression import Decision, with_selected_codec
+from ps.config.onebit_migration import unrotated, unrotated_parameter
+from ps.controller.core.controller import Controller
+from ps.controller.core.registration_conflicts import RequestedParameters
+from ps.errors import ConfigError
+from ps.messages import Spec
+
+
+def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig, list[str]]:
+    """Select the checkpoint to resume from.
+
+    Args:
+        records: Whether the run is recorded for replay, which is only possible from its start.
+
+    Returns:
+        The configuration with `resume` set to a checkpoint number or "never", and notices to show the user.
+
+    Raises:
+        ConfigError: A required checkpoint is missing or corrupt, or it is incompatible with the configuration.
+        OSError: The checkpoint directory cannot be read.
+    """
+    if (location := config.checkpoint_dir) is None:
+        return config, []
+    if ":/" not in location:
+        location = str(Path(location).absolute())  # scripts may change their working directory
+        config = config.model_copy(update={"checkpoint_dir": location})
+    if config.resume == "never":
+        return config, []
+    series, notices = CheckpointSeries(CheckpointStore(location)), list[str]()
+    if config.resume.isdecimal():
+        manifest: Manifest | None = series.open(int(config.resume))
+        assert manifest is not None
+        if problems := series.verify(manifest):
+            raise ConfigError(
+                f"resume: The checkpoint is corrupt ({problems[0]}). Choose another or use --resume auto."
+            )
+    else:
+        manifest, notices = series.newest()
+    if manifest is None:
+        if config.resume == "must" or notices:  # never silently start over when checkpoints exist
+            problem = notices[0] if notices else f"none found in {config.checkpoint_dir}"
+            raise ConfigError(f"resume: No usable checkpoint ({problem}). Use --resume never to start over.")
+        return config.model_copy(update={"resume": "never"}), []
+    _check_compatible(config, manifest)
+    if records:
+        raise ConfigError(
+            f"record: Cannot record a run that resumes from checkpoint {manifest.number}. Disable recording, or use "
+            "--resume never to start over."
+        )
+    notices.append(f"Resuming from checkpoint {manifest.number} in {config.checkpoint_dir} (clock {manifest.clock}).")
+    return config.model_copy(update={"resume": str(manifest.number)}), notices
+
+
+def _check_compatible(config: RunConfig, manifest: Manifest) -> None:
+    """Raise ConfigError if the consistency model, stage count or optimizer type differs from the checkpoint's.
+
+    Learning rates and the numbers of workers and servers may change.
+    """
+    saved = RunConfig.check(
+        {**manifest.config, "checkpoint_dir": None, "checkpoint_every": None, "resume": "never"}, allow_divergent=True
+    )
+    optimizer_types = [(source.optimizer or "").partition(":")[0] for source in (saved, config)]
+    fixed_options = [(name, getattr(saved, name), getattr(config, name)) for name in ("consistency", "parts")]
+    for name, old, new in (*fixed_options, ("optimizer", *optimizer_types)):
+        if old != new:
+            raise ConfigError(
+                f"{name}: expected {old or 'none'} as in checkpoint {manifest.number} of {config.checkpoint_dir}, got "
+                f"{new or 'none'}. Restore that setting, or use --resume never to start over."
+            )
+
+
+def _restore_registration(
+    config: RunConfig, saved: RequestedParameters, resolved: tuple[Spec, ...], decision: Decision
+) -> tuple[RequestedParameters, tuple[Spec, ...], Decision]:
+    """Return a saved `register` call. Its codecs are fixed, but the run may add `rotate=false` to `onebit`."""
+    specs = tuple(
+        unrotated_parameter(spec, config.apply_rules(spec.name, spec.to_parameter().options)) for spec in saved.specs
+    )
+    if not decision.spec:
+        return saved._replace(specs=specs), specs, decision
+    if config.compression and config.compression == unrotated(decision.spec):
+        decision = decision._replace(spec=config.compression)
+    resolved = tuple(
+        unrotated_parameter(final, with_selected_codec(config, spec.to_parameter().options, decision.spec))
+        for spec, final in zip(specs, resolved, strict=True)
+    )
+    return saved._replace(specs=specs), resolved, decision
+
+
+def restore_controller(controller: Controller, config: RunConfig, manifest: Manifest) -> None:
+    """Restore a checkpoint's registrations, epoch and worker clocks."""
+    registrations = []
+    for parameters, registration in zip(manifest.parameters, manifest.job["batches"], strict=True):
+        resolved = tuple(map(Spec.from_parameter, parameters))
+        requested = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in registration["asked"]) or resolved
+        request = RequestedParameters(requested, manifest.optimizer)
+        decision = Decision(registration["spec"], registration["why"])
+        registrations.append(_restore_registration(config, request, resolved, decision))
+    controller.registry.resume(registrations, f"as in checkpoint {manifest.number}")
+    if [item.pieces for item in controller.registry.keyspace.slices] != [item.pieces for item in manifest.slices]:
+        raise ConfigError(
+            f"resume: These codecs change which parameters share a slice in checkpoint {manifest.number}. Add "
+            "rotate=false to every use of onebit, or to none."
+        )
+    controller.epoch_ended = manifest.job["epoch_ended"]
+    min_clock = min(manifest.clocks.values(), default=manifest.clock)
+    for rank, member in controller.members.items():
+        member.clock = manifest.clocks.get(rank, min_clock)
