@@ -1328,7 +1328,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Keeping": "WorkerCheckpointer",
         "TELL_S": "POLL_S",
     },
-    "ps.worker.ops.data_leases": {"FAR": "UNREACHABLE", "Leases": "DatasetLeases"},
+    "ps.worker.ops.data_leases": {"FAR": "ps.consistency.base:UNREACHABLE", "Leases": "DatasetLeases"},
     "ps.worker.ops.loop_checks": {"Unfinished": "LoopChecker"},
     "ps.worker.ops.overlapped_sync": {"Ahead": "OverlappedSync"},
     "ps.worker.ops.overrides": {"Notes": "OverrideQueue"},

@@ -73,6 +73,17 @@ def text(bytes_max: int) -> FieldType:
     return FieldType(f"text of at most {bytes_max} bytes", str, unpack)
 
 
+def blob(bytes_max: int) -> FieldType:
+    """Return the field type for at most `bytes_max` opaque bytes."""
+
+    def unpack(value: Any) -> bytes:
+        if type(value) is not bytes or len(value) > bytes_max:
+            raise ValueError
+        return value
+
+    return FieldType(f"at most {bytes_max} bytes", bytes, unpack)
+
+
 NOT_NEGATIVE = bytes(range(128))  # valid last bytes of a non-negative little-endian integer
 
 

@@ -13,8 +13,9 @@ import numpy as np
 from ps.checkpoint.filesystem_store import DirectoryBackend
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
 from ps.checkpoint.process_files import CheckpointFileReader
-from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors
+from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors, lazy_tensors
 from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.whole_model import complete_model, read_model_states
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece, numpy_dtype
 from ps.tables.id_hashing import export_names, keys_to_ids
@@ -22,7 +23,7 @@ from ps.types import Array, Int64
 
 
 def export(store: CheckpointStore, manifest: Manifest, path: Path, since: Manifest | None = None) -> None:
-    """Atomically write a checkpoint's parameters to `path` in their registered dtypes.
+    """Atomically write a checkpoint's model to `path`: the parameters in their registered dtypes, and buffers.
 
     A table NAME becomes the tensors NAME.ids and NAME.rows. Only one parameter and one slice are in memory at a time,
     plus the ids of all tables.
@@ -53,6 +54,7 @@ def export(store: CheckpointStore, manifest: Manifest, path: Path, since: Manife
             tensors[parameter.name] = LazyTensor(
                 TensorSpec(parameter.dtype, parameter.shape), partial(slices.array, index, parameter)
             )
+    tensors = complete_model(tensors, read_model_states(store, manifest), lambda array: lazy_tensors({"": array})[""])
     metadata = {"format": "pt", "writer": manifest.writer}
     DirectoryBackend(path.parent, create=False).put(path.name, encode_safetensors(tensors, metadata))
 

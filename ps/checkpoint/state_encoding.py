@@ -1,8 +1,8 @@
-"""Serialize `client.state()` to a checkpoint file: arrays as tensors, and the structure around them as MessagePack."""
+"""Serialize `client.state()` to a checkpoint file or a snapshot: raw arrays, and their structure as MessagePack."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgpack
@@ -12,6 +12,7 @@ from ps.checkpoint.process_files import CheckpointFile, CheckpointFileReader, wr
 from ps.checkpoint.safetensors_format import SAFETENSORS_DTYPES
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
+from ps.keyspace import numpy_dtype
 from ps.types import Array
 
 TREE_TENSOR = "tree"  # name of the tensor that holds the MessagePack data
@@ -26,15 +27,42 @@ def write_state(store: CheckpointStore, name: str, state: Mapping[str, Any]) -> 
         OSError: The write failed.
     """
     encoder = _StateEncoder()
-    roots = {}
-    for key, value in state.items():
-        try:
-            roots[key] = encoder.pack(value)
-        except (TypeError, ValueError) as error:
-            raise ConfigError(f"state {key!r}: {error}") from None
+    roots = {key: encoder.pack_entry(key, value) for key, value in state.items()}
     return write_checkpoint_file(
         store, name, {TREE_TENSOR: np.frombuffer(encoder.pack(roots), np.uint8), **encoder.arrays}
     )
+
+
+def pack_entry(name: str, value: Any) -> bytes:
+    """Encode one entry of a worker's state, including its arrays. Raise ConfigError as `write_state` does."""
+    encoder = _StateEncoder()
+    root = encoder.pack_entry(name, value)
+    arrays = {key: [array.dtype.name, array.shape, _raw_bytes(array)] for key, array in encoder.arrays.items()}
+    packed: bytes = msgpack.packb([root, arrays])
+    return packed
+
+
+def _raw_bytes(array: Array) -> memoryview:
+    return np.ascontiguousarray(array, numpy_dtype(array.dtype.name)).reshape(-1).view(np.uint8).data
+
+
+def pack_state(entries: Mapping[str, bytes]) -> bytes:
+    """Combine the results of `pack_entry` into one snapshot."""
+    packed: bytes = msgpack.packb(dict(entries))
+    return packed
+
+
+def unpack_state(snapshot: bytes) -> dict[str, Any]:
+    """Decode the result of `pack_state`."""
+    return {name: _unpack_entry(*msgpack.unpackb(entry)) for name, entry in msgpack.unpackb(snapshot).items()}
+
+
+def _unpack_entry(root: bytes, arrays: Mapping[str, Any]) -> Any:
+    def read_array(key: str) -> Array:
+        dtype, shape, data = arrays[key]
+        return np.frombuffer(bytearray(data), numpy_dtype(dtype)).reshape(shape)
+
+    return _unpack(root, read_array)
 
 
 def read_state(store: CheckpointStore, name: str, prefix: str = "") -> dict[str, Any]:
@@ -45,23 +73,23 @@ def read_state(store: CheckpointStore, name: str, prefix: str = "") -> dict[str,
         OSError: The read failed.
     """
     reader = CheckpointFileReader(store, name)
+    roots = _unpack(reader.read_array(TREE_TENSOR).tobytes(), reader.read_array)
+    return {key: _unpack(root, reader.read_array) for key, root in roots.items() if key.startswith(prefix)}
 
-    def unpack(data: bytes) -> Any:
-        return msgpack.unpackb(data, ext_hook=decode_extension, strict_map_key=False)
 
+def _unpack(data: bytes, read_array: Callable[[str], Array]) -> Any:
     def decode_extension(code: int, data: bytes) -> Any:
-        value = unpack(data)
+        value = _unpack(data, read_array)
         if code == TUPLE:
             return tuple(value)
         if code == INTEGER:
             return int(value, 16)
         key, dtype, shape, is_scalar = value
-        array = reader.read_array(key)
+        array = read_array(key)
         array = array if dtype is None else array.view(dtype).reshape(shape)
         return array[()] if is_scalar else array
 
-    roots = unpack(reader.read_array(TREE_TENSOR).tobytes())
-    return {key: unpack(root) for key, root in roots.items() if key.startswith(prefix)}
+    return msgpack.unpackb(data, ext_hook=decode_extension, strict_map_key=False)
 
 
 class _StateEncoder:
@@ -74,6 +102,12 @@ class _StateEncoder:
     def pack(self, value: Any) -> bytes:
         data: bytes = msgpack.packb(value, **self._pack_options)
         return data
+
+    def pack_entry(self, name: str, value: Any) -> bytes:
+        try:
+            return self.pack(value)
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"state {name!r}: {error}") from None
 
     def _encode_extension(self, value: Any) -> Any:
         """Convert a value that MessagePack does not support natively, or raise TypeError."""

@@ -45,6 +45,11 @@ class AsyncClient:
         return self.sync.clock
 
     @property
+    def is_chief(self) -> Awaitable[bool]:
+        """Await it: `if await client.is_chief`."""
+        return self._call(lambda: self.sync.is_chief)
+
+    @property
     def seed(self) -> int:
         return self.sync.seed
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 from collections.abc import Callable, Iterable
 from functools import wraps
 from threading import RLock
 from typing import Any, TypeVar
 
+from ps.client.state_restore import StateRestorer
 from ps.client.validation import checked_number
 from ps.config import RunConfig
 from ps.config.pipeline import count_pipelines
@@ -26,6 +28,7 @@ class ClientBase:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._closed = False
+        self._restorer: StateRestorer | None = None  # set until the first tick of a process that continues a job
         self.lock = RLock()  # serializes calls from different threads
 
     # ---- properties -------------------------------------------------------------------------------------------------
@@ -58,6 +61,8 @@ class ClientBase:
     @property
     def clock(self) -> int:
         """The number of clocks that this worker has finished. A restarted worker resumes from this count."""
+        if self._restorer is not None:
+            self._restorer.note_clock_read(sys._getframe(1).f_globals.get("__name__", ""))
         return self._worker.session.clock
 
     @property
@@ -131,6 +136,15 @@ class ClientBase:
         return self._worker.metrics
 
     @property
+    def is_chief(self) -> bool:
+        """Whether this is the one worker that should save results.
+
+        It is rank 0 at first. If the chief is dropped or asked to leave, the lowest remaining rank takes over.
+        """
+        self._poll()
+        return self.rank == self._worker.chief and not self._worker.is_leaving
+
+    @property
     def should_stop(self) -> bool:
         """Whether the training loop should exit because the job was stopped or this worker was asked to leave.
 
@@ -138,11 +152,14 @@ class ClientBase:
             StoppedError: The job failed elsewhere. Raising keeps the code after the loop from treating a partly trained
                 model as finished.
         """
+        self._poll()
+        return self._worker.stopped is not None or self._worker.is_leaving
+
+    def _poll(self) -> None:
         if not self._closed:
             self._worker.check_process()
             with self.lock:
                 self._worker.poll()
-        return self._worker.stopped is not None or self._worker.is_leaving
 
     # ---- checks -----------------------------------------------------------------------------------------------------
 

@@ -1,15 +1,22 @@
-"""Worker state in checkpoints: state that the script registers, and compression residuals."""
+"""Worker state: registering it, capturing it for checkpoints, and restoring it when a process joins a running job."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
 from ps.client.base import ClientBase
+from ps.client.state_entry import SavedState, SetupObserver, StateEntry, StepPoint
+from ps.client.state_restore import BUILT_IN_PREFIX, StateRestorer
+from ps.client.state_sharing import StateSharing
+from ps.client.state_sources import MOMENT, StateSources
 from ps.errors import ConfigError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
+from ps.worker.ops.state_transfer import StateTransfer
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
@@ -20,7 +27,7 @@ EXACT_SLICES = "ps.exact_slices"  # slices that bypassed pull compression after 
 
 @dataclass
 class DataPosition:
-    """The information needed, in addition to the clock, to locate a worker within the data epochs."""
+    """The information that `Client.data_clock` needs, in addition to the clock, to locate a worker in the epochs."""
 
     skipped_clocks: int = 0  # clocks skipped because an epoch ended early
     workers: int = 0  # number of data shards that the position refers to; 0 until data is read
@@ -32,84 +39,211 @@ class CheckpointStateMixin(ClientBase):
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
         encoder = worker.arrays.encoder
-        self._states: dict[str, tuple[Callable[[], Any], Callable[[Any], None]]]
-        self._states = {RESIDUALS: (encoder.state, encoder.load_state)}
-        self._deferred: set[str] = set()  # states that are up to date only when the next step begins
-        self._captured: dict[str, Any] | None = None  # checkpoint state waiting for the deferred entries
-        self.is_resuming = False  # true while restoring state from the same checkpoint as the servers' values
-        self._resumed = worker.checkpointer.load_state()  # checkpoint entries, each restored when it is registered
+        self._states = {RESIDUALS: StateEntry(encoder.state, encoder.load_state, is_internal=True)}
+        self._captured: dict[str, Any] | None = None  # checkpoint state that is written when the next step begins
+        self._captured_at: StepPoint | None = None  # where its entries that advance after the tick were captured
+        self._resumed = worker.checkpointer.load_state()  # this rank's entries, if the whole job resumes
         self.data_place = DataPosition(*self._resumed.pop(DATA_POSITION_KEY, ()))
         worker.session.exact_slices = frozenset(self._resumed.pop(EXACT_SLICES, ()))
         self._trains_after_barriers = False  # some step has started from a barrier's exact values
+        transfer = StateTransfer(worker)
+        self._sharing = StateSharing(worker, transfer, self._states)
+        self._restoring: SavedState | None = None  # the saved state of the entry that is being restored
+        if worker.start_clock:
+            sources = StateSources(worker, transfer, self._resumed)
+            self._restorer = StateRestorer(worker, sources, self._states, self._restore)
+        self._step_point: StepPoint | None = None  # the point at which state is being captured or restored
+        self._in_setup, self._is_idle = True, False
+        self._training_thread: int | None = None  # the thread of the latest update
+        self._last_setup_point: StepPoint | None = None
+        self._setup_observers: list[SetupObserver] = []
+        self._watch_forward: Callable[[bool], None] = lambda _: None  # starts or stops reporting the next forward pass
 
     def register_state(
-        self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, moves_behind: bool = False
+        self,
+        name: str,
+        get: Callable[[], Any],
+        set: Callable[[Any], None],
+        *,
+        moves_behind: bool = False,
+        replicated: bool = False,
     ) -> None:
-        """Include worker state, such as an RNG, a data position or local optimizer moments, in checkpoints.
+        """Include worker state, such as an RNG, a data position or a weight average, in checkpoints.
 
         Args:
             name: A unique name for the state.
             get: Returns a copy of the state, built from None, numbers, strings, bytes, arrays, lists and dicts with
                 string keys.
-            set: Restores a value returned by `get`. It is called immediately if the run resumes from a checkpoint that
-                contains this state.
+            set: Restores a value returned by `get`. In a process that continues a job, it is called immediately, and
+                again when the setup code has ended.
             moves_behind: Capture the state at the start of the next step instead of during `tick`. Use it for objects
                 that advance after `tick`, such as learning-rate schedulers.
+            replicated: The state is equal on all workers, so a restarted or new worker takes it from a live one.
+                Otherwise it comes from the same rank's newest checkpoint.
 
         Raises:
             ConfigError: The name is already registered, or `set` fails.
         """
+        self._register_entry(name, StateEntry(get, set, moves_behind, replicated))
+
+    def _register_entry(self, name: str, entry: StateEntry) -> None:
         if name in self._states:
             raise ConfigError(f"register_state: {name!r} is already registered. Give each state a unique name.")
-        self._states[name] = (get, set)
-        if moves_behind:
-            self._deferred.add(name)
-        if name in self._resumed:
-            self.is_resuming = True
-            self.load_state({name: self._resumed.pop(name)})
-            self.is_resuming = False
+        with self.lock:
+            self._states[name] = entry
+            if self._restorer is not None:
+                self._restorer.on_register(name)
+            elif not self._in_setup:
+                self._sharing.start()
+
+    def end_setup(self) -> None:
+        """Apply the restored state now, so that later changes to the model or to registered state take effect.
+
+        In a process that continues a job, the setup code otherwise lasts until the first batch or forward pass, and
+        whatever it writes is discarded. In a new job, this call has no effect.
+        """
+        with self.lock:
+            if self._restorer is not None:
+                self._reach(StepPoint.BATCH)
+                self._restorer.is_released = True
+
+    @property
+    def is_resuming(self) -> bool:
+        """Whether `ps` is calling a state's `set` function to continue a job, as opposed to `load_state`."""
+        return self._restoring is not None
+
+    def _restore(self, name: str, value: Any, saved: SavedState) -> None:
+        self._restoring = saved
+        try:
+            self._load_entry(name, value)
+        finally:
+            self._restoring = None
 
     def _restore_residuals(self) -> None:
         """Restore the checkpoint's residuals once all of their slices are registered."""
         if self._worker.arrays.encoder.can_load_state(self._resumed.get(RESIDUALS, {})):
-            self.load_state({RESIDUALS: self._resumed.pop(RESIDUALS)})
+            self._load_entry(RESIDUALS, self._resumed.pop(RESIDUALS))
+
+    # ---- the points of a step ---------------------------------------------------------------------------------------
+
+    def _reach(self, point: StepPoint) -> None:
+        """Restore or capture the state that belongs to this point of a step."""
+        if not (self._in_setup or self._captured is not None):
+            return
+        self._step_point = point
+        try:
+            last = self._last_setup_point
+            if self._in_setup and (last is None or point > last):
+                self._last_setup_point = point
+                is_restore = self._restorer is not None and self._restorer.on_point(point)
+                for observer in self._setup_observers:
+                    observer.on_setup(point, is_restore)
+            if self._captured is not None and self._captured_at is None:
+                self._captured_at = point
+                entries = [(name, entry) for name, entry in self._states.items() if entry.moves_behind]
+                if point <= StepPoint.BATCH:  # the script may have changed any of its state since the tick
+                    entries = [item for item in self._states.items() if item[1].moves_behind or not item[1].is_internal]
+                self._captured |= {name: entry.get() for name, entry in entries}
+        finally:
+            self._step_point = None
+
+    def _restore_early(self) -> None:
+        """Apply the restored state without ending the setup, for a script that may evaluate or save but never train."""
+        if self._restorer is not None and self._last_setup_point is None:
+            self._reach(StepPoint.EPOCH_END)
+            self._last_setup_point = None
+            self._restorer.rewind()
+
+    @contextmanager
+    def _idling(self) -> Iterator[None]:
+        """Mark the clocks of a block as ones that `ps` finishes for the script, which does not train in them."""
+        self._is_idle = True
+        try:
+            yield
+        finally:
+            self._is_idle = False
+
+    def _begin_update(self) -> None:
+        """Handle the start of the script's push, local step or tick."""
+        self._reach(StepPoint.EPOCH_END if self._is_idle and self._in_setup else StepPoint.UPDATE)
+        if self._sharing.is_active:
+            self._sharing.on_update()
+        if self._worker.datasets and not self._is_idle:
+            self._training_thread = threading.get_ident()
+            for dataset in self._worker.datasets.values():
+                dataset.on_update()
+
+    def _finish_setup(self) -> None:
+        self._in_setup = False
+        if unused := sorted(
+            name
+            for name, state in self._resumed.items()
+            if (state if name == RESIDUALS else name not in self._states and not name.startswith(BUILT_IN_PREFIX))
+        ):
+            log.warning(
+                "worker %d: Ignoring checkpoint state that the script did not register before its first tick: %s",
+                self.rank, ", ".join(unused),
+            )  # fmt: skip
+        if self._restorer is not None:
+            self._restorer.finish()
+        for observer in self._setup_observers:
+            observer.end_setup()
+        self._resumed, self._restorer, self._setup_observers = {}, None, []
+        self._sharing.start()
+
+    # ---- checkpoints ------------------------------------------------------------------------------------------------
 
     def _capture_state(self) -> None:
         """Capture this worker's state at the end of a clock if a checkpoint is due."""
-        if self._resumed:
-            if names := sorted(name for name, state in self._resumed.items() if state or name != RESIDUALS):
-                log.warning(
-                    "worker %d: Ignoring checkpoint state that the script did not register before its first tick: %s",
-                    self.rank, ", ".join(names),
-                )  # fmt: skip
-            self._resumed = {}
+        if self._in_setup and not self._is_idle:
+            self._finish_setup()
         checkpointer = self._worker.checkpointer
-        if checkpointer.is_due and checkpointer.begin():
-            self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
+        if checkpointer.is_due and not self._can_finish_batch() and checkpointer.begin():
+            self._captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
+            self._captured_at = None
+            is_deferred = self._worker.datasets or any(entry.moves_behind for entry in self._states.values())
             awaits_barrier = self._worker.session.is_lockstep and self._worker.arrays.slices_with_compressed_pulls
-            if not (self._deferred or awaits_barrier):
-                self._finish_state()
+            if not (is_deferred or awaits_barrier):
+                self._write_captured()
+            elif not self._worker.datasets:
+                self._watch_forward(True)
         checkpointer.report_writes()
 
+    def _can_finish_batch(self) -> bool:
+        """Return whether a capture that is not tied to a clock should wait for the remaining clocks of a batch."""
+        worker = self._worker
+        return not worker.checkpointer.has_fixed_clock and any(data.is_mid_batch for data in worker.datasets.values())
+
     def _finish_state(self, is_final: bool = False) -> None:
-        """Add the deferred entries to the captured state and write it. Called at the next step or on close."""
-        exact = self._worker.session.pulled_exact
-        if exact and not is_final:
-            self._trains_after_barriers = True
+        """Complete the captured state, if any, and write it. Called before each update and on close."""
+        if not is_final:
+            self._begin_update()
+            self._trains_after_barriers |= bool(self._worker.session.pulled_exact)
         if self._captured is not None:
-            state, self._captured = self._captured, None
-            # A longer run would have passed a periodic barrier here too, but not one that follows the training loop.
-            if exact and self._trains_after_barriers and not (is_final and self._worker.stopped is not None):
-                state[EXACT_SLICES] = sorted(exact)
-            state |= {name: self._states[name][0]() for name in self._deferred}
-            self._worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
+            self._write_captured(is_final)
+
+    def _write_captured(self, is_final: bool = False) -> None:
+        if self._captured_at is None:
+            self._reach(StepPoint.BATCH if is_final else StepPoint.UPDATE)
+        self._watch_forward(False)
+        assert self._captured is not None and self._captured_at is not None
+        state, self._captured, worker = self._captured, None, self._worker
+        # A longer run would have passed a periodic barrier here too, but not one that follows the training loop.
+        if (
+            worker.session.pulled_exact
+            and self._trains_after_barriers
+            and not (is_final and worker.stopped is not None)
+        ):
+            state[EXACT_SLICES] = sorted(worker.session.pulled_exact)
+        state[MOMENT] = [int(worker.session.clock), int(self._captured_at), self.rank]
+        worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
 
     def state(self) -> dict[str, Any]:
         """Return the current value of all registered worker state, by name."""
-        return {name: get() for name, (get, _) in self._states.items()}
+        return {name: entry.get() for name, entry in self._states.items()}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore registered worker state.
+        """Restore registered worker state. It takes precedence over what a checkpoint or a peer provides.
 
         Args:
             state: Values by name, as returned by `state()`. State that is not listed stays unchanged. The values need
@@ -122,16 +256,21 @@ class CheckpointStateMixin(ClientBase):
             if name not in self._states:
                 raise ConfigError(f"load_state: {name!r} is not registered; known: {', '.join(self._states) or 'none'}")
         for name, value in state.items():
-            try:
-                self._states[name][1](value)
-            except ConfigError as error:
-                raise ConfigError(f"load_state: {name!r}: {error}") from error
-            except KeyError as error:
-                raise ConfigError(
-                    f"load_state: {name!r}: Missing key {error}. Pass a value returned by state()."
-                ) from error
-            except (TypeError, ValueError, AttributeError, IndexError, RuntimeError) as error:
-                raise ConfigError(
-                    f"load_state: {name!r}: Restoring failed with {type(error).__name__}: {error}. Pass a value "
-                    "returned by state()."
-                ) from error
+            self._load_entry(name, value)
+            if self._restorer is not None:
+                self._restorer.release(name)
+
+    def _load_entry(self, name: str, value: Any) -> None:
+        try:
+            self._states[name].set(value)
+        except ConfigError as error:
+            raise ConfigError(f"load_state: {name!r}: {error}") from error
+        except KeyError as error:
+            raise ConfigError(
+                f"load_state: {name!r}: Missing key {error}. Pass a value returned by state()."
+            ) from error
+        except (TypeError, ValueError, AttributeError, IndexError, RuntimeError) as error:
+            raise ConfigError(
+                f"load_state: {name!r}: Restoring failed with {type(error).__name__}: {error}. Pass a value "
+                "returned by state()."
+            ) from error

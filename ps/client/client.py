@@ -9,9 +9,11 @@ from collections.abc import Callable
 from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
+from ps.client.datasets import DatasetsMixin
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.model_refresh import RefreshMixin
 from ps.client.pipeline_p2p import P2PMixin
+from ps.client.state_entry import StateEntry
 from ps.client.validation import checked_number
 from ps.config.conflict_features import DYNAMIC_LOCAL_STEPS
 from ps.config.conflicts import check_conflicts
@@ -30,7 +32,7 @@ ALL_BARRIERS = 1 << 32  # more barriers than any script reaches
     "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
     "close",
 )  # fmt: skip
-class Client(LbfgsMixin, RefreshMixin, P2PMixin):
+class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
     """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
 
     Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in
@@ -40,7 +42,6 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
 
     def __init__(self, worker: Worker) -> None:
         super().__init__(worker)
-        self.idle_clock: Callable[[float], None] = self._idle_clock  # takes a timeout; framework wrappers override it
         self._leases: dict[str, DatasetLeases] = {}  # by dataset name
         self._diverged: set[str] = set()  # metrics whose last value was not finite
         self.on_close: Callable[[], None] = lambda: None  # shuts down an embedded cluster
@@ -84,16 +85,20 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
         self._check_open("barrier")
         seconds = self._timeout(timeout)
         worker = self._worker
+        self._restore_early()
         worker.settle("barrier", seconds)
-        if worker.is_leaving:  # the other workers no longer wait for this one
+        if worker.is_leaving or self._skips_barriers:  # the other workers do not wait for this one
             return
         if worker.barriers_to_skip and not worker.has_ticked:
             worker.barriers_to_skip -= 1
             return
         number, worker.blocker = worker.barriers + 1, None
+        if self._iterates_epochs:
+            self._report_datasets()
 
         def send_request() -> None:
-            self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, worker.has_ticked))
+            is_training = worker.has_ticked or self._iterates_epochs
+            self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, is_training))
 
         send_request()
         worker.wait(
@@ -193,12 +198,15 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
     def data_clock(self, steps: Callable[[int], int]) -> int:
         """Return this worker's position in the data, in clocks since the start of the first epoch.
 
-        If the run resumed with a different number of workers, the position keeps the same fraction of the epoch.
+        It is for loaders that take one batch per clock; `ps.data` records its position instead. If the run resumed
+        with a different number of workers, the position keeps the same fraction of the epoch.
 
         Args:
             steps: Maps a number of data shards to the number of steps per epoch.
         """
         position, size = self.data_place, self.data_ranks
+        if self._restorer is not None:
+            self._restorer.uses_data = True
         if position.workers not in (0, size):
             epoch, step = divmod(self.clock + position.skipped_clocks, steps(position.workers))
             position.skipped_clocks = epoch * steps(size) + step * steps(size) // steps(position.workers) - self.clock
@@ -215,25 +223,16 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
             size: Examples per lease.
         """
         self._check_open("leases")
-        leases = DatasetLeases(self._worker, lambda timeout_s: self.idle_clock(timeout_s), data, examples, epochs, size)
-        self.register_state(
-            f"ps.data.{data}",
-            leases.state,
-            lambda state: leases.restore(state["floor"], [(start, stop) for start, stop in state["done"]]),
-            moves_behind=True,
-        )
+        leases = DatasetLeases(self._worker, self._run_idle_clock, data, examples, epochs, size)
+
+        def restore(state: Any) -> None:
+            leases.restore(state["floor"], [(start, stop) for start, stop in state["done"]])
+
+        self._register_entry(f"ps.data.{data}", StateEntry(leases.state, restore, moves_behind=True, is_internal=True))
         if not self._leases:
             enable_leases(self._worker, self._leases)
         self._leases[data] = leases
         return leases
-
-    def _idle_clock(self, timeout_s: float) -> None:
-        """Finish a clock without pushing. A minimal pull keeps this worker in step with the others."""
-        self._check_registered("leases")
-        smallest = min(self._worker.keyspace.parameters, key=lambda p: (p.buckets, p.size))  # prefer an array
-        names, rows = ([], {smallest.name: [0]}) if smallest.buckets else ([smallest.name], {})
-        self.pull(names, rows=rows, timeout=timeout_s)
-        self.tick(timeout=timeout_s)
 
     # ---- shutdown ---------------------------------------------------------------------------------------------------
 
@@ -259,15 +258,18 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
         try:
             if not error:
                 seconds = self._timeout(timeout)
+                self._restore_early()
                 was_mid_round = self._end_training(seconds)
                 worker.settle("close", seconds)
                 worker.linger_for_peers(seconds)
                 for leases in self._leases.values():
                     leases.report()
+                self._report_datasets()
                 if was_mid_round and self._replicas and not worker.is_leaving:
                     # the workers that must finish this round may be waiting at a barrier
                     self._post(Barrier(WorkerId(self.rank), worker.incarnation, worker.barriers + ALL_BARRIERS, True))
                 self._refresh_final(was_mid_round, seconds)
+                self._sharing.finish(seconds)
                 if not worker.is_leaving:  # otherwise the controller removes it, and its rank may already be reused
                     worker.perform(worker.session.leave(worker.driver.now()))
                     worker.wait(
@@ -280,6 +282,7 @@ class Client(LbfgsMixin, RefreshMixin, P2PMixin):
             error = f"{type(failure).__name__}: {failure}"  # reported so that the other workers stop waiting
             raise
         finally:
+            self._watch_forward(False)
             if self._pending is not None:
                 self._pending.end()
             text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")

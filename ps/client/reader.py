@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from threading import RLock
 from typing import Any, NamedTuple, TypeAlias, overload
@@ -9,7 +10,11 @@ from typing import Any, NamedTuple, TypeAlias, overload
 import numpy as np
 
 from ps import wire
+from ps.checkpoint.whole_model import complete_model
 from ps.client.snapshot import Snapshot, SnapshotBuilder, SnapshotCache, checked_age, checked_timeout, checked_version
+from ps.client.state_entry import SavedState
+from ps.client.state_sharing import OMITTED
+from ps.client.state_sources import parse_snapshot
 from ps.client.validation import checked_names, checked_rows
 from ps.compression.slice_codecs import RAW, UNCHANGED
 from ps.config import RunConfig
@@ -18,13 +23,17 @@ from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
 from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, PullReply, Read, Stop
+from ps.messages.state_transfer import StateDownload, StateRequest
 from ps.tables.frame import decode_page, pack_keys
 from ps.tables.id_hashing import keys_to_ids
 from ps.transport.base import Message, Unreachable
-from ps.types import CONTROLLER, Array, Float32, Int64, PeerId, WorkerId, server_peer
+from ps.types import CONTROLLER, NO_WORKER, Array, Float32, Int64, PeerId, WorkerId, server_peer
 from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.table_rows import PulledRows
 from ps.worker.io.clock_and_network import Driver
+from ps.worker.ops.state_transfer import SnapshotDownload
+
+log = logging.getLogger("ps")
 
 POLL_INTERVAL_S = 1.0  # interval at which a wait checks whether the reader was closed or the servers exited
 
@@ -56,6 +65,7 @@ class Reader:
         self._config: RunConfig | None = None
         self._stopped: Stop | None = None
         self._pending_reads: dict[int, OutstandingRead] = {}  # by read id
+        self._download: SnapshotDownload | None = None
         self._next_id = 1
         self._is_dismissed = is_dismissed
         self._dismissed_at = float("inf")
@@ -132,6 +142,28 @@ class Reader:
             if lookups:
                 self._read(table_rows.slices, on_rows, keys=table_rows.keys)
         return outputs | {name: lookup.values() for name, lookup in lookups.items()}
+
+    def state_dict(self, *, timeout: float | None = None) -> dict[str, Array]:
+        """Return the whole model: `pull()`, plus a PyTorch model's buffers and all names of its tied weights.
+
+        Those come from the chief, which publishes them every few seconds and when it finishes. Raises the same errors
+        as `pull`.
+        """
+        with self._lock:
+            values = self.pull(timeout=timeout)
+            snapshots = [self._download_snapshot(stage) for stage in range(self.config.parts)]
+        states = [snapshot.entries for snapshot in snapshots if snapshot is not None]
+        if self._stopped is not None and (omitted := [name for state in states for name in state[OMITTED]]):
+            log.warning("The chief did not finish, so the model may lack its latest %s.", " and ".join(omitted))
+        return complete_model(values, states, np.asarray)
+
+    def _download_snapshot(self, stage: int) -> SavedState | None:
+        download = self._download = SnapshotDownload(StateRequest(stage, NO_WORKER, 0, 0))
+        while download.request is not None:
+            self._post(CONTROLLER, download.request)
+            download.request = None
+            self._wait(lambda: download.is_complete or download.request is not None, "the controller has not answered")
+        return parse_snapshot(download.data)
 
     def table(self, name: str, *, timeout: float | None = None) -> tuple[Int64, Float32]:
         """Return `(ids, rows)` for all stored rows of a table, sorted by id. Raises the same errors as `pull`."""
@@ -300,6 +332,8 @@ class Reader:
             case PrimaryChanged(shard, replica_id, address):
                 self._driver.set_primary(shard, replica_id, address)
                 self._primary_changed = True
+            case StateDownload() if self._download is not None:
+                self._download.on_chunk(body)
             case Stop():
                 self._stopped = body
             case PlaceSlices():

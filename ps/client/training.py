@@ -267,7 +267,12 @@ class TrainingMixin(CheckpointStateMixin):
 
         `grads` and `weight` are as in `push`. `names`, `out` and `rows` are as in `pull`.
         """
-        return self._push_pull(grads, weight, names, out, rows, timeout).now()
+        clock, pull = self.clock, self._push_pull(grads, weight, names, out, rows, timeout)
+        self._sharing.pushing_clock = clock
+        try:
+            return pull.now()
+        finally:
+            self._sharing.pushing_clock = None
 
     def push_pull_later(
         self,

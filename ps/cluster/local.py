@@ -176,6 +176,14 @@ class LocalCluster:
         values: dict[str, Array] = self._backend.read(lambda reader: reader.pull(names, rows=rows, timeout=timeout))
         return values
 
+    def state_dict(self, *, timeout: float | None = None) -> dict[str, Array]:
+        """Return the whole model, including a PyTorch model's buffers. See `Reader.state_dict`."""
+        self._check_usable("state_dict")
+        self._check_started("state_dict")
+        _check_timeout("state_dict", timeout)
+        values: dict[str, Array] = self._backend.read(lambda reader: reader.state_dict(timeout=timeout))
+        return values
+
     def table(self, name: str, *, timeout: float | None = None) -> tuple[Int64, Float32]:
         """Return `(ids, rows)` for all stored rows of a table, sorted by id. Raises the same errors as `pull`."""
         self._check_usable("table")

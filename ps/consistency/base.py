@@ -9,7 +9,11 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
+import numpy as np
+
 from ps.types import Bool, Int64
+
+UNREACHABLE = 1 << 40  # a clock or version larger than any run reaches
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +113,14 @@ class Consistency(ABC):
     def cadence(self) -> Cadence:
         """The schedule on which workers push and pull; by default, every clock."""
         return Cadence()
+
+    @property
+    def waits_for_clocks(self) -> bool:
+        """Whether a pull or a round can block until another worker has finished a particular clock."""
+        if isinstance(decision := self.commit(1), Gather):
+            return decision.by == "clock"
+        far, zero = np.array([UNREACHABLE]), np.zeros(1, np.int64)
+        return not self.gate(far, zero, far, False).all()
 
     @abstractmethod
     def gate(self, clock_E: Int64, min_clock_E: Int64, version_E: Int64, first: bool) -> Bool:

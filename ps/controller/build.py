@@ -35,6 +35,7 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
         workers_max=config.workers_max,
         stages=config.parts,
         all_to_all=config.factors == "workers",
+        model=config.model(),
     )
     enable_checkpoints(controller, config, finalizer)
     return controller

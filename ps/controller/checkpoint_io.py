@@ -12,6 +12,7 @@ from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import CheckpointFile
 from ps.checkpoint.state_encoding import read_state
+from ps.checkpoint.state_names import DATA_CURSORS
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
 from ps.config.every import every
@@ -78,6 +79,7 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
         restore_controller(controller, config, manifest)
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
+        controller.data.restore(manifest.job.get("data", {}), _data_positions(series.store, manifest))
 
 
 def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, Spans]:
@@ -88,6 +90,15 @@ def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, S
             done = [(0, state["floor"]), *((start, stop) for start, stop in state["done"])]
             completed.setdefault(key.removeprefix(LEASE_STATE_PREFIX), []).extend(done)
     return {data: union(done) for data, done in completed.items()}
+
+
+def _data_positions(store: CheckpointStore, manifest: Manifest) -> dict[tuple[str, int], Any]:
+    """Return each saved worker's position in each statically sharded dataset, by (dataset, rank)."""
+    return {
+        (data, rank): position
+        for rank, name in manifest.workers.items()
+        for data, position in read_state(store, name, DATA_CURSORS).get(DATA_CURSORS, {}).items()
+    }
 
 
 def _build_manifest(config: RunConfig, controller: Controller, attempt: CheckpointAttempt) -> Manifest:
@@ -113,6 +124,8 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
         job={
             "batches": [_describe_registration(registration) for registration in registry.registrations],
             "leased": attempt.leased,
+            "data": attempt.data,
+            "chief": controller.chief,
             "epoch_ended": controller.epoch_ended,
         },
     )

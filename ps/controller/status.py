@@ -22,7 +22,9 @@ def job_status(core: Controller) -> dict[str, Any]:
         for rank, member in sorted(core.members.items())
     ]
     stopped = None if core.stopped is None else core.stopped.reason
-    return {"workers": workers, "stopped": stopped, "skipped_examples": dict(core.skipped), **_checkpoint_status(core)}
+    data: dict[str, Any] = {"data": core.data.summary(), "data_warnings": list(core.data.warnings)}
+    data["skipped_examples"] = dict(core.skipped)
+    return {"workers": workers, "chief": core.chief, "stopped": stopped, **data, **_checkpoint_status(core)}
 
 
 def _checkpoint_status(core: Controller) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Data loading: static sharding by (seed, clock, rank) or dynamic leasing, reshuffled every epoch."""
+"""Data loading: static sharding or dynamic leasing, reshuffled every epoch, with progress recorded by the job."""
 
 from __future__ import annotations
 
@@ -11,15 +11,22 @@ from typing import Any
 
 import numpy as np
 
+from ps.client.checkpoint_state import DataPosition
 from ps.client.client import Client
+from ps.client.state_entry import StepPoint
 from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
+from ps.data.example_order import EpochOrders, fingerprint, shuffled
+from ps.data.loop_tracking import LoopRhythm, StreamPass
 from ps.data.row_indexing import RowGetter, rows_of
+from ps.data_split import Batch
 from ps.errors import ConfigError
 from ps.intervals import Span
 from ps.keyspace import NAME_BYTES_MAX
+from ps.messages.data_progress import LEASED, STEP_CLOCKS_MAX
 from ps.types import Array
 from ps.wire_fields import COUNT_MAX
+from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
 
 log = logging.getLogger("ps")
 
@@ -36,29 +43,31 @@ def indices(examples: int, seed: int, epoch: int, rank: int, workers: int, batch
     Every example appears exactly once per epoch, and batch sizes differ by at most one.
     """
     steps = steps_per_epoch(examples, workers, batch)
-    order = np.random.default_rng([seed, epoch]).permutation(examples)
-    return np.array_split(order, steps * workers)[rank::workers]
+    return np.array_split(shuffled(examples, seed, epoch), steps * workers)[rank::workers]
 
 
-def shard(arrays: Sequence[Any], client: Client, *, batch: int, epochs: int) -> Iterator[tuple[Any, ...]]:
+def shard(
+    arrays: Sequence[Any], client: Client, *, batch: int, epochs: int, name: str | None = None
+) -> Iterator[tuple[Any, ...]]:
     """Iterate over this worker's share of the data in shuffled batches.
 
-    Call `client.tick()` once per batch, so that a restarted worker can resume at `client.clock`. Iteration ends early
-    if the job is stopped. With `--epoch-share`, an epoch ends once that fraction of the workers has finished it, and
-    the skipped examples are counted.
+    A resumed job or a restarted worker continues after the last batch that its updates contain. When workers come or
+    go, the remaining examples are split anew. Iteration ends early if the job is stopped. With `--epoch-share`, an
+    epoch ends once that fraction of the workers has finished it, and the skipped examples are counted.
 
     Args:
         arrays: NumPy arrays, tensors, pandas or polars frames, sparse matrices or HDF5 datasets. They must have the
             same length, with at least one row per worker.
         client: This worker's client.
-        batch: Examples per worker and clock.
-        epochs: The total number of epochs, counted from clock 0.
+        batch: Examples per worker and batch.
+        epochs: The total number of epochs, including those that the job has already finished.
+        name: A unique name for the dataset. By default, datasets of different sizes are numbered in order of use.
 
     Returns:
         An iterator of tuples that hold the same rows of each array.
 
     Raises:
-        ConfigError: An argument is invalid.
+        ConfigError: An argument is invalid, or the dataset's size differs between workers or from the checkpoint.
     """
     examples, rows = rows_of("shard", arrays)
     _check_loop("shard", client, batch, epochs)
@@ -67,30 +76,66 @@ def shard(arrays: Sequence[Any], client: Client, *, batch: int, epochs: int) -> 
             f"data.shard: arrays: expected at least one example for each of {client.data_ranks} workers, got "
             f"{examples}; run fewer workers"
         )
-    return _batches(rows, examples, client, batch, epochs)
+    spec = DatasetSpec(examples, epochs, batch, "even", client.seed, fingerprint(rows, examples))
+    return _batches(rows, client, _checked_name("shard", name or client._dataset_name("shard", examples)), spec)
 
 
-def _batches(
-    rows: tuple[RowGetter, ...], examples: int, client: Client, batch: int, epochs: int
-) -> Iterator[tuple[Any, ...]]:
-    steps = steps_per_epoch(examples, client.data_ranks, batch)
-    start = client.data_clock(lambda workers: steps_per_epoch(examples, workers, batch))
-    if start >= steps * epochs and client.has_ticked:  # without a tick, the run resumed from a finished checkpoint
+def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: DatasetSpec) -> Iterator[tuple[Any, ...]]:
+    if (data := client._open_dataset(name, spec, _derived_cursor(client, spec))) is None:
+        return
+    current = StreamPass(client, data, LoopRhythm(), data.cursor, data.cursor)
+    orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
+    epoch = data.stream.batch_at(data.cursor).epoch
+    if epoch >= spec.epochs and data.assignment is not None and data.cursor > data.assignment.cursor:
         log.warning(
-            "data.shard: No batches remain at clock %d with epochs=%d. Epochs count from clock 0, so request all of "
-            "them in one call.", start, epochs
+            "data.shard: No batches remain at clock %d with epochs=%d. Epochs count from the start of the job, so "
+            "request all of them in one call.", client.clock, spec.epochs
         )  # fmt: skip
-    for epoch in range(start // steps, epochs):
-        batches = indices(examples, client.seed, epoch, client.data_rank, client.data_ranks, batch)
-        for step in range(start % steps if epoch == start // steps else 0, steps):
-            if client.should_stop:
-                return
-            if client.epoch_ended(epoch):
-                client.epoch_skipped(epoch, sum(len(skipped) for skipped in batches[step:]), steps - step)
+    while (batch := _next_batch(client, data, current, spec.epochs, epoch)) is not None:
+        epoch, indices = batch.epoch, orders.indices(batch.spans)
+        yield tuple(take(indices) for take in rows)
+
+
+def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs: int, epoch: int) -> Batch | None:
+    """Hand out the next batch that has examples, or return None at the end. `epoch` is that of the previous batch."""
+    with client.lock:
+        while not client.should_stop and data.await_assignment():
+            batch = data.stream.batch_at(current.index)
+            if epoch < batch.epoch and epoch < epochs:
+                client.epoch_done(min(batch.epoch, epochs) - 1)
+                data.report()
+            if (epoch := batch.epoch) >= epochs:
+                current.finish()
+                data.is_finished = True
                 break
-            yield tuple(take(batches[step]) for take in rows)
-        else:
-            client.epoch_done(epoch)
+            if client.config.epoch_share < 1 and client.epoch_ended(epoch):
+                end = data.stream.first_index(epoch + 1)
+                client.epoch_skipped(epoch, data.stream.count(current.index, end)["trained"])
+                current.jump(end, is_skip=True)
+                epoch += 1  # this worker has not finished it
+            elif batch.spans:
+                current.hand_out()
+                return batch
+            else:  # too few examples were left for all workers
+                current.jump(current.index + 1, is_skip=False)
+                client._run_idle_clock(math.inf)
+        current.reach(StepPoint.BATCH)
+    return None
+
+
+def _derived_cursor(client: Client, spec: DatasetSpec) -> int:
+    """Return the position that the clock implies if the job resumes from a checkpoint without a data record, else 0."""
+    if not client.data_place.workers:
+        return 0
+    cursor = client.data_clock(lambda workers: steps_per_epoch(spec.examples, workers, spec.batch))
+    client.data_place = DataPosition()
+    return cursor
+
+
+def _checked_name(call: str, name: str) -> str:
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
+        raise ConfigError(f"data.{call}: name: expected 1 to {NAME_BYTES_MAX} bytes, got {name[:40]!r}")
+    return name
 
 
 def leased(
@@ -137,14 +182,15 @@ def leased(
         raise ConfigError(f"data.leased: data: expected at least one example, got {examples}")
     if examples * epochs > COUNT_MAX:
         raise ConfigError(f"data.leased: epochs: expected at most 2^62 examples across all epochs, got {epochs}")
-    if not 0 < len(name.encode()) <= NAME_BYTES_MAX:
-        raise ConfigError(f"data.leased: name: expected 1 to {NAME_BYTES_MAX} bytes, got {name[:40]!r}")
+    _checked_name("leased", name)
     if size < batch:
         raise ConfigError(f"data.leased: lease: expected at least one batch of {batch} examples, got {size}")
     if loader is not None and rows:
         raise ConfigError("data.leased: loader: With a loader, `data` must be the number of examples, not arrays.")
     make = partial(_select_rows, rows) if loader is None else partial(_apply_loader, loader)
-    return LeasedBatches(client, name, (examples, epochs, batch, size), balanced, make, timeout)
+    return LeasedBatches(
+        client, name, (examples, epochs, batch, size), balanced, make, timeout, fingerprint(rows, examples)
+    )
 
 
 def _select_rows(rows: tuple[RowGetter, ...], indices: Iterator[Array]) -> Iterable[Any]:
@@ -166,6 +212,7 @@ class LeasedBatches(Iterator[Any]):
         balanced: bool,
         make: Callable[[Iterator[Array]], Iterable[Any]],
         timeout: float | None,
+        checksum: int = 0,
     ) -> None:
         self.examples, self.epochs, self.batch, self._lease_size = numbers
         self._balanced = balanced
@@ -174,21 +221,46 @@ class LeasedBatches(Iterator[Any]):
         self._timeout_s = math.inf if timeout is None else timeout
         self._leases = client.leases(name, self.examples, self.epochs, self._lease_size)
         self._in_flight: deque[Span] = deque()  # ranges given to the loader but not yet trained on
-        self._orders: dict[int, Array] = {}  # epoch -> its permutation
-        self._batches = self._iterate()
+        self._spec = DatasetSpec(self.examples, self.epochs, self.batch, LEASED, client.seed, checksum)
+        self._completed = self._current = 0  # examples of the completed batches, and of the one in training
+        self._began_at = 0  # the clock in which the current batch was handed out
+        self._clocks_taken: tuple[int, ...] = ()  # by the last two batches
+        self._batches = self._iterate(name) if self.epochs else iter(())
 
     def __next__(self) -> Any:
         return next(self._batches)
 
-    def _iterate(self) -> Iterator[Any]:
+    def _iterate(self, name: str) -> Iterator[Any]:
+        if (data := self._client._open_dataset(name, self._spec)) is None:
+            return
+        self._data, data.on_update = data, self._on_update
+        self._orders = EpochOrders(self.examples, lambda epoch: shuffled(self.examples, data.seed(epoch), epoch))
+        yield from self._train()
+        self._client._reach_from_loop(StepPoint.BATCH)
+
+    def _on_update(self) -> None:
+        """Count the current batch as trained if, judging by the earlier ones, this clock is its last."""
+        clock, expected = self._client.clock, max(self._clocks_taken, default=0)
+        is_regular = bool(self._clocks_taken) and (expected <= 1 or self._clocks_taken == (expected, expected))
+        is_regular = is_regular and expected <= STEP_CLOCKS_MAX
+        is_last = is_regular and clock + 1 - self._began_at == max(expected, 1)
+        self._data.advance(self._completed + self._current * is_last)
+        self._data.is_mid_batch = is_regular and clock + 1 - self._began_at < expected
+        if is_last:
+            self._data.report_period(max(expected, 1), clock + 1)
+
+    def _train(self) -> Iterator[Any]:
         client, leases = self._client, self._leases
         leases.begin(self._timeout_s)
         busy_start_s = client.busy_s
-        while self.epochs:
+        while True:
             for batch in self._make_batches(self._indices()):
                 span, clock = self._pop_in_flight(), client.clock
                 self._enter_epoch(span[0] // self.examples)
+                self._current, self._began_at = span[1] - span[0], clock
                 yield batch
+                self._completed, self._current = self._completed + self._current, 0
+                self._clocks_taken = (*self._clocks_taken[-1:], client.clock - clock)
                 leases.computed(span, max(clock, client.clock - 1))  # the batch's last clock, if it took several
                 leases.observe(span[1] - span[0], client.busy_s - busy_start_s)
                 busy_start_s = client.busy_s
@@ -225,8 +297,8 @@ class LeasedBatches(Iterator[Any]):
                 if stop == span[1]:
                     self._leases.ask()  # prefetch the next lease while this batch is processed
                 self._in_flight.append((start, stop))
-                epoch = start // self.examples
-                yield self._order(epoch)[start - epoch * self.examples : stop - epoch * self.examples]
+                self._client._reach_from_loop(StepPoint.BATCH)
+                yield self._orders.indices([(start, stop)])
 
     def _balance(self) -> int:
         """Adapt the batch size, or the number of local steps, to this worker's speed and return the batch size."""
@@ -238,13 +310,6 @@ class LeasedBatches(Iterator[Any]):
             batch = max(round(self.batch * pace), 1)
         self._leases.size = max(round(self._lease_size * pace), batch)
         return batch
-
-    def _order(self, epoch: int) -> Array:
-        if epoch not in self._orders:
-            previous = dict(list(self._orders.items())[-1:])  # reassigned examples of the previous epoch may follow
-            order = np.random.default_rng([self._client.seed, epoch]).permutation(self.examples)
-            self._orders = {**previous, epoch: order}
-        return self._orders[epoch]
 
 
 def _check_loop(call: str, client: Client, batch: int, epochs: int) -> None:

@@ -62,7 +62,7 @@ class DistributedOptimizer:
         if inner is not None:
             self.state = inner.init(self._params)
             self._update = _compile_update(inner)
-            client.register_state("ps.jax", lambda: to_numpy(named_leaves("state", self.state)), self._load_state)
+            client.register_state("ps.jax", self._get_state, self._load_state, replicated=True)
         if self._tree.shapes:  # a model with only tables has no local copy to refresh
             client.idle_clock = self._idle_clock
             client._replicas.append(self)
@@ -166,14 +166,20 @@ class DistributedOptimizer:
         """End a clock without a gradient, while still receiving the other workers' updates."""
         self._tick()
 
+    def _get_state(self) -> dict[str, Array]:
+        return to_numpy(named_leaves("state", self.state))
+
     def _load_state(self, state: Mapping[str, Any]) -> None:
-        current = to_numpy(named_leaves("state", self.state))
+        current = self._get_state()
         if sorted(current) != sorted(state):
             raise ConfigError(f"expected {', '.join(current)}, got {', '.join(state)}")
         saved = to_numpy({name: state[name] for name in current})
         for name, leaf in current.items():
             if (saved[name].shape, saved[name].dtype) != (leaf.shape, leaf.dtype):
                 raise ConfigError(f"{name}: expected {_describe_array(leaf)}, got {_describe_array(saved[name])}")
+        if (source := self.client._restoring) is not None:  # optax schedules must follow this worker's clock
+            lag = self.client.clock - source.clock
+            saved |= {n: np.maximum(a + lag, 0).astype(a.dtype) for n, a in saved.items() if n.endswith("count")}
         leaves = [jax.numpy.array(array) for array in saved.values()]  # copy, because JAX may alias NumPy memory
         self.state = jax.tree_util.tree_unflatten(jax.tree_util.tree_structure(self.state), leaves)
 

@@ -51,7 +51,7 @@ def partial_file(path: Path, pid: int) -> Path:
 
 
 def save_parameters(path: Path) -> None:
-    """Pull all parameters and tables from the cluster named by the environment and write them to `path`.
+    """Read the whole model and all tables from the cluster named by the environment and write them to `path`.
 
     Raises:
         Error: Connecting or pulling failed.
@@ -60,7 +60,7 @@ def save_parameters(path: Path) -> None:
     from ps.tables.id_hashing import export_names  # imported lazily: loads NumPy
 
     with ps.connect(role="reader") as reader:
-        values = reader.pull()
+        values = reader.state_dict()
         for name in reader.tables:
             values |= zip(export_names(name), reader.table(name), strict=True)
         write_safetensors(values, path)

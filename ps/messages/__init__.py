@@ -10,6 +10,7 @@ to each other, but not to the slices.
 
 from __future__ import annotations
 
+from ps.messages import data_progress, state_transfer  # noqa: F401 (registers their wire codes)
 from ps.messages.codec_ids import FACTORS, RAW, UNCHANGED
 from ps.messages.data_plane import (
     Gap,

@@ -77,6 +77,7 @@ class Tick:
     Attributes:
         seq_E: Sequence number of the worker's last push to each slice.
         base_E: Slice versions that the worker computed on.
+        cursors: Pairs of a key and a data cursor that includes this clock. See `ps.messages.data_progress`.
     """
 
     worker: RankField
@@ -85,6 +86,7 @@ class Tick:
     slice_E: Ids
     seq_E: Counts
     base_E: Counts
+    cursors: Counts = field(default_factory=list)
 
 
 EXACT_VALUES = 1 << 62  # in `Pull.mark_K`; no view ever reaches this version
@@ -163,6 +165,7 @@ class JoinReply:
         clock_E: Number of clocks that the worker has finished, per slice.
         ahead_slice_P: With `ahead_clock_P`, one entry for each push of an earlier incarnation that was applied in an
             unfinished clock. The worker does not repeat these pushes.
+        notes: Triples of finished clocks, key and data cursor from the latest ticks of earlier incarnations.
     """
 
     incarnation: Number
@@ -173,6 +176,7 @@ class JoinReply:
     clock_E: Counts
     ahead_slice_P: Ids
     ahead_clock_P: Counts
+    notes: Counts = field(default_factory=list)
 
 
 @message(21)

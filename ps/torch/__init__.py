@@ -3,5 +3,6 @@
 from ps.torch.embedding import Embedding, EmbeddingBag
 from ps.torch.optimizer import DistributedOptimizer
 from ps.torch.pipeline import Pipeline
+from ps.torch.sampler import DistributedSampler
 
-__all__ = ["DistributedOptimizer", "Embedding", "EmbeddingBag", "Pipeline"]
+__all__ = ["DistributedOptimizer", "DistributedSampler", "Embedding", "EmbeddingBag", "Pipeline"]

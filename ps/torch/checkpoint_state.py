@@ -9,11 +9,14 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 
+from ps.client.client import Client
+from ps.client.state_entry import StepPoint
 from ps.errors import ConfigError
 from ps.torch.tensors import from_array, to_array
 
@@ -125,6 +128,13 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, name_of: NameOf, stat
     )
 
 
+def load_moments(optimizer: torch.optim.Optimizer, name_of: NameOf, state: Plain) -> None:
+    """Restore the per-parameter state from `optimizer_state` for those parameters that the optimizer has so far."""
+    names = {name_of(p) for group in optimizer.param_groups for p in group["params"]}
+    if known := {name: entry for name, entry in state["parameters"].items() if name in names}:
+        load_optimizer_state(optimizer, name_of, {"groups": group_options(optimizer), "parameters": known})
+
+
 # Objects with `state_dict`.
 
 
@@ -163,3 +173,17 @@ def load_random_state(state: Plain) -> None:
         torch.cuda.set_rng_state(rng_state, device)
     random.setstate(saved["python"])
     np.random.set_state(saved["numpy"])
+
+
+def register_random_state(client: Client, devices: list[torch.device]) -> None:
+    """Checkpoint the global generators at the tick and, if a forward pass begins the next step, again at that point."""
+
+    def get_at_forward() -> Plain:
+        return random_state(devices) if client._step_point is StepPoint.FORWARD else None
+
+    def load_at_forward(state: Plain) -> None:
+        if state is not None and client._step_point is StepPoint.FORWARD:
+            load_random_state(state)
+
+    client.register_state("ps.torch.random", partial(random_state, devices), load_random_state)
+    client.register_state("ps.torch.random_at_forward", get_at_forward, load_at_forward, moves_behind=True)

@@ -12,6 +12,7 @@ from weakref import finalize, ref
 import torch
 
 from ps.client.client import Client
+from ps.client.state_entry import StepPoint
 from ps.compression.factors import Factors
 from ps.config.conflict_features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, TORCH_PROCESS_GROUP, TORCH_SCALER
 from ps.config.conflicts import check_conflicts
@@ -20,25 +21,23 @@ from ps.keyspace import Options
 from ps.tables.rows import Rows
 from ps.torch.checkpoint_state import (
     Stateful,
-    from_plain,
-    group_options,
     load_object_state,
-    load_optimizer_state,
-    load_random_state,
     object_state,
-    optimizer_state,
-    random_state,
+    register_random_state,
 )
 from ps.torch.embedding import find_embeddings
 from ps.torch.factors import LinearFactors
 from ps.torch.model_refresh import torch_replica
+from ps.torch.model_state import model_state
 from ps.torch.optimizer_map import group_lr, has_moments
+from ps.torch.optimizer_state import OptimizerState
 from ps.torch.overlap import Overlap, remove_gradient_hooks
 from ps.torch.param_group_tracker import ParamGroupTracker
 from ps.torch.param_names import NameAssignment, name_registry
 from ps.torch.pending_params import wait_for_value
 from ps.torch.prepare_gradients import GradientCollector
 from ps.torch.process_group import WorkerInfo, worker_processes
+from ps.torch.scheduler_tracking import is_scheduler
 from ps.torch.tensors import ParameterMirror, unwrap_compiled
 from ps.torch.write_detection import WriteDetector, record_baseline, record_digests
 from ps.types import Array
@@ -56,7 +55,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     All workers start from the lowest rank's parameters. Group options such as learning rate, momentum and weight decay
     may be scheduled; the lowest rank's values apply. Buffers, such as batch norm statistics, and parameters outside any
-    optimizer stay local to each worker. A parameter without a gradient contributes nothing to that step.
+    optimizer stay local to each worker; checkpoints and `--save` include them. A parameter without a gradient
+    contributes nothing to that step.
 
     Direct writes to parameters, such as weight clipping, reach the servers if there is a single worker, or under `bsp`
     as long as workers do not write conflicting values. Otherwise the next step overwrites them.
@@ -103,8 +103,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         super().__init__(optimizer.param_groups, optimizer.defaults)
         self.param_groups, self.state = optimizer.param_groups, optimizer.state  # shared, so schedulers work on either
         self.inner, self.client, self.model = optimizer, client, model
-        self._restored_groups: Any = None  # group options from a restored state, if any
-        self._has_schedule = self._has_warned = False
+        self._has_stepped = False
+        self._saved_state: OptimizerState | None = None
         self.examples = 1.0
         if accumulate < 1:
             raise ConfigError(f"accumulate: expected calls of backward per step >= 1, got {accumulate}")
@@ -162,6 +162,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         In a process group, all ranks see the values as of the last step, so they leave the training loop together.
         """
+        if self.client is not None and self.client._restorer is not None:
+            self.client._restorer.knows_clock = True
         return self._worker.info
 
     # ---- training ---------------------------------------------------------------------------------------------------
@@ -186,6 +188,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 loss = closure()
         if self.client is not None:
             self._check_other_optimizers(self.client)
+        if self._overlap is None:
+            self._begin_update()
         if self._overlap is not None:
             self.inner._opt_called = True  # type: ignore[attr-defined]
             self._overlap.step(self)
@@ -201,6 +205,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
             self.inner.step()
         self._end_clock(lambda client: self._send(client, weight, is_finite))
         return loss
+
+    def _begin_update(self) -> None:
+        """Let the client restore, capture or share state before this step changes it."""
+        if self._is_group and not self._has_stepped:
+            self._worker.call_client(lambda client: client._reach(StepPoint.UPDATE))  # an error reaches all ranks
+        self._has_stepped = True
+        if self.client is not None and self._saved_state is not None:
+            with self.client.lock:
+                self.client._reach(StepPoint.UPDATE)
+                self._saved_state.on_step()
+                if self._steps_locally and self.client._sharing.is_active:
+                    self.client._sharing.on_update()
 
     def _check_other_optimizers(self, client: Client) -> None:
         for other in name_registry(client).optimizers:
@@ -262,7 +278,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _send_changes(self, client: Client) -> None:
         """Send the group options and parameter values that the script has changed since the last step."""
         for (optimizer, lr, owner), names in self._group_tracker.take_changes(name_registry(client).sent_settings):
-            client.step_by(names, optimizer, lr, owner=owner)
+            if self._saved_state is None or self._saved_state.sets_rates:
+                client.step_by(names, optimizer, lr, owner=owner)
         if self._can_write:
             if written := self._write_detector.changes(client.pull):
                 client.write(written)
@@ -300,6 +317,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def begin_clock(self, client: Client) -> None:
         """Send changed options and parameter writes before the clock's first overlapped push. Internal."""
+        self._begin_update()
         if self._detects_writes:
             self._write_detector.scan()
         self._send_changes(client)
@@ -363,9 +381,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """Do nothing. It exists for compatibility; `step` sends learning rate changes automatically."""
 
     def register_state(self, **owners: Stateful) -> None:
-        """Include objects such as learning rate schedulers in this worker's checkpoints and in `client.state()`.
+        """Include objects such as weight averages or data loaders in checkpoints and in `client.state()`.
 
-        Nothing is saved on the nonzero ranks of a process group.
+        A restarted or new worker takes an object's state from a live worker, except that an iterable, such as a loader,
+        is specific to its rank. The model's buffers and PyTorch's schedulers are included without this call. Nothing
+        is saved on the nonzero ranks of a process group.
 
         Args:
             **owners: Objects with `state_dict` and `load_state_dict`, each saved under its keyword.
@@ -380,16 +400,20 @@ class DistributedOptimizer(torch.optim.Optimizer):
                     "Use client.register_state with a getter and a setter instead."
                 )
             if self.client is not None:
+                if is_scheduler(owner):
+                    for optimizer in name_registry(self.client).optimizers:
+                        optimizer._saved_state.track(owner)
                 get, load = partial(object_state, owner, name), partial(load_object_state, owner)
-                self.client.register_state(name, get, load, moves_behind=True)
-            self._has_schedule |= hasattr(owner, "last_epoch")
-        self._load_groups(self._restored_groups)
+                is_loader = hasattr(owner, "__iter__") and not isinstance(owner, torch.nn.Module)
+                self.client.register_state(name, get, load, moves_behind=not is_loader, replicated=not is_loader)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a group of new or previously frozen parameters. All workers must do so at the same clock."""
         super().add_param_group(param_group)
         if hasattr(self, "_worker"):  # false while the base class constructor adds the initial groups
             self._adopt_new_groups()
+            if self._saved_state is not None:
+                self._saved_state.add_groups()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state. It includes moments only if the optimizer runs on the worker."""
@@ -397,7 +421,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load state into the wrapped optimizer. Moments held by the servers are unchanged, which logs a warning."""
-        warn = bool(state_dict["state"]) or self.worker.clock > 0  # Accelerate reloads a fresh state
+        warn = bool(state_dict["state"]) or self._worker.info.clock > 0  # Accelerate reloads a fresh state
         warn = warn and not (self.client is not None and self.client.is_resuming)  # servers resume too
         if self.client is not None and warn and not self._steps_locally and has_moments(self.inner):
             log.warning(
@@ -440,6 +464,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             replica.mirrors |= self._trained
             if self._is_group:
                 replica.shared.update(self._trained)
+            model_state(self.client).add_model(self.model, mirrors, self._is_group)
         self._group_tracker.add(assignment.groups)
         remove_gradient_hooks(self._trained.values())  # a replaced optimizer may have left hooks
         if self._overlap is not None:
@@ -463,46 +488,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         names.optimizers.add(self)
         names.wrapper_count += 1
         suffix = str(names.wrapper_count) if names.wrapper_count > 1 else ""
-
-        weak_self = ref(self)  # an optimizer that the script has dropped saves no state
-
-        def get() -> Any:
-            return None if (optimizer := weak_self()) is None else optimizer_state(optimizer, names.name)
-
-        def load(state: Any) -> None:
-            if state is not None and (optimizer := weak_self()) is not None:
-                load_optimizer_state(optimizer, names.name, state)
-
-        def groups() -> Any:
-            return None if (optimizer := weak_self()) is None else optimizer._group_options()
-
-        def load_groups(state: Any) -> None:
-            if state is not None and (optimizer := weak_self()) is not None:
-                optimizer._load_groups(state)
-
-        client.register_state(f"ps.torch.optimizer{suffix}", get, load)
-        client.register_state(f"ps.torch.groups{suffix}", groups, load_groups, moves_behind=True)
+        self._saved_state = OptimizerState(self, client, names.name, suffix)
         if not suffix:
-            devices = [parameter.device for group in self.param_groups for parameter in group["params"]]
-            client.register_state("ps.torch.random", partial(random_state, devices), load_random_state)
+            register_random_state(client, [p.device for group in self.param_groups for p in group["params"]])
         if scaler is not None:
             self.register_state(**{f"ps.torch.scaler{suffix}": scaler})
-
-    def _group_options(self) -> Any:
-        """Return the current group options for a checkpoint, and warn once if a scheduler is not registered."""
-        if not (self._has_schedule or self._has_warned) and any("initial_lr" in group for group in self.param_groups):
-            self._has_warned = True
-            log.warning(
-                "The learning rate scheduler is not checkpointed and would restart on resume. "
-                "Call optimizer.register_state(schedule=schedule)."
-            )
-        return group_options(self)
-
-    def _load_groups(self, state: Any) -> None:
-        """Restore group options. This is repeated for each registered scheduler, whose constructor resets them."""
-        self._restored_groups = state
-        for group, options in zip(self.param_groups, state or (), strict=False):
-            group.update(from_plain(options))
 
 
 def _parameters(model: torch.nn.Module) -> dict[str, torch.nn.Parameter]:

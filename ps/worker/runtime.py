@@ -19,6 +19,7 @@ from ps.worker.io.factor_broadcast import FactorBroadcast
 from ps.worker.io.join import enroll
 from ps.worker.io.pipeline_p2p import Mailboxes
 from ps.worker.ops.checkpoint import WorkerCheckpointer
+from ps.worker.ops.dataset_stream import Datasets
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overlapped_sync import OverlappedSync
 from ps.worker.ops.overrides import OverrideQueue
@@ -57,11 +58,13 @@ class Worker(EventLoop):
         self.checkpointer = WorkerCheckpointer(
             self, None if folder is None else CheckpointWriter(folder, self.driver.synchronous_writes)
         )
+        self.datasets = Datasets(self)
         self.overrides = OverrideQueue(self)
         self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker)
         self._overlapped_sync = OverlappedSync(self) if self.session.cadence.overlap else None
         self.perform(self.session.join(self.driver.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
+        self.start_clock = int(self.session.clock)
 
     # ---- push, pull, tick -------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from tests.released.source import syntax_trees
 LAYERS = {
     "ps": [
         "types errors version intervals atomic_file units strict_json renamed",
-        "wire_fields moved",
+        "wire_fields moved data_split",
         "wire keyspace plugins buffers metrics files kernels",
         "messages optim consistency stragglers",
         "tables",
@@ -47,9 +47,9 @@ NATIVE = ("ps.kernels._native", "ps.transport._fabric")
 CORES = ("ps.worker.core", "ps.server.core", "ps.controller.core")
 # Everything that a core may import. None of it opens a socket or file, starts a thread or reads a clock.
 PURE = """
-    __future__ array bisect collections dataclasses enum functools heapq itertools math numpy sys.maxsize typing
-    ps.buffers ps.compression ps.config ps.consistency ps.errors ps.intervals ps.keyspace ps.messages ps.optim
-    ps.types ps.wire ps.wire_fields ps.tables.initializers ps.transport.priorities
+    __future__ array bisect collections dataclasses enum json functools heapq itertools math numpy sys.maxsize typing
+    ps.buffers ps.compression ps.config ps.consistency ps.data_split ps.errors ps.intervals ps.keyspace ps.messages
+    ps.optim ps.types ps.wire ps.wire_fields ps.tables.initializers ps.transport.priorities
     ps.checkpoint.numbered_checkpoints.shard_file ps.checkpoint.numbered_checkpoints.worker_file
 """
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -31,6 +31,7 @@ class CheckpointAttempt:
     clock: int  # clock of the cut, or 0 if each worker has its own (see `clocks`)
     started_at: float
     leased: Mapping[str, Spans]  # completed ranges per dataset at the start, including those of departed workers
+    data: Mapping[str, Any] = field(default_factory=dict)  # the datasets' records at the start
     clocks: dict[int, int] = field(default_factory=dict)  # rank -> clock of its saved state
     files: dict[str, CheckpointFileWritten] = field(default_factory=dict)
     seconds: float = 0.0
@@ -48,6 +49,7 @@ class CheckpointedJob(Protocol):
     def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
     def nonempty_shards(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
     def completed_ranges(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
+    def data_records(self) -> Mapping[str, Any]: ...
     def post(self, to: PeerId, body: object) -> None: ...
 
 
@@ -98,6 +100,7 @@ class CheckpointCoordinator:
         self._now = 0.0
         self.last: CheckpointAttempt | None = None  # the latest complete checkpoint
         self.error = ""  # why the latest attempt failed, if it did
+        self._step_period = (1, 0)  # clocks per batch, and a clock at which a batch began
         self._is_finalizing = False
         self._workers_done_at = float("inf")
 
@@ -155,6 +158,7 @@ class CheckpointCoordinator:
         clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
         self._cut += 1
         self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, self._job.completed_ranges())
+        self._attempt.data = self._job.data_records()
         self._awaited, self._requested_clocks = set(clocks), self._choose_worker_clocks(clocks, clock)
         self._missing_files = {worker_file(self.number, rank) for rank in clocks}
         self._missing_files |= {shard_file(self.number, shard) for shard in shards}
@@ -180,7 +184,10 @@ class CheckpointCoordinator:
     def _next_cut(self, clock: int) -> int:
         """Return the earliest checkpoint clock from `clock` on: the first server exchange once an interval ends."""
         previous_exchange = _round_up(clock, self._exchange_period) - self._exchange_period
-        return _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), self._exchange_period)
+        cut = _round_up(_round_up(previous_exchange + 1, self._interval.clocks or 1), self._exchange_period)
+        period, origin = self._step_period  # prefer a cut between two batches
+        candidates = range(cut, cut + period * self._exchange_period, self._exchange_period)
+        return next((candidate for candidate in candidates if (candidate - origin) % period == 0), cut)
 
     def _announce_cut(self, clock_W: list[int]) -> None:
         for shard in self._job.nonempty_shards():
@@ -213,6 +220,18 @@ class CheckpointCoordinator:
         """Replace the checkpoint in progress, if any, with a new attempt."""
         if self._attempt is not None:
             self.start()
+
+    def align(self, period: int, clock: int) -> None:
+        """Place cuts between two batches, given that each takes `period` clocks and that one began at `clock`."""
+        if self._step_period != (period, clock % period):
+            self._step_period = period, clock % period
+            if self._attempt is not None and self._exact and (self._attempt.clock - clock) % period:
+                self.on_data_changed()
+
+    def on_data_changed(self) -> None:
+        """Restart an attempt whose data records are outdated, unless all workers have already captured their state."""
+        if self._awaited:
+            self.restart()
 
     def on_barrier(self) -> None:
         """Restart an attempt that would otherwise mix worker states from before and after a barrier."""

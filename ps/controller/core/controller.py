@@ -13,16 +13,20 @@ from typing import Any, Literal
 
 import numpy as np
 
+from ps.consistency import Consistency
+from ps.consistency.bsp import BulkSynchronous
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.checkpoint import CheckpointCoordinator
 from ps.controller.core.context import ControllerContext
 from ps.controller.core.data_leases import LeaseManager
+from ps.controller.core.data_progress import DataProgress
 from ps.controller.core.deadlock import DeadlockDetector
 from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
 from ps.controller.core.members import Members, WorkerRecord
 from ps.controller.core.pipeline_peers import PipelineGroups
 from ps.controller.core.registration import CodecChooser, ParameterRegistry
 from ps.controller.core.replica_roles import ReplicaRoles
+from ps.controller.core.state_relay import StateRelay
 from ps.intervals import Spans
 from ps.messages import (
     AssignFollower,
@@ -64,6 +68,18 @@ from ps.messages import (
     WorkRequest,
     WorkResult,
 )
+from ps.messages.data_progress import (
+    STEP_CLOCKS_MAX,
+    AssignmentPoll,
+    DataRevoked,
+    DataSkipped,
+    DataTrained,
+    EpochQuery,
+    LastCursors,
+    OpenDataset,
+    StepPeriod,
+)
+from ps.messages.state_transfer import ChiefChanged, StateAvailable, StateRequest, StateUpload
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
 FINALIZE_POLL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
@@ -88,6 +104,7 @@ class Controller:
         workers_max: Maximum size of an elastic job, whose minimum is then `workers`. 0 means no limits.
         stages: Number of pipeline stages.
         all_to_all: Every worker connects to all others, to broadcast factored gradients.
+        model: The consistency model, which determines how data is split anew when workers come or go.
     """
 
     def __init__(
@@ -105,6 +122,7 @@ class Controller:
         workers_max: int = 0,
         stages: int = 1,
         all_to_all: bool = False,
+        model: Consistency = BulkSynchronous(),
     ) -> None:
         self.size, self.config = workers, config
         self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
@@ -118,6 +136,9 @@ class Controller:
         self.committed: dict[int, int] = {}  # shard -> clock
         self.committed_by_all = 0
         self.leases = LeaseManager()
+        self.data = DataProgress(self.context, self.leases, model, stages, self._on_cursor_known, self._on_resplit)
+        self.state_relay = StateRelay(self.context, stages)
+        self.chief = 0  # the rank that saves results; it moves only when that worker is dropped
         self.lbfgs = LbfgsCoordinator(self.context)
         self.idle: set[int] = set()  # ranks that push nothing until they get a data lease
         self.deadlocks = DeadlockDetector()
@@ -142,6 +163,7 @@ class Controller:
             self.members[rank].last_seen = now
             if self.members[rank].is_reserved:
                 self.members.set_state(rank, "running")  # it was slow, not dead
+                self.data.on_revived(rank)
                 self._restart_checkpoint()
             if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # ignore a dropped worker
                 self._handle_worker_message(self.members[rank], message)
@@ -266,6 +288,11 @@ class Controller:
                     self.checkpoints.on_cut_missed(cut, self.context.now)
             case Committed(shard, clock):
                 self._on_committed(shard, clock)
+            case LastCursors():
+                self.data.on_last_cursors(message)
+            case StateRequest():
+                self.state_relay.checkpoint = self._newest_checkpoint
+                self.state_relay.on_request(sender, message)
             case DotProducts():
                 self.lbfgs.on_shard_result(message)
             case FollowerStatus(shard, replica_id, in_sync=True):
@@ -331,6 +358,20 @@ class Controller:
                 self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
             case LeaseRequest():
                 self._on_lease_request(member, message)
+            case OpenDataset():
+                self.data.on_open(message)
+            case DataRevoked() | DataTrained() | DataSkipped():
+                self.data.on_message(message)
+            case AssignmentPoll() | EpochQuery():
+                self.data.on_query(message)
+            case StepPeriod(_, _, _, clocks, clock) if 0 < clocks <= STEP_CLOCKS_MAX:
+                self.data.on_message(message)
+                if self.checkpoints is not None:
+                    self.checkpoints.align(clocks, clock)
+            case StateAvailable(rank):
+                self.state_relay.on_available(int(rank))
+            case StateUpload():
+                self.state_relay.on_upload(message)
             case WorkRequest():
                 self.lbfgs.on_work_request(message)
             case WorkResult():
@@ -350,7 +391,8 @@ class Controller:
                 if len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
                     self._on_worker_done(int(rank), member, "")
                 else:
-                    self._mark_lost(int(rank), self.pipelines.shutdown_reasons.get(int(rank), "it was asked to leave"))
+                    reason = self.pipelines.shutdown_reasons.get(int(rank), "it was asked to leave")
+                    self._mark_lost(int(rank), reason, has_left=True)
             case Done(rank, _, error):
                 self._on_worker_done(int(rank), member, error)
 
@@ -392,6 +434,9 @@ class Controller:
             self._send_failovers(worker_peer(rank))
             self.context.outgoing += self.pipelines.on_join(rank, enroll.address)
             self.registry.remove_worker(rank)
+            self.state_relay.remove_worker(rank)
+            if self.chief:
+                self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
             self._reclaim_work(rank)
             self._restart_checkpoint()
 
@@ -414,6 +459,10 @@ class Controller:
                 "Give each worker a unique PS_RANK."
             )
             self.post(member.peer, Rejected(member.incarnation, reason, fenced=True))
+        if member is not None and member.state == "running":
+            self.data.on_process_lost(rank, is_replaced=True)
+            if self.data.awaits_cursor(rank):
+                self.context.announce_loss(rank, wait=True)
 
     def _on_committed(self, shard: int, clock: int) -> None:
         self.committed[shard] = max(clock, self.committed.get(shard, 0))
@@ -430,6 +479,7 @@ class Controller:
             live = list(self.live)
             self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
             self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
+            self.data.on_barrier()
             if self.checkpoints is not None:
                 self.checkpoints.on_barrier()
 
@@ -491,14 +541,42 @@ class Controller:
     def _reclaim_work(self, rank: int) -> None:
         self.idle.discard(rank)
         self.deadlocks.clear_wait(rank, self.context.now)
-        self.leases.release(rank)
+        if self.data.awaits_cursor(rank):  # its leases are freed once the shards have said which ones it completed
+            self.leases.withdraw(rank)
+        else:
+            self.leases.release(rank)
         self._grant_leases()
         self.lbfgs.release(rank)
+
+    def _on_cursor_known(self, rank: int) -> None:
+        self.leases.release(rank)
+        self._grant_leases()
+        if self.checkpoints is not None:
+            self.checkpoints.on_worker_exit(rank)
+
+    def _on_resplit(self) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.on_data_changed()
+
+    @property
+    def _newest_checkpoint(self) -> int:
+        if self.checkpoints is None:
+            return 0
+        return self.checkpoints.resumed_from if self.checkpoints.last is None else self.checkpoints.last.number
+
+    def _replace_chief(self) -> None:
+        """Make the lowest live rank the chief if the current one has been dropped."""
+        if self.members[self.chief].state == "lost" and not self.members[self.chief].is_reserved and self.live:
+            self.chief = self.live[0]
+            for rank in self.live:
+                if self.members[rank].state == "running":
+                    self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
 
     # Worker exit and job completion
 
     def _on_worker_done(self, rank: int, member: WorkerRecord, error: str) -> None:
         self.members.set_state(rank, "done")
+        self.data.on_worker_done(rank)
         self.context.outgoing += self.pipelines.on_exit(
             rank, f"it finished training at clock {member.clock}", is_lost=False
         )
@@ -521,12 +599,14 @@ class Controller:
     def _all_workers_done(self) -> bool:
         return not self.live and bool(self.members.states["done"])
 
-    def _mark_lost(self, rank: int, reason: str) -> None:
+    def _mark_lost(self, rank: int, reason: str, has_left: bool = False) -> None:
         member = self.members.get(rank)
         if member is None or member.state not in ("running", "expected"):
             return
         member.last_seen = self.context.now
         self.members.set_state(rank, "lost")
+        self.data.on_process_lost(rank, member.is_reserved, has_left)
+        self._replace_chief()
         self.context.announce_loss(rank, wait=member.is_reserved)
         if not member.is_reserved:
             self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
@@ -538,6 +618,7 @@ class Controller:
 
     def _on_worker_exit(self, rank: int) -> None:
         self.registry.remove_worker(rank)
+        self.state_relay.remove_worker(rank)
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
         self._open_barriers()
@@ -561,7 +642,11 @@ class Controller:
 
     def completed_ranges(self) -> dict[str, Spans]:
         """Return the ranges of each leased dataset that workers have reported as completed."""
-        return {data.name: data.done for data in self.leases.datasets.values()}
+        return self.leases.done | {data.name: data.done for data in self.leases.datasets.values()}
+
+    def data_records(self) -> dict[str, Any]:
+        """Return each dataset's identity and split, as a checkpoint stores them."""
+        return self.data.to_json()
 
     def clock(self) -> Clock:
         """Return the lowest reported clock among the running workers."""

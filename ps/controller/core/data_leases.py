@@ -6,9 +6,10 @@ or done.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field
 
-from ps.intervals import Spans, difference, union
+from ps.intervals import Span, Spans, difference, union
 from ps.messages import RATE_MAX, LeaseGranted, LeaseRequest
 from ps.wire_fields import COUNT_MAX
 
@@ -29,6 +30,8 @@ class LeasedDataset:
     max_clocks: dict[int, int] = field(default_factory=dict)  # the highest clock that each rank may have reached
     final_clock: int = 0  # once all positions are done, the clock at which every worker stops
     rates: dict[int, float] = field(default_factory=dict)  # reported positions per second, by rank
+    # by rank: the leases that it may still hold, each with the number of positions that it was granted before
+    grants: dict[int, deque[tuple[int, Span]]] = field(default_factory=dict)
 
     @property
     def is_complete(self) -> bool:
@@ -76,11 +79,19 @@ class LeasedDataset:
             stop = min(start + request.size, end, (start // self.examples + 1) * self.examples)
             self.free = difference(self.free, [(start, stop)])
             self.held[rank] = union([*self.held.get(rank, []), (start, stop)])
+            self._note_grant(rank, (start, stop))
         else:
             self.final_clock = self.final_clock or max(self.max_clocks.values())
         return LeaseGranted(
             self.name, request.id, start, stop, self.floor, *self._relative_speed(rank), self.final_clock
         )
+
+    def _note_grant(self, rank: int, span: Span) -> None:
+        grants = self.grants.setdefault(rank, deque())
+        before, (start, stop) = grants[-1] if grants else (0, (0, 0))
+        grants.append((before + stop - start, span))
+        while difference([grants[0][1]], self.held[rank]) == [grants[0][1]]:
+            grants.popleft()
 
     def _relative_speed(self, rank: int) -> tuple[float, float]:
         """Return a rank's throughput relative to the mean and relative to the fastest worker."""
@@ -141,11 +152,28 @@ class LeaseManager:
         if message.size and message.id >= newest:
             dataset.pending[rank] = message
 
+    def mark_trained(self, name: str, rank: int, cursor: int) -> None:
+        """Record that a lost rank has completed the first `cursor` positions that it was granted."""
+        if (dataset := self.datasets.get(name)) is not None:
+            grants = dataset.grants.get(rank, ())
+            trained = union((start, min(stop, start + cursor - before)) for before, (start, stop) in grants)
+            dataset.mark_done(rank, trained)
+
+    def completed(self, name: str) -> Spans:
+        """Return the completed positions of a dataset, including those from before a resume."""
+        return self.datasets[name].done if name in self.datasets else self.done.get(name, [])
+
+    def withdraw(self, rank: int) -> None:
+        """Drop the unanswered requests of a rank that has left or restarted."""
+        for dataset in self.datasets.values():
+            dataset.pending.pop(rank, None)
+
     def release(self, rank: int) -> None:
         """Free the unfinished ranges of a rank that has left or restarted."""
         for dataset in self.datasets.values():
             dataset.free = union([*dataset.free, *dataset.held.pop(rank, [])])
             dataset.pending.pop(rank, None)
+            dataset.grants.pop(rank, None)
             dataset.last_replies.pop(rank, None)
             dataset.rates.pop(rank, None)
             dataset.max_clocks.pop(rank, None)

@@ -88,13 +88,14 @@ class Members(dict[int, WorkerRecord]):
             self[rank].is_reserved = False
 
     def next_free_rank(self) -> int:
-        """Choose a rank for a joining worker: first a reserved rank, then one that has not joined, then a new one."""
+        """Choose a rank for a joining worker: a reserved one, one that has not joined, a vacated one, or a new one."""
         if self.states["lost"] and (reserved := next((rank for rank in self.live if self[rank].is_reserved), -1)) >= 0:
             return reserved
         if self.states["expected"]:
             self._free = next(rank for rank in _cycle_from(self.live, self._free) if self[rank].state == "expected")
             return self._free
-        return self.highest + 1
+        vacated = (rank for rank, member in self.items() if member.state == "lost") if self.states["lost"] else ()
+        return min(vacated, default=self.highest + 1)
 
     # Progress
 

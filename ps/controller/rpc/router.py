@@ -39,12 +39,18 @@ from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status
 from ps.errors import FrameError
 from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressReport, Register, Rejected, Stop
+from ps.messages.state_transfer import StateUpload
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
 # Periodic messages that supersede each other, so the write-ahead log omits them.
 UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed)
 SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
+
+
+def _is_unlogged(body: Any) -> bool:
+    """Return whether the write-ahead log omits a message. Of the state snapshots, it keeps only the chief's last."""
+    return isinstance(body, UNLOGGED_MESSAGES) or (isinstance(body, StateUpload) and not body.is_final)
 
 
 class Router:
@@ -356,7 +362,7 @@ class Router:
             return
         member = self.core.members.get(connection.rank)
         is_reserved = member is not None and member.is_reserved  # any message revives it, so it must be logged
-        if all(isinstance(body, UNLOGGED_MESSAGES) for body in bodies) and not is_reserved:
+        if all(map(_is_unlogged, bodies)) and not is_reserved:
             for body in bodies:
                 self._deliver(connection, body)
         else:

@@ -122,6 +122,9 @@ class ControlServer:
             stopped, failed: The stop reason or None, and whether the job failed.
             culprit: The worker or server whose failure stopped the job, or None.
             skipped_examples: Number of skipped examples by data epoch.
+            data: For each dataset, its `name` and the examples `trained`, `skipped`, `repeated` and `remaining`.
+            data_warnings: Descriptions of losses that those counts do not show.
+            chief: The chief's rank.
             began_at: The `time.monotonic()` at which the first clock was completed, or None.
             minimises: Whether a `client.minimize` call is in progress.
             metrics: Each peer's latest metrics snapshot.

@@ -6,12 +6,14 @@ from typing import Any
 
 from ps.errors import PeerError
 from ps.messages import Join, JoinReply, Leave, LeaveDone, Rejected, WorkerLost
-from ps.server.core.actions import ReleaseUnfinished, ReplicatePending
+from ps.messages.data_progress import LastCursors
+from ps.server.core.actions import ReleaseUnfinished, ReplicatePending, ShardSend
 from ps.server.core.context import ShardContext
 from ps.server.core.log_records import PendingPushes, WorkerJoined, WorkerLeft
 from ps.server.core.sync_commit import SyncCommitter
 from ps.server.core.worker_state import ShardWorkerState
-from ps.types import JOIN_AHEAD_MAX, Clock
+from ps.types import CONTROLLER, JOIN_AHEAD_MAX, Clock, WorkerId
+from ps.wire_fields import COUNT_MAX
 
 
 class Membership:
@@ -78,9 +80,9 @@ class Membership:
         ids, seq_S, clock_S = ledger.ids_S.copy(), committer.admitted_WS[worker].copy(), self._clock_S(worker).copy()
         ahead = committer.ahead(worker)
         ahead_P = [ids[index] for index, _ in ahead], [clock for _, clock in ahead]
-        self.context.send(
-            worker, JoinReply(join.incarnation, member.joined, Clock(member.clock), ids, seq_S, clock_S, *ahead_P)
-        )
+        position = Clock(member.clock), ids, seq_S, clock_S
+        notes = [number for note in member.cursor_notes for number in note]
+        self.context.send(worker, JoinReply(join.incarnation, member.joined, *position, *ahead_P, notes))
 
     @property
     def by_version(self) -> bool:
@@ -105,6 +107,7 @@ class Membership:
     def on_lost(self, lost: WorkerLost) -> None:
         """Remove and fence a worker that the controller reports as lost, unless the run waits for its restart."""
         worker = lost.worker
+        self._report_cursors(worker)
         if lost.wait:
             return
         self.ensure_rank(worker)  # its Join may arrive after this notice and must then be refused
@@ -118,6 +121,17 @@ class Membership:
         if live:
             self.context.committer.leave(worker)
         self.context.members[worker].fenced = True
+
+    def _report_cursors(self, worker: int) -> None:
+        """Tell the controller how far a lost worker got in its data."""
+        members, slices = self.context.members, len(self.context.ledger.ids_S)
+        member = members[worker] if worker < len(members) else ShardWorkerState()
+        finished = self._closed_clock(member)
+        touched = max([finished, *(tick.clock + 1 for tick in member.ticks if len(tick.pending) < slices)])
+        progress = (finished, touched) if slices else (COUNT_MAX, 0)  # a shard without slices limits neither
+        columns = [[note[column] for note in member.cursor_notes] for column in range(3)]
+        report = LastCursors(self.context.shard, WorkerId(worker), *progress, *columns)
+        self.context.actions.append(ShardSend(CONTROLLER, report))
 
     def _discard(self, worker: int) -> None:
         """Drop the worker's unfinished work: queued pushes, open rounds, open ticks and parked pulls."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ps.messages import Pull
+from ps.messages import Pull, Tick
+
+CURSOR_TICKS_KEPT = 8  # more than the clocks by which two shards can differ on a worker's progress
 
 
 @dataclass(slots=True)
@@ -40,3 +42,16 @@ class ShardWorkerState:
     oldest_pull: int = 0  # lowest pull id that the worker still waits for
     joined: bool = False  # whether this incarnation joined as a new member
     fenced: bool = False
+    cursors: dict[int, list[int]] = field(default_factory=dict)  # `Tick.cursors` of recent ticks, by finished clocks
+
+    def note_cursors(self, tick: Tick) -> None:
+        """Remember a tick's data cursors."""
+        self.cursors[tick.clock + 1] = tick.cursors
+        if len(self.cursors) > CURSOR_TICKS_KEPT:
+            del self.cursors[min(self.cursors)]
+
+    @property
+    def cursor_notes(self) -> list[tuple[int, int, int]]:
+        """The remembered cursors as (finished clocks, key, cursor)."""
+        noted = self.cursors.items()
+        return [(clock, key, at) for clock, pairs in noted for key, at in zip(pairs[::2], pairs[1::2], strict=False)]

@@ -186,9 +186,12 @@ class Session(WorkerProgress):
             return []
         self.reported_clock = self.clock
         seq_S, base_S = self.seq_S, self.base_S
+        is_exchange = self.cursors and not self.clock % cadence.stretch
+        cursors = [number for pair in self.cursors.items() for number in pair] if is_exchange else []
         sends: list[Action] = []
         for shard, ids in enumerate(self.ids_by_shard):
-            tick = Tick(self.rank, self.incarnation, clock, ids, [seq_S[i] for i in ids], [base_S[i] for i in ids])
+            seq_E, base_E = [seq_S[i] for i in ids], [base_S[i] for i in ids]
+            tick = Tick(self.rank, self.incarnation, clock, ids, seq_E, base_E, cursors)
             self._ticks[shard, clock] = self._last_tick[shard] = tick
             self.resends.record_send(("tick", shard, clock), now)
             sends.append(SendToShard(self._peers[shard], tick))

@@ -66,6 +66,11 @@ class WorkerContext:
         return self.rank % self.config.parts
 
     @property
+    def joins_late(self) -> bool:
+        """Whether this process is a replacement or an addition, rather than one that the job started with."""
+        return self.incarnation > 1 or self.rank >= self.config.workers
+
+    @property
     def effective_lr(self) -> float:
         """The effective learning rate that servers apply to this worker's gradients."""
         return self.session.lr * self.session.rate

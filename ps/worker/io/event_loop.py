@@ -27,6 +27,7 @@ from ps.messages import (
     Waiting,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS
+from ps.messages.state_transfer import ChiefChanged
 from ps.metrics import Metrics
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
@@ -50,6 +51,7 @@ class EventLoop(WorkerContext):
         super().__init__(driver, outbox, metrics, job, enrolled)
         self.rejected: str | None = None
         self.is_leaving = False  # this worker was asked to leave while the job continues
+        self.chief = 0
         self.barriers = self.barrier_opened = enrolled.barriers
         self.barriers_to_skip = enrolled.passed  # barriers to skip because an earlier incarnation passed them
         self.epoch_ended = enrolled.epochs - 1
@@ -239,6 +241,8 @@ class EventLoop(WorkerContext):
                 self.blocker = body
             case LrSet(number):
                 self.lr_applied_id = max(self.lr_applied_id, number)
+            case ChiefChanged(rank):
+                self.chief = int(rank)
             case EpochEnd(epoch):
                 self.epoch_ended = max(self.epoch_ended, epoch)
             case PrimaryChanged(shard, replica_id, address):

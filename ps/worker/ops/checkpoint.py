@@ -38,7 +38,7 @@ class WorkerCheckpointer:
         A rank that is not in the checkpoint inherits only the data position of the lowest saved rank.
         """
         config, worker = self._worker.config, self._worker
-        if config.checkpoint_dir is None or not config.resume.isdecimal() or worker.incarnation > 1:
+        if config.checkpoint_dir is None or not config.resume.isdecimal() or worker.joins_late:
             return {}
         store = CheckpointStore(config.checkpoint_dir)
         # use the manifest, because aborted attempts may have left other files
@@ -54,6 +54,11 @@ class WorkerCheckpointer:
         return (
             request is not None and session.clock == session.reported_clock and session.clock >= max(request.clock, 1)
         )
+
+    @property
+    def has_fixed_clock(self) -> bool:
+        """Whether the pending request names the clock of its capture."""
+        return self._request is not None and bool(self._request.clock)
 
     def begin(self) -> bool:
         """Report the capture clock to the controller.

@@ -8,15 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from ps.consistency import OnArrival
 from ps.intervals import Span, Spans, difference, union
 from ps.messages import RATE_MAX, LeaseDeferred, LeaseGranted, LeaseRequest
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.feature_hooks import FeatureHooks
 from ps.worker.io.progress_reports import REPORT_S
-
-UNREACHABLE = 1 << 40  # a clock or version larger than any run reaches
 
 
 def enable_leases(worker: EventLoop, leases_by_dataset: Mapping[str, DatasetLeases]) -> None:
@@ -203,11 +200,7 @@ class DatasetLeases:
     @property
     def _others_wait(self) -> bool:
         """Whether another worker's pull or a round can block on this worker's clock."""
-        model = self._worker.session.model
-        if self._worker.session.by_version:
-            return False  # the controller tells the shards that this worker is idle
-        far, zero = np.array([UNREACHABLE]), np.zeros(1, np.int64)
-        return not (isinstance(model.commit(1), OnArrival) and model.gate(far, zero, far, False).all())
+        return self._worker.session.model.waits_for_clocks  # under quorum, the controller marks this worker idle
 
     @property
     def _holder_progress(self) -> tuple[int, int]:

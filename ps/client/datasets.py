@@ -1,0 +1,86 @@
+"""The client's part in data progress: opening datasets, naming them, and reporting positions."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from ps.checkpoint.state_names import DATA_CURSORS
+from ps.client.state_entry import StateEntry, StepPoint
+from ps.client.training import TrainingMixin
+from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
+from ps.worker.runtime import Worker
+
+
+class DatasetsMixin(TrainingMixin):
+    """Client methods for `ps.data` and the samplers."""
+
+    def __init__(self, worker: Worker) -> None:
+        super().__init__(worker)
+        self.idle_clock: Callable[[float], None] = self._idle_clock  # takes a timeout; framework wrappers override it
+        self._default_names: dict[tuple[str, Any], str] = {}
+        self._skips_barriers = False  # the script is passing through epochs that the other workers have finished
+        self._iterates_epochs = False  # the script uses a sampler, so barriers may separate its epochs
+
+    def _dataset_name(self, kind: str, identity: Any) -> str:
+        """Return the name of an unnamed dataset: `kind` for the script's first, then `kind2` and so on."""
+        number = sum(other == kind for other, _ in self._default_names) + 1
+        return self._default_names.setdefault((kind, identity), f"{kind}{number}" if number > 1 else kind)
+
+    def _open_dataset(self, name: str, spec: DatasetSpec, derived_cursor: int = 0) -> DatasetStream | None:
+        """Get this worker's batches of a dataset, or return None if the job stops first."""
+        self._check_open("data")
+        datasets = self._worker.datasets
+        with self.lock:
+            if DATA_CURSORS not in self._states:
+                self._register_entry(DATA_CURSORS, StateEntry(datasets.positions, lambda _: None, is_internal=True))
+            if self._restorer is not None:
+                self._restorer.uses_data = True
+            data = datasets[name]
+            if not data.open(spec, derived_cursor):
+                return None
+            assert data.assignment is not None
+            while self.clock < data.assignment.begin_clock and not self.should_stop:
+                self._run_idle_clock(math.inf)
+            return data
+
+    def _first_epoch(self, name: str) -> int:
+        """Return the earliest epoch of a dataset that this process may have to pass through."""
+        self._check_open("start_epoch")
+        with self.lock:
+            return self._worker.datasets[name].query_epoch() if self._worker.start_clock else 0
+
+    def _begin_epoch(self, has_barriers: bool) -> None:
+        """Handle a sampler's new iteration. If no update preceded it, everything so far was setup code."""
+        with self.lock:
+            self._iterates_epochs, self._worker.barriers_to_skip = True, 0
+            self._skips_barriers = self._in_setup and not has_barriers
+            if self._in_setup:
+                self._last_setup_point = None
+            if self._restorer is not None:
+                self._restorer.rewind()
+
+    def _reach_from_loop(self, point: StepPoint) -> None:
+        """Restore or capture state when a loop asks for a batch, unless a prefetching thread is asking."""
+        if self._training_thread in (None, threading.get_ident()):
+            with self.lock:
+                self._reach(point)
+
+    def _run_idle_clock(self, timeout_s: float) -> None:
+        """Finish a clock in which this worker has no batch."""
+        with self.lock, self._idling():
+            self.idle_clock(timeout_s)
+
+    def _idle_clock(self, timeout_s: float) -> None:
+        """Finish a clock without pushing. A minimal pull keeps this worker in step with the others."""
+        self._check_registered("leases")
+        smallest = min(self._worker.keyspace.parameters, key=lambda p: (p.buckets, p.size))  # prefer an array
+        names, rows = ([], {smallest.name: [0]}) if smallest.buckets else ([smallest.name], {})
+        self.pull(names, rows=rows, timeout=timeout_s)
+        self.tick(timeout=timeout_s)
+
+    def _report_datasets(self) -> None:
+        for dataset in self._worker.datasets.values():
+            dataset.report()

@@ -1,0 +1,154 @@
+"""The streams of a statically sharded dataset, and the re-split of its remaining examples among other workers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ps.data_split import ENDLESS, Layout, Piece, Split, Stream, positions_of
+from ps.intervals import Spans, difference, union
+from ps.messages.data_progress import DataRevoked
+
+
+@dataclass
+class Share:
+    """One data shard's part of a dataset."""
+
+    key: int  # identifies its cursor in ticks
+    stream: Stream = field(default_factory=Stream)
+    cursor: int = 0  # as last reported; the worker may be further
+    skipped: Spans = field(default_factory=list)  # indices of batches that were passed over
+
+    def count(self) -> Counter[str]:
+        """Count the examples of the batches from the stream's base to the cursor."""
+        counts, handled = Counter[str](), union([(self.stream.base, self.cursor)])
+        trained = difference(handled, self.skipped)
+        for start, stop in trained:
+            counts += self.stream.count(start, stop)
+        for start, stop in difference(handled, trained):
+            passed = self.stream.count(start, stop)
+            counts["skipped"] += passed["trained"] + passed["skipped"]
+        return counts
+
+    def position(self, index: int) -> int:
+        """Return a batch's step in the newest split. Batches kept from older splits count back from its first step."""
+        if not self.stream.is_endless:
+            return 0
+        return self.stream.pieces[-1].first + index - self.stream.newest_index
+
+
+class StaticShards:
+    """All data shards' streams of one dataset, by data rank. Every untrained position is in exactly one stream."""
+
+    def __init__(self, split: Split, shares: dict[int, Share], counts: Mapping[str, int] | None = None) -> None:
+        self.split, self.shares = split, shares
+        self._counts = Counter(counts)  # of the batches that no stream describes any longer
+
+    @property
+    def participants(self) -> list[int]:
+        """The data ranks that have a slot in the newest split."""
+        return sorted(rank for rank, share in self.shares.items() if share.stream.is_endless)
+
+    def count(self) -> Counter[str]:
+        """Count the trained, repeated and skipped examples."""
+        return sum((share.count() for share in self.shares.values()), self._counts.copy())
+
+    def earliest_epoch(self) -> int:
+        """Return the epoch of the last batch that the slowest participant has trained."""
+        epochs = []
+        for share in (self.shares[rank] for rank in self.participants):
+            epoch = share.stream.batch_at(share.cursor).epoch
+            epochs.append(epoch - (share.stream.first_index(epoch) == share.cursor))
+        return max(min(epochs), 0)
+
+    def first_untouched_epoch(self) -> int:
+        """Return the first epoch of which no batch has been trained."""
+        latest = max(share.position(share.cursor) for share in self.shares.values())
+        if latest <= 0 and self.split.spans == [(0, self.split.examples)]:
+            return 0
+        return self.split.epoch_of(latest - 1) + 1
+
+    def resplit(
+        self,
+        started: Mapping[int, int],
+        continuing: Collection[int],
+        joiners: Mapping[int, int],
+        pace: tuple[int, DataRevoked] | None,
+        settings: tuple[int, Layout, int],
+        is_lockstep: bool,
+    ) -> dict[int, int]:
+        """Deal all positions that nobody has started on to the continuing and the joining ranks.
+
+        Args:
+            started: By rank, the index below which it keeps its batches. The default is its cursor.
+            joiners: The clock of each rank that is not in step with the old split.
+            pace: A continuing rank and its report, which relates clocks to steps. None if no rank is training.
+            settings: The batch size, the layout and the number of epochs.
+            is_lockstep: Workers wait for each other, so their streams must end at the same clock.
+
+        Returns:
+            The clock at which each joiner begins.
+        """
+        batch, layout, epochs = settings
+        old, is_loader = self.split, layout != "even"
+        kept = {rank: started.get(rank, share.cursor) for rank, share in self.shares.items()}
+        latest = max(share.position(kept[rank]) for rank, share in self.shares.items())
+        epoch = old.epoch_of(max(latest if is_loader else latest - 1, 0))
+        if is_loader and pace is not None:  # a loader that is in an earlier epoch finishes it as planned
+            for rank in continuing:
+                stream = self.shares[rank].stream
+                kept[rank] = max(kept[rank], stream.first_index(min(stream.batch_at(kept[rank]).epoch + 1, epoch)))
+        steps = {rank: self.shares[rank].position(kept[rank]) for rank in continuing}
+        # the earliest step at which a rank may begin; a loader cannot begin before its epoch does
+        origin = old.first_step(epoch) if is_loader and epoch > old.epoch else -ENDLESS
+        steps = {rank: max(step, origin) for rank, step in steps.items()}
+        begin_clocks, slowest = dict(joiners), min(steps.values(), default=0)
+        for rank, clock in joiners.items():
+            begin_clocks[rank], steps[rank] = (clock, slowest) if pace is None else self._align(clock, origin, *pace)
+        ranks, lowest = sorted(steps), min(steps.values())
+        starts = tuple(steps[rank] - lowest if is_lockstep else 0 for rank in ranks)
+        remaining = [piece for rank, share in self.shares.items() for piece in share.stream.between(kept[rank])]
+        split = Split(old.examples, batch, layout, epoch, positions_of(remaining, epoch), starts)
+        if not is_loader and split.has_empty_batches and epoch + 1 < epochs:
+            split = replace(split, epoch=epoch + 1, spans=positions_of(remaining, epoch + 1))
+        self._replace_streams(split, ranks, kept)
+        return begin_clocks if is_lockstep else dict(joiners)
+
+    def _align(self, clock: int, origin: int, rank: int, report: DataRevoked) -> tuple[int, int]:
+        """Return the first clock from `clock` on at which `rank` begins a batch at or after `origin`, and its step."""
+        step = self.shares[rank].position(report.cursor)
+        rounds = max(-((report.clock - clock) // report.clocks), -((step - origin) // report.batches))
+        return report.clock + rounds * report.clocks, step + rounds * report.batches
+
+    def _replace_streams(self, split: Split, ranks: list[int], kept: Mapping[int, int]) -> None:
+        first = next(rank for rank in self.participants if self.shares[rank].stream.pieces[-1].slot == 0)
+        # slot 0 accounts for the dropped examples of the epochs that it completes
+        completed = self.split.count(0, max(self.shares[first].position(kept[first]), 0))["skipped"]
+        self._counts["skipped"] += self.split.dropped_until(split.epoch) - completed
+        for rank, share in self.shares.items():
+            self._counts += share.count()
+            share.stream = Stream(share.stream.between(share.cursor, kept[rank]), share.cursor)
+            share.skipped = difference(share.skipped, [(0, share.cursor)])
+        for slot, rank in enumerate(ranks):
+            self.shares[rank].stream.pieces.append(Piece(split, slot, split.starts[slot]))
+        self.split = split
+
+    def to_json(self) -> dict[str, Any]:
+        """Convert the streams and counts to plain data for `from_json`."""
+        shares = [
+            {"rank": rank, "cursor": share.cursor, "skipped": list(share.skipped), **share.stream.to_json()}
+            for rank, share in sorted(self.shares.items())
+        ]
+        return {"shares": shares, "counts": dict(self._counts)}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any], keys: Iterator[int]) -> StaticShards:
+        """Rebuild the streams from `to_json`, with new cursor keys."""
+        shares = {
+            item["rank"]: Share(next(keys), Stream.from_json(item), item["cursor"], union(map(tuple, item["skipped"])))
+            for item in data["shares"]
+        }
+        pieces = [piece for share in shares.values() for piece in share.stream.pieces]
+        return cls(next(piece.split for piece in pieces if piece.stop == ENDLESS), shares, data["counts"])

@@ -1,0 +1,243 @@
+"""Saving and restoring one wrapped optimizer: its group options, its schedulers and, with local steps, its moments.
+
+Restoring is a three-way merge. A setting that the script configures as before continues from its saved value, which a
+schedule may have changed. A setting that the script configures differently takes effect and is reported.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+from weakref import ref
+
+from ps.client.client import Client
+from ps.client.state_entry import SavedState, StateEntry, StepPoint
+from ps.torch.checkpoint_state import (
+    NameOf,
+    Plain,
+    from_plain,
+    group_options,
+    load_moments,
+    load_optimizer_state,
+    optimizer_state,
+)
+from ps.torch.optimizer_map import group_lr
+from ps.torch.scheduler_tracking import GROUP_SETTINGS, TrackedScheduler, find_schedulers
+
+log = logging.getLogger("ps")
+
+RATE_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr")
+
+
+class OptimizerState:
+    """The checkpointed state of one `DistributedOptimizer`, which owns this object.
+
+    Attributes:
+        sets_rates: False if this worker's learning rates are known to be wrong, so that it must not send them.
+    """
+
+    def __init__(self, optimizer: Any, client: Client, name_of: NameOf, suffix: str) -> None:
+        self._optimizer, self._client, self._name_of = ref(optimizer), client, name_of
+        self.sets_rates = True
+        self._configured: list[Plain] = []  # each group's options as the script created it
+        self._schedulers: list[TrackedScheduler] = []
+        self._has_searched = self._has_restored = False
+        self._saved: dict[str, tuple[Any, SavedState]] = {}  # restored entries by kind, until setup has ended
+        self._restored_rates: list[float] | None = None
+        self._reported: set[str] = set()
+        self.add_groups()
+        weak_self = ref(self)  # an optimizer that the script has dropped saves no state
+        for kind, moves_behind in (("optimizer", False), ("groups", True), ("schedule", True)):
+
+            def get(kind: str = kind) -> Any:
+                return None if (state := weak_self()) is None else state._get(kind)
+
+            def load(value: Any, kind: str = kind) -> None:
+                if value is not None and (state := weak_self()) is not None:
+                    state._load(kind, value)
+
+            entry = StateEntry(get, load, moves_behind, replicated=True, is_costly=kind == "optimizer")
+            client._register_entry(f"ps.torch.{kind}{suffix}", entry)
+        client._setup_observers.append(self)
+
+    @property
+    def optimizer(self) -> Any:
+        return self._optimizer()
+
+    def add_groups(self) -> None:
+        """Note the options of the optimizer's new groups, and restore those of groups that a saved state has."""
+        first = len(self._configured)
+        self._configured += [_as_configured(options) for options in group_options(self.optimizer)[first:]]
+        if first and self._has_restored:
+            self._restore_groups(first)
+            self._restore_moments()
+
+    def track(self, scheduler: Any) -> None:
+        """Follow a scheduler of this optimizer."""
+        optimizer, known = self.optimizer, [tracked.scheduler for tracked in self._schedulers]
+        nested = [child for outer in known for child in getattr(outer, "_schedulers", ())]
+        if scheduler.optimizer in (optimizer, optimizer.inner) and not any(scheduler is x for x in known + nested):
+            self._schedulers.append(TrackedScheduler(scheduler, group_options(optimizer), self._client.clock))
+
+    def _search(self) -> None:
+        self._has_searched = True
+        for scheduler in find_schedulers((self.optimizer, self.optimizer.inner)):
+            self.track(scheduler)
+
+    def on_step(self) -> None:
+        """Note the schedulers' progress. All of them but ReduceLROnPlateau announce themselves by `initial_lr`."""
+        if not self._has_searched and "initial_lr" in self.optimizer.param_groups[0]:
+            self._search()
+        for tracked in self._schedulers:
+            if tracked.observe(self._client.clock):
+                self._client._sharing.publish_soon()
+
+    # ---- capturing --------------------------------------------------------------------------------------------------
+
+    def _get(self, kind: str) -> Any:
+        if self.optimizer is None:
+            return None
+        if kind == "optimizer":
+            return optimizer_state(self.optimizer, self._name_of)
+        if kind == "groups":
+            return group_options(self.optimizer)
+        if not self._client._sharing.is_publishing:
+            self._search()
+        self.on_step()
+        schedulers = [tracked.state() for tracked in self._schedulers]
+        return {"names": self._group_names(), "configured": self._configured.copy(), "schedulers": schedulers}
+
+    def _group_names(self) -> list[str]:
+        """Identify each group by its first parameter."""
+        return [self._name_of(group["params"][0]) if group["params"] else "" for group in self.optimizer.param_groups]
+
+    # ---- restoring --------------------------------------------------------------------------------------------------
+
+    def _load(self, kind: str, value: Any) -> None:
+        if (saved := self._client._restoring) is not None:
+            self._saved[kind] = value, saved
+            if kind == "optimizer":
+                self._restore_moments()
+            return
+        self._saved.pop(kind, None)
+        if kind == "optimizer":
+            load_optimizer_state(self.optimizer, self._name_of, value)
+        elif kind == "groups":
+            for group, options in zip(self.optimizer.param_groups, value, strict=False):
+                group.update(from_plain(options))
+        else:
+            self._search()
+            for tracked, state in self._match_schedulers(value):
+                tracked.restore(state, None, is_changed=False)
+
+    def _restore_moments(self) -> None:
+        if "optimizer" in self._saved:
+            load_moments(self.optimizer, self._name_of, self._saved["optimizer"][0])
+
+    def on_setup(self, point: StepPoint, is_restore: bool) -> None:
+        """Restore the options and schedulers. An optimizer or a scheduler may be created during the first step."""
+        if self.optimizer is None:
+            return
+        restorer = self._client._restorer
+        if restorer is None or restorer.is_released:
+            self.on_step()
+            return
+        self._search()
+        if point is StepPoint.UPDATE:
+            self._check_rates()
+        if is_restore or not (self._has_restored and all(tracked.is_restored for tracked in self._schedulers)):
+            self._has_restored = True
+            self._restore_groups()
+            self._restore_schedulers()
+            self._restored_rates = [group_lr(group) for group in self.optimizer.param_groups]
+
+    def end_setup(self) -> None:
+        """Release the saved state."""
+        self._saved.clear()
+
+    def _restore_groups(self, first: int = 0) -> None:
+        if "groups" not in self._saved:
+            return
+        options_G, saved = self._saved["groups"]
+        schedule = self._saved["schedule"][0] if "schedule" in self._saved else None
+        names = self._group_names()
+        saved_names = names if schedule is None else schedule["names"]
+        for index, group in list(enumerate(self.optimizer.param_groups))[first:]:
+            if names[index] in saved_names and (position := saved_names.index(names[index])) < len(options_G):
+                options = options_G[position]
+                before = _as_configured(options) if schedule is None else schedule["configured"][position]
+                if not saved.is_file:
+                    self._configured[index] = before
+                self._merge_group(index, group, options, before, is_known=schedule is not None)
+
+    def _merge_group(self, index: int, group: dict[str, Any], options: Plain, before: Plain, is_known: bool) -> None:
+        """Merge one group. Unless `is_known`, `before` is a guess, because an old checkpoint does not record it."""
+        merged, configured = from_plain(options), from_plain(self._configured[index])
+        for key, old in from_plain(before).items():
+            new = configured.get(key, old)
+            if repr(new) == repr(old):
+                continue
+            if not is_known:
+                self._report(f"The checkpoint's {key}={old} of group {index} applies instead of the script's {new}.")
+                continue
+            self._report(f"{key} of group {index} changes from {old} to {new}.")
+            if key == "lr" and old:  # keep the decay that has been applied so far
+                merged |= {name: merged[name] / old * new for name in RATE_OPTIONS if name in merged}
+            else:
+                merged[key] = new
+        group.update(merged)
+
+    def _match_schedulers(self, schedule: Mapping[str, Any]) -> list[tuple[TrackedScheduler, Any]]:
+        """Pair the schedulers with the saved ones of the same class, latest first."""
+        unused, pairs = list(schedule["schedulers"]), []
+        for tracked in reversed(self._schedulers):
+            index = next((i for i, state in reversed(list(enumerate(unused))) if state["kind"] == tracked.kind), None)
+            if index is not None:
+                pairs.insert(0, (tracked, unused.pop(index)))
+        return pairs
+
+    def _restore_schedulers(self) -> None:
+        if "schedule" not in self._saved:
+            return
+        schedule, saved = self._saved["schedule"]
+        is_exact = saved.clock == self._client.clock and (saved.is_file or saved.point is StepPoint.UPDATE)
+        for tracked, state in self._match_schedulers(schedule):
+            changes = tracked.changes(state) if saved.is_file else []
+            for change in changes:
+                self._report(f"The schedule changes: {change}.")
+            tracked.restore(state, None if is_exact else self._client.clock, bool(changes))
+
+    def _check_rates(self) -> None:
+        """Warn if this process's learning rates start over, and keep a late worker from imposing them on the run."""
+        client, restorer = self._client, self._client._restorer
+        assert restorer is not None
+        saved_kinds = {state["kind"] for state in self._saved.get("schedule", ({"schedulers": []},))[0]["schedulers"]}
+        is_lost = any(tracked.steps <= 0 and tracked.kind not in saved_kinds for tracked in self._schedulers)
+        if is_lost and "schedule" in self._saved:  # the script has gained a scheduler, or begins one at this clock
+            return
+        rates = [group_lr(group) for group in self.optimizer.param_groups]
+        is_recomputed = self._restored_rates is not None and rates[: len(self._restored_rates)] != self._restored_rates
+        if not (is_lost or (is_recomputed and not self._schedulers and not restorer.knows_clock)):
+            return
+        self.sets_rates = not client._worker.joins_late
+        log.warning(
+            "worker %d: The learning rate schedule starts over at clock %d, because %s.%s",
+            client.rank,
+            client.clock,
+            "no worker or checkpoint has the scheduler's state"
+            if is_lost
+            else "the script counts steps itself. Derive the rate from client.clock, or use a PyTorch scheduler",
+            "" if self.sets_rates else " This worker does not change the servers' learning rate.",
+        )
+
+    def _report(self, change: str) -> None:
+        if change not in self._reported and self._client.rank == self._client._worker.chief:
+            self._reported.add(change)
+            log.warning("Resuming: %s", change)
+
+
+def _as_configured(options: Plain) -> Plain:
+    """Return a group's options without the effects of a scheduler that already exists."""
+    configured = {key: value for key, value in options.items() if key not in GROUP_SETTINGS}
+    return configured | {"lr": options.get("initial_lr", options["lr"])}

@@ -1,0 +1,145 @@
+"""Finding an optimizer's learning-rate schedulers, and moving one to the state that it has at another clock."""
+
+from __future__ import annotations
+
+import gc
+import warnings
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from ps.errors import ConfigError
+from ps.torch.checkpoint_state import Plain, from_plain, to_plain
+
+# The entries of a scheduler's state that describe its progress, not its settings.
+PROGRESS_KEYS = frozenset(
+    {"last_epoch", "_step_count", "_last_lr", "_is_initial", "_get_lr_called_within_step"}
+    | {"best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+)
+# The group options that a scheduler's constructor sets.
+GROUP_SETTINGS = ("initial_lr", "max_lr", "min_lr", "max_momentum", "base_momentum", "swa_lr")
+
+
+def is_scheduler(value: object) -> bool:
+    """Return whether `value` is a PyTorch scheduler, without touching the attributes of other objects."""
+    return issubclass(type(value), LRScheduler | ReduceLROnPlateau)
+
+
+def find_schedulers(optimizers: Iterable[torch.optim.Optimizer]) -> list[Any]:
+    """Return the schedulers of these optimizers that are not part of another one. This scans the heap."""
+    holders = gc.get_referrers(*optimizers)
+    attributes = [holder for holder in holders if type(holder) is dict and "optimizer" in holder]
+    found = [
+        holder for holder in holders + (gc.get_referrers(*attributes) if attributes else []) if is_scheduler(holder)
+    ]
+    nested = {id(child) for scheduler in found for child in getattr(scheduler, "_schedulers", ())}
+    outermost = {id(scheduler): scheduler for scheduler in found if id(scheduler) not in nested}
+    return sorted(outermost.values(), key=lambda scheduler: type(scheduler).__name__)
+
+
+class TrackedScheduler:
+    """A scheduler, its state when the script created it, and the clocks at which it steps.
+
+    Args:
+        options: The optimizer's group options at this moment.
+    """
+
+    def __init__(self, scheduler: Any, options: list[Plain], clock: int) -> None:
+        self.scheduler, self.kind = scheduler, type(scheduler).__name__
+        self.initial = {"state": self._state(), "options": options}
+        self._steps, self._stepped_at, self._period = self.steps, clock, 0  # the period is 0 while it is unknown
+        self.is_restored = False
+
+    @property
+    def steps(self) -> int:
+        """The number of `step` calls so far."""
+        counter = getattr(self.scheduler, "_schedulers", None) if self.kind == "ChainedScheduler" else None
+        counted = self.scheduler if counter is None else counter[0]
+        return int(getattr(counted, "_step_count", 0) - 1 if self.kind != "SequentialLR" else counted.last_epoch)
+
+    @property
+    def can_replay(self) -> bool:
+        """Whether its steps need no metric, so that they can be repeated."""
+        return not isinstance(self.scheduler, ReduceLROnPlateau)
+
+    def _state(self) -> Plain:
+        return _plain_entries(self.scheduler.state_dict())
+
+    def observe(self, clock: int) -> bool:
+        """Note the scheduler's progress at `clock`. Return whether its rhythm has changed."""
+        if (steps := self.steps) == self._steps:
+            return False
+        before, self._period = self._period, (clock - self._stepped_at) // max(steps - self._steps, 1)
+        self._steps, self._stepped_at = steps, clock
+        return self._period != before
+
+    def state(self) -> dict[str, Any]:
+        """Return everything that `restore` needs, as plain data."""
+        rhythm = [self._steps, self._stepped_at, self._period]
+        return {"kind": self.kind, "state": self._state(), "initial": self.initial, "rhythm": rhythm}
+
+    def changes(self, saved: Mapping[str, Any]) -> list[str]:
+        """Describe the settings that the script has changed since `saved` was captured."""
+        old, new = _settings(saved["initial"]), _settings(self.initial)
+        return [f"{self.kind} {key}: {old[key]} -> {new[key]}" for key in new if old.get(key, new[key]) != new[key]]
+
+    def restore(self, saved: Mapping[str, Any], clock: int | None, is_changed: bool) -> None:
+        """Continue from a saved state. The optimizer's groups must hold the options that were saved with it.
+
+        Args:
+            clock: The clock to continue at, or None for the one at which the state was saved.
+            is_changed: Follow the script's settings instead of the saved ones.
+        """
+        steps, stepped_at, period = self._steps, self._stepped_at, self._period = saved["rhythm"]
+        if clock is not None and period:
+            self._steps += (clock - stepped_at) // period
+            self._stepped_at += (self._steps - steps) * period
+        self.initial, self.is_restored = self.initial if is_changed else saved["initial"], True
+        if not self.can_replay:
+            settings = {key: value for key, value in self.initial["state"].items() if key not in PROGRESS_KEYS}
+            self._load(saved["state"] | (settings if is_changed else {}))
+        elif is_changed or self._steps < steps:
+            for group, options in zip(self.scheduler.optimizer.param_groups, self.initial["options"], strict=False):
+                group.update(from_plain(options))
+            self._load(self.initial["state"])
+            self._replay()
+        else:
+            self._load(saved["state"])
+            self._replay()
+
+    def _load(self, state: Plain) -> None:
+        self.scheduler.load_state_dict(self.scheduler.state_dict() | from_plain(state))
+
+    def _replay(self) -> None:
+        with warnings.catch_warnings(), suppress(ValueError):  # OneCycleLR refuses to step past its end
+            warnings.simplefilter("ignore")  # about stepping before the optimizer
+            for _ in range(self._steps - self.steps):
+                self.scheduler.step()
+
+
+def _plain_entries(state: Mapping[str, Any]) -> Plain:
+    """Convert a scheduler's state, without entries such as functions, which the script's constructor provides."""
+    plain = {}
+    for key, value in state.items():
+        with suppress(ConfigError):
+            plain[key] = to_plain(value, key)
+    return plain
+
+
+def _settings(initial: Mapping[str, Any]) -> dict[str, str]:
+    """Flatten a scheduler's settings to text by name."""
+    settings = {
+        f"{key} of group {index}": repr(from_plain(options[key]))
+        for index, options in enumerate(initial["options"])
+        for key in GROUP_SETTINGS
+        if key in options
+    }
+    states = [("", initial["state"])]
+    for prefix, state in states:
+        states += [(f"{prefix}schedulers[{i}].", child) for i, child in enumerate(state.get("_schedulers", ()))]
+        ignored = PROGRESS_KEYS | {"_schedulers", "base_lrs", "lr_lambdas"}
+        settings |= {prefix + key: repr(from_plain(value)) for key, value in state.items() if key not in ignored}
+    return settings

@@ -1,0 +1,195 @@
+"""A worker's view of one dataset's record: its assigned batches, its cursor, and its part in re-splitting."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from ps.data_split import Stream
+from ps.intervals import Spans, difference, union
+from ps.messages.data_progress import (
+    AssignmentPoll,
+    DataAssignment,
+    DataRevoked,
+    DataSkipped,
+    DataTrained,
+    EpochQuery,
+    EpochReply,
+    OpenDataset,
+    RevokeData,
+    StepPeriod,
+)
+from ps.types import CONTROLLER, Array, PeerId, WorkerId
+from ps.worker.io.event_loop import EventLoop
+from ps.worker.io.feature_hooks import FeatureHooks
+
+log = logging.getLogger("ps")
+
+
+class DatasetSpec(NamedTuple):
+    """How a script iterates over a dataset. See `OpenDataset`."""
+
+    examples: int
+    epochs: int
+    batch: int
+    layout: str
+    seed: int
+    fingerprint: int = 0
+
+
+class Pace(NamedTuple):
+    """A loop that began `clock` with batch `cursor` and takes `batches` batches per `clocks` clocks."""
+
+    clock: int
+    cursor: int
+    batches: int = 1
+    clocks: int = 1
+
+
+class Datasets(dict[str, "DatasetStream"]):
+    """The datasets that a worker has opened, by name."""
+
+    def __init__(self, worker: EventLoop) -> None:
+        super().__init__()
+        self._worker = worker
+
+    def __missing__(self, name: str) -> DatasetStream:
+        if not self:
+            handlers = dict.fromkeys((DataAssignment, RevokeData, EpochReply), self._on_message)
+            self._worker.features.enable(FeatureHooks(handlers))
+        stream = self[name] = DatasetStream(self._worker, name)
+        return stream
+
+    def _on_message(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
+        if isinstance(body, EpochReply):
+            self[body.data].first_epoch = body.epoch
+        else:
+            self[body.data].on_message(body)
+
+    def positions(self) -> dict[str, Any]:
+        """Return the position in each statically sharded dataset, for a checkpoint."""
+        started = {name: data for name, data in self.items() if data.stream.pieces}
+        return {
+            name: {"cursor": data.cursor, "skipped": list(map(list, data.skipped))} for name, data in started.items()
+        }
+
+
+class DatasetStream:
+    """One worker's batches of one dataset.
+
+    Attributes:
+        cursor: The batches below this index are part of the updates so far. For a leased dataset, it counts examples.
+        started: The batches below this index have been handed to the script, so a re-split leaves them alone.
+        on_update: Called before each update of the script, to advance the cursor.
+        is_mid_batch: The last clock did not complete its batch, so a checkpoint should wait if it can.
+    """
+
+    def __init__(self, worker: EventLoop, name: str) -> None:
+        self._worker, self.name = worker, name
+        self.spec: DatasetSpec | None = None
+        self.stream = Stream()
+        self.assignment: DataAssignment | None = None
+        self.cursor = self.started = 0
+        self.skipped: Spans = []
+        self.first_epoch: int | None = None  # the reply to `query_epoch`
+        self.pace: Pace | None = None
+        self.is_finished = self.is_mid_batch = False
+        self.on_update: Callable[[], None] = lambda: None
+        self._seeds: list[tuple[int, int]] = []
+        self._is_waiting = False  # for an assignment
+        self._updated_at = -1  # the clock in which the cursor last moved
+        self._period = (1, 0)  # as last reported
+
+    @property
+    def _sender(self) -> tuple[WorkerId, int, str]:
+        return WorkerId(self._worker.rank), self._worker.incarnation, self.name
+
+    def open(self, spec: DatasetSpec, derived_cursor: int = 0) -> bool:
+        """Ask for this worker's batches. Return False if the job stops or the worker must leave before they arrive."""
+        session, self.spec, self.is_finished, self._is_waiting = self._worker.session, spec, False, True
+        cursors = session.cursors_at_join()
+        position = session.clock, derived_cursor, list(cursors), list(cursors.values())
+        self._worker.post(CONTROLLER, OpenDataset(*self._sender, *spec, *position))
+        return self.await_assignment()
+
+    def query_epoch(self) -> int:
+        """Ask for the earliest epoch that this worker may have to pass through."""
+        if self.first_epoch is None:
+            self._worker.post(CONTROLLER, EpochQuery(*self._sender))
+            self._worker.blocker = None
+            self._worker.wait(lambda: self.first_epoch is not None, math.inf, self._describe_wait)
+        return self.first_epoch or 0
+
+    def await_assignment(self) -> bool:
+        """Wait while the data is being split anew. Return False if the job stops or the worker must leave meanwhile."""
+        worker = self._worker
+        if self._is_waiting:
+            worker.blocker = None
+            worker.wait(
+                lambda: not self._is_waiting or worker.stopped is not None or worker.is_leaving,
+                math.inf,
+                self._describe_wait,
+                lambda: worker.post(CONTROLLER, AssignmentPoll(*self._sender)),
+            )
+        return not self._is_waiting
+
+    def _describe_wait(self) -> str:
+        worker, prefix = self._worker, f"dataset {self.name!r}:"
+        if worker.blocker is None:
+            return f"{prefix} the controller has not replied"
+        return f"{prefix} waiting for {worker.stalls.describe_blocker(worker.blocker)} to report its position"
+
+    def on_message(self, body: DataAssignment | RevokeData) -> None:
+        """Adopt an assignment, or give back the batches that have not been started."""
+        worker, self._is_waiting = self._worker, isinstance(body, RevokeData)
+        if isinstance(body, RevokeData):
+            pace = self.pace or Pace(0, 0, 0, 0)
+            worker.post(CONTROLLER, DataRevoked(*self._sender, self.started, self.is_finished, *pace))
+            return
+        plan = json.loads(body.plan)
+        self.stream, self._seeds = Stream.from_json(plan), plan["seeds"]
+        if self.assignment is None:
+            self.assignment, self.cursor, self.started = body, body.cursor, body.cursor
+            self.pace = Pace(max(worker.session.clock, body.begin_clock), body.cursor)
+        self.skipped = difference(self.skipped, [(0, self.stream.base)])
+        if body.notice:
+            log.warning("Dataset %r: %s", self.name, body.notice)
+
+    def seed(self, epoch: int) -> int:
+        """Return the seed that shuffles an epoch."""
+        return next(seed for first, seed in reversed(self._seeds) if first <= epoch)
+
+    def advance(self, cursor: int) -> None:
+        """Record that the updates up to and including this clock's contain the batches below `cursor`."""
+        assert self.assignment is not None
+        session = self._worker.session
+        session.cursors[self.assignment.key] = self.cursor = max(cursor, self.stream.base)
+        self._updated_at = session.clock
+
+    def settle(self, cursor: int) -> None:
+        """Move the cursor past batches that need no update."""
+        updated_at = self._updated_at
+        self.advance(cursor)
+        self._updated_at = updated_at
+
+    def skip(self, start: int, stop: int) -> None:
+        """Record that the batches [start, stop) are not trained on."""
+        self.skipped = union([*self.skipped, (start, stop)])
+        self._worker.post(CONTROLLER, DataSkipped(*self._sender, start, stop))
+
+    def report_period(self, clocks: int, clock: int) -> None:
+        """Tell the controller that each batch takes `clocks` clocks and that one begins at `clock`, if that is news."""
+        if (clocks, clock % clocks) != self._period:
+            self._period = clocks, clock % clocks
+            self._worker.post(CONTROLLER, StepPeriod(*self._sender, clocks, clock))
+
+    def report(self) -> None:
+        """Tell the controller this worker's epoch, and its cursor if the servers have all updates up to it."""
+        session = self._worker.session
+        if self.stream.pieces:
+            is_safe = session.has_closed(self._updated_at) and not self._worker.arrays.accumulators
+            epoch = self.stream.batch_at(self.cursor).epoch
+            self._worker.post(CONTROLLER, DataTrained(*self._sender, self.cursor * is_safe, epoch))
