@@ -25,15 +25,15 @@ PYTEST := $(PY) -m pytest -n $(shell echo $$(($$(nproc) + 1))) --dist worksteal
 TYPED := $(foreach d,ps docs examples benchmarks experiments,$(if $(wildcard $(d)/*.py),$(d)))
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-fast test-rdma oldest soak data bench demo docs native lint style types format constraints clean
+.PHONY: help test test-fast test-rdma oldest soak acceptance data bench demo docs native lint style types format constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## */  make \1\t/' | expand -t 20
 
 # Tests start hundreds of processes. Cache bytecode so that they do not each recompile the package, and keep numerical
 # libraries from starting one thread per core in each of them.
-test test-fast oldest soak: export PYTHONDONTWRITEBYTECODE :=
-test test-fast oldest soak: export OMP_NUM_THREADS := 1
+test test-fast oldest soak acceptance: export PYTHONDONTWRITEBYTECODE :=
+test test-fast oldest soak acceptance: export OMP_NUM_THREADS := 1
 
 test: $(NATIVE) $(TOOLS)  ## run the test suite; select tests with ARGS="-k ssp"
 	$(PYTEST) --durations=25 $(ARGS)
@@ -51,8 +51,11 @@ test-rdma: $(NATIVE) $(TOOLS)  ## run the RDMA tests on a real device (`make tes
 	$(PY) -m pytest -q tests/integration/transport/test_fabric.py tests/conformance/test_transports.py \
 	  tests/integration/processes/test_models.py -k fabric $(ARGS)
 
-soak: $(NATIVE) $(TOOLS)  ## run all tests, including the long ones, with many more random examples
-	PS_SOAK=1 $(PYTEST) -m "" -o faulthandler_timeout=1800 $(ARGS)
+soak: $(NATIVE) $(TOOLS)  ## run the test suite and the long tests, with many more random examples
+	PS_SOAK=1 $(PYTEST) -m "not acceptance" -o faulthandler_timeout=1800 $(ARGS)
+
+acceptance: $(NATIVE) $(TOOLS)  ## compare interrupted jobs with undisturbed ones; downloads two pretrained models
+	$(PYTEST) tests/acceptance -m "" -o faulthandler_timeout=1800 $(ARGS)
 
 data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
 	$(PYTHON) benchmarks/download_data.py $(if $(DATA),--data "$(DATA)") $(ARGS)

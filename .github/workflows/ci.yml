@@ -17,7 +17,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,3 +36,5 @@ jobs:
           key: data-${{ hashFiles('benchmarks/datasets.toml') }}
       - run: make data
       - run: .ci/run
+      - run: make acceptance
+        if: github.event_name == 'schedule'
