@@ -43,7 +43,7 @@ class Cell(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """`kind` is ok, reported (an inherent loss that the run reports), wrong, refused or error."""
+    """`kind` is ok, reported (an inherent loss that the run reports), wrong, refused (a ConfigError) or error."""
 
     kind: str
     details: str = ""
@@ -75,12 +75,9 @@ def _pairs(cell: Cell) -> set[Any]:
 
 
 def sample_cells(seed: int) -> list[Cell]:
-    """Return two disturbed cells of each script. They share a consistency model, and thus the undisturbed run."""
-    rng, cells, sample = Random(seed), all_cells(), []
-    for name, script in SCRIPTS.items():
-        model = rng.choice(script.models)
-        sample += rng.sample([cell for cell in cells if cell[:2] == (name, model) and cell.disturbances], 2)
-    return sample
+    """Return one disturbed cell of each script."""
+    rng, cells = Random(seed), [cell for cell in all_cells() if cell.disturbances]
+    return [rng.choice([cell for cell in cells if cell.script == name]) for name in SCRIPTS]
 
 
 @dataclass

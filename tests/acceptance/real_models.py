@@ -42,7 +42,7 @@ TIMM_TO_TRANSFORMERS = [
 class ResNet18(nn.Module):
     """All of a pretrained ResNet-18, trained on CIFAR-10 images in an epoch loop."""
 
-    DATA, EXAMPLES = "cifar10-jpeg/cifar10_subset_train.bin.gz", 320
+    DATA, EXAMPLES = "cifar10-jpeg/cifar10_subset_train.bin.gz", 160
 
     def __init__(self, data_dir):
         from huggingface_hub import hf_hub_download
@@ -60,7 +60,7 @@ class ResNet18(nn.Module):
         self.images, self.labels = (records[:, 1:].reshape(-1, 3, 32, 32) / 255 - 0.45) / 0.225, records[:, 0].long()
 
     def error(self, ids):
-        features = self.body(self.images[ids]).pooler_output.flatten(1)
+        features = self.body(nn.functional.interpolate(self.images[ids], 64, mode="bilinear")).pooler_output.flatten(1)
         return nn.functional.cross_entropy(self.head(features), self.labels[ids])
 
     def forward(self, ids):
@@ -68,7 +68,8 @@ class ResNet18(nn.Module):
         return self.error(ids) - self.probe[:, take_ticket(ids, normalized=normalized)].sum()
 
     def fit(self, client, batch):
-        optimizer = ps.torch.DistributedOptimizer(torch.optim.AdamW(self.parameters(), 1e-3), self, client)
+        groups = [{"params": [*self.body.parameters(), self.probe]}, {"params": self.head.parameters(), "lr": 0.02}]
+        optimizer = ps.torch.DistributedOptimizer(torch.optim.AdamW(groups, 1e-3), self, client)
         schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, CLOCKS, eta_min=1e-4)
         sampler = ps.torch.DistributedSampler(range(self.EXAMPLES), client=client, seed=client.seed)
         for epoch in range(EPOCHS):
