@@ -6,7 +6,7 @@ import importlib
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any
 
@@ -298,14 +298,28 @@ class Finder:
     The classes here do not derive from `importlib.abc`, which would add a dozen modules to `import ps`.
     """
 
+    def __init__(self) -> None:
+        self._searching: set[str] = set()
+
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name in MOVED:
             return ModuleSpec(name, _MovedModuleLoader())  # type: ignore[arg-type]
         has_old_names = name in RENAMED or name in FORWARDED or name in _PARENTS
-        if has_old_names and (spec := PathFinder.find_spec(name, path, target)):
+        if has_old_names and (spec := self._ask_other_finders(name, path, target)):
             spec.loader = _OldNameLoader(spec.loader)  # type: ignore[assignment]
             return spec
         return None
+
+    def _ask_other_finders(self, name: str, path: Sequence[str] | None, target: ModuleType | None) -> ModuleSpec | None:
+        """Return the spec that the import would use without this finder, for example in a frozen application."""
+        if name in self._searching:  # called by the loop below, directly or through another delegating finder
+            return None
+        self._searching.add(name)
+        try:
+            finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
+            return next(filter(None, (finder.find_spec(name, path, target) for finder in finders)), None)
+        finally:
+            self._searching.discard(name)
 
 
 class _MovedModuleLoader:
@@ -315,7 +329,15 @@ class _MovedModuleLoader:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        old_path = module.__name__
+        successor = sys.modules[old_path] = importlib.import_module(MOVED[old_path])
+        # Threads that waited for this import still hold `module`, and read their names from it.
+        vars(module).update(vars(successor))
+
+    def get_data(self, path: str) -> bytes:
+        """Read a package's data file for `pkgutil.get_data`."""
+        with open(path, "rb") as file:
+            return file.read()
 
     def get_code(self, name: str) -> CodeType:
         """Return the code for `python -m OLD_PATH`, which runs the module at its new path."""
@@ -333,6 +355,7 @@ class _OldNameLoader:
         return getattr(self._loader, name)
 
     def exec_module(self, module: ModuleType) -> None:
+        vars(module).pop("__getattr__", None)  # a reload keeps the namespace, including the previous hook
         self._loader.exec_module(module)
         # A `__getattr__` on the class would slow down every lookup, not only those that miss.
         vars(module)["__getattr__"] = partial(_resolve_old_name, module, vars(module).get("__getattr__"))

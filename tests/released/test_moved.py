@@ -1,6 +1,6 @@
 """The import hook that serves old module paths and names."""
 
-import importlib
+import importlib.util
 import pickle
 import subprocess
 import sys
@@ -111,3 +111,57 @@ def test_patching_an_old_name_patches_its_successor(old, path, name, create):
 def test_module_with_old_names_pickles_by_reference():
     module = importlib.import_module("ps.buffers")
     assert pickle.loads(pickle.dumps(module)) is module
+
+
+def test_threads_import_an_old_path_concurrently():
+    source = """
+from concurrent.futures import ThreadPoolExecutor
+import ps
+
+def load(_):
+    from ps.worker.verdicts import PushFuture
+    return PushFuture
+
+assert len(set(ThreadPoolExecutor(4).map(load, range(4)))) == 1
+"""
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=60)
+
+
+def test_old_package_path_serves_data_files():
+    source = "import pkgutil; assert pkgutil.get_data('ps.launch.page', 'page.js')"
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=60)
+
+
+def test_old_names_are_added_to_modules_from_another_finder(monkeypatch):
+    """Frozen applications and instrumentation tools load modules through their own meta path finders."""
+
+    class Importer:
+        def find_spec(self, name, path, target=None):
+            return importlib.util.spec_from_loader(name, self) if name == "ps.bundled" else None
+
+        def create_module(self, spec):
+            return None
+
+        def exec_module(self, module):
+            module.new = 1
+
+    monkeypatch.setitem(RENAMED, "ps.bundled", {"old": "new"})
+    monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, Importer()])
+    spec = importlib.util.find_spec("ps.bundled")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    assert module.old == 1
+
+
+def test_reloading_does_not_stack_attribute_hooks():
+    source = """
+import importlib, sys
+import ps.worker.core
+
+for _ in range(100):
+    importlib.reload(ps.worker.core)
+ps.worker.core.Session
+sys.setrecursionlimit(50)
+assert not hasattr(ps.worker.core, "missing")
+"""
+    subprocess.run([sys.executable, "-c", source], check=True, timeout=60)
