@@ -70,7 +70,7 @@ STALL_TIMEOUT_S = 30  # a client reconnects if its connection has accepted no da
 RDMA_POLL_S = 1.0  # maximum interval between checks of RDMA reads and peers
 FLUSH_POLL_S = 0.001
 CONTROL_SIZES = {OFFER: len(NO_OFFER), RDMA_ACK: ACK.size}  # header sizes of transport control messages
-UNKNOWN_PEER_PREFIX = "stranger:"
+UNKNOWN_PEER_PREFIX = "unknown:"
 IPC_PREFIX = "ipc://"
 NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # plain ints, because each enum operation costs a microsecond
 

@@ -197,7 +197,7 @@ def impersonate_worker(target: Target) -> None:
         Pull(rank, 99, 1, 1, Clock(0), False, [0, 1], [0, 0]),
         Push(rank, 99, Clock(2), 1.0, [], [], []),
     ]
-    for routing_id in (b"worker:0", other_job + b"worker:0", b"stranger:00", b"server:0"):
+    for routing_id in (b"worker:0", other_job + b"worker:0", b"unknown:00", b"server:0"):
         with dealer(target.endpoint, routing_id) as peer:
             for body in bodies:
                 peer.send_multipart([bytes(frame) for frame in pack_frames(wire.encode(other_job, body), [])])
@@ -208,7 +208,7 @@ def impersonate_worker(target: Target) -> None:
 
 def check_job_id_is_not_leaked(target: Target) -> None:
     """Check that a rejection does not reveal the job id, which would allow impersonating a worker."""
-    with dealer(target.endpoint, b"stranger") as peer:
+    with dealer(target.endpoint, b"unknown") as peer:
         peer.send(b"")
         header = unpack_frames(peer.recv(), []).header
     assert target.job not in header and target.job.hex() not in header.decode("latin-1")
