@@ -25,6 +25,7 @@ from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, JobOutcome
 from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
+from ps.launch.job.stop_rule_history import open_history
 from ps.launch.job.submit_output import MissingPeerReporter, SubmitterView
 from ps.launch.job.terminal import PlainView, RunView, write_line
 from ps.launch.job.worker_exits import WorkerTracker
@@ -114,7 +115,7 @@ def _run(
                 view.note(server_hint)
             fanout = SinkFanout(sinks, view.note)
             fanout.start(Started(name, log_dir, "", (), config.model_dump(mode="json"), time.time()))
-            monitor = JobMonitor(control, rules, view, fanout)
+            monitor = JobMonitor(control, rules, view, fanout, history=open_history(config, rules, view.note))
             missing = MissingPeerReporter(server_hint and f"; {server_hint}")
             code = StandaloneController(options, config, control, address, view, supervisor, monitor, missing).execute()
         if config.trace and log_dir is not None:

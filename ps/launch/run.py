@@ -23,6 +23,7 @@ from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, describe_missed_faults, evaluator_failed, exited_cleanly
 from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor, MonitoredController
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
+from ps.launch.job.stop_rule_history import open_history
 from ps.launch.job.system_metrics import SystemMetrics
 from ps.launch.job.terminal import RunView, open_view, write_line
 from ps.launch.job.worker_exits import SETTLE_S, WorkerTracker
@@ -255,7 +256,7 @@ class RunAttempt:
         """Poll the controller, classify worker exits, kill unresponsive servers and inject due faults."""
         outcome, now = self.monitor.poll(), time.monotonic()
         self.workers.poll(now)
-        if self.failure is not None and self.failure.culprit in map(server_peer, range(self.config.servers)):
+        if self.failure is not None and self.failure.culprit in [*map(server_peer, range(self.config.servers))]:
             self.server_lost = True  # the controller may notice the loss before the process's exit is seen
         hanging = self.monitor.status["given_up_names"][self.hung_servers_killed :]
         self.hung_servers_killed += len(hanging)
@@ -467,8 +468,9 @@ def run_cluster(
 ) -> int:
     """Run a complete cluster on this machine, or on the hosts of a launcher backend.
 
-    After a server failure, the whole run restarts from the last checkpoint, up to `max_restarts` times. Must be called
-    in the main thread, because it handles SIGINT, SIGTERM and SIGHUP until it returns.
+    After a server failure, a run with checkpointing restarts from the last checkpoint, or from the beginning if it has
+    none yet, up to `max_restarts` times. Must be called in the main thread, because it handles SIGINT, SIGTERM and
+    SIGHUP until it returns.
 
     Args:
         options: The script to run and its settings.
@@ -504,7 +506,8 @@ def _run_with_restarts(
     for restart in range(1, options.max_restarts + 1):
         if not resume:
             break
-        message = f"Restarting all processes from the last checkpoint (restart {restart} of {options.max_restarts})."
+        origin = "the beginning" if resume == "never" else "the last checkpoint"
+        message = f"Restarting all processes from {origin} (restart {restart} of {options.max_restarts})."
         write_line(sys.stderr, f"ps: {message}")
         if dashboard is not None:
             dashboard.state.add_event(message)
@@ -588,10 +591,12 @@ def _run(
     fanout = SinkFanout(sinks, view.note)
     fanout.start(Started(name, log_dir, options.script, options.args, config.model_dump(mode="json"), time.time()))
     with Supervisor(view.line, view.note, log_dir, options.grace_s) as supervisor:
-        monitor = JobMonitor(control, rules, view, fanout, SystemMetrics(options.metrics_interval_s))
+        history = open_history(config, rules, view.note)
+        monitor = JobMonitor(control, rules, view, fanout, SystemMetrics(options.metrics_interval_s), history=history)
         run = RunAttempt(options, config, control, view, supervisor, monitor, server, key, dashboard)
         code = run.execute()
-        resume = "auto" if monitor.has_checkpoint else config.resume if config.resume.isdecimal() else ""
+        can_restart = config.checkpoint_dir is not None and options.record is None  # a recording cannot continue
+        resume = "auto" if monitor.has_checkpoint else config.resume
     if config.trace and log_dir is not None:
         monitor.write_trace(log_dir)
-    return code, resume if run.server_lost and not supervisor.signals else ""
+    return code, resume if can_restart and run.server_lost and not supervisor.signals else ""

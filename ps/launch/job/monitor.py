@@ -12,7 +12,8 @@ from typing import Any, Protocol
 from ps.controller.rpc.metric_queue import LoggedMetrics
 from ps.launch.job.exit_status import JobOutcome
 from ps.launch.job.sink_fanout import SinkFanout
-from ps.launch.job.system_metrics import SystemMetrics, find_nonfinite
+from ps.launch.job.stop_rule_history import StopRuleHistory
+from ps.launch.job.system_metrics import SystemMetrics, count_skipped_steps, find_nonfinite
 from ps.launch.job.terminal import RunView
 from ps.launch.stop_rules import (
     EPOCH_METRIC,
@@ -70,6 +71,7 @@ class JobMonitor:
     checkpoint_error: str = ""  # last checkpoint error printed
     events_reported: int = 0  # number of controller events printed
     diverged: set[str] = field(default_factory=set)  # metrics already reported as NaN or infinite
+    history: StopRuleHistory | None = None  # carries the stop rules across a resume
 
     def __post_init__(self) -> None:
         self.started_at = self.now()
@@ -109,7 +111,8 @@ class JobMonitor:
         self.status, logs = self.control.status(), self.control.take_logs()
         self.status["interrupted"] = self.interrupted
         new_reports = flatten_logs(logs, self.started_at)
-        for report in new_reports:
+        rule_reports = self._update_history(new_reports)
+        for report in (*rule_reports, *new_reports):
             self.latest.setdefault(report.rank, {})[report.name] = report.value
         for worker in self.workers:
             worker["logged"] = dict(self.latest.get(worker["rank"], {}))  # copied for the dashboard thread
@@ -123,7 +126,7 @@ class JobMonitor:
         self.sinks.logged(new_reports + system_reports)
         if system_reports:
             self._warn_nonfinite()
-        self._apply_stop_rules(run_progress, new_reports)
+        self._apply_stop_rules(run_progress, rule_reports)
         shares = [rule.fraction_done(run_progress) for rule in self.rules if isinstance(rule, StopAfter)]
         self.view.update(self.status, run_progress.seconds, shares[0] if shares else None)
         return self.outcome
@@ -131,7 +134,13 @@ class JobMonitor:
     def end(self, **outcome: Any) -> None:
         """Send the final system metrics and the outcome to the sinks, and print end-of-run warnings."""
         self.sinks.logged(self.system_metrics.collect(self.status, self.seconds, force=True))
+        if self.history is not None:
+            self.history.flush(self.status["checkpoint"])
         self._warn_unlogged_metrics()
+        if skipped := count_skipped_steps(self.status):
+            outcome["skipped_steps"] = sum(skipped.values())
+            counts = ", ".join(f"{count:,} on worker {rank}" for rank, count in skipped.items())
+            self.view.note(f"Steps skipped because of NaN or Inf: {counts}.")
         for counter, message in DROP_WARNINGS.items():
             if count := self.status.get(counter):
                 self.view.note(f"{count} {message}")
@@ -150,6 +159,14 @@ class JobMonitor:
             path.write_text(json_text({"peers": self.control.status()["metrics"]}))
         except OSError as error:
             self.view.note(f"Cannot write {path}: {error.strerror or error}. The trace was not saved.")
+
+    def _update_history(self, new_reports: list[MetricReport]) -> list[MetricReport]:
+        """Return the reports for the stop rules. Restored ones wait for training to start, as they may end it."""
+        if self.history is None or not (new_reports or self.has_progress):
+            return new_reports
+        reports = self.history.merge(new_reports)
+        self.history.save(self.status["checkpoint"])
+        return reports
 
     def _warn_nonfinite(self) -> dict[str, list[int]]:
         """Warn once per metric that became NaN or infinite, and return the affected ranks by metric name."""

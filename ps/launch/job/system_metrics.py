@@ -58,6 +58,12 @@ class SystemMetrics:
         return {"clocks_per_s": (clock - previous[1]) / (seconds - previous[0])}
 
 
+def count_skipped_steps(status: Mapping[str, Any]) -> dict[int, int]:
+    """Return the number of steps skipped because of NaN or Inf, by rank, for the workers that skipped any."""
+    ranks = [worker["rank"] for worker in status["workers"]]
+    return {rank: count for rank in ranks if (count := _snapshot(status, worker_peer(rank)).total("skipped_steps"))}
+
+
 def find_nonfinite(status: Mapping[str, Any]) -> dict[str, list[int]]:
     """Return the ranks whose latest logged value was NaN or infinite, by metric name."""
     ranks_by_name: dict[str, list[int]] = {}

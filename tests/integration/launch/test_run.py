@@ -248,6 +248,12 @@ def test_run_restarts_when_controller_notices_server_loss_first(launch: Launcher
     assert "Restarting all processes from the last checkpoint (restart 1 of 1)." in launch.err
 
 
+def test_run_restarts_from_the_beginning_before_its_first_checkpoint(launch: Launcher) -> None:
+    config = {"checkpoint_dir": str(launch.folder / "checkpoints")}
+    assert launch('send("server", 0); until_stopped()', config=config, max_restarts=1) == 1
+    assert "Restarting all processes from the beginning (restart 1 of 1)." in launch.err
+
+
 def test_stop_when(launch: Launcher) -> None:
     script = 'send("clock 1"); send("log val_acc", 0.5 if rank else 0.98); until_stopped(); send("done")'
     assert launch(script, workers=2, stop_when="val_acc>=0.97") == 0, launch.err
