@@ -82,6 +82,7 @@ nav:
       - Security: operations/security.md
       - Monitoring: operations/monitoring.md
       - Sizing: operations/sizing.md
+      - Divergence: operations/divergence.md
       - Runbook: operations/runbook.md
       - Troubleshooting: operations/troubleshooting.md
   - Experiments:

@@ -44,7 +44,7 @@ CLIENT = {
     "ahead": "pull_later push_pull_later fetches_next",
     "run": "rank size clock has_ticked seed lr config set_lr barrier stop close",
     "mail": "send receive part data_rank data_ranks",
-    "steps": "step_to step_by take_steps can_write write",
+    "steps": "step_to skip_step step_by take_steps can_write write",
     "epochs": "epoch_done epoch_ended epoch_skipped leases data_clock",
     "state": "register_state state load_state",
     "measures": "metrics now busy_s spend bundles push_bytes factors_pay measure_link",

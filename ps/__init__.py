@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from ps.compression.factors import Factors as Factors
     from ps.errors import ConfigError as ConfigError
     from ps.errors import DeadlineError as DeadlineError
+    from ps.errors import DivergenceError as DivergenceError
     from ps.errors import Error as Error
     from ps.errors import FrameError as FrameError
     from ps.errors import OutboxFull as OutboxFull
@@ -49,6 +50,7 @@ _DEFINING_MODULE = {
         ("Error", "ConfigError", "PeerError", "FrameError", "OutboxFull", "DeadlineError", "StoppedError"), "ps.errors"
     ),
     **dict.fromkeys(("Applied", "Gathered", "Refused", "Accumulated"), "ps.worker.ops.push_future"),
+    "DivergenceError": "ps.errors",
     "Factors": "ps.compression.factors",
     "Rows": "ps.tables.rows",
     "Table": "ps.tables.rows",

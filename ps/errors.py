@@ -36,5 +36,9 @@ class DeadlineError(Error, TimeoutError):
     """A wait timed out. The message names the missing peer and the time since its last message."""
 
 
+class DivergenceError(Error):
+    """A worker skipped too many steps in a row because of NaN or Inf. The message names the checkpoint to resume."""
+
+
 class StoppedError(Error):
     """The job was ended by `stop(reason)`, a failed peer or cluster shutdown. The message includes the reason."""

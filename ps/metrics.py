@@ -41,6 +41,7 @@ METRICS: dict[str, Metric] = {
     "empty_commits": Metric("counter", "commits", "Slice commits that had no gradients to apply."),
     "refused_pushes": Metric("counter", "pushes", "Slice pushes that a server refused.", ("reason",)),
     "nonfinite_pushes": Metric("counter", "pushes", "Pushes dropped because a gradient contained NaN or Inf."),
+    "skipped_steps": Metric("counter", "steps", "Steps that a worker skipped because of NaN or Inf."),
     "repeated_messages": Metric("counter", "messages", "Duplicate messages that were answered again."),
     "rejected_messages": Metric("counter", "messages", "Messages rejected as malformed, fenced or stale."),
     "resends": Metric("counter", "messages", "Messages retransmitted because no reply arrived."),

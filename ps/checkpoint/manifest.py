@@ -41,6 +41,13 @@ class SliceLocation(BaseModel, frozen=True):
     pieces: tuple[Piece, ...]
 
 
+class Health(BaseModel, frozen=True):
+    """What a checkpoint tells about divergence. See `CheckpointSeries.last_healthy`."""
+
+    finite: bool = True  # no trained value or server-side optimizer state is NaN or Inf
+    accepted_clocks: dict[int, int] = {}  # rank -> finished clocks just after its last accepted step
+
+
 class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
     """The description of a complete checkpoint. The field names are the keys of `manifest.json`."""
 
@@ -57,6 +64,7 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
     parts: tuple[CheckpointFile, ...]  # all checkpoint files except the manifest
     workers: dict[int, str] = {}  # rank -> name of the worker's state file
     job: dict[str, Any] = {}  # controller state to restore on resume
+    health: Health = Health()
 
     @property
     def nbytes(self) -> int:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 from ps.checkpoint.manifest import Manifest, parse_manifest
 from ps.checkpoint.process_files import CheckpointFile, checksum
@@ -13,6 +14,7 @@ from ps.errors import ConfigError
 
 MANIFEST = "manifest.json"
 MARKER_FILE = "begun"  # marker file, written first; only directories that contain it are ever deleted
+DIVERGED_FILE = "diverged"  # marker file: the job diverged, and this checkpoint is later than its last healthy one
 VERIFY_THREADS = 4  # files verified concurrently
 _NAME = re.compile(r"([0-9]{8})/([^/]+)")
 
@@ -46,7 +48,14 @@ class CheckpointSeries:
 
     def unfinished(self) -> list[int]:
         """Return the numbers of checkpoints that have data files but no manifest: in progress or interrupted."""
-        return sorted(n for n, files in self._list_files().items() if files > {MARKER_FILE} and MANIFEST not in files)
+        listing = self._list_files()
+        return sorted(
+            n for n, files in listing.items() if files - {DIVERGED_FILE} > {MARKER_FILE} and MANIFEST not in files
+        )
+
+    def diverged(self) -> set[int]:
+        """Return the numbers of the checkpoints that `mark_diverged` has marked."""
+        return {number for number, files in self._list_files().items() if DIVERGED_FILE in files}
 
     def reserve_number(self) -> int:
         """Atomically reserve a checkpoint number higher than all existing ones.
@@ -101,19 +110,57 @@ class CheckpointSeries:
         return manifest
 
     def newest(self) -> tuple[Manifest | None, list[str]]:
-        """Return the newest intact checkpoint (or None), and warnings about the newer ones that were skipped."""
+        """Return the newest intact checkpoint that has not diverged (or None), and warnings for the user."""
         warnings: list[str] = []
+        diverged = self.diverged()
         for number in reversed(self.numbers()):
+            if number in diverged:
+                warnings.append(f"{self.store.url}: Skipping checkpoint {number}, at which training had diverged")
+                continue
             try:
                 manifest = self.open(number)
                 problems = self.verify(manifest)
             except ConfigError as error:
                 problems = [str(error)]
             if not problems:
+                if not manifest.health.finite:  # not skipped, because training may well have continued with them
+                    warnings.append(f"{self.store.url}: Checkpoint {number} has NaN or Inf in its values or moments")
                 return manifest, warnings
             self._damaged.add(number)
             warnings += problems
         return None, warnings
+
+    def last_healthy(self, accepted_clocks: Mapping[int, int] = {}) -> Manifest | None:
+        """Return the newest checkpoint that is finite and was followed by an accepted step, or None.
+
+        Finite values alone prove little: they can be so large that every gradient overflows.
+
+        Args:
+            accepted_clocks: The caller's knowledge of accepted steps, in addition to that of the later checkpoints.
+        """
+        accepted, diverged = dict(accepted_clocks), self.diverged()
+        for number in reversed([number for number in self.numbers() if number not in diverged]):
+            try:
+                manifest = self.open(number)
+            except ConfigError:
+                continue
+            is_followed = any(clock > manifest.clocks.get(rank, manifest.clock) for rank, clock in accepted.items())
+            if is_followed and manifest.health.finite and not self.verify(manifest, checksums=False):
+                return manifest
+            accepted = manifest.health.accepted_clocks | accepted
+        return None
+
+    def mark_diverged(self, after: int, clock: int) -> None:
+        """Make `newest` skip the checkpoints later than number `after`, including any that is still being written.
+
+        Args:
+            clock: The clock at which the job failed. Checkpoints beyond it belong to another launch and stay unmarked.
+        """
+        for number, files in self._list_files().items():
+            if number > after and files & {MARKER_FILE, MANIFEST}:
+                with suppress(FileExistsError, ConfigError):  # marked by another worker, or corrupt anyway
+                    if MANIFEST not in files or self.open(number).clock <= clock:
+                        self.store.create(file_name(number, DIVERGED_FILE), b"")
 
     def verify(self, manifest: Manifest, *, checksums: bool = True) -> list[str]:
         """Verify a checkpoint's files and return one message per problem.
@@ -141,12 +188,18 @@ class CheckpointSeries:
     def prune(self, keep: int = 3, protected: int = 0) -> None:
         """Delete all checkpoints, finished or not, that are older than the last `keep` finished ones.
 
+        The last healthy checkpoint always stays, and so do those that were retained when it was the second newest. A
+        diverged job thus cannot displace the checkpoints from before its divergence.
+
         Args:
             keep: How many to retain. Checkpoints that `newest` found corrupt do not count.
             protected: The checkpoint that the run resumed from. It is retained because late joiners also load it.
         """
-        retained = [number for number in self.numbers() if number not in self._damaged][-keep:]
-        old = [number for number in self._list_files() if retained and number < retained[0] and number != protected]
+        intact = [number for number in self.numbers() if number not in self._damaged]
+        retained, spared = intact[-keep:], {protected}
+        if (healthy := self.last_healthy()) is not None:
+            spared.update([number for number in intact if number <= healthy.number][-max(keep - 1, 1) :])
+        old = [number for number in self._list_files() if retained and number < retained[0] and number not in spared]
         self._delete(old, {MANIFEST}, None, {MARKER_FILE})
 
     def discard(self, number: int) -> None:

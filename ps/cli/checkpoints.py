@@ -45,10 +45,13 @@ class CheckpointRow:
     elements: int | None = None  # total over all parameters
     unfinished: bool = False
     damage: tuple[str, ...] = ()
+    diverged: bool = False  # marked by a job that failed with DivergenceError
+    finite: bool = True  # no NaN or Inf in the trained values and moments
 
     def format_cells(self) -> tuple[str, ...]:
         """Format the row as human-readable table cells."""
-        state = "incomplete (in progress or interrupted)" if self.unfinished else "ok"
+        health = "diverged" if self.diverged else "ok" if self.finite else "has NaN or Inf"
+        state = "incomplete (in progress or interrupted)" if self.unfinished else health
         size = None if self.bytes is None else f"{self.bytes / 1e6:,.1f} MB"
         written = None if self.written is None else self.written[:16].replace("T", " ")
         counts = (None if count is None else f"{count:,}" for count in (self.clock, self.parameters, self.elements))
@@ -94,7 +97,10 @@ def checkpoints(
         series = CheckpointSeries(CheckpointStore(url, create=False))
         if export is not None:
             return _export(series, export, number, since)
-        rows = [_inspect_checkpoint(series, checkpoint, check) for checkpoint in series.numbers()]
+        diverged = series.diverged()
+        rows = [
+            _inspect_checkpoint(series, checkpoint, check, checkpoint in diverged) for checkpoint in series.numbers()
+        ]
         rows += [CheckpointRow(checkpoint, unfinished=True) for checkpoint in series.unfinished()]
     except OSError as error:
         raise ConfigError(f"{url}: Cannot read the checkpoints: {error}") from None
@@ -110,7 +116,7 @@ def checkpoints(
     return int(not finished or any(row.damage for row in finished))
 
 
-def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool) -> CheckpointRow:
+def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool, diverged: bool) -> CheckpointRow:
     try:
         manifest = series.open(number)
     except ConfigError as error:
@@ -119,7 +125,15 @@ def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool) -> C
     elements = sum(parameter.size for parameter in parameters)
     problems = tuple(_strip_url(series, text) for text in series.verify(manifest, checksums=check))
     return CheckpointRow(
-        number, manifest.written, manifest.clock, manifest.nbytes, len(parameters), elements, damage=problems
+        number,
+        manifest.written,
+        manifest.clock,
+        manifest.nbytes,
+        len(parameters),
+        elements,
+        damage=problems,
+        diverged=diverged,
+        finite=manifest.health.finite,
     )
 
 

@@ -38,6 +38,8 @@ CONFIG_HELP = {
     "slice_elements": "Elements per parameter slice. Smaller slices spread parameters more evenly across servers.",
     "clip_norm": "Clip each worker's gradient to this global norm.",
     "clip_value": "Clip each gradient element to this magnitude, on the server.",
+    "max_skipped_steps": "Fail the job when a worker has skipped this many steps in a row because of NaN or Inf. With "
+    "0, it never fails.",
     "compression": "Codec for gradients and, where safe, for pulled parameters, such as onebit, int8, fp16 or "
     "topk:ratio=0.01.",
     "push_compression": "Codec for pushed gradients. [default: same as --compression]",
@@ -61,6 +63,7 @@ CONFIG_HELP = {
     "server_lease_s": "With --replicas 2, seconds without a heartbeat after which a server is replaced.",
     "checkpoint_dir": "Checkpoint location: a directory shared by all hosts, or an s3://, gs:// or az:// URL.",
     "checkpoint_every": "Checkpoint interval, such as 30s, 10min, 2h or 500clocks. [default: 10min]",
+    "checkpoint_keep": "Number of recent checkpoints to keep. The last healthy one is never deleted.",
     "resume": "Whether to resume from the newest checkpoint: auto (if one exists), never, or must (fail without one). "
     "A number selects a specific checkpoint.",
     "transport": "Transport for large arrays: auto uses shared memory within a host, fabric adds RDMA between hosts, "

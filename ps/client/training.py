@@ -7,9 +7,12 @@ from typing import Any
 
 import numpy as np
 
+from ps.checkpoint.health import HEALTH_STATE
 from ps.client.checkpoint_state import CheckpointStateMixin
+from ps.client.divergence import DivergenceGuard
 from ps.client.table_validation import check_names, check_tables
 from ps.client.validation import (
+    CheckedGradient,
     Gradients,
     checked_grads,
     checked_mapping,
@@ -38,6 +41,8 @@ class TrainingMixin(CheckpointStateMixin):
         super().__init__(worker)
         self._pending: PullFuture | None = None  # the pull in progress, if any
         self._lookups: dict[str, Lookup] = {}  # recently pulled rows of each table
+        self._divergence = DivergenceGuard(worker)
+        self.register_state(HEALTH_STATE, self._divergence.state, self._divergence.load_state)
 
     def register(
         self,
@@ -200,17 +205,35 @@ class TrainingMixin(CheckpointStateMixin):
         self._finish_state()
         self._worker.step_timer.end_compute()
         weight, arrays = checked_weight(weight), checked_grads(self._worker, grads, self._lookups)
-        if nonfinite_names := report_nonfinite(self._worker, arrays):
-            return PushFuture(
-                self._worker, self._worker.pusher, self.clock, local=Refused(f"NaN or Inf in {nonfinite_names}")
-            )
+        if cause := self._screen(arrays):
+            return PushFuture(self._worker, self._worker.pusher, self.clock, local=Refused(cause))
         clock, accumulates = self.clock, self._worker.session.cadence.accumulates
         sent, buffered = self._worker.pusher.push(arrays, weight, copy, self._timeout(timeout))
         return PushFuture(
             self._worker, self._worker.pusher, clock, sent, buffered, Accumulated() if accumulates else None
         )
 
-    def step_to(self, values: Mapping[str, Array], weight: float = 1.0, *, timeout: float | None = None) -> None:
+    def _screen(self, arrays: Mapping[str, CheckedGradient]) -> str:
+        """Record an update as accepted or dropped. Return why it must be dropped, or an empty string."""
+        if names := report_nonfinite(self._worker, arrays):
+            self._divergence.drop(arrays, cause := f"NaN or Inf in {names}")
+            return cause
+        if arrays:
+            self._divergence.accept(arrays)
+        return ""
+
+    def skip_step(self, reason: str, *, warn: bool = True) -> None:
+        """Count this clock toward `max_skipped_steps`, because the script itself found NaN or Inf. Then call `tick`.
+
+        Args:
+            reason: Shown in the warning and in the error, such as "the loss is NaN".
+            warn: Log a rate-limited warning. Turn it off for routine skips, such as a loss scaler's.
+        """
+        self._check_registered("skip_step")
+        with self.lock:
+            self._divergence.skip(reason, warn)
+
+    def step_to(self, values: Mapping[str, Array], weight: float = 1.0, *, timeout: float | None = None) -> bool:
         """Record the values after a step of the script's own optimizer, under `local`, `async_local` or `easgd`.
 
         The resulting pseudo-gradient is sent at the end of the round.
@@ -219,8 +242,11 @@ class TrainingMixin(CheckpointStateMixin):
             values: New arrays of the registered shapes, for all parameters that a push would include.
             weight: The number of examples in the step.
 
+        Returns:
+            False if the step was skipped because a value is NaN or Inf. `pull` then returns the last finite values.
+
         Raises:
-            ConfigError: The consistency model has no local steps, or a value is not finite.
+            ConfigError: The consistency model has no local steps.
         """
         self._check_registered("step_to")
         if self._worker.session.cadence.carries != "delta":
@@ -232,24 +258,27 @@ class TrainingMixin(CheckpointStateMixin):
         self._finish_state()
         self._worker.step_timer.end_compute()
         weight, arrays = checked_weight(weight), checked_grads(self._worker, values)
-        if report_nonfinite(self._worker, arrays):
-            raise ConfigError(
-                "step_to: The values contain NaN or Inf, so training has diverged. Lower the learning rate."
-            )
+        if self._screen(arrays):
+            return False
         self._worker.pusher.step_to(
             {n: a for n, a in arrays.items() if not isinstance(a, Factors | MergedRows)}, weight
         )
+        return True
 
     def tick(self, *, timeout: float | None = None) -> None:
         """Finish this worker's current clock (`Clock()` in Petuum).
 
         It blocks only while too many pushes are unacknowledged, or when server values are due: at the end of an `easgd`
         round, and under `local` with overlap.
+
+        Raises:
+            DivergenceError: This worker has skipped `max_skipped_steps` steps in a row.
         """
         self._check_registered("tick")
         self._finish_pull()
         self._finish_state()
         self._worker.step_timer.end_compute()
+        self._divergence.end_clock()
         self._worker.tick(self._timeout(timeout))
         self._end_of_clock()
 
@@ -298,7 +327,9 @@ class TrainingMixin(CheckpointStateMixin):
         worker, seconds, weight = self._worker, self._timeout(timeout), checked_weight(weight)
         worker.step_timer.end_compute()
         arrays = checked_grads(worker, grads, previous_lookups)
-        if report_nonfinite(worker, arrays):
+        is_dropped = bool(self._screen(arrays))
+        self._divergence.end_clock()
+        if is_dropped:
             worker.tick(seconds)
             pull = worker.pull_later(array_names, outputs, seconds, lookups)
         else:

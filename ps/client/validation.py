@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -18,8 +17,6 @@ from ps.types import Array
 
 if TYPE_CHECKING:
     from ps.worker.runtime import Worker
-
-log = logging.getLogger("ps")
 
 Gradients: TypeAlias = Mapping[str, Array | Factors | Rows]  # by parameter name
 CheckedGradient: TypeAlias = Array | Factors | MergedRows
@@ -64,7 +61,7 @@ def checked_grads(worker: Worker, grads: Gradients, lookups: Mapping[str, Lookup
 
 
 def report_nonfinite(worker: Worker, grads: Mapping[str, CheckedGradient]) -> str:
-    """Return the comma-separated names of gradients with NaN or Inf. If there are any, log and count a dropped push.
+    """Return the comma-separated names of gradients with NaN or Inf. If there are any, count a dropped push.
 
     Factors are skipped because they were checked when they were selected for sending.
     """
@@ -74,7 +71,6 @@ def report_nonfinite(worker: Worker, grads: Mapping[str, CheckedGradient]) -> st
     )
     if names:
         worker.metrics.count("nonfinite_pushes")
-        log.warning("worker %d: push at clock %d dropped: NaN or Inf in %s", worker.rank, worker.session.clock, names)
     return names
 
 

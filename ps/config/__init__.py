@@ -16,7 +16,7 @@ from ps.config.codec_selection import wrong_pull as wrong_pull
 from ps.config.codec_selection import wrong_push as wrong_push
 from ps.config.conflict_features import GRADIENT_OPTIMIZER, PULL_CODEC, PUSH_CODEC, Settings
 from ps.config.conflicts import CONFLICTS, check_conflicts, find_conflict
-from ps.config.every import every
+from ps.config.every import CHECKPOINTS_KEPT, every
 from ps.config.factor_broadcast import wrong_sharing as wrong_sharing
 from ps.config.pipeline import wrong_split as wrong_split
 from ps.consistency import Consistency, consistency
@@ -62,6 +62,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
     slice_elements: SliceElements = SLICE_ELEMENTS_MAX  # maximum slice size; see ps.keyspace.Options
     clip_norm: Annotated[float, Field(gt=0)] | None = None  # max norm of a worker's gradient, before error feedback
     clip_value: Annotated[float, Field(gt=0)] | None = None  # element-wise limit, applied by the server at commit
+    max_skipped_steps: Annotated[int, Field(ge=0)] = 100  # consecutive non-finite steps that fail the job; 0: no limit
     compression: str | None = None  # codec for pushes and, where safe, pulls; None: the optimizer's default
     push_compression: str | None = None  # codec for gradients; None: use `compression`
     pull_compression: str | None = None  # codec for values; None: use `compression` where safe
@@ -85,6 +86,7 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
     server_lease_s: Annotated[float, Field(gt=0)] = 1.5  # with replicas=2, silence that triggers failover
     checkpoint_dir: str | None = None  # directory shared by all hosts, or a URL
     checkpoint_every: str | None = None  # defaults to 10min if `checkpoint_dir` is set
+    checkpoint_keep: Annotated[int, Field(ge=1)] = CHECKPOINTS_KEPT  # the last healthy checkpoint is kept in any case
     resume: str = "auto"  # auto (latest checkpoint, if any), never, must, or a checkpoint number
 
     @classmethod

@@ -10,6 +10,7 @@ from ps.compression import Codec, compressor
 from ps.compression.powersgd import PowerSgd
 from ps.compression.threshold import Threshold
 from ps.compression.topk import TopK
+from ps.config.every import CHECKPOINTS_KEPT
 from ps.consistency import Consistency, Gather
 from ps.consistency.bsp import BulkSynchronous
 from ps.optim import OPTIMIZERS, WRAPPERS, Optimizer, Wrapper
@@ -168,6 +169,7 @@ CLIP_NORM = _option("gradient norm clipping", "clip_norm")
 CLIP_VALUE = _option("gradient value clipping", "clip_value")
 EPOCH_SHARE = _option("ending epochs early", "epoch_share", 1.0)
 CHECKPOINT_INTERVAL = _option("a checkpoint interval", "checkpoint_every")
+CHECKPOINT_RETENTION = _option("a number of checkpoints to keep", "checkpoint_keep", CHECKPOINTS_KEPT)
 REQUIRED_RESUME = Feature(
     "a mandatory resume",
     lambda s: s.options["resume"] not in ("auto", "never") and f"--resume {s.options['resume']}",

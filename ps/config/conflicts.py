@@ -147,6 +147,7 @@ CONFLICTS = (
     Conflict(
         f.CHECKPOINT_INTERVAL, f.NO_CHECKPOINT_DIR, "There is nowhere to write checkpoints.", "Set --checkpoint-dir."
     ),
+    Conflict(f.CHECKPOINT_RETENTION, f.NO_CHECKPOINT_DIR, "No checkpoints are written.", "Set --checkpoint-dir."),
     Conflict(f.REQUIRED_RESUME, f.NO_CHECKPOINT_DIR, "There is no checkpoint to load.", "Set --checkpoint-dir."),
     Conflict(
         f.SHORTENED_STEPS,

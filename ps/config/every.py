@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from ps.errors import ConfigError
 
+CHECKPOINTS_KEPT = 3  # default of `checkpoint_keep`
 SECONDS = {"s": 1.0, "min": 60.0, "h": 3600.0}
 
 

@@ -8,12 +8,14 @@ from functools import partial
 from threading import Thread
 from typing import Any
 
+from ps.checkpoint.health import read_health
 from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import CheckpointFile
 from ps.checkpoint.state_encoding import read_state
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
+from ps.config.every import CHECKPOINTS_KEPT as CHECKPOINTS_KEPT
 from ps.config.every import every
 from ps.consistency import Gather
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
@@ -23,7 +25,7 @@ from ps.controller.resume import restore_controller
 from ps.errors import ConfigError
 from ps.intervals import Spans, union
 
-CHECKPOINTS_KEPT = 3  # number of checkpoints to retain
+UNSAVED_OPTIONS = {"checkpoint_keep", "max_skipped_steps"}  # irrelevant to a resume, and unknown to older releases
 LEASE_STATE_PREFIX = "ps.data."  # prefix of the worker state entries that record progress on leased datasets
 
 
@@ -61,7 +63,9 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
 
     def finish(attempt: CheckpointAttempt) -> None:
         manifest = None if attempt.error else _build_manifest(config, controller, attempt)
-        finalize = partial(_finalize, checkpoints, series, manifest, attempt)
+        trainable = {i for i, item in enumerate(controller.registry.keyspace.slices) if item.trainable}
+        commit = partial(_commit, checkpoints, series, manifest, attempt, trainable, config.checkpoint_keep)
+        finalize = partial(_finalize, checkpoints, series, commit, attempt)
         if finalizer is None:
             finalize()
         else:
@@ -98,7 +102,7 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
         number=attempt.number,
         clock=attempt.clock or min(attempt.clocks.values()),
         clocks=attempt.clocks,
-        config=config.model_dump(mode="json"),
+        config=config.model_dump(mode="json", exclude=UNSAVED_OPTIONS),
         optimizer=registry.optimizer,
         parameters=tuple(
             tuple(spec.to_parameter() for spec in registration.placement.specs)
@@ -129,12 +133,12 @@ def _describe_registration(registration: RegistrationState) -> Mapping[str, Any]
 
 
 def _finalize(
-    checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
+    checkpoints: CheckpointCoordinator, series: CheckpointSeries, commit: Callable[[], str], attempt: CheckpointAttempt
 ) -> None:
-    """Commit a checkpoint, or discard it if `manifest` is None, and report the result to the coordinator."""
+    """Run `commit`, reserve the next checkpoint number and report the result to the coordinator."""
     failure, next_number = attempt.error, 0
     try:
-        failure = _commit(checkpoints, series, manifest, attempt)
+        failure = commit()
         next_number = series.reserve_number()
     except ConfigError as error:
         failure = str(error)
@@ -145,7 +149,12 @@ def _finalize(
 
 
 def _commit(
-    checkpoints: CheckpointCoordinator, series: CheckpointSeries, manifest: Manifest | None, attempt: CheckpointAttempt
+    checkpoints: CheckpointCoordinator,
+    series: CheckpointSeries,
+    manifest: Manifest | None,
+    attempt: CheckpointAttempt,
+    trainable: set[int],
+    keep: int,
 ) -> str:
     """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
     failure = attempt.error
@@ -153,9 +162,9 @@ def _commit(
         if manifest is None:
             series.discard(attempt.number)
         else:
-            series.finish(manifest)
+            series.finish(manifest.model_copy(update={"health": read_health(series.store, manifest, trainable)}))
             checkpoints.last = attempt
-            series.prune(CHECKPOINTS_KEPT, checkpoints.resumed_from)
+            series.prune(keep, checkpoints.resumed_from)
     except (OSError, ConfigError) as error:
         failure = failure or f"checkpoint {attempt.number}: {error}"
     return failure and f"{failure}; training continues and checkpointing will be retried"

@@ -66,9 +66,14 @@ class Cell(BaseModel):
         return self.model_copy(update={"options": {**self.options, **overrides}})
 
     @property
+    def run_options(self) -> dict[str, Any]:
+        """The options to run with. By default divergence is a result to report, so it does not fail the run."""
+        return {"max_skipped_steps": 0, **self.options}
+
+    @property
     def config(self) -> RunConfig:
         """The run configuration, with `servers = "colocated"` resolved to a number."""
-        return RunConfig.check(resolve_counts(self.options))
+        return RunConfig.check(resolve_counts(self.run_options))
 
     @property
     def hosts(self) -> dict[str, str]:

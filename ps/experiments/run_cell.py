@@ -101,7 +101,7 @@ def _run_processes(cell: Cell, folder: Path, place: Callable[[str], ProcessPlace
     options = RunOptions(
         cell.script,
         tuple(cell.args),
-        cell.options,
+        cell.run_options,
         stop_after=cell.stop_after,
         stop_when=cell.stop_when,
         patience=cell.patience,

@@ -181,6 +181,7 @@ ANY_CHECKPOINT_DIR = {"checkpoint_dir": "."}
 PREREQUISITES: dict[str, dict[str, Any]] = {
     "stragglers": {"compute_s": 0.0},
     "checkpoint_every": ANY_CHECKPOINT_DIR,
+    "checkpoint_keep": ANY_CHECKPOINT_DIR,
     "resume": ANY_CHECKPOINT_DIR,
 }
 

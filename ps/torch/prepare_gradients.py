@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from ps.compression.factors import Factors
+from ps.torch.nonfinite import is_finite
 from ps.torch.tensors import ParameterMirror, gradient_array
 
 Factorizer = Callable[[ParameterMirror], Factors | None]  # returns the factored gradient, or None to send it dense
@@ -30,6 +31,11 @@ class GradientCollector:
         if self._clip_norm is not None:
             torch.nn.utils.clip_grad_norm_([mirror.parameter for mirror in self._trained.values()], self._clip_norm)
         return True
+
+    def nonfinite_names(self) -> str:
+        """Return the comma-separated names of the parameters whose gradients contain NaN or Inf."""
+        grads = {name: mirror.parameter.grad for name, mirror in self._trained.items()}
+        return ", ".join(name for name, grad in grads.items() if grad is not None and not is_finite(grad))
 
     def collect(self, factorize: Factorizer) -> dict[str, Any]:
         """Return dense or factored gradients by name. Like `torch.optim`, skip parameters without a gradient."""

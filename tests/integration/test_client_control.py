@@ -200,7 +200,7 @@ def test_registered_state_round_trips(seed: int | None) -> None:
         with pytest.raises(ps.ConfigError, match="'rng' is already registered"):
             client.register_state("rng", dict, lambda _: None)
         with pytest.raises(
-            ps.ConfigError, match=r"'momentum' is not registered; known: ps\.compression, rng, position"
+            ps.ConfigError, match=r"'momentum' is not registered; known: ps\.compression, ps\.health, rng, position"
         ):
             client.load_state({"position": 5, "momentum": 0})
         assert position == [3], "an unknown name must prevent all loading"

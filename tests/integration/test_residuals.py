@@ -40,7 +40,8 @@ def test_resumed_run_matches_uninterrupted_run() -> None:
     zeros = np.zeros(N, np.float32)
     whole, _ = run_clocks(range(8), zeros, None)
     half, state = run_clocks(range(4), zeros, None)
-    assert list(state) == ["ps.compression"] and np.any(state["ps.compression"]["'w'"]["arrays"]["residual"])
+    assert list(state) == ["ps.compression", "ps.health"]
+    assert np.any(state["ps.compression"]["'w'"]["arrays"]["residual"])
     resumed, _ = run_clocks(range(4, 8), half, state)
     assert resumed.tobytes() == whole.tobytes()
     without_state, _ = run_clocks(range(4, 8), half, None)

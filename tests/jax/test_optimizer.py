@@ -303,21 +303,21 @@ def test_nan_gradient_is_dropped() -> None:
     assert clock == 1
 
 
-@pytest.mark.parametrize(
-    ("value", "weight", "message"),
-    [(jnp.nan, 1.0, "step_to: The values contain NaN or Inf"), (0.5, 0.0, "push: weight: expected a number")],
-)
-def test_rejected_local_step_leaves_state_unchanged(value: float, weight: float, message: str) -> None:
+@pytest.mark.parametrize("is_nan", [True, False])
+def test_rejected_local_step_leaves_state_unchanged(is_nan: bool) -> None:
     """Adam's moments are unchanged too, so the next step equals optax's second step."""
 
     def train(client: ps.Client) -> None:
         optimizer = DistributedOptimizer("adam:lr=0.1", {"w": np.ones(3, np.float32)}, client)
         optimizer.step({"w": jnp.array([1.0, 2.0, 3.0])})
         before = optimizer.params["w"]
-        with pytest.raises(ConfigError, match=message):
-            optimizer.step({"w": jnp.array([0.0, value, 0.0])}, weight)
+        if is_nan:
+            optimizer.step({"w": jnp.array([0.0, jnp.nan, 0.0])})
+        else:
+            with pytest.raises(ConfigError, match="push: weight: expected a number"):
+                optimizer.step({"w": jnp.array([0.0, 0.5, 0.0])}, 0.0)
         np.testing.assert_array_equal(optimizer.params["w"], before)
-        assert client.clock == 1
+        assert (client.clock, client.metrics.snapshot().total("skipped_steps")) == (1 + is_nan, is_nan)
         optimizer.step({"w": jnp.array([-1.0, 0.0, 1.0])})
         inner, reference = optax.adam(0.1), {"w": jnp.ones(3)}
         state = inner.init(reference)
@@ -327,6 +327,21 @@ def test_rejected_local_step_leaves_state_unchanged(value: float, weight: float,
         np.testing.assert_allclose(optimizer.params["w"], reference["w"], rtol=1e-5)
 
     run(train, consistency="local:every=100")
+
+
+@pytest.mark.parametrize(
+    ("inner", "grad", "expected"),
+    [(optax.lion(1.0), jnp.inf, [1, 1]), (optax.chain(optax.zero_nans(), optax.sgd(1.0)), jnp.nan, [1, 0])],
+)
+def test_nonfinite_gradient_is_skipped_unless_optax_handles_it(inner: Any, grad: float, expected: list[int]) -> None:
+    """Lion's update is a sign and stays finite, but its momentum would not."""
+
+    def train(client: ps.Client) -> list[float]:
+        optimizer = DistributedOptimizer(inner, {"w": np.ones(2, np.float32)}, client)
+        optimizer.step({"w": jnp.array([grad, 1.0])})
+        return optimizer.params["w"].tolist()
+
+    assert run(train, consistency="local:every=100") == [expected]
 
 
 def test_step_without_reading_params_warns(caplog: pytest.LogCaptureFixture) -> None:

@@ -229,7 +229,7 @@ def state_names(context: RankContext) -> list[str]:
 
 def test_worker_state_is_kept_by_rank_0(world: GroupHarness) -> None:
     torch_names = [f"ps.torch.{name}" for name in ("groups", "optimizer", "random", "scaler")]
-    names = ["ps.compression", *torch_names, "schedule"]
+    names = ["ps.compression", "ps.health", *torch_names, "schedule"]
     assert assert_succeeded(world.run(state_names)) == [names, [], names, []]
 
 

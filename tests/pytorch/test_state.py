@@ -129,6 +129,7 @@ def test_restarted_job_matches_uninterrupted_job(job: str) -> None:
     # the last two both contain the learning rates
     assert set(state) - needed <= {
         "ps.compression",
+        "ps.health",
         "ps.torch.groups",
         "ps.torch.optimizer",
     }

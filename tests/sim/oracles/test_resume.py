@@ -275,9 +275,7 @@ def test_checkpoints_continue_after_failover(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("last", [False, True])
-def test_worker_states_are_captured_between_same_barriers(
-    last: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_worker_states_are_captured_between_same_barriers(last: bool, tmp_path: Path) -> None:
     """Otherwise a resumed worker would wait at a barrier that the others have passed.
 
     `last` puts the barrier at the end of every tenth step instead of at its start.
@@ -296,8 +294,8 @@ def test_worker_states_are_captured_between_same_barriers(
             if client.clock % 10 == 0 and last:
                 client.barrier()
 
-    monkeypatch.setattr("ps.controller.checkpoint_io.CHECKPOINTS_KEPT", 100)
     options: dict[str, Any] = {"consistency": "ssp:staleness=3", "optimizer": "add", "checkpoint_dir": str(tmp_path)}
+    options["checkpoint_keep"] = 100
     run(train, **options, checkpoint_every="1clocks")
     numbers = CheckpointSeries(CheckpointStore(str(tmp_path))).numbers()
     assert len(numbers) > 5

@@ -85,7 +85,7 @@ def test_codec_selection_for_both_directions(options: dict[str, Any], push: str,
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"worker": 2}, "worker: expected one of checkpoint_dir, checkpoint_every, clip_norm,"),
+        ({"worker": 2}, "worker: expected one of checkpoint_dir, checkpoint_every, checkpoint_keep,"),
         ({"workers": 0}, "workers: expected greater than or equal to 1, got 0"),
         ({"workers": 2.5}, "workers: expected a valid integer, got a number with a fractional part, got 2.5"),
         ({"servers": "many"}, "servers: expected a valid integer, unable to parse string as an integer, got 'many'"),

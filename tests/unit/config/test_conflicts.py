@@ -25,6 +25,7 @@ ENABLED_BY: dict[conflict_features.Feature, dict[str, Any]] = {
     conflict_features.CLIP_NORM: {"clip_norm": 1},
     conflict_features.CLIP_VALUE: {"clip_value": 1},
     conflict_features.EPOCH_SHARE: {"epoch_share": 0.5},
+    conflict_features.CHECKPOINT_RETENTION: {"checkpoint_keep": 5, "checkpoint_dir": "."},
     conflict_features.CHECKPOINT_INTERVAL: {"checkpoint_every": "1min", "checkpoint_dir": "."},
     conflict_features.REQUIRED_RESUME: {"resume": "must", "checkpoint_dir": "."},
     conflict_features.NO_CHECKPOINT_DIR: {"checkpoint_dir": None},
