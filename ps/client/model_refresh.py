@@ -55,6 +55,7 @@ class RefreshMixin(TrainingMixin):
     def _end_training(self, timeout_s: float) -> bool:
         """Send this worker's unsent updates. Return whether that ended a round of local steps early."""
         self._finish_pull()
+        self._divergence.end_training()
         self._finish_state(is_final=True)
         is_mid_round = bool(self._worker.arrays.accumulators)
         self._worker.finish(timeout_s)

@@ -106,8 +106,7 @@ class DistributedOptimizer:
     def step(self, grads: Any, weight: float = 1.0, rows: Mapping[str, Any] | None = None) -> None:
         """Apply gradients and end this worker's clock, without waiting for the updated parameters.
 
-        A gradient with NaN or Inf is dropped, logged and counted. Under `local` it raises an error instead, and the
-        step is not applied.
+        A step with NaN or Inf is skipped, logged and counted. It changes neither `params` nor `state`.
 
         Args:
             grads: A pytree with the same structure as `params`.
@@ -137,10 +136,12 @@ class DistributedOptimizer:
             self._pending = self.client.push_pull_later(trainable_grads, weight)
             return
         before = self._await_params()
-        params, state = self._update(self._tree.unflatten(named_grads), self.state, before)
+        params, state, is_finite = self._update(self._tree.unflatten(named_grads), self.state, before)
         stepped = {name: leaf for name, leaf in named_leaves("params", params).items() if name in self._trainable}
-        self.client.step_to(to_numpy(stepped), weight)
-        self._params, self.state = self._tree.unflatten(named_leaves("params", before) | stepped), state
+        if not is_finite:
+            self.client.skip_step("NaN or Inf in the gradients")
+        elif self.client.step_to(to_numpy(stepped), weight):
+            self._params, self.state = self._tree.unflatten(named_leaves("params", before) | stepped), state
         self._tick()
 
     def pull(self) -> Any:
@@ -188,13 +189,23 @@ def _describe_array(array: Array) -> str:
     return f"{array.dtype} of shape {array.shape}"
 
 
+def _all_finite(tree: Any) -> jax.Array:
+    leaves = [
+        leaf
+        for leaf in jax.tree_util.tree_leaves(tree)
+        if jax.numpy.issubdtype(jax.numpy.result_type(leaf), jax.numpy.floating)
+    ]
+    return jax.numpy.array([jax.numpy.isfinite(leaf).all() for leaf in leaves], bool).all()
+
+
 def _compile_update(inner: optax.GradientTransformation) -> Any:
-    """Compile one optax step as a function (gradients, state, params) -> (params, state)."""
+    """Compile one optax step as a function (gradients, state, params) -> (params, state, state is usable)."""
     import optax
 
-    def update(grads: Any, state: Any, params: Any) -> tuple[Any, Any]:
+    def update(grads: Any, state: Any, params: Any) -> tuple[Any, Any, Any]:
         updates, state = inner.update(grads, state, params)
-        return optax.apply_updates(params, updates), state
+        # A transformation such as `optax.zero_nans` handles bad gradients itself and keeps its state finite.
+        return optax.apply_updates(params, updates), state, _all_finite(grads) | _all_finite(state)
 
     return jax.jit(update)
 

@@ -29,6 +29,7 @@ from ps.torch.embedding import find_embeddings
 from ps.torch.factors import LinearFactors
 from ps.torch.model_refresh import torch_replica
 from ps.torch.model_state import model_state
+from ps.torch.nonfinite import RunningStatsGuard, reset_nonfinite_moments
 from ps.torch.optimizer_map import group_lr, has_moments
 from ps.torch.optimizer_state import OptimizerState
 from ps.torch.overlap import Overlap, remove_gradient_hooks
@@ -141,6 +142,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             assert client is not None  # only ranks of a process group have no client
             self._tables = name_registry(client).register_tables(client, self._tables)
         self._gradients = GradientCollector(self._trained, clip_norm, scaler)
+        self._running_stats = RunningStatsGuard(model)
         self._factors: LinearFactors | None = None
         # torch.compile would trace the factor hooks, and averaged or clipped gradients do not match their factors.
         can_factorize = (
@@ -186,6 +188,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+        self._running_stats.save_or_restore()
         if self.client is not None:
             self._check_other_optimizers(self.client)
         if self._overlap is None:
@@ -201,9 +204,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
         weight = self._worker.reduce(parameters, float(self.examples), written if self._can_write else 0)
         self.inner._opt_called = True  # type: ignore[attr-defined]  # avoids the scheduler's missing-step warning
         is_finite = self._gradients.prepare(self)
+        if not is_finite and self.client is not None:
+            self.client.skip_step("the scaled gradients overflowed", warn=False)
         if self._steps_locally and is_finite:
-            self.inner.step()
-        self._end_clock(lambda client: self._send(client, weight, is_finite))
+            self._step_locally(weight)
+        self._end_clock(self._tick if self._steps_locally else lambda client: self._send(client, weight, is_finite))
         return loss
 
     def _begin_update(self) -> None:
@@ -217,6 +222,18 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 self._saved_state.on_step()
                 if self._steps_locally and self.client._sharing.is_active:
                     self.client._sharing.on_update()
+
+    def _step_locally(self, weight: float) -> None:
+        """Run the wrapped optimizer and record the new values. Skip or undo a step with NaN or Inf."""
+        if names := self._gradients.nonfinite_names():
+            if self.client is not None:
+                self.client.skip_step(f"NaN or Inf in {names}")
+            return
+        self.inner.step()
+        mirrors = self._trained.items()
+        if not self._worker.call_client(lambda client: client.step_to({n: m.read() for n, m in mirrors}, weight)):
+            self._end_clock(self._pull)  # loads the last finite values
+            reset_nonfinite_moments(self.inner)
 
     def _check_other_optimizers(self, client: Client) -> None:
         for other in name_registry(client).optimizers:
@@ -246,10 +263,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         return self._can_write or (can_warn and not self._steps_locally)
 
     def _send(self, client: Client, weight: float, is_finite: bool) -> bool:
-        """Push the gradients, or record a local step, and end the clock. Return whether new values were pulled."""
-        if self._steps_locally:
-            client.step_to({name: mirror.read() for name, mirror in self._trained.items()}, weight)
-            return self._tick(client)
+        """Push the gradients and end the clock. Return whether new values were pulled."""
         self._send_changes(client)
         grads = self._gradients.collect(self.thin) if is_finite else {}
         rows = self._take_row_gradients()

@@ -18,7 +18,8 @@ from ps.torch.tensors import ParameterMirror, exchange_in_buckets
 T = TypeVar("T")
 FRAME_BYTES = 256  # fixed size of rank 0's per-step broadcast; longer messages, such as errors, need a second one
 ERROR_TYPES: dict[str, type[errors.Error]] = {
-    kind.__name__: kind for kind in (errors.ConfigError, errors.DeadlineError, errors.StoppedError)
+    kind.__name__: kind
+    for kind in (errors.ConfigError, errors.DeadlineError, errors.DivergenceError, errors.StoppedError)
 }
 
 

@@ -10,6 +10,7 @@ from functools import partial
 import numpy as np
 
 from ps.checkpoint.background_writer import CheckpointWriter
+from ps.checkpoint.health import with_finite_flags
 from ps.checkpoint.numbered_checkpoints import shard_file
 from ps.checkpoint.process_files import CheckpointFile, write_checkpoint_file
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec
@@ -128,6 +129,7 @@ def _write(
         for i, state in captured.states.items()
         for key, content in _lazy_arrays(state.table_snapshot).items()
     }
+    lazy_arrays = with_finite_flags([row[0] for row in captured.rows], arrays, lazy_arrays)
     metadata = {str(i): state.metadata for i, state in captured.states.items() if state.metadata}
     try:
         return write_checkpoint_file(
