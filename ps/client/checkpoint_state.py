@@ -10,6 +10,7 @@ from typing import Any
 from ps.client.base import ClientBase
 from ps.errors import ConfigError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
+from ps.worker.ops.local_replica import LOCAL_STEPS, capture_replica
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
@@ -41,6 +42,12 @@ class CheckpointStateMixin(ClientBase):
         self.data_place = DataPosition(*self._resumed.pop(DATA_POSITION_KEY, ()))
         worker.session.exact_slices = frozenset(self._resumed.pop(EXACT_SLICES, ()))
         self._trains_after_barriers = False  # some step has started from a barrier's exact values
+        worker.checkpointer.capture = self._capture_state
+        if worker.session.by_version:  # a late push returns to the residual only after the tick
+            self._deferred.add(RESIDUALS)
+        self._resumed.pop(LOCAL_STEPS, None)  # the worker restores it at registration
+        if worker.resumed_job is not None:
+            self._resumed[RESIDUALS] = worker.resumed_job.merge_residuals(RESIDUALS, self._resumed.get(RESIDUALS, {}))
 
     def register_state(
         self, name: str, get: Callable[[], Any], set: Callable[[Any], None], *, moves_behind: bool = False
@@ -86,6 +93,8 @@ class CheckpointStateMixin(ClientBase):
         checkpointer = self._worker.checkpointer
         if checkpointer.is_due and checkpointer.begin():
             self._captured = {name: get() for name, (get, _) in self._states.items() if name not in self._deferred}
+            if replica := capture_replica(self._worker):
+                self._captured[LOCAL_STEPS] = replica
             awaits_barrier = self._worker.session.is_lockstep and self._worker.arrays.slices_with_compressed_pulls
             if not (self._deferred or awaits_barrier):
                 self._finish_state()

@@ -10,6 +10,7 @@ to each other, but not to the slices.
 
 from __future__ import annotations
 
+from ps.messages.checkpoint_hold import CutTaken, Holding, HoldReleased, WorkerHeld
 from ps.messages.codec_ids import FACTORS, RAW, UNCHANGED
 from ps.messages.data_plane import (
     Gap,
@@ -132,6 +133,7 @@ __all__ = [
     "LeaseGranted", "LeaseDeferred", "SetLr", "LrSet", "LogMetrics", "Stop",
     "Blocked",
     "CaptureState", "StateCaptured", "CheckpointFileWritten",
+    "Holding", "WorkerHeld", "CutTaken", "HoldReleased",
     "PlaceSlices", "SlicesPlaced", "Committed", "CommittedByAll", "WorkerLost", "LrChange",
     "WorkerIdle", "CommandAck", "CheckpointCut", "CutMissed", "PrimaryChanged",
     "Promote", "FollowerStatus", "AssignFollower", "SyncRequest", "ReplicationEntry", "ReplicationAck",

@@ -168,7 +168,8 @@ class ReplicationAck:
 class CheckpointCut:
     """Controller -> shard: checkpoint each slice once every worker has reached its clock in `clock_W` on that slice.
 
-    The reply is `CheckpointFileWritten` or `CutMissed`.
+    Without a common clock, an entry of 0 marks a worker that is not part of the checkpoint. The reply is
+    `CheckpointFileWritten` or `CutMissed`.
     """
 
     cut: Number  # id of this checkpoint attempt

@@ -318,11 +318,13 @@ class CaptureState:
     Attributes:
         cut: Unique id of this checkpoint attempt.
         clock: Capture after this many clocks have finished, or after the next clock if 0.
+        expiries: Number of earlier attempts whose hold timed out. Each one doubles the deadline.
     """
 
     cut: Number
     number: Number
     clock: ClockField
+    expiries: Number = 0
 
 
 @message(71)

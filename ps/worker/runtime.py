@@ -19,12 +19,14 @@ from ps.worker.io.factor_broadcast import FactorBroadcast
 from ps.worker.io.join import enroll
 from ps.worker.io.pipeline_p2p import Mailboxes
 from ps.worker.ops.checkpoint import WorkerCheckpointer
+from ps.worker.ops.local_replica import ReplicaRestorer
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overlapped_sync import OverlappedSync
 from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push import PushedGradients, Pusher
 from ps.worker.ops.registration import Registrar
+from ps.worker.ops.resumed_job import ResumedJob
 from ps.worker.ops.step_timer import StepTimer
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
@@ -58,7 +60,8 @@ class Worker(EventLoop):
             self, None if folder is None else CheckpointWriter(folder, self.driver.synchronous_writes)
         )
         self.overrides = OverrideQueue(self)
-        self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker)
+        self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker, self.checkpointer)
+        self.resumed_job = ResumedJob(self) if folder is not None and self.config.resume.isdecimal() else None
         self._overlapped_sync = OverlappedSync(self) if self.session.cadence.overlap else None
         self.perform(self.session.join(self.driver.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
@@ -92,6 +95,10 @@ class Worker(EventLoop):
         pusher.flush_bundles()
         entry, chunks = session.push(ids, weight, self.driver.now(), prepared.frame_sizes)
         self._end_clock()
+        if session.by_version and self.checkpointer.is_due:  # the hold must come between the push and the pull
+            self.payloads.send(entry, chunks, prepared.get_gradient)
+            self.checkpointer.capture()
+            return self.pull_later(names, outputs, timeout_s, lookups)
         pull = self._begin_pull(names, outputs, timeout_s, lookups)  # no poll: the push has no frames yet
         try:
             self.payloads.send(entry, chunks, prepared.get_gradient)
@@ -105,12 +112,34 @@ class Worker(EventLoop):
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> None:
         """Fill `outputs` from the servers, or from the cache where the consistency model allows it."""
-        self.pull_later(names, outputs, timeout_s, lookups).now()
+        job = None if self.has_ticked else self.resumed_job
+        if job is not None and job.starts_job and not self.session.has_cached(self.keyspace.slice_ids(names)):
+            self._pull_resumed(job, names, outputs, timeout_s)
+        else:
+            self.pull_later(names, outputs, timeout_s, lookups).now()
+
+    def _pull_resumed(self, job: ResumedJob, names: list[str], outputs: dict[str, Array], timeout_s: float) -> None:
+        """Pull newly registered parameters, as this worker held them at the checkpoint."""
+        session = self.session
+        # The workers' saved clocks may be further apart than the bound, and the slowest may be at a start-up barrier.
+        session.skips_gate = not session.is_synchronous
+        try:
+            if session.cadence.carries == "delta" and job.model.cadence.carries == "delta":
+                restorer = ReplicaRestorer(self, job)
+                restorer.restore(self.keyspace.slice_ids(names), timeout_s)
+                if self._overlapped_sync is not None and restorer.has_same_cadence:
+                    self._overlapped_sync.cancel()
+                    self._overlapped_sync.begin(timeout_s)
+            self.pull_later(names, outputs, timeout_s).now()
+        finally:
+            session.skips_gate = False
 
     def pull_later(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> PullFuture:
         """Start a pull. The caller must wait for the returned future or cancel it."""
+        if self.session.by_version:
+            self.checkpointer.before_quorum_pull()
         self.poll()
         pull = self._begin_pull(names, outputs, timeout_s, lookups)
         self.outbox.flush()
@@ -146,6 +175,8 @@ class Worker(EventLoop):
     def tick(self, timeout_s: float) -> None:
         """Finish the current clock, and send the accumulated updates if it ends a round."""
         self.poll()
+        if self.checkpointer.hold is not None and self.session.is_tick_reported:
+            self.checkpointer.await_release()
         ends_round = self.session.is_push_due
         if ends_round:
             self.session.skip_to_exchange()

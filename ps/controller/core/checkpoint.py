@@ -1,7 +1,8 @@
 """Checkpoint coordination: when to start one, at which clock, and whether all its files have been written.
 
 A *cut* is the set of worker clocks at which a checkpoint captures the job. Fields named `cut` hold the id of one
-attempt to capture it.
+attempt to capture it. Without a common clock, workers hold their updates back until the shards have captured the cut;
+see `ps.messages.checkpoint_hold`.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ import numpy as np
 
 from ps.checkpoint.numbered_checkpoints import shard_file, worker_file
 from ps.config.every import CheckpointInterval
+from ps.consistency import Consistency, Gather
+from ps.controller.core.checkpoint_hold import CheckpointHold
 from ps.intervals import Spans
-from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten
+from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten, Holding, HoldReleased
 from ps.types import Clock, PeerId, server_peer, worker_peer
 
 FINAL_CHECKPOINT_TIMEOUT_S = 300.0  # maximum time that a finished job waits for its final checkpoint
@@ -48,6 +51,7 @@ class CheckpointedJob(Protocol):
     def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
     def nonempty_shards(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
     def completed_ranges(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
+    def waiting_rank(self) -> int: ...  # a worker that waits at a barrier or for a data lease, or -1
     def post(self, to: PeerId, body: object) -> None: ...
 
 
@@ -65,6 +69,7 @@ class CheckpointCoordinator:
         finish: Commits a checkpoint's files and sets `last`, or discards them after a failure. It must then call
             `on_finalized`, from any thread.
         stages: Number of pipeline stages. All stages of a pipeline save their state at the same clock.
+        model: The consistency model, which tells how workers without a common clock can block each other.
     """
 
     def __init__(
@@ -76,6 +81,7 @@ class CheckpointCoordinator:
         number: int,
         finish: Callable[[CheckpointAttempt], None],
         stages: int = 1,
+        model: Consistency | None = None,
     ) -> None:
         self._job, self._interval, self._exact, self._exchange_period, self._stages = (
             job,
@@ -84,6 +90,11 @@ class CheckpointCoordinator:
             exchange_period,
             stages,
         )
+        self._has_quorum = model is not None and isinstance(model.commit(1), Gather)
+        self._has_bounded_lead = model is not None and model.BY_CLOCKS
+        self._hold: CheckpointHold | None = None
+        self._expiries = 0  # attempts at the current checkpoint whose hold timed out
+        self._postponed_for: tuple[int, int] | None = None  # (rank, clock) of a worker that must advance first
         self.every_s = every.seconds  # 0 if the interval is measured in clocks
         self.resumed_from = 0  # number of the checkpoint that the job resumed from
         self.number, self._finish = number, finish  # `number` is 0 while the previous checkpoint is finalized
@@ -134,6 +145,11 @@ class CheckpointCoordinator:
         A cut at a common clock is announced as soon as the previous checkpoint ends, long before workers reach it.
         """
         self._now = now
+        if self._postponed_for is not None:
+            rank, clock = self._postponed_for
+            if self._job.clocks().get(rank) != clock:
+                self.start()
+            return
         if not self._interval.clocks or self._attempt is not None:
             return
         if self._exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
@@ -148,9 +164,12 @@ class CheckpointCoordinator:
     def start(self, min_clock: int = 0) -> None:
         """Start a checkpoint at `min_clock` or later, abandoning any attempt in progress."""
         clocks, shards = self._job.clocks(), self._job.nonempty_shards()
-        self._attempt, self._due_at = None, float("inf")
+        self._abandon()
         if not clocks or not shards or not self.number:
             self._due_at = self._now + RETRY_S
+            return
+        if not self._exact and (rank := self._unready_rank(clocks)) >= 0:
+            self._postpone(rank)
             return
         clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
         self._cut += 1
@@ -159,9 +178,29 @@ class CheckpointCoordinator:
         self._missing_files = {worker_file(self.number, rank) for rank in clocks}
         self._missing_files |= {shard_file(self.number, shard) for shard in shards}
         for rank in sorted(clocks):
-            self._job.post(worker_peer(rank), CaptureState(self._cut, self.number, Clock(self._requested_clocks[rank])))
+            request = CaptureState(self._cut, self.number, Clock(self._requested_clocks[rank]), self._expiries)
+            self._job.post(worker_peer(rank), request)
         if self._exact:
             self._announce_cut([clock])
+        else:
+            self._hold = CheckpointHold(self._job.post, self._cut, clocks, shards, self._has_quorum)
+
+    def _abandon(self) -> None:
+        """Forget the attempt in progress, if any, and release its workers."""
+        self._attempt, self._due_at, self._postponed_for, self._awaited = None, float("inf"), None, set()
+        if self._hold is not None:
+            self._hold.release()
+            self._hold = None
+
+    def _unready_rank(self, clocks: Mapping[int, int]) -> int:
+        """Return a worker that is waiting for others or has not begun to train, or -1. Nobody should hold for it."""
+        rank = self._job.waiting_rank()
+        return rank if rank in clocks else next((rank for rank, clock in clocks.items() if not clock), -1)
+
+    def _postpone(self, rank: int) -> None:
+        """Let training continue, and try again once this worker has advanced."""
+        self._abandon()
+        self._postponed_for = rank, self._job.clocks().get(rank, -1)
 
     def _choose_worker_clocks(self, clocks: Mapping[int, int], clock: int) -> dict[int, int]:
         """Return the clock at which each worker should save its state, where 0 lets the worker choose.
@@ -174,6 +213,8 @@ class CheckpointCoordinator:
         latest: dict[int, int] = {}
         for rank, reached in clocks.items():
             latest[rank // self._stages] = max(latest.get(rank // self._stages, 0), reached)
+        if self._has_bounded_lead:  # a pipeline could not reach a later clock while another is held
+            latest = dict.fromkeys(latest, max(latest.values()))
         step = self._exchange_period  # workers can save their state only at an exchange
         return {rank: _round_up(latest[rank // self._stages] + self._lead_clocks, step) for rank in clocks}
 
@@ -199,6 +240,8 @@ class CheckpointCoordinator:
             return
         attempt.clocks[rank] = clock
         self._awaited.discard(rank)
+        if self._hold is not None:
+            self._hold.on_worker_captured(rank, clock)
         if not self._awaited and not self._exact:  # all worker clocks are known, so shards can cut
             self._announce_cut([attempt.clocks.get(other, 0) for other in range(max(attempt.clocks) + 1)])
 
@@ -206,17 +249,49 @@ class CheckpointCoordinator:
         """Retry the checkpoint at a later clock, because a shard has passed the requested one or has new slices."""
         self._now = now
         if self._attempt is not None and cut == self._attempt.cut:
-            self._lead_clocks *= 2
+            self._lead_clocks *= 2 if self._exact else 1
             self.start()
+
+    def on_cut_taken(self, shard: int, cut: int) -> None:
+        """Record that a shard has captured its slices. The last one releases the workers."""
+        if self._hold is not None and cut == self._hold.cut:
+            self._hold.on_shard_captured(shard)
+
+    def on_holding(self, report: Holding, now: float) -> None:
+        """Release a worker that holds for an attempt that is over, or postpone an attempt whose hold has timed out."""
+        self._now = now
+        if self._hold is None or self._hold.is_released or report.cut != self._hold.cut:
+            self._job.post(worker_peer(report.worker), HoldReleased(report.cut))
+        elif report.has_expired:
+            self._expiries += 1
+            slow = min(self._awaited, default=-1)
+            cause = f"worker {slow} did not reach its next exchange" if slow >= 0 else "a server did not capture it"
+            self.error = (
+                f"checkpoint {self.number}: {cause} in time; training continues and checkpointing will be retried "
+                "with twice the wait (see --timeout-s)"
+            )
+            self._postpone(slow if slow >= 0 else int(report.worker))
+
+    def on_worker_waiting(self, rank: int, blocked_on: int = -1) -> None:
+        """Postpone the attempt if a worker cannot capture its state before held workers continue.
+
+        Args:
+            blocked_on: The worker that it waits for, or -1 if that may be any, as at a barrier.
+        """
+        attempt = self._attempt
+        if attempt is None or self._exact or rank not in self._awaited:
+            return
+        if blocked_on < 0 or blocked_on in attempt.clocks:
+            self._postpone(rank)
 
     def restart(self) -> None:
         """Replace the checkpoint in progress, if any, with a new attempt."""
-        if self._attempt is not None:
+        if self._attempt is not None or self._postponed_for is not None:
             self.start()
 
     def on_barrier(self) -> None:
-        """Restart an attempt that would otherwise mix worker states from before and after a barrier."""
-        if self._awaited and not self._exact:
+        """Start a postponed attempt, or restart one that would mix worker states from before and after a barrier."""
+        if not self._exact and (self._awaited or self._postponed_for is not None):
             self.restart()
 
     def delays_shutdown(self, now: float) -> bool:
@@ -227,8 +302,8 @@ class CheckpointCoordinator:
 
     def on_worker_exit(self, rank: int) -> None:
         """Restart the checkpoint without a finished or lost worker, unless its file has already been written."""
-        if self._attempt is not None and worker_file(self._attempt.number, rank) not in self._attempt.files:
-            self.start()
+        if self._attempt is None or worker_file(self._attempt.number, rank) not in self._attempt.files:
+            self.restart()
 
     def on_file_written(self, file: CheckpointFileWritten, now: float) -> None:
         """Record that a checkpoint file was written or failed, and end the attempt after the last file or a failure."""
@@ -256,7 +331,8 @@ class CheckpointCoordinator:
 
     def _end_attempt(self, attempt: CheckpointAttempt, error: str = "") -> None:
         """Hand a complete or failed checkpoint to the `finish` callback and schedule the next one."""
-        self._attempt, self.number, attempt.error = None, 0, error
+        self._abandon()
+        self.number, self._expiries, attempt.error = 0, 0, error
         self._lead_clocks = max(self._lead_clocks // 2, 1)  # steps may take longer now
         self._is_finalizing = True
         self._finish(attempt)

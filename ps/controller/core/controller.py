@@ -35,6 +35,7 @@ from ps.messages import (
     Committed,
     CommittedByAll,
     CutMissed,
+    CutTaken,
     Done,
     DotProducts,
     Enroll,
@@ -43,6 +44,7 @@ from ps.messages import (
     EpochEnd,
     ExamplesSkipped,
     FollowerStatus,
+    Holding,
     LeaseDeferred,
     LeaseRequest,
     LogMetrics,
@@ -264,6 +266,9 @@ class Controller:
             case CutMissed(_, cut):
                 if self.checkpoints is not None:
                     self.checkpoints.on_cut_missed(cut, self.context.now)
+            case CutTaken(shard, cut):
+                if self.checkpoints is not None:
+                    self.checkpoints.on_cut_taken(shard, cut)
             case Committed(shard, clock):
                 self._on_committed(shard, clock)
             case DotProducts():
@@ -305,6 +310,8 @@ class Controller:
                     self.checkpoints.on_clock(self.context.now)
             case StateCaptured(rank, _, cut, clock) if self.checkpoints is not None:
                 self.checkpoints.on_state_saved(int(rank), cut, int(clock), self.context.now)
+            case Holding() if self.checkpoints is not None:
+                self.checkpoints.on_holding(message, self.context.now)
             case LogMetrics():
                 member.logged.update(zip(message.names, message.values, strict=False))
                 member.logged_clock = message.clock
@@ -318,6 +325,7 @@ class Controller:
                     self.post(worker_peer(rank), self._barrier_wait_notice(number))
                 else:
                     self.context.set_idle([rank], True)
+                    self._on_worker_waiting(int(rank))
                 self._open_barriers()
             case EpochDone(rank, _, epoch):
                 self.members.finish_epoch(int(rank), epoch)
@@ -343,6 +351,7 @@ class Controller:
                         int(rank), int(blocked_on), reason, self.context.now, isinstance(message, BlockedOnReceive)
                     )
                     self._check_deadlock()
+                    self._on_worker_waiting(int(rank), int(blocked_on))
             case PeerStatusRequest(rank, _, blocked_on):
                 awaited = self.pipelines.awaited_rank(int(rank), int(blocked_on))
                 self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
@@ -400,6 +409,10 @@ class Controller:
         if self.checkpoints is not None:
             self.checkpoints.restart()
 
+    def _on_worker_waiting(self, rank: int, blocked_on: int = -1) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.on_worker_waiting(rank, blocked_on)
+
     def _send_failovers(self, peer: PeerId) -> None:
         """Tell a newly enrolled peer about all failovers, since some may have happened after its handshake."""
         for shard, replica_id in sorted(self.replicas.primaries.items()):
@@ -429,9 +442,9 @@ class Controller:
         if self._awaited < 0 and self.live:
             live = list(self.live)
             self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
-            self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
-            if self.checkpoints is not None:
+            if self.checkpoints is not None:  # first, so that workers have the request before they continue
                 self.checkpoints.on_barrier()
+            self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
 
     def _barrier_wait_notice(self, barrier: int) -> Waiting:
         return self.context.waiting_for(
@@ -466,6 +479,7 @@ class Controller:
             self.leases.datasets[message.data].allow_clock(rank, message.clock + 1)
         elif rank not in self.idle:
             self.idle.add(rank)
+            self._on_worker_waiting(rank)
             self.context.set_idle([rank], True)
         holder = WorkerId(self.leases.holder(message.data))
         notice = self.context.waiting_for(holder, message.id)
@@ -552,6 +566,11 @@ class Controller:
         """Return the last reported clock of each running worker, or nothing once the job has stopped."""
         running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
         return {rank: member.clock for rank, member in running} if self.stopped is None else {}
+
+    def waiting_rank(self) -> int:
+        """Return a running worker that waits at a barrier or for a data lease, or -1."""
+        running = (rank for rank in self.live if self.members[rank].state == "running")
+        return next((r for r in running if r in self.idle or self.members[r].barrier > self.barrier_opened), -1)
 
     def nonempty_shards(self) -> list[int]:
         """Return the shards that hold slices, or an empty list until all parameters are initialized."""

@@ -11,10 +11,11 @@ from ps.control.handshake import Goodbye, Refusal
 from ps.controller.core.actions import ControlSend
 from ps.controller.rpc.connection import ControlConnection
 from ps.controller.rpc.recovery import Recovery
-from ps.messages import CaptureState, CheckpointCut
+from ps.messages import CaptureState, CheckpointCut, HoldReleased, WorkerHeld
 from ps.types import PeerId, server_peer
 
 FLUSH_S = 2.0  # time for a peer to read its final frame
+CHECKPOINT_MESSAGES = CaptureState, CheckpointCut, WorkerHeld, HoldReleased
 
 
 class ConnectionTable:
@@ -65,7 +66,7 @@ class ConnectionTable:
         for send in sends:
             connection, frame = self.routes.get(send.to), MessageFrame(wire.encode(self.job, send.body))
             if connection is not None:  # a restarted controller starts a new checkpoint instead of resending requests
-                self.send(connection, frame, resendable=not isinstance(send.body, CaptureState | CheckpointCut))
+                self.send(connection, frame, resendable=not isinstance(send.body, CHECKPOINT_MESSAGES))
             elif send.to in self._backlog:
                 self._backlog[send.to].append(frame)
 

@@ -34,13 +34,23 @@ class AsyncCommitter:
         self.override_versions.extend(deque(maxlen=OVERRIDE_VERSIONS_MAX) for _ in range(count))
 
     def checkpoint_ready_E(self, slices: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
-        """Return which slices are ready for a checkpoint at the given worker clocks, and whether any has overshot it.
+        """Return which slices hold exactly the updates up to the given worker clocks, and whether any never will.
 
-        A slice is ready once every live worker has finished its clock on it. The second result is always False, because
-        the ledger records the pushes that were applied beyond those clocks.
+        Workers whose clock is 0 are not part of the checkpoint. The ledger records their unfinished clocks.
         """
-        rows = [(self.ledger.clock_WS[w], clock) for w, clock in enumerate(clock_W) if self.ledger.live_W[w]]
-        return [all(clock_S[i] >= clock for clock_S, clock in rows) for i in slices], False
+        ledger, ready_E = self.ledger, [True] * len(slices)
+        for worker, clock in enumerate(clock_W):
+            if not clock:
+                continue
+            if worker >= len(ledger.clock_WS):
+                return ready_E, True
+            clock_S, is_live = ledger.clock_WS[worker], ledger.live_W[worker]
+            for position, index in enumerate(slices):
+                if clock_S[index] < clock and is_live:
+                    ready_E[position] = False
+                elif clock_S[index] != clock or (worker, index) in ledger.ahead:
+                    return ready_E, True
+        return ready_E, False
 
     def initial_slice_state(self, slice_E: list[int], clock_W: list[int]) -> tuple[list[int], list[list[int]]]:
         """Return the initial versions of new slices and each worker's clock on them, which is its current clock."""

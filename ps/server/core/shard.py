@@ -18,6 +18,7 @@ from ps.messages import (
     Committed,
     CommittedByAll,
     Gap,
+    HoldReleased,
     InitDone,
     Join,
     Leave,
@@ -32,6 +33,7 @@ from ps.messages import (
     Rejected,
     Tick,
     TickAck,
+    WorkerHeld,
     WorkerIdle,
     WorkerLost,
 )
@@ -105,6 +107,8 @@ class Shard:
             WorkerLost: self._on_worker_lost,
             PlaceSlices: self._place,
             CheckpointCut: self.checkpoint.begin,
+            WorkerHeld: self.checkpoint.on_worker_held,
+            HoldReleased: self.checkpoint.on_released,
             CommittedByAll: self._committed_by_all,
             LrChange: self._set_lr,
             WorkerIdle: self._on_worker_idle,
@@ -447,7 +451,7 @@ class Shard:
 
         The order matters: a commit may complete immediately and overwrite a version that a reply needs.
         """
-        if self.checkpoint.cut is not None:
+        if self.checkpoint.cut is not None or self.checkpoint.held:
             self.checkpoint.poll()
         if not more:
             if self.pulls.parked:

@@ -26,6 +26,7 @@ class SyncCommitter:
         self.ledger, self.model, self.lr = ledger, model, lr
         self.admitted_WS = [last_S.copy() for last_S in ledger.last_seq_WS]  # last sequence number admitted
         self.blocked: set[int] = set()  # workers that are waiting for others, for example at a barrier
+        self.held: set[int] = set()  # workers that are waiting for a checkpoint
         # oldest round that accepts pushes: the version, plus 1 while a commit is in flight
         self.open_S = ledger.version_S.copy()
         self.rounds: list[dict[int, Round]] = [{} for _ in ledger.ids_S]
@@ -172,14 +173,19 @@ class SyncCommitter:
     def checkpoint_ready_E(self, slices: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
         """Return which slices are exactly at a checkpoint's clock, and whether any slice has overshot it.
 
-        All workers share the checkpoint clock. Version-based rounds are independent of clocks, so they are always
-        ready.
+        All workers share the checkpoint clock. Version-based rounds are independent of clocks, so a slice is ready
+        once nothing that it has gathered awaits a commit.
         """
         if not self.by_clock:
-            return [True] * len(slices), False
+            return [index not in self.in_flight and not self._has_gathered(index) for index in slices], False
         version_E = [self.ledger.version_S[index] for index in slices]
         target_E = self.version_E(slices, max(clock_W, default=0))
         return list(map(int.__eq__, version_E, target_E)), any(map(int.__gt__, version_E, target_E))
+
+    def _has_gathered(self, index: int) -> bool:
+        """Return whether a worker, live or not, has finished the slice's open round with a push."""
+        open_ = self.open_S[index]
+        return any(self.done_WS[worker][index] > open_ for worker in self.rounds[index].get(open_, ()))
 
     def _first_clock_S(self, round_S: list[int]) -> list[int]:
         """Return the clock at which the given round of each slice begins."""
@@ -239,7 +245,7 @@ class SyncCommitter:
             self.changed, self._quorum = False, self.gather.quorum
             self._complete = {index for index, count in enumerate(self._delivered_S) if count >= self._quorum}
         complete = self._complete
-        if self.blocked and not self.by_clock:
+        if (self.blocked or self.held) and not self.by_clock:
             complete = complete | self._complete_without_blocked()
         if not complete:
             return []
@@ -247,12 +253,13 @@ class SyncCommitter:
         return [self._start(i) for i in sorted(complete) if self.open_S[i] == version_S[i] and ready_S[i]]
 
     def _complete_without_blocked(self) -> set[int]:
-        """Return the slices whose open round has been finished by every worker that is not blocked."""
-        awaited = self._awaited_rows(self.blocked)
+        """Return the slices whose open round has been finished by every worker that is not blocked or held."""
+        awaited = self._awaited_rows(self.blocked | self.held)
         return {
             index
             for index, open_ in enumerate(self.open_S)
-            if self._delivered_S[index] and all(done_S[index] > open_ for done_S in awaited)
+            if (self._delivered_S[index] or (self.held and self._has_gathered(index)))
+            and all(done_S[index] > open_ for done_S in awaited)
         }
 
     def on_applied(self, commit: Commit) -> list[PushRefused]:

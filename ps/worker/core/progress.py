@@ -113,6 +113,11 @@ class WorkerProgress:
         """Whether this clock sends the round's pushes to the servers instead of accumulating them further."""
         return self.clock % self.cadence.stretch + 1 >= self.steps
 
+    @property
+    def is_tick_reported(self) -> bool:
+        """Whether the tick that ends this clock is sent to the servers."""
+        return self.is_push_due or (self.clock + 1) % self.cadence.pull_every == 0
+
     def slices_ending_round(self, slice_ids: list[int]) -> list[int]:
         """Return the given slices whose round ends with the current clock."""
         return [i for i in slice_ids if (self.clock + 1 + self.shift_S[i]) % self.cadence.push_every == 0]

@@ -64,6 +64,7 @@ class Session(WorkerProgress):
         self.rank, self.incarnation = WorkerId(rank), incarnation
         self.inflight_clocks = inflight_clocks
         self.lr, self.rate = 0.0, 1.0
+        self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
         self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.pushes: dict[int, PushEntry] = {}
         self.pulls: dict[int, PullEntry] = {}
@@ -197,7 +198,7 @@ class Session(WorkerProgress):
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
         """Start a pull of the given slices, and return its entry and the messages to send."""
         seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        entry = PullEntry(self._take_id(), self.reported_clock, {})
+        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {})
         if self.exact_slices:
             self._exact_pulls[entry.id] = self.exact_slices
             self.pulled_exact |= self.exact_slices.intersection(slice_ids)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 import numpy as np
 
 from ps import kernels
@@ -50,6 +53,16 @@ class GradientAccumulator:
         """
         weight_M: Float = (self._weight_M + self._error_M) / np.maximum(self._clocks_M, 1)
         return weight_M
+
+    def state(self) -> dict[str, Any]:
+        """Return a copy of the weights for a checkpoint. Gradient sums are always sent before one is taken."""
+        counts = {"sum": self._weight_M, "error": self._error_M, "clocks": self._clocks_M, "last": self._last_M}
+        return {"weight": float(self.weight_M.max())} | {name: array.tolist() for name, array in counts.items()}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of `state`."""
+        self._weight_M[:], self._error_M[:] = state["sum"], state["error"]
+        self._clocks_M[:], self._last_M[:] = state["clocks"], state["last"]
 
     def mean(self, out_N: Float) -> None:
         """Write each parameter's gradient sum divided by its mean weight to `out_N`, or zeros if it was not pushed."""

@@ -12,6 +12,7 @@ from ps.errors import ConfigError
 from ps.keyspace import Keyspace
 from ps.messages import EnrollReply, Stop, Waiting
 from ps.metrics import Metrics
+from ps.optim.add import Add
 from ps.transport.base import Message
 from ps.transport.outbox import Outbox
 from ps.types import PeerId
@@ -69,6 +70,11 @@ class WorkerContext:
     def effective_lr(self) -> float:
         """The effective learning rate that servers apply to this worker's gradients."""
         return self.session.lr * self.session.rate
+
+    @property
+    def feedback_lr(self) -> float:
+        """The learning rate whose changes rescale error-feedback residuals, or 0 if the optimizer ignores it."""
+        return 0.0 if isinstance(self.optimizer, Add) else self.effective_lr
 
     @property
     def busy_s(self) -> float:

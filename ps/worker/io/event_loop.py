@@ -286,5 +286,5 @@ class EventLoop(WorkerContext):
             self.has_overrides = True
         else:  # return the gradient to the residual
             self.arrays.encoder.refund(
-                slice_id, packed, self.effective_lr * self.arrays.lr_multipliers.get(slice_id, 1.0)
+                slice_id, packed, self.feedback_lr * self.arrays.lr_multipliers.get(slice_id, 1.0)
             )

@@ -83,7 +83,7 @@ class PayloadTransfer:
     def _pack(self, entry: PushEntry, slice_ids: list[int], get_gradient: GradientSource) -> list[EncodedFrame]:
         """Encode the given slices, apply their gradients to the cache, and retain the frames until they are settled."""
         worker, arrays, traces, packed = self._worker, self._arrays, self._worker.metrics.traces, []
-        lr, frames = worker.effective_lr, arrays.frames.setdefault(entry.id, {})
+        lr, frames = worker.feedback_lr, arrays.frames.setdefault(entry.id, {})
         for slice_id in slice_ids:
             started_at = worker.driver.now() if traces else 0.0
             payload = get_gradient(slice_id)
@@ -108,7 +108,7 @@ class PayloadTransfer:
                 grad = get_gradient(slice_id)
                 if not isinstance(grad, EncodedFrame):
                     grad = encoder.pack(
-                        slice_id, grad, entry.clock, self._worker.effective_lr * lr_multipliers.get(slice_id, 1.0)
+                        slice_id, grad, entry.clock, self._worker.feedback_lr * lr_multipliers.get(slice_id, 1.0)
                     )
                 grad.buffer.release()
 

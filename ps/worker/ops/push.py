@@ -22,6 +22,7 @@ from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.encoding.table_rows import NO_ROWS, PushedRows
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.payload_transfer import GradientSource
+from ps.worker.ops.checkpoint import WorkerCheckpointer
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import fetch
@@ -44,7 +45,12 @@ class Pusher:
     """The component that turns a worker's gradients into pushes."""
 
     def __init__(
-        self, worker: EventLoop, overrides: OverrideQueue, schemes: SchemeSelector, loop_checker: LoopChecker
+        self,
+        worker: EventLoop,
+        overrides: OverrideQueue,
+        schemes: SchemeSelector,
+        loop_checker: LoopChecker,
+        checkpointer: WorkerCheckpointer,
     ) -> None:
         self._worker, self._session, self._arrays = worker, worker.session, worker.arrays
         self.payloads, self._overrides, self._schemes, self._loop_checker = (
@@ -53,7 +59,7 @@ class Pusher:
             schemes,
             loop_checker,
         )
-        self._cadence = worker.session.cadence
+        self._cadence, self._checkpointer = worker.session.cadence, checkpointer
         self._pending_bundles: dict[int, PendingBundle] = {}  # by slice
 
     def push(
@@ -115,6 +121,8 @@ class Pusher:
     def prepare(self, pushed: PushedGradients, weight: float, copy: bool, timeout_s: float) -> PreparedPush:
         """Wait until flow control allows a push, then clip the gradients and prepare them for encoding by slice."""
         worker, session, arrays = self._worker, self._session, self._arrays
+        if self._checkpointer.hold is not None and (worker.has_overrides or not self._cadence.accumulates):
+            self._checkpointer.await_release()
         if worker.has_overrides:
             self._overrides.send(timeout_s)
         worker.poll()
@@ -219,6 +227,7 @@ class Pusher:
         By default, send overrides and then all buffered gradients.
         """
         if slice_ids is None and self._worker.has_overrides:
+            self._checkpointer.await_release()
             self._overrides.send(self._worker.config.timeout_s)
         if not self._pending_bundles:
             return

@@ -7,7 +7,7 @@ from typing import Any
 from ps.checkpoint.numbered_checkpoints import shard_file, worker_file
 from ps.config.every import CheckpointInterval
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
-from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten
+from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten, HoldReleased
 
 
 class FakeJob:
@@ -33,6 +33,9 @@ class FakeJob:
 
     def completed_ranges(self) -> dict[str, Any]:
         return {}
+
+    def waiting_rank(self) -> int:
+        return -1
 
     def post(self, to: str, body: Any) -> None:
         self.posted.append((to, body))
@@ -116,7 +119,8 @@ def test_checkpoint_restarts_if_worker_leaves_before_writing() -> None:
     job.take_posted()
     job.worker_clocks = {1: 13}
     job.checkpoints.on_worker_exit(0)
-    assert job.take_posted() == [("worker:1", CaptureState(2, 7, 0))]
+    released = [("worker:0", HoldReleased(1)), ("worker:1", HoldReleased(1))]
+    assert job.take_posted() == [*released, ("worker:1", CaptureState(2, 7, 0))]
     job.checkpoints.on_state_saved(1, 2, 14, 1.6)
     assert job.take_posted() == [("server:1", _cut(2, 0, 14))]
     job.write(2, ALL_FILES[1])

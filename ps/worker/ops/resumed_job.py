@@ -1,0 +1,63 @@
+"""A worker's view of the checkpoint that its job resumed from: the saved ranks, and what has changed since."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
+from ps.checkpoint.state_encoding import read_state
+from ps.checkpoint.store import CheckpointStore
+from ps.consistency import consistency
+from ps.optim import optimizer
+from ps.worker.io.context import WorkerContext
+
+
+class ResumedJob:
+    """The checkpoint that a job resumed from, including the state files of other ranks.
+
+    Attributes:
+        starts_job: This process is one of those with which the job resumed, not a replacement or a later addition. Only
+            they may restore unsent updates, which would otherwise be applied twice.
+        removed: The saved ranks that the job no longer has.
+    """
+
+    def __init__(self, worker: WorkerContext) -> None:
+        config = worker.config
+        assert config.checkpoint_dir is not None
+        self._worker, self._store = worker, CheckpointStore(config.checkpoint_dir)
+        self.manifest = CheckpointSeries(self._store).open(int(config.resume))
+        self.model = consistency(self.manifest.config["consistency"])
+        self.starts_job = worker.incarnation == 1 and worker.rank < config.workers
+        self.removed = [rank for rank in sorted(self.manifest.workers) if rank >= config.workers]
+
+    @property
+    def optimizer_spec(self) -> str:
+        """The server optimizer of the saved run."""
+        return self.manifest.optimizer or self.manifest.config.get("optimizer") or self.model.OPTIMIZER
+
+    @property
+    def adopted(self) -> list[int]:
+        """The removed ranks whose unsent updates this worker takes over. They belong to its pipeline stage."""
+        return [rank for rank in self.removed if rank % self._worker.config.workers == self._worker.rank]
+
+    def read(self, rank: int, key: str) -> dict[str, Any]:
+        """Return one entry of a rank's saved state, or an empty dict if there is none."""
+        name = self.manifest.workers.get(rank)
+        return {} if name is None else read_state(self._store, name, key).get(key, {})
+
+    def merge_residuals(self, key: str, own: dict[str, Any]) -> dict[str, Any]:
+        """Return this worker's saved codec state, with the error-feedback residuals of its adopted ranks added."""
+        if not (self.starts_job and self.removed):
+            return own
+        for rank in self.adopted:
+            for name, other in self.read(rank, key).items():
+                merged = own.setdefault(name, other)
+                if merged is not other and "residual" in merged["arrays"] and "residual" in other["arrays"]:
+                    scale = other["lr"] / merged["lr"] if other["lr"] and merged["lr"] else 1.0
+                    merged["arrays"]["residual"] = merged["arrays"]["residual"] + scale * other["arrays"]["residual"]
+                    merged["owed"] |= other["owed"]
+        if self._worker.session.is_synchronous and optimizer(self.optimizer_spec).TAKES == "mean":
+            share = self._worker.config.workers / len(self.manifest.workers)  # each residual now weighs more
+            for arrays in (saved["arrays"] for saved in own.values() if "residual" in saved["arrays"]):
+                arrays["residual"] = share * arrays["residual"]
+        return own
