@@ -12,6 +12,7 @@ from ps.config.auto_compression import Decision, with_selected_codec
 from ps.config.onebit_migration import unrotated, unrotated_parameter
 from ps.controller.core.controller import Controller
 from ps.controller.core.registration_conflicts import RequestedParameters
+from ps.controller.resume_changes import check_changes, describe_changes, resumed_optimizer
 from ps.errors import ConfigError
 from ps.messages import Spec
 
@@ -51,32 +52,14 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
             problem = notices[0] if notices else f"none found in {config.checkpoint_dir}"
             raise ConfigError(f"resume: No usable checkpoint ({problem}). Use --resume never to start over.")
         return config.model_copy(update={"resume": "never"}), []
-    _check_compatible(config, manifest)
+    check_changes(config, manifest)
     if records:
         raise ConfigError(
             f"record: Cannot record a run that resumes from checkpoint {manifest.number}. Disable recording, or use "
             "--resume never to start over."
         )
     notices.append(f"Resuming from checkpoint {manifest.number} in {config.checkpoint_dir} (clock {manifest.clock}).")
-    return config.model_copy(update={"resume": str(manifest.number)}), notices
-
-
-def _check_compatible(config: RunConfig, manifest: Manifest) -> None:
-    """Raise ConfigError if the consistency model, stage count or optimizer type differs from the checkpoint's.
-
-    Learning rates and the numbers of workers and servers may change.
-    """
-    saved = RunConfig.check(
-        {**manifest.config, "checkpoint_dir": None, "checkpoint_every": None, "resume": "never"}, allow_divergent=True
-    )
-    optimizer_types = [(source.optimizer or "").partition(":")[0] for source in (saved, config)]
-    fixed_options = [(name, getattr(saved, name), getattr(config, name)) for name in ("consistency", "parts")]
-    for name, old, new in (*fixed_options, ("optimizer", *optimizer_types)):
-        if old != new:
-            raise ConfigError(
-                f"{name}: expected {old or 'none'} as in checkpoint {manifest.number} of {config.checkpoint_dir}, got "
-                f"{new or 'none'}. Restore that setting, or use --resume never to start over."
-            )
+    return config.model_copy(update={"resume": str(manifest.number)}), notices + describe_changes(config, manifest)
 
 
 def _restore_registration(
@@ -99,14 +82,14 @@ def _restore_registration(
 
 def restore_controller(controller: Controller, config: RunConfig, manifest: Manifest) -> None:
     """Restore a checkpoint's registrations, epoch and worker clocks."""
-    registrations = []
+    registrations, optimizer = [], resumed_optimizer(config, manifest)
     for parameters, registration in zip(manifest.parameters, manifest.job["batches"], strict=True):
         resolved = tuple(map(Spec.from_parameter, parameters))
         requested = tuple(Spec(**spec | {"shape": tuple(spec["shape"])}) for spec in registration["asked"]) or resolved
-        request = RequestedParameters(requested, manifest.optimizer)
+        request = RequestedParameters(requested, manifest.optimizer if optimizer.saved else "")
         decision = Decision(registration["spec"], registration["why"])
         registrations.append(_restore_registration(config, request, resolved, decision))
-    controller.registry.resume(registrations, f"as in checkpoint {manifest.number}")
+    controller.registry.resume(registrations, f"as in checkpoint {manifest.number}", optimizer)
     if [item.pieces for item in controller.registry.keyspace.slices] != [item.pieces for item in manifest.slices]:
         raise ConfigError(
             f"resume: These codecs change which parameters share a slice in checkpoint {manifest.number}. Add "

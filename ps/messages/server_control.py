@@ -65,6 +65,18 @@ class LrChange:
     at_clock: ClockField
 
 
+@message(94)
+@frozen
+class OptimizerChange:
+    """Controller -> shard: a resumed script requests another optimizer than the saved one. The reply is `CommandAck`.
+
+    It precedes all pushes. If the new optimizer has other state arrays, they start at zero.
+    """
+
+    order: Number  # command number
+    optimizer: Text
+
+
 @message(62)
 @frozen
 class WorkerIdle:

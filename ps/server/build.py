@@ -71,7 +71,7 @@ def build_server(
     source = None
     if config.checkpoint_dir is not None and config.resume.isdecimal():
         store = CheckpointStore(config.checkpoint_dir)
-        source = CheckpointReader(store, CheckpointSeries(store).open(int(config.resume)), config.workers)
+        source = CheckpointReader(store, CheckpointSeries(store).open(int(config.resume)), config.workers, config)
     metrics = Metrics()
     metrics.traces = config.trace
     return Server(

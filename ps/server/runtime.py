@@ -497,7 +497,7 @@ class Server:
             for index, state in zip(record.slices, states, strict=True):
                 restore_slice(self.values, index, *state)
         if isinstance(record, OptimizerAdopted):
-            self.values.optimizer = self.shard.optimizer
+            self.values.set_optimizer(self.shard.optimizer)
         if isinstance(record, SlicesSent):
             for index in record.slices:
                 self.values.retain_base(record.worker, index)

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from typing import TypeAlias
 
 from ps.checkpoint.background_writer import CheckpointWriter
+from ps.compression.override_frames import OptimizerOverride
+from ps.keyspace import Options, Parameter
 from ps.messages import Done
 from ps.metrics import Metrics
-from ps.tables.rows import Lookup
+from ps.tables.rows import Lookup, Table
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
@@ -26,7 +28,7 @@ from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push import PushedGradients, Pusher
 from ps.worker.ops.registration import Registrar
-from ps.worker.ops.resumed_job import ResumedJob
+from ps.worker.ops.resumed_job import ResumedJob, describe_names
 from ps.worker.ops.step_timer import StepTimer
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
@@ -62,9 +64,43 @@ class Worker(EventLoop):
         self.overrides = OverrideQueue(self)
         self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker, self.checkpointer)
         self.resumed_job = ResumedJob(self) if folder is not None and self.config.resume.isdecimal() else None
+        self._restores_from: ResumedJob | None = None  # set from a registration until the pull that completes it
+        self._trainable: dict[str, bool] = {}  # parameters that were frozen or unfrozen when the job resumed
+        if self.resumed_job is not None:
+            self.session.first_clock = self.resumed_job.first_clock
         self._overlapped_sync = OverlappedSync(self) if self.session.cadence.overlap else None
         self.perform(self.session.join(self.driver.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
+
+    # ---- registration -----------------------------------------------------------------------------------------------
+
+    def register(
+        self, values: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
+    ) -> None:
+        """Register parameters. After a resume, the optimizer and what is frozen may differ from the checkpoint."""
+        job, is_first = self.resumed_job, not self.registrar.count
+        self.registrar.register(
+            values, options if job is None else job.with_saved_layout(options), optimizer, timeout_s
+        )
+        if job is None:
+            return
+        if job.starts_job and not (self.has_ticked or self.registrar.is_sole_writer):
+            self._restores_from = job
+        if is_first:
+            job.announce("the script's server optimizer", job.manifest.optimizer, optimizer)
+        parameters = [p for p in map(self.keyspace.parameter, values) if p.master.startswith("float")]
+        changed = {p.name: p.options.frozen for p in parameters if p.options.frozen != options[p.name].frozen}
+        self._trainable |= changed
+        if unfrozen := [name for name, is_trained in changed.items() if is_trained]:
+            spec = self.config.optimizer or self.session.model.OPTIMIZER  # servers train frozen slices by override
+            self.overrides.set_optimizer(unfrozen, OptimizerOverride(spec, self.optimizer.lr, 0))
+            job.announce(describe_names(unfrozen), "frozen", "trained")
+        if frozen := [name for name, is_trained in changed.items() if not is_trained]:
+            job.announce(describe_names(frozen), "trained", "frozen")
+
+    def is_trainable(self, parameter: Parameter) -> bool:
+        """Return whether this run's script registered a parameter as trainable."""
+        return self._trainable.get(parameter.name, parameter.trainable)
 
     # ---- push, pull, tick -------------------------------------------------------------------------------------------
 
@@ -112,8 +148,8 @@ class Worker(EventLoop):
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> None:
         """Fill `outputs` from the servers, or from the cache where the consistency model allows it."""
-        job = None if self.has_ticked else self.resumed_job
-        if job is not None and job.starts_job and not self.session.has_cached(self.keyspace.slice_ids(names)):
+        if (job := self._restores_from) is not None:
+            self._restores_from = None
             self._pull_resumed(job, names, outputs, timeout_s)
         else:
             self.pull_later(names, outputs, timeout_s, lookups).now()

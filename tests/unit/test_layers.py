@@ -41,7 +41,14 @@ LAYERS = {
         "runtime",
         "build",
     ],
-    "ps.controller": ["core memory_estimate", "resume", "checkpoint_io in_process status", "build", "rpc"],
+    "ps.controller": [
+        "core memory_estimate",
+        "resume_changes",
+        "resume",
+        "checkpoint_io in_process status",
+        "build",
+        "rpc",
+    ],
 }
 NATIVE = ("ps.kernels._native", "ps.transport._fabric")
 CORES = ("ps.worker.core", "ps.server.core", "ps.controller.core")

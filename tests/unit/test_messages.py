@@ -104,7 +104,7 @@ def test_message_codes_are_stable() -> None:
         "72:CheckpointFileWritten 73:CheckpointCut 74:CutMissed 75:PrimaryChanged 76:Promote 77:FollowerStatus "
         "78:AssignFollower 79:SyncRequest 80:ReplicationEntry 81:ReplicationAck 82:P2PMessage 83:P2PAck "
         "84:PeerStarted 85:PeerEnded 86:PeerStatusRequest 87:BlockedOnReceive "
-        "90:Holding 91:WorkerHeld 92:CutTaken 93:HoldReleased "
+        "90:Holding 91:WorkerHeld 92:CutTaken 93:HoldReleased 94:OptimizerChange "
         "100:WorkRequest 101:WorkItem "
         "102:WorkResult 103:MinimizeResult 104:CombineVectors 105:DotProducts 106:PointRequest 107:PointReply "
         "108:WorkGradients 109:GradientsAck 110:PeerFactors"

@@ -51,6 +51,7 @@ class CheckpointedJob(Protocol):
     def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
     def nonempty_shards(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
     def completed_ranges(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
+    def departed_clock(self) -> int: ...  # the highest clock of a finished or lost worker, or 0
     def waiting_rank(self) -> int: ...  # a worker that waits at a barrier or for a data lease, or -1
     def post(self, to: PeerId, body: object) -> None: ...
 
@@ -171,6 +172,7 @@ class CheckpointCoordinator:
         if not self._exact and (rank := self._unready_rank(clocks)) >= 0:
             self._postpone(rank)
             return
+        min_clock = max(min_clock, self._job.departed_clock())  # until then, its last pushes wait in open rounds
         clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
         self._cut += 1
         self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, self._job.completed_ranges())

@@ -81,6 +81,10 @@ class ControllerContext:
                 del self._unconfirmed[number]
                 self.outgoing += command.follow_up
 
+    def is_unconfirmed(self, command_type: type) -> bool:
+        """Return whether a shard has yet to confirm a command of this type."""
+        return any(isinstance(command.body, command_type) for command in self._unconfirmed.values())
+
     def commands_to_resend(self, shard: int) -> list[Any]:
         """Return the commands that a shard's new primary needs: each worker's idle state, then unconfirmed commands."""
         pending = [command.body for command in self._unconfirmed.values() if shard in command.missing]

@@ -280,6 +280,7 @@ class Controller:
                     self.context.outgoing += self.follower_lost(shard, self.context.now)
             case CommandAck(shard, command_id):
                 self.context.on_confirmed(shard, command_id)
+                self.registry.on_command_confirmed()
             case Rejected():
                 pass  # replying to a rejection could start an endless exchange
             case Stop(reason, failed):
@@ -566,6 +567,10 @@ class Controller:
         """Return the last reported clock of each running worker, or nothing once the job has stopped."""
         running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
         return {rank: member.clock for rank, member in running} if self.stopped is None else {}
+
+    def departed_clock(self) -> int:
+        """Return the highest clock that a finished or lost worker has reported, or 0."""
+        return max((member.clock for member in self.members.values() if member.state in ("done", "lost")), default=0)
 
     def waiting_rank(self) -> int:
         """Return a running worker that waits at a barrier or for a data lease, or -1."""

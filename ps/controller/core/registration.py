@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ps.config.auto_compression import Decision
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.context import ControllerContext
+from ps.controller.core.optimizer_change import ResumedOptimizer
 from ps.controller.core.registration_conflicts import RegistrationVotes, RequestedParameters
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, empty_map, place_slices
-from ps.messages import PlaceSlices, Register, RegisterReply, Rejected, Spec
+from ps.messages import OptimizerChange, PlaceSlices, Register, RegisterReply, Rejected, Spec
 from ps.tables.initializers import build_initializer
 from ps.types import server_peer, worker_peer
 
@@ -64,8 +65,15 @@ class ParameterRegistry:
         self._pending: set[int] = set()  # registrations that a worker is waiting for
         self._early: dict[int, set[int]] = {}  # registration -> ranks of other stages that arrived before its owner
         self._absent = 0  # the rank last found not to have made the first registration
+        self._resumed_optimizer: ResumedOptimizer | None = None  # until a resumed script has requested its optimizer
+        self._is_switching = False  # shards have yet to confirm that optimizer
 
-    def resume(self, saved: Sequence[tuple[RequestedParameters, tuple[Spec, ...], Decision]], reference: str) -> None:
+    def resume(
+        self,
+        saved: Sequence[tuple[RequestedParameters, tuple[Spec, ...], Decision]],
+        reference: str,
+        optimizer: ResumedOptimizer | None = None,
+    ) -> None:
         """Restore a checkpoint's registrations before any worker registers.
 
         The shards load the values before they confirm the placement.
@@ -73,8 +81,9 @@ class ParameterRegistry:
         Args:
             saved: For each registration, the original request, the final specs and the compression decision.
             reference: Phrase that names the checkpoint in mismatch errors.
+            optimizer: Lets the first worker request another optimizer than the saved one.
         """
-        self.checkpoint_reference = reference
+        self.checkpoint_reference, self._resumed_optimizer = reference, optimizer
         for request, resolved, decision in saved:
             self._place(request, [spec.to_parameter() for spec in resolved], resolved, decision)
             self.registrations[-1].ready = self.registrations[-1].is_resumed = True
@@ -97,6 +106,8 @@ class ParameterRegistry:
                 raise ConfigError(f"register: expected registration number {len(self.registrations)}, got {number}")
             if number == len(self.registrations):
                 self._add(register)
+            elif self._resumed_optimizer is not None:
+                self._adopt_optimizer(register, self._resumed_optimizer)
         except ConfigError as error:
             self._context.post(worker_peer(rank), Rejected(register.incarnation, str(error), fenced=False))
             return
@@ -114,6 +125,29 @@ class ParameterRegistry:
         if votes.has_conflict:
             self._pending.add(number)
             self._resolve_conflict(number)
+
+    def _adopt_optimizer(self, register: Register, resumed: ResumedOptimizer) -> None:
+        """Switch the shards to the optimizer of the first script that registers after a resume."""
+        if register.optimizer != self.optimizer:
+            try:
+                spec = resumed.resolve(register.optimizer, self.checkpoint_reference)
+            except ConfigError as error:
+                raise ConfigError(f"register: {error}") from None
+            self._check_optimizer(spec)
+            self.optimizer, self._is_switching = register.optimizer, True
+            for registration in self.registrations:
+                requests = registration.votes.requests
+                requests[0] = requests[0]._replace(optimizer=self.optimizer)
+                registration.placement = replace(registration.placement, optimizer=self.optimizer)
+            self._context.command_shards(lambda number: OptimizerChange(number, spec), [])
+        self._resumed_optimizer = None
+
+    def on_command_confirmed(self) -> None:
+        """Release the waiting workers once every shard has switched to their optimizer."""
+        if self._is_switching and not self._context.is_unconfirmed(OptimizerChange):
+            self._is_switching = False
+            for number in sorted(self._pending):
+                self._advance(number)
 
     def _notify_other_stages(self, number: int) -> None:
         """Send the placement to the workers of other pipeline stages, which then wait for initialization too."""
@@ -230,7 +264,7 @@ class ParameterRegistry:
         The first registration also waits for all initial workers, so that they start clock 0 together.
         """
         registration = self.registrations[number]
-        if registration.unconfirmed:
+        if registration.unconfirmed or self._is_switching:
             return
         if not registration.ready:
             first = self._lowest_owner(registration)

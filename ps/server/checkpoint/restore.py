@@ -1,4 +1,4 @@
-"""Loading a shard's state from a checkpoint, which may have been written by a different set of servers."""
+"""Loading a shard's state from a checkpoint, which may have been written by other servers and under another model."""
 
 from __future__ import annotations
 
@@ -10,24 +10,58 @@ import numpy as np
 from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.process_files import CheckpointFileReader
 from ps.checkpoint.store import CheckpointStore
+from ps.config import RunConfig
+from ps.consistency import Consistency, Gather, consistency
+from ps.consistency.change import have_same_rounds, have_same_updates, is_lockstep
+from ps.errors import ConfigError
+from ps.optim import optimizer
 from ps.server.core.log_records import LrChanged
 from ps.server.core.resume_state import ResumeState
 from ps.types import Array, Int64
 
 
 class CheckpointReader:
-    """A reader for the server files of one checkpoint."""
+    """A reader for the server files of one checkpoint.
 
-    def __init__(self, store: CheckpointStore, manifest: Manifest, workers: int) -> None:
+    Args:
+        config: The options of the resumed run, if they may differ from the checkpoint's.
+
+    Raises:
+        ConfigError: The checkpoint cannot be converted to its consistency model.
+    """
+
+    def __init__(
+        self, store: CheckpointStore, manifest: Manifest, workers: int, config: RunConfig | None = None
+    ) -> None:
         self._reader_of: dict[int, CheckpointFileReader] = {}
         self._metadata: dict[int, str] = {}
+        self._final_clocks: dict[int, int] | None = None  # under quorum: by rank of the finished workers
         self.resume_state = ResumeState(resume_clocks(manifest, workers), len(manifest.job["batches"]))
         for name in sorted({location.part for location in manifest.slices}):
             self._read(CheckpointFileReader(store, name), workers)
-        # A worker that is new, or had already finished, starts from the clock that the slices recorded for it.
         for rank in set(range(workers)) - manifest.clocks.keys():
-            slowest_clock = min((clock_W[rank] for clock_W in self.resume_state.slice_clocks.values()), default=0)
-            self.resume_state.clock_W[rank] = max(self.resume_state.clock_W[rank], slowest_clock)
+            self.resume_state.clock_W[rank] = max(self.resume_state.clock_W[rank], self._recorded_clock(rank))
+        self._keeps_optimizer = True
+        if config is not None:
+            self._adapt(manifest, config)
+
+    def _adapt(self, manifest: Manifest, config: RunConfig) -> None:
+        """Convert the saved bookkeeping to the consistency model and learning rate of the resumed run."""
+        state, old, new = self.resume_state, consistency(manifest.config["consistency"]), config.model()
+        if not have_same_rounds(old, new):
+            _convert_rounds(state, manifest, old, new)
+        if not have_same_updates(old, new):
+            self._keeps_optimizer, state.lr_changes = False, []
+            state.version_and_steps = {i: (version, 0) for i, (version, _) in state.version_and_steps.items()}
+        elif not manifest.optimizer:  # a script's own optimizer changes only when it registers
+            ratio = config.rule().lr / optimizer(manifest.config.get("optimizer") or old.OPTIMIZER).lr
+            state.lr_changes = [LrChanged(change.lr * ratio, change.at_clock) for change in state.lr_changes]
+
+    def _recorded_clock(self, rank: int) -> int:
+        """Return the clock that the servers recorded for a worker that is new, or had already finished."""
+        if self._final_clocks is not None:
+            return self._final_clocks.get(rank, 0)
+        return min((clock_W[rank] for clock_W in self.resume_state.slice_clocks.values()), default=0)
 
     def _read(self, reader: CheckpointFileReader, workers: int) -> None:
         state = self.resume_state
@@ -36,6 +70,8 @@ class CheckpointReader:
             self._reader_of[slice_id] = reader
             state.version_and_steps[slice_id] = version, steps
             state.slice_clocks[slice_id] = _resize_clocks(clock_W, live_W > 0, done_W > 0, workers).tolist()
+        if "ticks" in reader.names:
+            self._final_clocks = {w: clock for w, clock in enumerate(reader.read_array("ticks").tolist()) if done_W[w]}
         state.ahead += [(s, w, clock) for s, w, clock in reader.read_array("ahead").tolist() if w < workers]
         state.lr_changes = state.lr_changes or [
             LrChanged(lr, clock) for lr, clock in json.loads(reader.metadata["rates"])
@@ -48,7 +84,45 @@ class CheckpointReader:
         """Return a slice's arrays and JSON metadata, in the format of `ps.server.storage.slice_state`."""
         reader, prefix = self._reader_of[slice_id], f"{slice_id}/"
         names = [name for name in reader.names if name.startswith(prefix)]
-        return {name.removeprefix(prefix): reader.read_array(name) for name in names}, self._metadata.get(slice_id, "")
+        metadata = self._metadata.get(slice_id, "")
+        if not self._keeps_optimizer:
+            names = [name for name in names if not name.startswith((f"{prefix}state/", f"{prefix}own/"))]
+            metadata = json.dumps(
+                {key: value for key, value in json.loads(metadata or "{}").items() if key != "stepping"}
+            )
+        return {name.removeprefix(prefix): reader.read_array(name) for name in names}, metadata
+
+
+def _convert_rounds(state: ResumeState, manifest: Manifest, old: Consistency, new: Consistency) -> None:
+    """Renumber the slices' versions and clocks, so that the first round of the new model starts at the saved clocks."""
+    was_synchronous, decision = isinstance(old.commit(1), Gather), new.commit(1)
+    if not isinstance(decision, Gather):  # versions only count commits
+        if was_synchronous:
+            state.slice_clocks = {slice_id: state.clock_W.copy() for slice_id in state.slice_clocks}
+        return
+    if not was_synchronous and _is_beyond_workers(state, manifest):
+        raise ConfigError(
+            f"consistency: The servers of checkpoint {manifest.number} are ahead of its workers, which only an "
+            f"asynchronous model can reconcile. Resume with {manifest.config['consistency']} first, and switch after "
+            "its next checkpoint."
+        )
+    if is_lockstep(new):
+        state.clock_W = [manifest.clock] * len(state.clock_W)
+    state.ahead, ids = [], list(state.version_and_steps)
+    for slice_id, shift in zip(ids, new.cadence.shift_E(np.array(ids, np.int64)).tolist(), strict=True):
+        state.version_and_steps[slice_id] = (
+            (manifest.clock + shift) // decision.clocks,
+            state.version_and_steps[slice_id][1],
+        )
+        state.slice_clocks[slice_id] = [manifest.clock] * len(state.clock_W)
+
+
+def _is_beyond_workers(state: ResumeState, manifest: Manifest) -> bool:
+    """Return whether slices contain pushes that their workers will repeat, as in checkpoints of earlier releases."""
+    clocks = {rank: clock for rank, clock in manifest.clocks.items() if rank < len(state.clock_W)}
+    return any(worker in clocks for _, worker, _ in state.ahead) or any(
+        clock_W[rank] > clock for clock_W in state.slice_clocks.values() for rank, clock in clocks.items()
+    )
 
 
 def resume_clocks(manifest: Manifest, workers: int) -> list[int]:

@@ -32,6 +32,7 @@ class CapturedSlices:
     rows: list[tuple[int, int, int]] = field(default_factory=list)  # slice, version, steps
     clocks: list[list[int]] = field(default_factory=list)  # per slice: clocks finished by each worker
     ahead: list[tuple[int, int, int]] = field(default_factory=list)  # (slice, worker, clock); see `Ledger.ahead`
+    ticks_W: tuple[int, ...] = ()  # see `CaptureSlices`
 
 
 class CheckpointSaver:
@@ -61,6 +62,7 @@ class CheckpointSaver:
             ahead = [(worker, clocks) for (worker, slice_index), clocks in ledger.ahead.items() if slice_index == index]
             captured.ahead += [(slice_id, worker, clock) for worker, clocks in ahead for clock in clocks]
         if action.is_last:
+            captured.ticks_W = action.ticks_W
             lr_changes = [(change.lr, change.at_clock) for change in ledger.rates]
             states = np.array([ledger.live_W, ledger.done_W], np.int64)
             name = shard_file(action.number, self._shard)
@@ -123,6 +125,8 @@ def _write(
         "ahead": np.array(captured.ahead, np.int64).reshape(-1, 3),
         "workers": state_KW,
     }
+    if captured.ticks_W:
+        arrays["ticks"] = np.array(captured.ticks_W, np.int64)
     lazy_arrays = {
         f"{i}/{key}": content
         for i, state in captured.states.items()

@@ -103,6 +103,7 @@ class CaptureSlices:
     number: int
     slices: list[int]
     is_last: bool
+    ticks_W: tuple[int, ...] = ()  # under quorum, each worker's clock, because the ledger counts rounds instead
 
 
 @frozen

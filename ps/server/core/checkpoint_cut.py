@@ -65,7 +65,8 @@ class CheckpointTracker:
         ready = list(compress(index_E, ready_E))
         self._pending.difference_update(ready)
         if ready or not self._pending:
-            context.actions.append(CaptureSlices(cut.cut, cut.number, ready, not self._pending))
+            ticks_W = () if self._quorum is None else tuple(member.clock for member in context.members)
+            context.actions.append(CaptureSlices(cut.cut, cut.number, ready, not self._pending, ticks_W))
         if not self._pending:
             if not self._is_lockstep:
                 context.actions.append(ShardSend(CONTROLLER, CutTaken(context.shard, cut.cut)))

@@ -45,11 +45,17 @@ class OwnedSlices:
                 raise PeerError(f"placement map: expected {len(ids)} new slices, got {len(place.shard_E)}")
             self.epoch = place.epoch
             if place.optimizer and not place.batch:
-                self.optimizer_spec = place.optimizer
-                self.context.optimizer = optimizer(place.optimizer)
-                self.context.record(OptimizerAdopted(place.optimizer))
+                self.adopt_optimizer(place.optimizer)
             self._add_slices((np.flatnonzero(place.shard_E == self.context.shard) + ids.start).tolist())
         self.context.actions.append(ShardSend(CONTROLLER, SlicesPlaced(self.context.shard, self.epoch)))
+
+    def adopt_optimizer(self, spec: str) -> None:
+        """Replace the run's optimizer with the one that the training script requests."""
+        try:
+            self.optimizer_spec, self.context.optimizer = spec, optimizer(spec)
+        except ConfigError as error:
+            raise PeerError(f"controller: {error}") from None
+        self.context.record(OptimizerAdopted(spec))
 
     def _add_slices(self, ids: list[int]) -> None:
         first, count = len(self.nbytes_S), len(ids)

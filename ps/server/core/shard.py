@@ -24,6 +24,7 @@ from ps.messages import (
     Leave,
     LeaveDone,
     LrChange,
+    OptimizerChange,
     PlaceSlices,
     Pull,
     Push,
@@ -111,6 +112,7 @@ class Shard:
             HoldReleased: self.checkpoint.on_released,
             CommittedByAll: self._committed_by_all,
             LrChange: self._set_lr,
+            OptimizerChange: self._set_optimizer,
             WorkerIdle: self._on_worker_idle,
         }
 
@@ -289,6 +291,14 @@ class Shard:
 
     def _set_lr(self, change: LrChange) -> None:
         self.context.record(LrChanged(change.lr, change.at_clock))
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, change.order)))
+
+    def _set_optimizer(self, change: OptimizerChange) -> None:
+        previous_lr = self.optimizer.lr
+        self.slices.adopt_optimizer(change.optimizer)
+        if (ratio := self.optimizer.lr / previous_lr) != 1:  # otherwise an earlier `set_lr` would hide the change
+            for saved in self.ledger.rates.copy():
+                self.context.record(LrChanged(saved.lr * ratio, saved.at_clock))
         self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, change.order)))
 
     def _on_worker_idle(self, notice: WorkerIdle) -> None:

@@ -52,7 +52,7 @@ class Follower:
         """
         match record:
             case OptimizerAdopted(spec):
-                self.values.optimizer = optimizer(spec)
+                self.values.set_optimizer(optimizer(spec))
             case SlicesAdded():
                 is_synced = self.synced_slices == len(self.values.slices)
                 self.values.add(slices)

@@ -101,7 +101,7 @@ def restore_slice(values: ParameterStore, index: int, arrays: Mapping[str, Array
         return
     values.store(index, arrays["values"])
     for i, state in enumerate(values.state[index]):
-        np.copyto(state, arrays[f"state/{i}"])
+        np.copyto(state, arrays.get(f"state/{i}", 0.0))  # absent if the job resumes with fresh optimizer state
     fields = json.loads(metadata) if metadata else {}
     view = values.view[index]
     if view is not None and "view" in arrays:

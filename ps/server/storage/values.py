@@ -78,6 +78,15 @@ class ParameterStore:
             self.state.append([np.zeros(item.size, item.dtype) for _ in names])
             self.retained.append({})
 
+    def set_optimizer(self, optimizer: Optimizer) -> None:
+        """Replace the optimizer. The slices keep their state arrays if it has the same ones, and else start at zero."""
+        if optimizer.state != self.optimizer.state:
+            assert not self.tables  # rows are allocated together with their state
+            self.state = [
+                [np.zeros(item.size, item.dtype) for _ in optimizer.state if item.trainable] for item in self.slices
+            ]
+        self.optimizer = optimizer
+
     def store(self, index: int, initial_N: Array) -> None:
         """Set a slice's initial values (for a table, a frame of rows). The slice must have no other references."""
         if (bucket := self.tables.get(index)) is not None:

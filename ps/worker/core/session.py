@@ -64,6 +64,7 @@ class Session(WorkerProgress):
         self.rank, self.incarnation = WorkerId(rank), incarnation
         self.inflight_clocks = inflight_clocks
         self.lr, self.rate = 0.0, 1.0
+        self.first_clock = 0  # where the job resumed, if its new rounds began there, possibly between two exchanges
         self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
         self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.pushes: dict[int, PushEntry] = {}
@@ -560,13 +561,18 @@ class Session(WorkerProgress):
 
         A shard may have missed ticks that ended no round of its slices, so the last tick is sent again if needed.
         """
+        first = self.first_clock
+        if first and self.incarnation == 1:  # a worker that had finished is further ahead
+            first = max(first, *(reply.clock for reply in self.join_replies.values()))
         self.clock = self.reported_clock = self.last_exchange()
         # ticks do not matter on shards without slices
         holders = [reply for reply in self.join_replies.values() if reply.slice_E]
-        if all(reply.clock >= self.clock for reply in holders):
-            return []
-        self.clock = Clock(self.clock - 1)
-        return self.tick(now)
+        actions: list[Action] = []
+        if any(reply.clock < self.clock for reply in holders):
+            self.clock = Clock(self.clock - 1)
+            actions = self.tick(now)
+        self.clock = Clock(max(self.clock, first))
+        return actions
 
     def _skip_to(self, clock: Clock) -> list[Action]:
         """Move to `clock` under version-keyed rounds without contributing to the open round of any slice.

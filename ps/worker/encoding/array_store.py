@@ -159,12 +159,16 @@ class WorkerArrays:
         for array, new in zip((cached, *state), (stepped, *partial_state), strict=True):
             array[indices] = new
 
+    def is_trained(self, slice_id: int) -> bool:
+        """Return whether the slice is trainable, or frozen but trained by an optimizer override."""
+        return self.keyspace.slices[slice_id].trainable or slice_id in self.lr_multipliers
+
     def store(self, slice_id: int, values_N: Array) -> None:
         """Update a slice's cache with pulled values, blending them in if the consistency model requires it."""
         cached_N = self.cache.get(slice_id)
         if cached_N is None:
             self.cache[slice_id] = np.array(values_N)
-        elif self.cadence.mix and self.keyspace.slices[slice_id].trainable:  # values + mix * (replica - values)
+        elif self.cadence.mix and self.is_trained(slice_id):  # values + mix * (replica - values)
             np.subtract(cached_N, values_N, out=cached_N)
             kernels.scale_into(cached_N, self.cadence.mix, cached_N)
             np.add(cached_N, values_N, out=cached_N)

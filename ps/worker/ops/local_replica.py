@@ -30,13 +30,9 @@ def capture_replica(worker: EventLoop) -> dict[str, SavedSlice]:
             saved[str(slice_id)] = {"values": values_N.copy(), "accumulator": accumulator.state()}
             if slice_id in compressed:  # a barrier may have replaced the servers' view with exact values
                 saved[str(slice_id)]["pulled"] = arrays.pulled[slice_id].copy()
-        elif worker.session.keeps_own_replica and _is_trained(worker, slice_id):
+        elif worker.session.keeps_own_replica and arrays.is_trained(slice_id):
             saved[str(slice_id)] = {"values": values_N.copy()}
     return saved
-
-
-def _is_trained(worker: EventLoop, slice_id: int) -> bool:
-    return worker.keyspace.slices[slice_id].trainable or worker.session.seq_S[slice_id] > 0
 
 
 class ReplicaRestorer:

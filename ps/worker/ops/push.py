@@ -257,6 +257,8 @@ class Pusher:
         ids = session.slices_ending_round(sorted(arrays.accumulators))
         if not ids:
             return
+        if worker.has_overrides:
+            self._overrides.send(timeout_s)
         if self._cadence.elastic is not None:
             fetch(worker, ids, timeout_s)
         worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "tick: " + worker.stalls.describe_pushes())

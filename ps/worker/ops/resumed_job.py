@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.state_encoding import read_state
 from ps.checkpoint.store import CheckpointStore
 from ps.consistency import consistency
+from ps.consistency.change import have_same_rounds, have_same_updates
+from ps.keyspace import Options
 from ps.optim import optimizer
 from ps.worker.io.context import WorkerContext
 
@@ -40,6 +45,23 @@ class ResumedJob:
         """The removed ranks whose unsent updates this worker takes over. They belong to its pipeline stage."""
         return [rank for rank in self.removed if rank % self._worker.config.workers == self._worker.rank]
 
+    @property
+    def first_clock(self) -> int:
+        """The clock at which this rank's first round began if the rounds have changed, and else 0."""
+        if have_same_rounds(self.model, self._worker.session.model):
+            return 0
+        return self.manifest.clocks.get(self._worker.rank, self.manifest.clock)
+
+    def with_saved_layout(self, options: Mapping[str, Options]) -> dict[str, Options]:
+        """Return the options with `frozen` as in the checkpoint, because it decides which parameters share a slice."""
+        saved = {p.name: p.options.frozen for batch in self.manifest.parameters for p in batch if not p.buckets}
+        return {name: replace(given, frozen=saved.get(name, given.frozen)) for name, given in options.items()}
+
+    def announce(self, setting: str, old: str, new: str) -> None:
+        """Print a setting of the script if it has changed. The first worker of each pipeline stage does so."""
+        if old != new and self.starts_job and self._worker.rank < self._worker.config.parts:
+            print(f"ps: Changed on resume: {setting}: {old or 'none'} -> {new or 'none'}", file=sys.stderr, flush=True)
+
     def read(self, rank: int, key: str) -> dict[str, Any]:
         """Return one entry of a rank's saved state, or an empty dict if there is none."""
         name = self.manifest.workers.get(rank)
@@ -47,6 +69,8 @@ class ResumedJob:
 
     def merge_residuals(self, key: str, own: dict[str, Any]) -> dict[str, Any]:
         """Return this worker's saved codec state, with the error-feedback residuals of its adopted ranks added."""
+        if not have_same_updates(self.model, self._worker.session.model):
+            return {}
         if not (self.starts_job and self.removed):
             return own
         for rank in self.adopted:
@@ -61,3 +85,8 @@ class ResumedJob:
             for arrays in (saved["arrays"] for saved in own.values() if "residual" in saved["arrays"]):
                 arrays["residual"] = share * arrays["residual"]
         return own
+
+
+def describe_names(names: list[str]) -> str:
+    """Abbreviate a list of parameters for a notice."""
+    return repr(names[0]) + (f" and {len(names) - 1} more" if len(names) > 1 else "")

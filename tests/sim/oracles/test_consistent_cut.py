@@ -14,6 +14,7 @@ import pytest
 import ps
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
+from tests.sim.helpers import simulate
 
 CLOCKS, SIZE, NAMES = 24, 1024, "abcd"
 STREAMING = "local:every=8,local_lr=1,fragments=4"
@@ -103,6 +104,26 @@ def test_cut_is_exact_with_pipeline_stages(model, tmp_path):
 
     final, _ = run(train, tmp_path, checkpoint_every="7clocks", **options)
     assert_cuts_are_exact(tmp_path, final, **options, workers=2)
+
+
+@pytest.mark.parametrize("model", [STREAMING, "quorum:n=4"])
+def test_worker_that_finished_early_loses_and_repeats_nothing(model, tmp_path):
+    def train(client):
+        count(client, until=9 if client.rank == 3 else CLOCKS)
+
+    final, _ = run(train, tmp_path, consistency=model, checkpoint_every="12clocks")
+    assert 3 not in manifests(tmp_path)[-1].clocks
+    values, _ = run(train, tmp_path, consistency=model, resume="1")
+    for name, array in values.items():
+        np.testing.assert_array_equal(array, final[name])
+
+
+def test_cut_survives_lost_and_repeated_messages(tmp_path):
+    for model in ("quorum:n=3", "ssp:staleness=0"):
+        options = {"consistency": model, "slice_elements": SIZE, "optimizer": "add", "workers": 4}
+        folder = tmp_path / model.partition(":")[0]
+        result = simulate(count, seed=2, checkpoint_dir=str(folder), checkpoint_every="9clocks", **options)
+        assert_cuts_are_exact(folder, result.final(), **options)
 
 
 @pytest.mark.parametrize("workers", [3, 5])

@@ -355,7 +355,7 @@ def count_examples(client: ps.Client) -> None:
     ("model", "workers"), [("bsp", 3), ("bsp", 2), ("ssp:staleness=2", 4), ("downpour:push_every=2,pull_every=2", 3)]
 )
 def test_completed_examples_are_not_leased_again(model: str, workers: int, tmp_path: Path) -> None:
-    """This includes the examples of workers that had finished. Only Downpour may repeat examples in progress."""
+    """This includes the examples of workers that had finished."""
     options: dict[str, Any] = {"consistency": model, "optimizer": "add", "seed": 1, "checkpoint_dir": str(tmp_path)}
     with ps.LocalCluster(2, 3, checkpoint_every="5clocks", **options) as cluster:
         cluster.run(count_examples)
@@ -363,7 +363,7 @@ def test_completed_examples_are_not_leased_again(model: str, workers: int, tmp_p
         with ps.LocalCluster(2, workers, resume=str(number), **options) as cluster:
             cluster.run(count_examples)
             repeats = cluster.pull()["w"] - EPOCHS
-        assert repeats.min() == 0 and repeats.sum() <= (9 * BATCH if "downpour" in model else 0), f"checkpoint {number}"
+        assert not repeats.any(), f"checkpoint {number}"
 
 
 @pytest.mark.parametrize(("share", "workers"), [(1.0, 2), (1.0, 4), (1.0, 6), (0.6, 3)])
@@ -447,8 +447,6 @@ def test_incompatible_resume_raises_descriptive_error(tmp_path: Path) -> None:
     checkpointing: dict[str, Any] = {"checkpoint_dir": str(tmp_path), "checkpoint_every": "4clocks"}
     assert_rejected(r"resume: No usable checkpoint \(none found in", **checkpointing, resume="must")
     run(train_until(30), optimizer="sgd:lr=0.1", **checkpointing)
-    assert_rejected("consistency: expected bsp as in checkpoint .*, got async. Restore .* --resume never",
-            consistency="async", optimizer="sgd:lr=0.1", **checkpointing)  # fmt: skip
     assert_rejected("optimizer: expected sgd as in checkpoint .*, got adam", optimizer="adam:lr=0.1", **checkpointing)
     assert_rejected(
         "record: Cannot record a run that resumes", optimizer="sgd:lr=0.1", record=tmp_path / "r", **checkpointing
