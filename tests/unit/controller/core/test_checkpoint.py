@@ -7,7 +7,7 @@ from typing import Any
 from ps.checkpoint.numbered_checkpoints import shard_file, worker_file
 from ps.config.every import CheckpointInterval
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
-from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten, HoldReleased
+from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten, Holding, HoldReleased
 
 
 class FakeJob:
@@ -219,3 +219,31 @@ def _cut(cut: int, *clocks: int) -> Any:
             return f"CheckpointCut({cut}, 7, {clocks})"
 
     return CutMatcher()
+
+
+def held_job() -> FakeJob:
+    """Return an asynchronous job in which worker 1 holds for a checkpoint that worker 0 has yet to capture."""
+    job = FakeJob(exact=False)
+    job.worker_clocks = {0: 12, 1: 12}
+    job.checkpoints.on_clock(1.0)
+    job.checkpoints.on_state_saved(1, 1, 13, 1.5)
+    job.take_posted()
+    return job
+
+
+def test_hold_is_released_for_blocked_worker_and_retried_once_it_advances() -> None:
+    job = held_job()
+    job.checkpoints.on_worker_waiting(0, blocked_on=1)
+    job.checkpoints.on_clock(2.0)
+    assert job.take_posted() == [("worker:0", HoldReleased(1)), ("worker:1", HoldReleased(1))]
+    job.worker_clocks = {0: 13, 1: 14}
+    job.checkpoints.on_clock(3.0)
+    assert [body for _, body in job.take_posted()] == [CaptureState(2, 7, 0)] * 2
+
+
+def test_hold_for_attempt_of_previous_controller_is_released() -> None:
+    job = held_job()
+    job.checkpoints.on_holding(Holding(1, 1, 1, False), 2.0)
+    assert job.take_posted() == []
+    job.checkpoints.on_holding(Holding(1, 1, 99, False), 2.0)
+    assert job.take_posted() == [("worker:1", HoldReleased(99))]
