@@ -86,13 +86,10 @@ class ClientBase:
 
         Small parameters share a slice. Pushing such a group in one call is slightly faster.
         """
-        keyspace = self._worker.keyspace
-        names = [
-            tuple(keyspace.parameters[piece.parameter].name for piece in s.pieces)
-            for s in keyspace.slices
-            if s.trainable
-        ]
-        return list(dict.fromkeys(names))
+        worker = self._worker
+        members = ([worker.keyspace.parameters[piece.parameter] for piece in s.pieces] for s in worker.keyspace.slices)
+        names = (tuple(p.name for p in parameters if worker.is_trainable(p)) for parameters in members)
+        return list(dict.fromkeys(filter(None, names)))
 
     def push_bytes(self, names: Iterable[str]) -> int:
         """Return the maximum payload size in bytes of a push of these parameters, after compression."""

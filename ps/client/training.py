@@ -92,7 +92,7 @@ class TrainingMixin(CheckpointStateMixin):
         worker.poll()
         worker.settle("register", seconds)
         registration = {name: tables[name] if name in tables else arrays[name] for name in values}
-        worker.registrar.register(registration, resolved, optimizer, seconds)
+        worker.register(registration, resolved, optimizer, seconds)
         outputs = worker.arrays.allocate_outputs(arrays, checked_out(worker.keyspace, out, list(arrays)))
         if worker.registrar.is_sole_writer:  # the servers hold exactly what this worker sent, so skip the pull
             for name, array in arrays.items():

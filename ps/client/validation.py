@@ -40,8 +40,8 @@ def checked_grads(worker: Worker, grads: Gradients, lookups: Mapping[str, Lookup
             raise ConfigError(
                 f"push of {name!r}: Another pipeline stage owns this parameter. Push only this stage's parameters."
             )
-        if not (parameter.trainable or name in worker.overrides.overridden_names):
-            reason = "is frozen" if parameter.options.frozen else f"has dtype {parameter.dtype}"
+        if not (worker.is_trainable(parameter) or name in worker.overrides.overridden_names):
+            reason = "is frozen" if parameter.options.frozen or parameter.trainable else f"has dtype {parameter.dtype}"
             raise ConfigError(
                 f"push of {name!r}: expected a trainable parameter, got one that {reason}. Remove it from the push."
             )

@@ -70,7 +70,7 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
     exact = isinstance(decision, Gather) and decision.by == "clock"
     interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
     controller.checkpoints = checkpoints = CheckpointCoordinator(
-        controller, interval, exact, exchange_period, series.reserve_number(), finish, config.parts
+        controller, interval, exact, exchange_period, series.reserve_number(), finish, config.parts, config.model()
     )
     if config.resume.isdecimal():
         checkpoints.resumed_from = int(config.resume)
