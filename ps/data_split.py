@@ -18,8 +18,8 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 from ps.intervals import Spans, union
 
 # "even": all batch sizes differ by at most one. The others suit a DataLoader, which needs full batches until the last
-# step. That step is padded so that no slot is empty ("pad"), or dropped if a slot would be empty ("drop_empty") or
-# short ("drop_short").
+# step. A slot without examples gets a batch of padding ("pad"), or the last step is dropped if a slot would be empty
+# ("drop_empty") or short ("drop_short").
 Layout: TypeAlias = Literal["even", "pad", "drop_empty", "drop_short"]
 LAYOUTS: tuple[Layout, ...] = ("even", "pad", "drop_empty", "drop_short")
 ENDLESS = 1 << 62  # the stop of a piece that no later split has cut off
@@ -70,7 +70,7 @@ class Segment:
     def _offset(self, index: int) -> int:
         """Return the number of examples in the first `index` batches."""
         full = 0 if self._layout == "even" else min(index, self._full)
-        dealt = min(full * self._batch, self.size)
+        dealt = min(full, self.size // self._batch) * self._batch  # a batch before the last step is full or empty
         if index == full:
             return dealt
         size, larger = divmod(self.size - dealt, self._batches - full)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgpack
@@ -46,15 +46,16 @@ def _raw_bytes(array: Array) -> memoryview:
     return np.ascontiguousarray(array, numpy_dtype(array.dtype.name)).reshape(-1).view(np.uint8).data
 
 
-def pack_state(entries: Mapping[str, bytes]) -> bytes:
-    """Combine the results of `pack_entry` into one snapshot."""
-    packed: bytes = msgpack.packb(dict(entries))
+def pack_states(states: Sequence[Mapping[str, bytes]]) -> bytes:
+    """Combine states, each given as the results of `pack_entry` by name, into one snapshot."""
+    packed: bytes = msgpack.packb(states)
     return packed
 
 
-def unpack_state(snapshot: bytes) -> dict[str, Any]:
-    """Decode the result of `pack_state`."""
-    return {name: _unpack_entry(*msgpack.unpackb(entry)) for name, entry in msgpack.unpackb(snapshot).items()}
+def unpack_states(snapshot: bytes) -> list[dict[str, Any]]:
+    """Decode the result of `pack_states`."""
+    states = msgpack.unpackb(snapshot)
+    return [{name: _unpack_entry(*msgpack.unpackb(entry)) for name, entry in state.items()} for state in states]
 
 
 def _unpack_entry(root: bytes, arrays: Mapping[str, Any]) -> Any:

@@ -16,6 +16,7 @@ from ps.client.state_sharing import StateSharing
 from ps.client.state_sources import MOMENT, StateSources
 from ps.errors import ConfigError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
+from ps.worker.ops.local_replica import LOCAL_STEPS, capture_replica
 from ps.worker.ops.state_transfer import StateTransfer
 from ps.worker.runtime import Worker
 
@@ -54,10 +55,15 @@ class CheckpointStateMixin(ClientBase):
             self._restorer = StateRestorer(worker, sources, self._states, self._restore)
         self._step_point: StepPoint | None = None  # the point at which state is being captured or restored
         self._in_setup, self._is_idle = True, False
+        self._padding_clock = -1  # the last clock whose batches were only padding, so that its update is dropped
         self._training_thread: int | None = None  # the thread of the latest update
         self._last_setup_point: StepPoint | None = None
         self._setup_observers: list[SetupObserver] = []
         self._watch_forward: Callable[[bool], None] = lambda _: None  # starts or stops reporting the next forward pass
+        worker.checkpointer.capture = self._capture_state
+        self._resumed.pop(LOCAL_STEPS, None)  # the worker restores it at registration
+        if worker.resumed_job is not None:
+            self._resumed[RESIDUALS] = worker.resumed_job.merge_residuals(RESIDUALS, self._resumed.get(RESIDUALS, {}))
 
     def register_state(
         self,
@@ -127,25 +133,32 @@ class CheckpointStateMixin(ClientBase):
     # ---- the points of a step ---------------------------------------------------------------------------------------
 
     def _reach(self, point: StepPoint) -> None:
-        """Restore or capture the state that belongs to this point of a step."""
-        if not (self._in_setup or self._captured is not None):
+        """Restore, capture and share the state that belongs to this point of a step."""
+        if self._in_setup or self._captured is not None:
+            self._step_point = point
+            try:
+                self._restore_at(point)
+                self._capture_at(point)
+            finally:
+                self._step_point = None
+        if self._sharing.is_active:
+            self._sharing.on_point(point)
+
+    def _restore_at(self, point: StepPoint) -> None:
+        if self._in_setup and (self._last_setup_point is None or point > self._last_setup_point):
+            self._last_setup_point = point
+            is_restore = self._restorer is not None and self._restorer.on_point(point)
+            for observer in self._setup_observers:
+                observer.on_setup(point, is_restore)
+
+    def _capture_at(self, point: StepPoint) -> None:
+        if self._captured is None or self._captured_at is not None:
             return
-        self._step_point = point
-        try:
-            last = self._last_setup_point
-            if self._in_setup and (last is None or point > last):
-                self._last_setup_point = point
-                is_restore = self._restorer is not None and self._restorer.on_point(point)
-                for observer in self._setup_observers:
-                    observer.on_setup(point, is_restore)
-            if self._captured is not None and self._captured_at is None:
-                self._captured_at = point
-                entries = [(name, entry) for name, entry in self._states.items() if entry.moves_behind]
-                if point <= StepPoint.BATCH:  # the script may have changed any of its state since the tick
-                    entries = [item for item in self._states.items() if item[1].moves_behind or not item[1].is_internal]
-                self._captured |= {name: entry.get() for name, entry in entries}
-        finally:
-            self._step_point = None
+        self._captured_at = point
+        for name, entry in self._states.items():
+            # Up to its next batch, the script may have changed any of its state since the tick.
+            if entry.moves_behind or (point <= StepPoint.BATCH and not entry.is_internal):
+                self._captured[name] = entry.get()
 
     def _restore_early(self) -> None:
         """Apply the restored state without ending the setup, for a script that may evaluate or save but never train."""
@@ -166,12 +179,14 @@ class CheckpointStateMixin(ClientBase):
     def _begin_update(self) -> None:
         """Handle the start of the script's push, local step or tick."""
         self._reach(StepPoint.EPOCH_END if self._is_idle and self._in_setup else StepPoint.UPDATE)
-        if self._sharing.is_active:
-            self._sharing.on_update()
         if self._worker.datasets and not self._is_idle:
             self._training_thread = threading.get_ident()
             for dataset in self._worker.datasets.values():
                 dataset.on_update()
+
+    @property
+    def _is_padding(self) -> bool:
+        return self._padding_clock == self._worker.session.clock
 
     def _finish_setup(self) -> None:
         self._in_setup = False
@@ -201,7 +216,10 @@ class CheckpointStateMixin(ClientBase):
         if checkpointer.is_due and not self._can_finish_batch() and checkpointer.begin():
             self._captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
             self._captured_at = None
-            is_deferred = self._worker.datasets or any(entry.moves_behind for entry in self._states.values())
+            if replica := capture_replica(self._worker):
+                self._captured[LOCAL_STEPS] = replica
+            is_deferred = self._worker.datasets or self._worker.session.by_version
+            is_deferred = is_deferred or any(entry.moves_behind for entry in self._states.values())
             awaits_barrier = self._worker.session.is_lockstep and self._worker.arrays.slices_with_compressed_pulls
             if not (is_deferred or awaits_barrier):
                 self._write_captured()
@@ -228,6 +246,8 @@ class CheckpointStateMixin(ClientBase):
         self._watch_forward(False)
         assert self._captured is not None and self._captured_at is not None
         state, self._captured, worker = self._captured, None, self._worker
+        if worker.session.by_version:  # a late push returns to the residual only after the tick
+            state[RESIDUALS] = self._states[RESIDUALS].get()
         # A longer run would have passed a periodic barrier here too, but not one that follows the training loop.
         if (
             worker.session.pulled_exact

@@ -152,12 +152,12 @@ class Reader:
         with self._lock:
             values = self.pull(timeout=timeout)
             snapshots = [self._download_snapshot(stage) for stage in range(self.config.parts)]
-        states = [snapshot.entries for snapshot in snapshots if snapshot is not None]
+        states = [part.entries for snapshot in snapshots for part in snapshot]
         if self._stopped is not None and (omitted := [name for state in states for name in state[OMITTED]]):
             log.warning("The chief did not finish, so the model may lack its latest %s.", " and ".join(omitted))
         return complete_model(values, states, np.asarray)
 
-    def _download_snapshot(self, stage: int) -> SavedState | None:
+    def _download_snapshot(self, stage: int) -> list[SavedState]:
         download = self._download = SnapshotDownload(StateRequest(stage, NO_WORKER, 0, 0))
         while download.request is not None:
             self._post(CONTROLLER, download.request)

@@ -29,7 +29,7 @@ class StateEntry:
         moves_behind: It advances after the tick, so it is captured when the next step begins.
         replicated: It is equal on all workers, so a joining worker may take it from another.
         is_internal: Only `ps` changes it. It is captured and restored once, and only when the whole job resumes.
-        is_costly: It is left out of the snapshots that the chief publishes during training.
+        cost: Returns the number of bytes that `get` would read, if that can be large even though its result is not.
     """
 
     get: Callable[[], Any]
@@ -37,7 +37,7 @@ class StateEntry:
     moves_behind: bool = False
     replicated: bool = False
     is_internal: bool = False
-    is_costly: bool = False
+    cost: Callable[[], int] = int
 
 
 class SavedState(NamedTuple):
@@ -46,7 +46,7 @@ class SavedState(NamedTuple):
     Attributes:
         origin: Where it comes from, for messages.
         is_file: It is from a checkpoint, so the script may have been edited since.
-        is_own: It was saved by this rank, so it includes state that is not replicated.
+        is_approximate: It was captured while the worker was blocked somewhere between two updates.
     """
 
     entries: Mapping[str, Any]
@@ -54,7 +54,7 @@ class SavedState(NamedTuple):
     point: StepPoint
     origin: str
     is_file: bool = False
-    is_own: bool = False
+    is_approximate: bool = False
 
 
 class SetupObserver(Protocol):

@@ -74,7 +74,7 @@ class StateRestorer:
         """Apply the saved state again if this point of the first step calls for it. Return whether it did."""
         if self.is_released:
             return False
-        if point is StepPoint.UPDATE and self._sources.is_peer_behind:
+        if self._sources.can_improve(point):
             self._sources.download(from_peer=True)
             found = {name: self._sources.find(name, entry) for name, entry in self._states.items() if entry.replicated}
             self._restored |= {name: saved for name, saved in found.items() if saved is not None}

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
-from ps.checkpoint.state_encoding import pack_entry, pack_state
+from ps.checkpoint.state_encoding import pack_entry, pack_states
 from ps.checkpoint.state_names import MODEL_PREFIX
 from ps.client.state_entry import StateEntry, StepPoint
 from ps.client.state_sources import MOMENT
@@ -19,12 +21,20 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 PUBLISH_S = 5.0  # interval at which the chief publishes; it also does so whenever the clock has doubled
-PUBLISHED_BYTES_MAX = 4 << 20  # a larger entry is published only at the end, and only if it is part of the model
-OMITTED = "ps.omitted"  # the entry that lists the model entries that a snapshot lacks
+SMALL_BYTES_MAX = 4 << 20  # a larger entry is captured only for a joining worker or, as part of the model, at the end
+HISTORY_BYTES_MAX, HISTORY_LENGTH_MAX = 32 << 20, 1024
+HISTORY_TIME_SHARE = 0.005  # of the training time, at most
+CATCH_UP_CLOCKS = 16  # a worker that is this close behind a joiner serves it once it has reached the joiner's clock
+OMITTED = "ps.omitted"  # the entry that lists the model entries that a published snapshot lacks
+
+PackedState: TypeAlias = dict[str, bytes]
 
 
 class StateSharing:
-    """The sender of snapshots of one worker's replicated state.
+    """The sender of one worker's replicated state.
+
+    A restarted worker is usually behind its peers. So that it gets the state of its own clock, each worker keeps a
+    history of its small entries, one for each exchange with the servers if that is cheap enough.
 
     Attributes:
         pushing_clock: The clock of the blocking `push_pull` call in progress, if any. The script has not run since
@@ -35,8 +45,11 @@ class StateSharing:
         self._worker, self._transfer, self._states = worker, transfer, states
         self.pushing_clock: int | None = None
         self.is_active = False  # setup has ended, and there is replicated state
-        self.is_publishing = False  # a periodic snapshot is being captured, which must be cheap
+        self.is_routine = False  # the capture in progress recurs during training, so it must be cheap
         self._large: set[str] = set()
+        self._history: deque[tuple[int, PackedState]] = deque()
+        self._history_bytes, self._history_at = 0, 0.0
+        self._clock = -1  # of the last point
         self._publish_at, self._publish_clock = 0.0, 0
 
     def start(self) -> None:
@@ -48,28 +61,31 @@ class StateSharing:
             worker.post(CONTROLLER, StateAvailable(WorkerId(worker.rank), worker.incarnation))
 
     def publish_soon(self) -> None:
-        """Publish at the next update, because state has changed in a way that cannot be extrapolated."""
+        """Publish at the next clock, because state has changed in a way that cannot be extrapolated."""
         self._publish_clock = 0
 
-    def on_update(self) -> None:
-        """Serve joining workers and publish if due. Call it before the script's update."""
+    def on_point(self, point: StepPoint) -> None:
+        """At the first point of each clock, record the state, publish it if due, and serve joining workers."""
         worker, clock = self._worker, self._worker.session.clock
+        if clock == self._clock:
+            return
+        self._clock, now = clock, worker.driver.now()
+        publishes = (clock >= self._publish_clock or now >= self._publish_at) and self._is_publisher
+        if publishes or (now >= self._history_at and not clock % worker.session.cadence.stretch):
+            state = self._capture_small(clock, point)
+            self._remember(clock, state)
+            self._history_at = now + (worker.driver.now() - now) / HISTORY_TIME_SHARE
+            if publishes:
+                self._publish_at, self._publish_clock = now + PUBLISH_S, 2 * clock + 1
+                self._publish(state)
         if self._transfer.wanted:
-            self._serve(clock, StepPoint.UPDATE)
-        if self._is_publisher and (clock >= self._publish_clock or worker.driver.now() >= self._publish_at):
-            self._publish_at, self._publish_clock = worker.driver.now() + PUBLISH_S, 2 * clock + 1
-            self.is_publishing = True
-            try:
-                self._transfer.upload(self._snapshot(clock, StepPoint.UPDATE, is_periodic=True))
-            finally:
-                self.is_publishing = False
+            self._serve(clock, point)
 
     def finish(self, timeout_s: float) -> None:
         """Publish the chief's whole model, and complete all uploads. Call it when training has ended."""
-        if self._is_publisher and any(name.startswith(MODEL_PREFIX) for name in self._states):
-            self._large = {name for name in self._large if not name.startswith(MODEL_PREFIX)}
-            snapshot = self._snapshot(self._worker.session.clock, StepPoint.BATCH, is_final=True)
-            self._transfer.upload(snapshot, is_final=True)
+        if self._is_publisher and (model := [name for name in self._states if name.startswith(MODEL_PREFIX)]):
+            state = self._capture_small(self._worker.session.clock, StepPoint.BATCH)
+            self._publish(state | self._capture(name for name in model if name not in state), is_final=True)
         self._transfer.drain(timeout_s)
 
     @property
@@ -77,35 +93,59 @@ class StateSharing:
         worker = self._worker
         return worker.rank // worker.config.parts == worker.chief // worker.config.parts
 
+    def _publish(self, state: PackedState, is_final: bool = False) -> None:
+        omitted = [name for name in self._states if name.startswith(MODEL_PREFIX) and name not in state]
+        self._transfer.upload(pack_states([state | {OMITTED: pack_entry(OMITTED, omitted)}]), is_final=is_final)
+
+    def _remember(self, clock: int, state: PackedState) -> None:
+        self._history.append((clock, state))
+        self._history_bytes += sum(map(len, state.values()))
+        while self._history_bytes > HISTORY_BYTES_MAX or len(self._history) > HISTORY_LENGTH_MAX:
+            self._history_bytes -= sum(map(len, self._history.popleft()[1].values()))
+
+    # ---- serving ----------------------------------------------------------------------------------------------------
+
     def _serve_while_blocked(self) -> None:
-        if self._transfer.wanted:
-            is_pushing = self.pushing_clock is not None
-            clock = self._worker.session.clock if self.pushing_clock is None else self.pushing_clock
-            self._serve(clock, StepPoint.UPDATE if is_pushing else StepPoint.BATCH)
+        if not self._transfer.wanted:
+            return
+        if self.pushing_clock is None:
+            self._serve(self._worker.session.clock, StepPoint.BATCH, is_approximate=True)
+        else:
+            self._serve(self.pushing_clock, StepPoint.UPDATE)
 
-    def _serve(self, clock: int, point: StepPoint) -> None:
-        """Answer the requests that this clock satisfies. In lockstep, a worker that is behind catches up unaided."""
-        transfer, is_lockstep = self._transfer, self._worker.session.is_lockstep
-        due = [request for request in transfer.wanted if request.clock <= clock or not is_lockstep]
+    def _serve(self, clock: int, point: StepPoint, is_approximate: bool = False) -> None:
+        """Answer joining workers with the state that is closest to their clocks."""
+        transfer = self._transfer
+        due = [request for request in transfer.wanted if not clock < request.clock <= clock + CATCH_UP_CLOCKS]
         transfer.wanted = [request for request in transfer.wanted if request not in due]
-        if due:
-            snapshot = self._snapshot(clock, point)
-            for request in due:
-                transfer.upload(snapshot, request.joiner)
+        for request in due:
+            closest, earlier = min(self._history, key=lambda item: abs(item[0] - request.clock), default=(clock, {}))
+            if abs(closest - request.clock) > abs(clock - request.clock):
+                earlier = {}
+            names = [name for name, entry in self._states.items() if entry.replicated and name not in earlier]
+            current = self._moment(clock, point, is_approximate) | self._capture(names)
+            transfer.upload(pack_states([earlier, current] if earlier else [current]), request.joiner)
 
-    def _snapshot(self, clock: int, point: StepPoint, is_periodic: bool = False, is_final: bool = False) -> bytes:
-        packed, omitted = {MOMENT: pack_entry(MOMENT, [clock, int(point), self._worker.rank])}, []
-        for name, entry in list(self._states.items()):
-            is_model = name.startswith(MODEL_PREFIX)
-            is_limited = is_periodic or (is_final and not is_model)
-            if entry.replicated and not (is_limited and (entry.is_costly or name in self._large)):
-                try:
-                    packed[name] = pack_entry(name, entry.get())
-                except ConfigError as error:  # only a joining worker is affected, and it reports what it lacks
-                    log.debug("worker %d: Cannot share state: %s", self._worker.rank, error)
-                if is_limited and len(packed.get(name, b"")) > PUBLISHED_BYTES_MAX:
-                    self._large.add(name)
-                    del packed[name]
-            if is_model and name not in packed:
-                omitted.append(name)
-        return pack_state(packed | {OMITTED: pack_entry(OMITTED, omitted)})
+    # ---- capturing --------------------------------------------------------------------------------------------------
+
+    def _moment(self, clock: int, point: StepPoint, is_approximate: bool = False) -> PackedState:
+        return {MOMENT: pack_entry(MOMENT, [int(clock), int(point), self._worker.rank, is_approximate])}
+
+    def _capture_small(self, clock: int, point: StepPoint) -> PackedState:
+        entries = [(name, entry) for name, entry in self._states.items() if entry.replicated]
+        self.is_routine = True
+        try:
+            state = self._capture(n for n, entry in entries if n not in self._large and entry.cost() <= SMALL_BYTES_MAX)
+        finally:
+            self.is_routine = False
+        self._large.update(name for name, packed in state.items() if len(packed) > SMALL_BYTES_MAX)
+        return self._moment(clock, point) | {name: packed for name, packed in state.items() if name not in self._large}
+
+    def _capture(self, names: Iterable[str]) -> PackedState:
+        state = {}
+        for name in names:
+            try:
+                state[name] = pack_entry(name, self._states[name].get())
+            except ConfigError as error:  # only a joining worker is affected, and it reports what it lacks
+                log.debug("worker %d: Cannot share state: %s", self._worker.rank, error)
+        return state

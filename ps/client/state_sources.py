@@ -7,7 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
-from ps.checkpoint.state_encoding import read_state, unpack_state
+from ps.checkpoint.state_encoding import read_state, unpack_states
 from ps.checkpoint.store import CheckpointStore
 from ps.checkpoint.whole_model import chief_file
 from ps.client.state_entry import SavedState, StateEntry, StepPoint
@@ -20,13 +20,13 @@ log = logging.getLogger("ps")
 MOMENT = "ps.moment"  # the entry that holds the clock, step point and rank of a saved state
 
 
-def parse_snapshot(data: bytes | bytearray) -> SavedState | None:
-    """Decode a snapshot that a worker has uploaded, or return None if it is empty."""
-    if not data:
-        return None
-    entries = unpack_state(bytes(data))
-    clock, point, rank = entries.pop(MOMENT)
-    return SavedState(entries, clock, StepPoint(point), f"worker {rank}")
+def parse_snapshot(data: bytes | bytearray) -> list[SavedState]:
+    """Decode the parts of a snapshot that a worker has uploaded. Each was captured at its own moment."""
+    parts = []
+    for entries in unpack_states(bytes(data)) if data else ():
+        clock, point, rank, is_approximate = entries.pop(MOMENT)
+        parts.append(SavedState(entries, clock, StepPoint(point), f"worker {rank}", is_approximate=is_approximate))
+    return parts
 
 
 class StateSources:
@@ -38,10 +38,10 @@ class StateSources:
 
     def __init__(self, worker: Worker, transfer: StateTransfer, resumed: dict[str, Any]) -> None:
         self._worker, self._transfer = worker, transfer
-        self._resumed = _from_file(resumed, worker.session.clock, "the checkpoint", True) if resumed else None
+        self._resumed = _from_file(resumed, worker.session.clock, "the checkpoint") if resumed else None
         self._download: SnapshotDownload | None = None
-        self._snapshot: SavedState | None = None
-        self._has_asked_peer = False
+        self._snapshot: list[SavedState] = []
+        self._has_asked_peer, self._requested_at = False, 0
 
     def find(self, name: str, entry: StateEntry) -> SavedState | None:
         """Return the best saved state that has an entry, or None if it is lost."""
@@ -51,27 +51,26 @@ class StateSources:
             return None
         if self._worker.joins_late and (self._download is None or (entry.replicated and not self._has_asked_peer)):
             self.download(entry.replicated)
-        candidates = [self._own_file]
-        if entry.replicated:
-            snapshot = self._snapshot
-            if snapshot is not None and name in snapshot.entries and snapshot.clock >= self._worker.session.clock:
-                return snapshot
-            candidates += [snapshot, self._chief_file]
+        shared = [part for part in self._snapshot if entry.replicated and name in part.entries]
+        if shared and shared[0].clock >= self._worker.session.clock:
+            return shared[0]
+        candidates = [self._own_file, *shared, self._chief_file if entry.replicated else None]
         found = [saved for saved in candidates if saved is not None and name in saved.entries]
         return max(found, key=lambda saved: saved.clock, default=None)
 
     def download(self, from_peer: bool) -> None:
         """Fetch the state of a live peer, or only the published snapshot."""
         self._download, self._has_asked_peer = self._transfer.download(from_peer), from_peer
-        self._snapshot = parse_snapshot(self._download.data)
+        self._snapshot, self._requested_at = parse_snapshot(self._download.data), self._worker.session.clock
 
-    @property
-    def is_peer_behind(self) -> bool:
-        """Whether the peer gave its state before it began this worker's current step, which it will have by now."""
-        snapshot, session = self._snapshot, self._worker.session
-        if snapshot is None or not (self._has_asked_peer and session.is_lockstep):
+    def can_improve(self, point: StepPoint) -> bool:
+        """Return whether a peer can by now give state that matches this point of this worker's clock more closely."""
+        if not (self._snapshot and self._has_asked_peer):
             return False
-        return (snapshot.clock, snapshot.point) < (session.clock, StepPoint.UPDATE)
+        first, clock = self._snapshot[0], self._worker.session.clock
+        if self._requested_at < clock:  # this worker has ticked to fall in step with the others
+            return True
+        return point is StepPoint.UPDATE and first.is_approximate and first.clock <= clock
 
     @cached_property
     def _own_file(self) -> SavedState | None:
@@ -93,12 +92,12 @@ class StateSources:
             name = manifest.workers.get(worker.rank) if is_own else chief_file(manifest, worker.stage)
             if name is None:
                 return None
-            return _from_file(read_state(store, name), manifest.clock, f"checkpoint {number}", is_own)
+            return _from_file(read_state(store, name), manifest.clock, f"checkpoint {number}")
         except (ConfigError, OSError) as error:
             log.warning("worker %d: Cannot read the state in checkpoint %d: %s", worker.rank, number, error)
             return None
 
 
-def _from_file(entries: dict[str, Any], default_clock: int, origin: str, is_own: bool) -> SavedState:
+def _from_file(entries: dict[str, Any], default_clock: int, origin: str) -> SavedState:
     clock, point, _ = entries.pop(MOMENT, (default_clock, StepPoint.UPDATE, 0))
-    return SavedState(entries, clock, StepPoint(point), origin, True, is_own)
+    return SavedState(entries, clock, StepPoint(point), origin, is_file=True)

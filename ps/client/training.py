@@ -10,6 +10,7 @@ import numpy as np
 from ps.checkpoint.health import HEALTH_STATE
 from ps.client.checkpoint_state import CheckpointStateMixin
 from ps.client.divergence import DivergenceGuard
+from ps.client.state_entry import StateEntry
 from ps.client.table_validation import check_names, check_tables
 from ps.client.validation import (
     CheckedGradient,
@@ -42,7 +43,9 @@ class TrainingMixin(CheckpointStateMixin):
         self._pending: PullFuture | None = None  # the pull in progress, if any
         self._lookups: dict[str, Lookup] = {}  # recently pulled rows of each table
         self._divergence = DivergenceGuard(worker)
-        self.register_state(HEALTH_STATE, self._divergence.state, self._divergence.load_state)
+        self._register_entry(
+            HEALTH_STATE, StateEntry(self._divergence.state, self._divergence.load_state, is_internal=True)
+        )
 
     def register(
         self,
@@ -97,7 +100,7 @@ class TrainingMixin(CheckpointStateMixin):
         worker.poll()
         worker.settle("register", seconds)
         registration = {name: tables[name] if name in tables else arrays[name] for name in values}
-        worker.registrar.register(registration, resolved, optimizer, seconds)
+        worker.register(registration, resolved, optimizer, seconds)
         outputs = worker.arrays.allocate_outputs(arrays, checked_out(worker.keyspace, out, list(arrays)))
         if worker.registrar.is_sole_writer:  # the servers hold exactly what this worker sent, so skip the pull
             for name, array in arrays.items():
@@ -215,6 +218,8 @@ class TrainingMixin(CheckpointStateMixin):
 
     def _screen(self, arrays: Mapping[str, CheckedGradient]) -> str:
         """Record an update as accepted or dropped. Return why it must be dropped, or an empty string."""
+        if self._is_padding:
+            return "the batch is padding"
         if names := report_nonfinite(self._worker, arrays):
             self._divergence.drop(arrays, cause := f"NaN or Inf in {names}")
             return cause

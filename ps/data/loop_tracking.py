@@ -41,6 +41,11 @@ class LoopRhythm:
         self._batch_clocks = 0  # clocks since the last one that fetched a batch
         self._was_exhausted = False
 
+    @property
+    def in_update(self) -> range:
+        """The numbers of the batches that the current clock trains on."""
+        return range(self._trained_before, self._trained + self.is_mid_batch)
+
     def count_trained(self, fetched: int, clock: int, is_exhausted: bool) -> int:
         """Return how many of the batches fetched so far are complete once the update in `clock` is."""
         if clock != self._clock and self._clock >= 0:
@@ -97,6 +102,7 @@ class StreamPass:
         self._origin, self._origin_clock = handled, client.clock
         self._jumps = [(0, first)]  # (count, index) wherever the index jumps
         self._skips: Spans = [(handled, first)] if first > handled else []
+        self._padding: dict[int, int] = {}  # count -> index, for the batches that hold only padding
         self._thread = threading.get_ident()  # that iterates
         rhythm.restart()
         data.started, data.on_update = first, self._on_update
@@ -116,8 +122,10 @@ class StreamPass:
         """Whether the script's updates contain any batch of this pass."""
         return self._trained > 0
 
-    def hand_out(self) -> None:
-        """Record that the script gets the batch at `index`."""
+    def hand_out(self, is_padding: bool = False) -> None:
+        """Record that the script gets the batch at `index`. Padding only keeps the workers' step counts equal."""
+        if is_padding:
+            self._padding[self._count] = self.index
         self._count, self.index = self._count + 1, self.index + 1
         self._data.started = self.index
         self.reach(StepPoint.BATCH)
@@ -148,6 +156,10 @@ class StreamPass:
             self._trained = rhythm.count_trained(fetched, clock, self.is_complete)
         data.advance(self._cursor_after(self._trained))
         data.is_mid_batch = rhythm.is_mid_batch
+        if self._padding and rhythm.in_update and all(count in self._padding for count in rhythm.in_update):
+            self._client._padding_clock = clock
+            for index in (self._padding[count] for count in rhythm.in_update):
+                data.skip(index, index + 1)
         if not rhythm.is_mid_batch:
             data.pace = Pace(clock + 1, data.cursor, rhythm.stride, rhythm.period)
             data.report_period(rhythm.period, clock + 1)

@@ -11,6 +11,7 @@ to each other, but not to the slices.
 from __future__ import annotations
 
 from ps.messages import data_progress, state_transfer  # noqa: F401 (registers their wire codes)
+from ps.messages.checkpoint_hold import CutTaken, Holding, HoldReleased, WorkerHeld
 from ps.messages.codec_ids import FACTORS, RAW, UNCHANGED
 from ps.messages.data_plane import (
     Gap,
@@ -80,6 +81,7 @@ from ps.messages.server_control import (
     CutMissed,
     FollowerStatus,
     LrChange,
+    OptimizerChange,
     PlaceSlices,
     PrimaryChanged,
     Promote,
@@ -133,6 +135,7 @@ __all__ = [
     "LeaseGranted", "LeaseDeferred", "SetLr", "LrSet", "LogMetrics", "Stop",
     "Blocked",
     "CaptureState", "StateCaptured", "CheckpointFileWritten",
+    "Holding", "WorkerHeld", "CutTaken", "HoldReleased", "OptimizerChange",
     "PlaceSlices", "SlicesPlaced", "Committed", "CommittedByAll", "WorkerLost", "LrChange",
     "WorkerIdle", "CommandAck", "CheckpointCut", "CutMissed", "PrimaryChanged",
     "Promote", "FollowerStatus", "AssignFollower", "SyncRequest", "ReplicationEntry", "ReplicationAck",

@@ -65,6 +65,18 @@ class LrChange:
     at_clock: ClockField
 
 
+@message(94)
+@frozen
+class OptimizerChange:
+    """Controller -> shard: a resumed script requests another optimizer than the saved one. The reply is `CommandAck`.
+
+    It precedes all pushes. If the new optimizer has other state arrays, they start at zero.
+    """
+
+    order: Number  # command number
+    optimizer: Text
+
+
 @message(62)
 @frozen
 class WorkerIdle:
@@ -168,7 +180,8 @@ class ReplicationAck:
 class CheckpointCut:
     """Controller -> shard: checkpoint each slice once every worker has reached its clock in `clock_W` on that slice.
 
-    The reply is `CheckpointFileWritten` or `CutMissed`.
+    Without a common clock, an entry of 0 marks a worker that is not part of the checkpoint. The reply is
+    `CheckpointFileWritten` or `CutMissed`.
     """
 
     cut: Number  # id of this checkpoint attempt

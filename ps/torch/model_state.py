@@ -41,7 +41,9 @@ class ModelState:
         self._is_group = self._is_compiled = self._has_reverted = False
         self._hook: torch.utils.hooks.RemovableHandle | None = None
         self._register(MODEL_BUFFERS, self._get_buffers, replicated=True)
-        self._register(MODEL_UNTRAINED, lambda: self._get_written(trained=False), replicated=True, is_costly=True)
+        self._register(
+            MODEL_UNTRAINED, lambda: self._get_written(trained=False), replicated=True, cost=self._untrained_bytes
+        )
         self._register(WRITES, lambda: self._get_written(trained=True), is_internal=True)
         client._setup_observers.append(self)
         client._watch_forward = lambda is_on: self._watch_forward() if is_on else self._stop_watching()
@@ -52,7 +54,7 @@ class ModelState:
         assert client is not None
         return client
 
-    def _register(self, name: str, get: Any, **options: bool) -> None:
+    def _register(self, name: str, get: Any, **options: Any) -> None:
         def load(entry: Mapping[str, Any]) -> None:
             if self.client.is_resuming:
                 self._saved[name] = entry
@@ -107,6 +109,10 @@ class ModelState:
         """Return the trained or the untrained parameters that differ from the values that the servers gave them."""
         names = torch_replica(self.client).mirrors
         return {n: m for n, m in self._mirrors.items() if (n in names) == trained and not is_unchanged(m)}
+
+    def _untrained_bytes(self) -> int:
+        trained = torch_replica(self.client).mirrors
+        return sum(mirror.parameter.nbytes for name, mirror in self._mirrors.items() if name not in trained)
 
     def _digest_buffers(self) -> dict[str, int]:
         return {name: digest(array) for name, array in self._get_buffers()["arrays"].items()}

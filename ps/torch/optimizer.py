@@ -141,6 +141,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             check_conflicts(features, prefix=f"table {next(iter(self._tables))!r}")
             assert client is not None  # only ranks of a process group have no client
             self._tables = name_registry(client).register_tables(client, self._tables)
+        # Quorum refuses a gradient unless its parameters were pulled in the same clock, by whichever optimizer.
+        by_version = client is not None and client._worker.session.by_version
+        self._refreshes_others = by_version and not (self._is_group or self._can_write)
         self._gradients = GradientCollector(self._trained, clip_norm, scaler)
         self._running_stats = RunningStatsGuard(model)
         self._factors: LinearFactors | None = None
@@ -209,6 +212,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._steps_locally and is_finite:
             self._step_locally(weight)
         self._end_clock(self._tick if self._steps_locally else lambda client: self._send(client, weight, is_finite))
+        if self._refreshes_others:
+            self._refresh_others()
         return loss
 
     def _begin_update(self) -> None:
@@ -218,13 +223,13 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._has_stepped = True
         if self.client is not None and self._saved_state is not None:
             with self.client.lock:
-                self.client._reach(StepPoint.UPDATE)
+                self.client._begin_update()
                 self._saved_state.on_step()
-                if self._steps_locally and self.client._sharing.is_active:
-                    self.client._sharing.on_update()
 
     def _step_locally(self, weight: float) -> None:
         """Run the wrapped optimizer and record the new values. Skip or undo a step with NaN or Inf."""
+        if not self._is_group and self.client is not None and self.client._is_padding:
+            return
         if names := self._gradients.nonfinite_names():
             if self.client is not None:
                 self.client.skip_step(f"NaN or Inf in {names}")
@@ -323,8 +328,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _idle_clock(self, _: float) -> None:
         """End a clock without a gradient, and refresh all wrapped models with the other workers' updates."""
-        assert self.client is not None
         self._end_clock(self._tick)
+        self._refresh_others()
+
+    def _refresh_others(self) -> None:
+        assert self.client is not None
         for other in name_registry(self.client).optimizers:
             if other is not self:
                 other._end_clock(other._pull)
@@ -458,6 +466,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         ]
         if any(-1 in group for group in groups):
             raise ConfigError("optimizer: Some of its parameters are not in the model. Pass the whole model.")
+        if self._steps_locally and self.client is not None:
+            name_registry(self.client).check_trainable(self.client, self.param_groups[len(self._group_tracker) :])
         assignment = NameAssignment(
             *self._worker.call_client(lambda client: name_registry(client).assign(client, parameters, groups))
         )

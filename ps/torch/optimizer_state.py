@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from typing import Any
 from weakref import ref
 
+import torch
+
 from ps.client.client import Client
 from ps.client.state_entry import SavedState, StateEntry, StepPoint
 from ps.torch.checkpoint_state import (
@@ -57,7 +59,10 @@ class OptimizerState:
                 if value is not None and (state := weak_self()) is not None:
                     state._load(kind, value)
 
-            entry = StateEntry(get, load, moves_behind, replicated=True, is_costly=kind == "optimizer")
+            def cost(kind: str = kind) -> int:
+                return 0 if kind != "optimizer" or (state := weak_self()) is None else state._moment_bytes()
+
+            entry = StateEntry(get, load, moves_behind, replicated=True, cost=cost)
             client._register_entry(f"ps.torch.{kind}{suffix}", entry)
         client._setup_observers.append(self)
 
@@ -102,11 +107,15 @@ class OptimizerState:
             return optimizer_state(self.optimizer, self._name_of)
         if kind == "groups":
             return group_options(self.optimizer)
-        if not self._client._sharing.is_publishing:
+        if not self._client._sharing.is_routine:
             self._search()
         self.on_step()
         schedulers = [tracked.state() for tracked in self._schedulers]
         return {"names": self._group_names(), "configured": self._configured.copy(), "schedulers": schedulers}
+
+    def _moment_bytes(self) -> int:
+        moments = () if self.optimizer is None else self.optimizer.state.values()
+        return sum(value.nbytes for state in moments for value in state.values() if isinstance(value, torch.Tensor))
 
     def _group_names(self) -> list[str]:
         """Identify each group by its first parameter."""
@@ -201,7 +210,7 @@ class OptimizerState:
         if "schedule" not in self._saved:
             return
         schedule, saved = self._saved["schedule"]
-        is_exact = saved.clock == self._client.clock and (saved.is_file or saved.point is StepPoint.UPDATE)
+        is_exact = saved.clock == self._client.clock and not saved.is_approximate
         for tracked, state in self._match_schedulers(schedule):
             changes = tracked.changes(state) if saved.is_file else []
             for change in changes:

@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary, WeakSet
 import torch
 
 from ps.client.client import Client
+from ps.errors import ConfigError
 from ps.keyspace import Options
 from ps.optim import optimizer
 from ps.torch.embedding import Embedding
@@ -58,6 +59,18 @@ class NameRegistry:
         for group in trained:
             self._owner_counts |= {name: times + 1 for name, times in group.items()}
         return NameAssignment(names, new, trained)
+
+    def check_trainable(self, client: Client, groups: Iterable[Mapping[str, Any]]) -> None:
+        """Raise ConfigError if new groups would unfreeze a registered parameter, which local steps do not support."""
+        for parameter in (parameter for group in groups for parameter in group["params"]):
+            name = self._name_by_id.get(id(parameter))
+            if name is None or name in self._owner_counts or client.config.options_of(name, Options()).frozen:
+                continue
+            raise ConfigError(
+                f"Parameter {name!r} was in no optimizer when its model was wrapped, so it cannot be trained under "
+                f"{client.config.consistency}. Give it to the optimizer from the start, with requires_grad=False "
+                "until it should train."
+            )
 
     def register_tables(self, client: Client, modules: Mapping[str, Embedding]) -> dict[str, Embedding]:
         """Register a model's new embedding tables, and return all its embedding modules by run-wide name."""

@@ -36,7 +36,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         shuffle: Reshuffle the examples in every epoch.
         seed: The shuffling seed, which must be the same on all workers.
         drop_last: Drop an epoch's last step if it has fewer examples than there are workers. By default, the workers
-            without an example repeat one.
+            without an example get a repeated one, whose gradient is ignored.
         client: The client from `ps.connect()`.
         name: A unique name for the dataset. By default, samplers are numbered in the order of their creation.
 
@@ -141,7 +141,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                     current.reach(StepPoint.EPOCH_END if current.is_trained else StepPoint.BATCH)
                     client.epoch_done(epoch)
                     return
-                current.hand_out()
+                current.hand_out(is_padding=not upcoming_batch.spans)
             yield upcoming_batch
 
     def _next_epoch(self) -> int:

@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from typing import TypeAlias
 
 from ps.checkpoint.background_writer import CheckpointWriter
+from ps.compression.override_frames import OptimizerOverride
+from ps.keyspace import Options, Parameter
 from ps.messages import Done
 from ps.metrics import Metrics
-from ps.tables.rows import Lookup
+from ps.tables.rows import Lookup, Table
 from ps.transport.outbox import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
@@ -20,12 +22,14 @@ from ps.worker.io.join import enroll
 from ps.worker.io.pipeline_p2p import Mailboxes
 from ps.worker.ops.checkpoint import WorkerCheckpointer
 from ps.worker.ops.dataset_stream import Datasets
+from ps.worker.ops.local_replica import ReplicaRestorer
 from ps.worker.ops.loop_checks import LoopChecker
 from ps.worker.ops.overlapped_sync import OverlappedSync
 from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push import PushedGradients, Pusher
 from ps.worker.ops.registration import Registrar
+from ps.worker.ops.resumed_job import ResumedJob, describe_names
 from ps.worker.ops.step_timer import StepTimer
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
@@ -60,11 +64,46 @@ class Worker(EventLoop):
         )
         self.datasets = Datasets(self)
         self.overrides = OverrideQueue(self)
-        self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker)
+        self.pusher = Pusher(self, self.overrides, self.schemes, self.loop_checker, self.checkpointer)
+        self.resumed_job = ResumedJob(self) if folder is not None and self.config.resume.isdecimal() else None
+        self._restores_from: ResumedJob | None = None  # set from a registration until the pull that completes it
+        self._trainable: dict[str, bool] = {}  # parameters that were frozen or unfrozen when the job resumed
+        if self.resumed_job is not None:
+            self.session.first_clock = self.resumed_job.first_clock
         self._overlapped_sync = OverlappedSync(self) if self.session.cadence.overlap else None
         self.perform(self.session.join(self.driver.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
         self.start_clock = int(self.session.clock)
+
+    # ---- registration -----------------------------------------------------------------------------------------------
+
+    def register(
+        self, values: Mapping[str, Array | Table], options: Mapping[str, Options], optimizer: str, timeout_s: float
+    ) -> None:
+        """Register parameters. After a resume, the optimizer and what is frozen may differ from the checkpoint."""
+        job, is_first = self.resumed_job, not self.registrar.count
+        self.registrar.register(
+            values, options if job is None else job.with_saved_layout(options), optimizer, timeout_s
+        )
+        if job is None:
+            return
+        if job.starts_job and not (self.has_ticked or self.registrar.is_sole_writer):
+            self._restores_from = job
+        if is_first:
+            job.announce("the script's server optimizer", job.manifest.optimizer, optimizer)
+        parameters = [p for p in map(self.keyspace.parameter, values) if p.master.startswith("float")]
+        changed = {p.name: p.options.frozen for p in parameters if p.options.frozen != options[p.name].frozen}
+        self._trainable |= changed
+        if unfrozen := [name for name, is_trained in changed.items() if is_trained]:
+            spec = self.config.optimizer or self.session.model.OPTIMIZER  # servers train frozen slices by override
+            self.overrides.set_optimizer(unfrozen, OptimizerOverride(spec, self.optimizer.lr, 0))
+            job.announce(describe_names(unfrozen), "frozen", "trained")
+        if frozen := [name for name, is_trained in changed.items() if not is_trained]:
+            job.announce(describe_names(frozen), "trained", "frozen")
+
+    def is_trainable(self, parameter: Parameter) -> bool:
+        """Return whether this run's script registered a parameter as trainable."""
+        return self._trainable.get(parameter.name, parameter.trainable)
 
     # ---- push, pull, tick -------------------------------------------------------------------------------------------
 
@@ -95,6 +134,10 @@ class Worker(EventLoop):
         pusher.flush_bundles()
         entry, chunks = session.push(ids, weight, self.driver.now(), prepared.frame_sizes)
         self._end_clock()
+        if session.by_version and self.checkpointer.is_due:  # the hold must come between the push and the pull
+            self.payloads.send(entry, chunks, prepared.get_gradient)
+            self.checkpointer.capture()
+            return self.pull_later(names, outputs, timeout_s, lookups)
         pull = self._begin_pull(names, outputs, timeout_s, lookups)  # no poll: the push has no frames yet
         try:
             self.payloads.send(entry, chunks, prepared.get_gradient)
@@ -108,12 +151,34 @@ class Worker(EventLoop):
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> None:
         """Fill `outputs` from the servers, or from the cache where the consistency model allows it."""
-        self.pull_later(names, outputs, timeout_s, lookups).now()
+        if (job := self._restores_from) is not None:
+            self._restores_from = None
+            self._pull_resumed(job, names, outputs, timeout_s)
+        else:
+            self.pull_later(names, outputs, timeout_s, lookups).now()
+
+    def _pull_resumed(self, job: ResumedJob, names: list[str], outputs: dict[str, Array], timeout_s: float) -> None:
+        """Pull newly registered parameters, as this worker held them at the checkpoint."""
+        session = self.session
+        # The workers' saved clocks may be further apart than the bound, and the slowest may be at a start-up barrier.
+        session.skips_gate = not session.is_synchronous
+        try:
+            if session.cadence.carries == "delta" and job.model.cadence.carries == "delta":
+                restorer = ReplicaRestorer(self, job)
+                restorer.restore(self.keyspace.slice_ids(names), timeout_s)
+                if self._overlapped_sync is not None and restorer.has_same_cadence:
+                    self._overlapped_sync.cancel()
+                    self._overlapped_sync.begin(timeout_s)
+            self.pull_later(names, outputs, timeout_s).now()
+        finally:
+            session.skips_gate = False
 
     def pull_later(
         self, names: list[str], outputs: dict[str, Array], timeout_s: float, lookups: Lookups = NO_LOOKUPS
     ) -> PullFuture:
         """Start a pull. The caller must wait for the returned future or cancel it."""
+        if self.session.by_version:
+            self.checkpointer.before_quorum_pull()
         self.poll()
         pull = self._begin_pull(names, outputs, timeout_s, lookups)
         self.outbox.flush()
@@ -149,6 +214,8 @@ class Worker(EventLoop):
     def tick(self, timeout_s: float) -> None:
         """Finish the current clock, and send the accumulated updates if it ends a round."""
         self.poll()
+        if self.checkpointer.hold is not None and self.session.is_tick_reported:
+            self.checkpointer.await_release()
         ends_round = self.session.is_push_due
         if ends_round:
             self.session.skip_to_exchange()

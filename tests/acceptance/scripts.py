@@ -294,7 +294,18 @@ def gan(client, batch):
     return model
 
 
-@script()
+@script(models=LOCAL_STEPS)
+def unfreeze_later(client, batch):
+    model = Net(client.seed)
+    model.body.requires_grad_(False)
+    optimizer = DistributedOptimizer(Adam(model.parameters(), 0.02), model, client)
+    for ids in batches(client, batch):
+        model.body.requires_grad_(client.clock >= SECOND_PHASE_CLOCK)
+        step(optimizer, model(ids))
+    return model
+
+
+@script(models=SERVER_SIDE)
 def add_param_group(client, batch):
     model, unfrozen = Net(client.seed), False
     model.body.requires_grad_(False)

@@ -14,7 +14,7 @@ from ps.launch.job.exit_status import JobOutcome
 from ps.launch.job.sink_fanout import SinkFanout
 from ps.launch.job.stop_rule_history import StopRuleHistory
 from ps.launch.job.system_metrics import SystemMetrics, count_skipped_steps, find_nonfinite
-from ps.launch.job.terminal import RunView
+from ps.launch.job.terminal import RunView, describe_data
 from ps.launch.stop_rules import (
     EPOCH_METRIC,
     EarlyStopping,
@@ -137,6 +137,8 @@ class JobMonitor:
         if self.history is not None:
             self.history.flush(self.status["checkpoint"])
         self._warn_unlogged_metrics()
+        for line in describe_data(self.status):
+            self.view.note(line)
         if skipped := count_skipped_steps(self.status):
             outcome["skipped_steps"] = sum(skipped.values())
             counts = ", ".join(f"{count:,} on worker {rank}" for rank, count in skipped.items())

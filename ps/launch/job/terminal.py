@@ -148,6 +148,16 @@ def format_progress(status: Mapping[str, Any], seconds: float, share: float | No
     return ", ".join(fields)
 
 
+def describe_data(status: Mapping[str, Any]) -> list[str]:
+    """Return the summary of each dataset's examples over the whole job, and any warnings about them."""
+    lines = [
+        f"Dataset {data['name']!r}: {data['trained']:,} examples trained, {data['skipped']:,} skipped, "
+        f"{data['repeated']:,} repeated" + (f", {data['remaining']:,} remaining." if data["remaining"] else ".")
+        for data in status.get("data", ())
+    ]
+    return lines + status.get("data_warnings", [])
+
+
 def format_metrics(values: Mapping[str, float]) -> list[str]:
     """Format the first few metrics as `name=value`, followed by a count of any omitted ones."""
     texts = [f"{name}={value:.4g}" for name, value in islice(values.items(), METRICS_SHOWN)]

@@ -18,11 +18,13 @@ from ps.messages import (
     Committed,
     CommittedByAll,
     Gap,
+    HoldReleased,
     InitDone,
     Join,
     Leave,
     LeaveDone,
     LrChange,
+    OptimizerChange,
     PlaceSlices,
     Pull,
     Push,
@@ -32,6 +34,7 @@ from ps.messages import (
     Rejected,
     Tick,
     TickAck,
+    WorkerHeld,
     WorkerIdle,
     WorkerLost,
 )
@@ -105,8 +108,11 @@ class Shard:
             WorkerLost: self._on_worker_lost,
             PlaceSlices: self._place,
             CheckpointCut: self.checkpoint.begin,
+            WorkerHeld: self.checkpoint.on_worker_held,
+            HoldReleased: self.checkpoint.on_released,
             CommittedByAll: self._committed_by_all,
             LrChange: self._set_lr,
+            OptimizerChange: self._set_optimizer,
             WorkerIdle: self._on_worker_idle,
         }
 
@@ -287,6 +293,14 @@ class Shard:
         self.context.record(LrChanged(change.lr, change.at_clock))
         self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, change.order)))
 
+    def _set_optimizer(self, change: OptimizerChange) -> None:
+        previous_lr = self.optimizer.lr
+        self.slices.adopt_optimizer(change.optimizer)
+        if (ratio := self.optimizer.lr / previous_lr) != 1:  # otherwise an earlier `set_lr` would hide the change
+            for saved in self.ledger.rates.copy():
+                self.context.record(LrChanged(saved.lr * ratio, saved.at_clock))
+        self.context.actions.append(ShardSend(CONTROLLER, CommandAck(self.shard, change.order)))
+
     def _on_worker_idle(self, notice: WorkerIdle) -> None:
         self.membership.ensure_rank(notice.worker)
         self.committer.set_blocked(notice.worker, notice.is_idle)
@@ -449,7 +463,7 @@ class Shard:
 
         The order matters: a commit may complete immediately and overwrite a version that a reply needs.
         """
-        if self.checkpoint.cut is not None:
+        if self.checkpoint.cut is not None or self.checkpoint.held:
             self.checkpoint.poll()
         if not more:
             if self.pulls.parked:
