@@ -23,6 +23,7 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 RESIDUALS = "ps.compression"
+BANDWIDTH = "ps.bandwidth"  # it decides between factored and dense gradients, which round differently
 EXACT_SLICES = "ps.exact_slices"  # slices that bypassed pull compression after a barrier at the checkpoint's clock
 
 
@@ -46,6 +47,8 @@ class CheckpointStateMixin(ClientBase):
         self._resumed = worker.checkpointer.load_state()  # this rank's entries, if the whole job resumes
         self.data_place = DataPosition(*self._resumed.pop(DATA_POSITION_KEY, ()))
         worker.session.exact_slices = frozenset(self._resumed.pop(EXACT_SLICES, ()))
+        bandwidth, *cluster_size = self._resumed.pop(BANDWIDTH, (0.0,))
+        worker.saved_bandwidth = bandwidth if cluster_size == [worker.config.workers, worker.config.servers] else 0.0
         self._trains_after_barriers = False  # some step has started from a barrier's exact values
         transfer = StateTransfer(worker)
         self._sharing = StateSharing(worker, transfer, self._states)
@@ -255,6 +258,8 @@ class CheckpointStateMixin(ClientBase):
             and not (is_final and worker.stopped is not None)
         ):
             state[EXACT_SLICES] = sorted(worker.session.pulled_exact)
+        if worker.bandwidth:
+            state[BANDWIDTH] = [worker.bandwidth, worker.config.workers, worker.config.servers]
         state[MOMENT] = [int(worker.session.clock), int(self._captured_at), self.rank]
         worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
 

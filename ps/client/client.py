@@ -93,11 +93,11 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
             worker.barriers_to_skip -= 1
             return
         number, worker.blocker = worker.barriers + 1, None
-        if self._iterates_epochs:
+        if self._epoch is not None:
             self._report_datasets()
 
         def send_request() -> None:
-            is_training = worker.has_ticked or self._iterates_epochs
+            is_training = worker.has_ticked or self._epoch is not None
             self._post(Barrier(WorkerId(self.rank), worker.incarnation, number, is_training))
 
         send_request()

@@ -22,7 +22,7 @@ class DatasetsMixin(TrainingMixin):
         self.idle_clock: Callable[[float], None] = self._idle_clock  # takes a timeout; framework wrappers override it
         self._default_names: dict[tuple[str, Any], str] = {}
         self._skips_barriers = False  # the script is passing through epochs that the other workers have finished
-        self._iterates_epochs = False  # the script uses a sampler, so barriers may separate its epochs
+        self._epoch: int | None = None  # of a sampler's latest iteration, if the script uses one
 
     def _dataset_name(self, kind: str, identity: Any) -> str:
         """Return the name of an unnamed dataset: `kind` for the script's first, then `kind2` and so on."""
@@ -52,15 +52,15 @@ class DatasetsMixin(TrainingMixin):
         with self.lock:
             return self._worker.datasets[name].query_epoch() if self._worker.start_clock else 0
 
-    def _begin_epoch(self, has_barriers: bool) -> None:
+    def _begin_epoch(self, epoch: int, has_barriers: bool) -> None:
         """Handle a sampler's new iteration. If no update preceded it, everything so far was setup code."""
         with self.lock:
-            self._iterates_epochs, self._worker.barriers_to_skip = True, 0
+            self._epoch, self._worker.barriers_to_skip = epoch, 0
             self._skips_barriers = self._in_setup and not has_barriers
+            if self._restorer is not None and self._last_setup_point is not StepPoint.EPOCH_END:
+                self._restorer.rewind()  # the script has only glanced at a batch
             if self._in_setup:
                 self._last_setup_point = None
-            if self._restorer is not None:
-                self._restorer.rewind()
 
     def _reach_from_loop(self, point: StepPoint) -> None:
         """Restore or capture state when a loop asks for a batch, unless a prefetching thread is asking."""

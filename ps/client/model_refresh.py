@@ -39,7 +39,7 @@ class RefreshMixin(TrainingMixin):
         Unsent local steps are kept.
         """
         worker, session = self._worker, self._worker.session
-        if not worker.has_ticked:
+        if not worker.has_ticked and not (worker.datasets and self._last_setup_point is not None):
             # A resumed script repeats its start-up barriers, which must not change the values that it continues from.
             session.invalidate_cache(worker.arrays.accumulators, session.exact_slices)
             return
@@ -68,7 +68,7 @@ class RefreshMixin(TrainingMixin):
         timeout leaves the replicas unchanged.
         """
         worker = self._worker
-        if worker.is_leaving or not (worker.has_ticked and self._replicas):
+        if worker.is_leaving or not (worker.session.clock and self._replicas):
             return
         has_local_steps = was_mid_round or worker.session.keeps_own_replica
         lagging = set(range(len(worker.keyspace.slices))) if has_local_steps else self._lagging_slices()

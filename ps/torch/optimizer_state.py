@@ -25,7 +25,7 @@ from ps.torch.checkpoint_state import (
     optimizer_state,
 )
 from ps.torch.optimizer_map import group_lr
-from ps.torch.scheduler_tracking import GROUP_SETTINGS, TrackedScheduler, find_schedulers
+from ps.torch.scheduler_tracking import GROUP_SETTINGS, Rhythm, TrackedScheduler, extrapolate, find_schedulers
 
 log = logging.getLogger("ps")
 
@@ -111,7 +111,8 @@ class OptimizerState:
             self._search()
         self.on_step()
         schedulers = [tracked.state() for tracked in self._schedulers]
-        return {"names": self._group_names(), "configured": self._configured.copy(), "schedulers": schedulers}
+        groups = {"names": self._group_names(), "configured": self._configured.copy()}
+        return groups | {"schedulers": schedulers, "epoch": self._client._epoch}
 
     def _moment_bytes(self) -> int:
         moments = () if self.optimizer is None else self.optimizer.state.values()
@@ -138,7 +139,7 @@ class OptimizerState:
         else:
             self._search()
             for tracked, state in self._match_schedulers(value):
-                tracked.restore(state, None, is_changed=False)
+                tracked.restore(state, Rhythm(*state["rhythm"]), is_changed=False)
 
     def _restore_moments(self) -> None:
         if "optimizer" in self._saved:
@@ -215,7 +216,8 @@ class OptimizerState:
             changes = tracked.changes(state) if saved.is_file else []
             for change in changes:
                 self._report(f"The schedule changes: {change}.")
-            tracked.restore(state, None if is_exact else self._client.clock, bool(changes))
+            clock, epochs = None if is_exact else self._client.clock, (schedule["epoch"], self._client._epoch)
+            tracked.restore(state, extrapolate(Rhythm(*state["rhythm"]), clock, epochs), bool(changes))
 
     def _check_rates(self) -> None:
         """Warn if this process's learning rates start over, and keep a late worker from imposing them on the run."""

@@ -127,7 +127,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         if epoch < upcoming and not self._has_set_epoch and client._restorer is not None:
             yield from self._peek_batches(data, upcoming)
             return
-        client._begin_epoch(has_barriers=epoch >= upcoming or self._is_barrier_due(data, epoch))
+        client._begin_epoch(epoch, has_barriers=epoch >= upcoming or self._is_barrier_due(data, epoch))
         previous = None if self._last is None else self._last[1]
         handled = data.cursor if previous is None or not previous.is_complete else previous.index
         current = StreamPass(client, data, self._rhythm, handled, max(data.stream.first_index(epoch), handled), fetched)

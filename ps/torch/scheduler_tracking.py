@@ -6,7 +6,7 @@ import gc
 import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -40,6 +40,28 @@ def find_schedulers(optimizers: Iterable[torch.optim.Optimizer]) -> list[Any]:
     return sorted(outermost.values(), key=lambda scheduler: type(scheduler).__name__)
 
 
+class Rhythm(NamedTuple):
+    """A scheduler has taken `steps` steps, the last one before `clock`, and steps every `period` clocks (0: unknown)."""
+
+    steps: int
+    clock: int
+    period: int
+
+
+def extrapolate(rhythm: Rhythm, clock: int | None, epochs: tuple[int | None, int | None]) -> Rhythm:
+    """Return a saved scheduler's progress at another point of the job.
+
+    Args:
+        clock: The clock to continue at, or None if it is the one at which the state was saved.
+        epochs: The sampler's epoch when the state was saved and now, or None without a sampler.
+    """
+    (steps, stepped_at, period), (saved_epoch, epoch) = rhythm, epochs
+    if saved_epoch is not None and epoch is not None and period != 1 and steps - saved_epoch in (0, 1):
+        return Rhythm(steps + epoch - saved_epoch, stepped_at, period)  # it steps once per epoch
+    periods = 0 if clock is None or not period else (clock - stepped_at) // period
+    return Rhythm(steps + periods, stepped_at + periods * period, period)
+
+
 class TrackedScheduler:
     """A scheduler, its state when the script created it, and the clocks at which it steps.
 
@@ -50,7 +72,7 @@ class TrackedScheduler:
     def __init__(self, scheduler: Any, options: list[Plain], clock: int) -> None:
         self.scheduler, self.kind = scheduler, type(scheduler).__name__
         self.initial = {"state": self._state(), "options": options}
-        self._steps, self._stepped_at, self._period = self.steps, clock, 0  # the period is 0 while it is unknown
+        self._rhythm = Rhythm(self.steps, clock, 0)
         self.is_restored = False
 
     @property
@@ -70,38 +92,33 @@ class TrackedScheduler:
 
     def observe(self, clock: int) -> bool:
         """Note the scheduler's progress at `clock`. Return whether its rhythm has changed."""
-        if (steps := self.steps) == self._steps:
-            return False
-        before, self._period = self._period, (clock - self._stepped_at) // max(steps - self._steps, 1)
-        self._steps, self._stepped_at = steps, clock
-        return self._period != before
+        before, steps = self._rhythm, self.steps
+        if steps != before.steps:
+            self._rhythm = Rhythm(steps, clock, (clock - before.clock) // max(steps - before.steps, 1))
+        return self._rhythm.period != before.period
 
     def state(self) -> dict[str, Any]:
         """Return everything that `restore` needs, as plain data."""
-        rhythm = [self._steps, self._stepped_at, self._period]
-        return {"kind": self.kind, "state": self._state(), "initial": self.initial, "rhythm": rhythm}
+        return {"kind": self.kind, "state": self._state(), "initial": self.initial, "rhythm": list(self._rhythm)}
 
     def changes(self, saved: Mapping[str, Any]) -> list[str]:
         """Describe the settings that the script has changed since `saved` was captured."""
         old, new = _settings(saved["initial"]), _settings(self.initial)
         return [f"{self.kind} {key}: {old[key]} -> {new[key]}" for key in new if old.get(key, new[key]) != new[key]]
 
-    def restore(self, saved: Mapping[str, Any], clock: int | None, is_changed: bool) -> None:
+    def restore(self, saved: Mapping[str, Any], rhythm: Rhythm, is_changed: bool) -> None:
         """Continue from a saved state. The optimizer's groups must hold the options that were saved with it.
 
         Args:
-            clock: The clock to continue at, or None for the one at which the state was saved.
+            rhythm: The progress to continue with.
             is_changed: Follow the script's settings instead of the saved ones.
         """
-        steps, stepped_at, period = self._steps, self._stepped_at, self._period = saved["rhythm"]
-        if clock is not None and period:
-            self._steps += (clock - stepped_at) // period
-            self._stepped_at += (self._steps - steps) * period
+        self._rhythm = rhythm
         self.initial, self.is_restored = self.initial if is_changed else saved["initial"], True
         if not self.can_replay:
             settings = {key: value for key, value in self.initial["state"].items() if key not in PROGRESS_KEYS}
             self._load(saved["state"] | (settings if is_changed else {}))
-        elif is_changed or self._steps < steps:
+        elif is_changed or rhythm.steps < saved["rhythm"][0]:
             for group, options in zip(self.scheduler.optimizer.param_groups, self.initial["options"], strict=False):
                 group.update(from_plain(options))
             self._load(self.initial["state"])
@@ -116,7 +133,7 @@ class TrackedScheduler:
     def _replay(self) -> None:
         with warnings.catch_warnings(), suppress(ValueError):  # OneCycleLR refuses to step past its end
             warnings.simplefilter("ignore")  # about stepping before the optimizer
-            for _ in range(self._steps - self.steps):
+            for _ in range(self._rhythm.steps - self.steps):
                 self.scheduler.step()
 
 

@@ -90,6 +90,7 @@ class DataProgress:
         self.records: dict[str, DatasetRecord] = {}
         self.warnings: list[str] = []  # for the run's summary
         self._keys = count(1)
+        self._open_rounds: dict[int, int] = {}  # by lost rank: its last clocks that reached only some fragments
         self._last_cursors: dict[int, dict[int, LastCursors]] = {}  # by lost rank, then shard, until all have reported
 
     # Worker messages
@@ -157,15 +158,12 @@ class DataProgress:
         for record in self.records.values():
             if rank in record.opened:
                 self._last_cursors[rank] = {}
-                if self._cadence.fragments > 1 and not has_left:
-                    self.warnings.append(
-                        f"Worker {rank} was lost between two exchanges of Streaming DiLoCo, so up to "
-                        f"{self._cadence.push_every} of its steps have reached only some of the fragments."
-                    )
+                self._open_rounds[rank] = 0 if has_left else self._cadence.push_every - self._cadence.stretch
             if record.shards is not None and is_replaced and rank in record.opened:
                 record.suspended.add(rank)
-            if has_left and self._cadence.stretch > 1 and self._stages == 1 and rank in record.suspended:
-                record.joiners[rank] = 0  # its clock has moved on without its stream
+            is_out_of_step = self._cadence.stretch > 1 if has_left else self._cadence.fragments > 1
+            if is_out_of_step and self._stages == 1 and rank in record.suspended:
+                record.joiners[rank] = 0  # its clock is ahead of its cursor
             if not is_replaced:
                 record.suspended.discard(rank)
                 record.joiners.pop(rank, None)
@@ -186,6 +184,7 @@ class DataProgress:
         for record in self.records.values():
             if rank in record.suspended:
                 record.suspended.discard(rank)
+                record.joiners.pop(rank, None)
                 record.opened.add(rank)
                 if record.revoked is not None:
                     self._revoke(record, rank)
@@ -204,8 +203,16 @@ class DataProgress:
         notes = [note for report in reports.values() for note in report.notes]
         finished = min(report.finished for report in reports.values())
         touched = max(report.touched for report in reports.values())
+        open_clocks, member = self._open_rounds.pop(rank), self._context.members[rank]
+        complete = note_at(notes, finished - open_clocks)
+        # Steps that reached only some fragments are repeated, except by a pipeline stage or from before a resume.
+        if open_clocks and (self._stages > 1 or (not complete and finished > open_clocks)):
+            self.warnings.append(
+                f"Worker {rank} was lost at clock {member.clock}, so up to {open_clocks} of its steps have reached "
+                "only some of the fragments."
+            )
         for record in self.records.values():
-            self._record_loss(record, rank, note_at(notes, finished), note_at(notes, touched))
+            self._record_loss(record, rank, complete, note_at(notes, touched))
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
@@ -219,7 +226,8 @@ class DataProgress:
                 record.repeated += max(touched.get(key, 0) - finished.get(key, 0), 0)
         elif (share := record.shards.shares.get(rank // self._stages)) is not None:
             self._set_cursor(record, rank, finished.get(share.key, 0))
-            if rank not in record.suspended and rank % self._stages == 0:  # a replacement skips the partial pushes
+            continues = rank in record.suspended and rank not in record.joiners  # and so skips its partial pushes
+            if not continues and rank % self._stages == 0:
                 record.repeated += share.stream.count(share.cursor, touched.get(share.key, 0))["trained"]
 
     def _forget(self, record: DatasetRecord, rank: int) -> None:
@@ -313,7 +321,9 @@ class DataProgress:
             return
         data_rank = rank // self._stages
         self._add_shares(shards, {data_rank: 0})
-        if rank in record.suspended:
+        if rank in record.joiners:
+            record.suspended.discard(rank)
+        elif rank in record.suspended:
             record.suspended.discard(rank)
             cursors = dict(zip(message.cursor_key_P, message.cursor_P, strict=True))
             self._set_cursor(record, rank, cursors.get(shards.shares[data_rank].key, 0))

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from ps.messages import Pull, Tick
 
-CURSOR_TICKS_KEPT = 8  # more than the clocks by which two shards can differ on a worker's progress
+CURSOR_TICKS_KEPT = 128  # covers the lag between shards, and one round of Streaming DiLoCo's fragments
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class ShardWorkerState:
         """Remember a tick's data cursors."""
         self.cursors[tick.clock + 1] = tick.cursors
         if len(self.cursors) > CURSOR_TICKS_KEPT:
-            del self.cursors[min(self.cursors)]
+            del self.cursors[next(iter(self.cursors))]
 
     @property
     def cursor_notes(self) -> list[tuple[int, int, int]]:

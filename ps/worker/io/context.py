@@ -55,6 +55,7 @@ class WorkerContext:
         self.has_ticked = False
         self.waited_s = 0.0  # total time spent blocked
         self.bandwidth = 0.0  # bandwidth to a server in bytes per second, or 0 if not measured
+        self.saved_bandwidth = 0.0  # the measurement to reuse after a resume, if any
         self.initial: dict[int, Buffer] = {}  # initial values in flight, by slice
         self.push_handles: dict[int, ref[PushHandle]] = {}  # by push id, while a future references the handle
         self.has_overrides = False  # overrides are queued and must be sent before the next push

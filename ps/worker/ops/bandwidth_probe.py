@@ -25,7 +25,7 @@ SHARED_MEMORY_BANDWIDTH = 1e10  # bytes per second assumed for shared memory, ab
 def ensure_bandwidth(worker: EventLoop, schemes: SchemeSelector, timeout_s: float) -> None:
     """Measure the bandwidth once per worker, and pass it to the factor cost model. Raise DeadlineError on timeout."""
     if not worker.bandwidth:
-        worker.bandwidth = measure_bandwidth(worker, timeout_s)
+        worker.bandwidth = worker.saved_bandwidth or measure_bandwidth(worker, timeout_s)
         schemes.machine = replace(schemes.machine, link_bytes_per_s=worker.bandwidth)
 
 
