@@ -15,7 +15,7 @@ from statistics import mean, median
 from netlab_sweep import measure_profiles, parse_args, run  # type: ignore[import-not-found]  # sibling module
 
 from ps.experiments.results import Results
-from ps.experiments.tables import Row, Table, markdown
+from ps.experiments.tables import ReportTable, Row, markdown
 from ps.predict.measure import WARM_UP
 from ps.predict.profile import Measured
 from ps.predict.simulate import predict_experiment
@@ -60,7 +60,7 @@ def main() -> None:
     profiles = measure_profiles(args, COMPRESSIONS).values()
     rows = [row for hosts in args.hosts for rate in args.rates for row in compare(args, hosts, rate, profiles)]
     head = ("hosts", "Mbit/s", "arm", "median ms", "mean ms", "predicted ms", "error vs. median", "error vs. mean")
-    print(markdown(Table("Predicted", head, tuple(rows))))
+    print(markdown(ReportTable("Predicted", head, tuple(rows))))
 
 
 if __name__ == "__main__":

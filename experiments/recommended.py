@@ -17,7 +17,7 @@ from ps.cluster.colocated import COLOCATED
 from ps.experiments.config_file import Link
 from ps.experiments.results import Results
 from ps.experiments.run_metrics import steps_per_s
-from ps.experiments.tables import Row, Table, markdown
+from ps.experiments.tables import ReportTable, Row, markdown
 from ps.predict.profile import Measured
 from ps.predict.recommend import COMPRESSIONS, Rated, advise
 
@@ -65,7 +65,7 @@ def main() -> None:
     profiles = measure_profiles(args, COMPRESSIONS)
     comparisons = [compare(args, hosts, rate, profiles) for hosts in args.hosts for rate in args.rates]
     head = ("hosts", "Mbit/s", "consistency", "compression", "measured ms", "predicted ms", "error")
-    print(markdown(Table("All settings", head, tuple(row for rows, _ in comparisons for row in rows))))
+    print(markdown(ReportTable("All settings", head, tuple(row for rows, _ in comparisons for row in rows))))
     print(*(summary for _, summary in comparisons), sep="\n")
 
 

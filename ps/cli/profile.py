@@ -7,8 +7,8 @@ from typing import Any
 
 import typer
 
-from ps.cli.common import ScriptCommand, make_parameter, report_errors, with_parameters
-from ps.cli.run import config_options
+from ps.cli.common import make_parameter, report_errors, with_parameters
+from ps.cli.run import RunCommand, config_options
 from ps.predict.measure import measure
 from ps.predict.profile import Costs, Measured, write_profile
 
@@ -71,6 +71,6 @@ def add_to(app: typer.Typer) -> None:
         ),
     ]
     command = with_parameters(profile, parameters)
-    app.command("profile", cls=ScriptCommand, help=PROFILE_HELP, context_settings={"allow_interspersed_args": False})(
+    app.command("profile", cls=RunCommand, help=PROFILE_HELP, context_settings={"allow_interspersed_args": False})(
         command
     )

@@ -103,7 +103,7 @@ Examples:
 
 
 class RunCommand(ScriptCommand, SectionedCommand):
-    """The `run` command: takes a script with arguments and groups its flags in `--help`."""
+    """A command that takes a script with arguments and groups its flags in `--help`."""
 
 
 def config_options() -> list[inspect.Parameter]:

@@ -225,10 +225,13 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
         self._check_open("leases")
         leases = DatasetLeases(self._worker, self._run_idle_clock, data, examples, epochs, size)
 
+        def get() -> dict[str, Any]:
+            return leases.state(with_open_rounds=self._step_point is not None)
+
         def restore(state: Any) -> None:
             leases.restore(state["floor"], [(start, stop) for start, stop in state["done"]])
 
-        self._register_entry(f"ps.data.{data}", StateEntry(leases.state, restore, moves_behind=True, is_internal=True))
+        self._register_entry(f"ps.data.{data}", StateEntry(get, restore, moves_behind=True, is_internal=True))
         if not self._leases:
             enable_leases(self._worker, self._leases)
         self._leases[data] = leases

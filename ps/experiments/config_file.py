@@ -8,9 +8,9 @@ import tomllib
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 
-from ps.config import FLAG_OPTIONS
+from ps.config import ALIASES, FLAG_OPTIONS
 from ps.errors import ConfigError
 from ps.launch.config_file import format_toml_error, format_unknown_key, read_text
 from ps.plugins import format_validation_error
@@ -171,6 +171,14 @@ class Experiment(Section):
     exclude: list[str] = []  # glob patterns of arm names that are left out
     tune: Tune | None = None
     report: Report
+
+    @field_validator("run")
+    @classmethod
+    def _resolve_aliases(cls, run: dict[str, Any]) -> dict[str, Any]:
+        for alias, field in ALIASES.items():
+            if alias in run and field in run:
+                raise ValueError(f"{alias} and {field} are the same option. Set only one of them.")
+        return {ALIASES.get(name, name): value for name, value in run.items()}
 
     @model_validator(mode="after")
     def _check_settings(self) -> Experiment:

@@ -14,7 +14,7 @@ from ps.experiments.plots import is_plot_name, plot_group, plot_overviews
 from ps.experiments.results import Results
 from ps.experiments.seed_aggregation import AXIS_DESCRIPTIONS, ArmSummary, group_by_axis, group_by_condition, summarize
 from ps.experiments.tables import (
-    Table,
+    ReportTable,
     condition_table,
     environment_table,
     failure_table,
@@ -89,8 +89,10 @@ def _build_sections(summaries: Sequence[ArmSummary], results: Results) -> list[R
     return sections
 
 
-def _build_tables(summaries: Sequence[ArmSummary], groups: Sequence[ReportSection], results: Results) -> list[Table]:
-    tables: list[Table | None] = [
+def _build_tables(
+    summaries: Sequence[ArmSummary], groups: Sequence[ReportSection], results: Results
+) -> list[ReportTable]:
+    tables: list[ReportTable | None] = [
         condition_table(axis_summaries, results) for axis_summaries in group_by_axis(summaries).values()
     ]
     tables += [summary_table(summaries, results)] if summaries else []
@@ -126,7 +128,7 @@ def collect_warnings(results: Results) -> list[str]:
     return messages + [mixed.format(script) for script in results.edited]
 
 
-def _render(name: str, results: Results, groups: Sequence[ReportSection], tables: Sequence[Table]) -> str:
+def _render(name: str, results: Results, groups: Sequence[ReportSection], tables: Sequence[ReportTable]) -> str:
     from jinja2 import Environment, PackageLoader, StrictUndefined
 
     loader = PackageLoader("ps.experiments")

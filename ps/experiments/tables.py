@@ -31,7 +31,7 @@ SPREADS = ("final", "best", "step_s", "steps_per_s", "moved_gb", "epoch_s")
 
 
 @dataclass(frozen=True)
-class Table:
+class ReportTable:
     """A table of strings whose first column labels the rows. Every row has as many cells as `head`."""
 
     title: str
@@ -52,7 +52,7 @@ def format_spread(spread: Spread) -> str:
     return f"{spread.median:.4g} [{spread.low:.4g}, {spread.high:.4g}]"
 
 
-def summary_table(summaries: Sequence[ArmSummary], results: Results) -> Table:
+def summary_table(summaries: Sequence[ArmSummary], results: Results) -> ReportTable:
     """Build the main results table: one row per arm, with its metric values and costs."""
     report, seeds = results.experiment.report, len(results.experiment.seeds)
     head = ["arm", "time", "runs", f"final {report.metric}", f"best {report.metric}"]
@@ -90,10 +90,10 @@ def summary_table(summaries: Sequence[ArmSummary], results: Results) -> Table:
     if (tune := results.experiment.tune) is not None:
         candidates = len(list(expand_grid(tune.grid)))
         note += f" Tuned: the best of {candidates} candidates by {tune.metric} ({tune.best}), on separate seeds."
-    return Table("Summary", tuple(head), tuple(rows), note)
+    return ReportTable("Summary", tuple(head), tuple(rows), note)
 
 
-def condition_table(summaries: Sequence[ArmSummary], results: Results) -> Table | None:
+def condition_table(summaries: Sequence[ArmSummary], results: Results) -> ReportTable | None:
     """Build a table of arms (rows) by conditions (columns). Return None if no arm ran under several conditions."""
     report, names = results.experiment.report, names_without_conditions(results.experiment)
     conditions = group_by_condition(summaries, results.experiment)
@@ -111,7 +111,7 @@ def condition_table(summaries: Sequence[ArmSummary], results: Results) -> Table 
     quantity = f"Final {report.metric}" if report.target is None else f"Seconds to {format_target(report)}"
     title = f"{quantity}, by condition ({summaries[0].axis} time)"
     head = (condition or "default" for condition in conditions)
-    return Table(title, ("arm", *head), cells, "Median over seeds [min, max].")
+    return ReportTable(title, ("arm", *head), cells, "Median over seeds [min, max].")
 
 
 def summary_csv(summaries: Sequence[ArmSummary]) -> str:
@@ -133,7 +133,7 @@ def summary_csv(summaries: Sequence[ArmSummary]) -> str:
     return text.getvalue()
 
 
-def tuning_table(results: Results) -> Table | None:
+def tuning_table(results: Results) -> ReportTable | None:
     """Build a table of validation scores by arm and tuning candidate. Return None without tuning runs."""
     scores_by_arm: dict[str, dict[str, list[float]]] = {}
     if (tune := results.experiment.tune) is None:
@@ -155,7 +155,7 @@ def tuning_table(results: Results) -> Table | None:
     note = f"Best {tune.metric} of a run, mean over tuning seeds; * marks the selected candidate."
     edge = [arm for arm in scores_by_arm if arm in results.chosen and _is_on_grid_edge(results.chosen[arm], tune)]
     note += f" Consider a wider grid for arms whose best value is at its edge: {'; '.join(edge)}." if edge else ""
-    return Table("Tuning", ("arm", *columns), tuple(rows), note)
+    return ReportTable("Tuning", ("arm", *columns), tuple(rows), note)
 
 
 def _is_on_grid_edge(settings: Settings, tune: Tune) -> bool:
@@ -167,22 +167,24 @@ def _is_on_grid_edge(settings: Settings, tune: Tune) -> bool:
     return False
 
 
-def finding_table(finding: Comparison) -> Table:
+def finding_table(finding: Comparison) -> ReportTable:
     """Build a table of each arm's gap to the best arm."""
     rows = tuple((arm, gap, str(pairs)) for arm, gap, pairs in finding.gaps)
-    return Table(f"{finding.measure}: gap to {finding.leader}", ("arm", "compared with the leader", "pairs"), rows)
+    return ReportTable(
+        f"{finding.measure}: gap to {finding.leader}", ("arm", "compared with the leader", "pairs"), rows
+    )
 
 
-def failure_table(results: Results) -> Table:
+def failure_table(results: Results) -> ReportTable:
     """Build a table of the cells that failed or did not finish."""
     reasons = [(run.cell, run.problem or "") for run in results.failures]
     reasons += [(cell, f"unfinished; last output: {last_line or 'none'}") for cell, last_line in results.begun]
     rows = tuple((cell.arm, cell.phase, str(cell.seed), f"cells/{cell.id}", text) for cell, text in reasons)
     head = ("arm", "phase", "seed", "folder", "reason")
-    return Table("Failed and unfinished cells", head, rows, "These cells are excluded from the results.")
+    return ReportTable("Failed and unfinished cells", head, rows, "These cells are excluded from the results.")
 
 
-def waiting_table(summaries: Sequence[ArmSummary]) -> Table | None:
+def waiting_table(summaries: Sequence[ArmSummary]) -> ReportTable | None:
     """Build a table of the mean time each worker waited for each other worker. Return None if none waited."""
     waits = {summary.arm: [pull_wait_times(run) for run in summary.runs] for summary in summaries}
     others = sorted({rank for runs in waits.values() for run in runs for by_other in run.values() for rank in by_other})
@@ -193,10 +195,10 @@ def waiting_table(summaries: Sequence[ArmSummary]) -> Table | None:
             rows.append((arm, str(worker), *(f"{mean:.3g}" for mean in means)))
     head = ("arm", "worker", *(f"for {other}" if other >= 0 else "for others" for other in others))
     note = "Mean over runs. A worker waits for itself while its own push is being applied."
-    return Table("Pull wait time in seconds, by blocking worker", head, tuple(rows), note) if rows else None
+    return ReportTable("Pull wait time in seconds, by blocking worker", head, tuple(rows), note) if rows else None
 
 
-def resource_table(summaries: Sequence[ArmSummary]) -> Table | None:
+def resource_table(summaries: Sequence[ArmSummary]) -> ReportTable | None:
     """Build a table of each process's median CPU, memory and network use. Return None without measurements."""
     rows = []
     for summary in summaries:
@@ -213,13 +215,13 @@ def resource_table(summaries: Sequence[ArmSummary]) -> Table | None:
             )
             rows.append((summary.arm, name, *(f"{np.median(column):.4g}" if column else "–" for column in columns)))
     head = ("arm", "process", "CPU s", "peak MB", "sent MB", "received MB")
-    return Table("Processes", head, tuple(rows), "Medians over runs.") if rows else None
+    return ReportTable("Processes", head, tuple(rows), "Medians over runs.") if rows else None
 
 
-def environment_table(environment: Mapping[str, object]) -> Table:
+def environment_table(environment: Mapping[str, object]) -> ReportTable:
     """Build a table of the hardware and software recorded in environment.json."""
     rows = ((name, value if isinstance(value, str) else json.dumps(value)) for name, value in environment.items())
-    return Table("Environment", ("property", "value"), tuple(rows))
+    return ReportTable("Environment", ("property", "value"), tuple(rows))
 
 
 _LATEX = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "–": "--"}
@@ -227,7 +229,7 @@ _LATEX |= {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}"}
 _LATEX |= {character: f"\\{character}" for character in "&%$#_{}"}
 
 
-def latex(table: Table) -> str:
+def latex(table: ReportTable) -> str:
     """Format a table as a LaTeX `table` environment. Requires the booktabs package."""
     lines = [[_escape_latex(text) for text in row] for row in (table.head, *table.rows)]
     head, *rows = [" & ".join(line) + r" \\" for line in lines]
@@ -254,7 +256,7 @@ def _escape_latex(text: str) -> str:
     return "".join(_LATEX.get(character, character) for character in text)
 
 
-def markdown(table: Table) -> str:
+def markdown(table: ReportTable) -> str:
     """Format a table as GitHub Markdown. Multi-line cells, such as tracebacks, keep only their last line."""
     rows = [table.head, ("---",) * len(table.head), *table.rows]
     return "\n".join(f"| {' | '.join(_escape_markdown(text) for text in row)} |" for row in rows)

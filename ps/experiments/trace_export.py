@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from ps.errors import ConfigError, FrameError
-from ps.experiments.tables import Table
+from ps.experiments.tables import ReportTable
 from ps.launch.job.monitor import PEERS_FILE
 from ps.metrics import Snapshot, Span
 
@@ -71,7 +71,7 @@ def _track_name(name: str, number: int) -> str:
     return name if number == 1 else f"{name} {number}"
 
 
-def latency_table(peers: Mapping[str, Snapshot]) -> Table:
+def latency_table(peers: Mapping[str, Snapshot]) -> ReportTable:
     """Build a table of latency percentiles and histograms by operation and message size."""
     latencies: dict[tuple[str, int], list[float]] = defaultdict(list)
     for snapshot in peers.values():
@@ -88,4 +88,4 @@ def latency_table(peers: Mapping[str, Snapshot]) -> Table:
         percentiles = (f"{1e3 * seconds:.3g}" for seconds in (*np.percentile(value_N, (50, 95)), value_N.max()))
         rows.append((name, SIZE_BUCKETS[size][1], str(len(values)), *percentiles, *map(str, counts)))
     buckets = [f"< {1e3 * end:g} ms" for end in LATENCY_BUCKETS_S] + ["more"]
-    return Table("Latencies", ("operation", "size", "n", "median ms", "p95 ms", "max ms", *buckets), tuple(rows))
+    return ReportTable("Latencies", ("operation", "size", "n", "median ms", "p95 ms", "max ms", *buckets), tuple(rows))

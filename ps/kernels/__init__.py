@@ -5,8 +5,8 @@ release the GIL. Codec kernels take float32 arrays and byte buffers, which may b
 
 The NumPy reference implementations define the results, and each native kernel must match its reference bitwise. Kernels
 therefore use only + - * / sqrt and exact operations (abs, sign, compare, copysign), in the written order, with one
-rounding each and no fused multiply-add. Codec reductions use `groups.lane_sums`. Block size and slicing never affect a
-result.
+rounding each and no fused multiply-add. Codec reductions use `quantization_groups.lane_sums`. Block size and slicing
+never affect a result.
 """
 
 from __future__ import annotations

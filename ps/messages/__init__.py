@@ -4,8 +4,9 @@
 to them or empty, which means zero for every slice. Payloads follow the header as raw buffers, one per slice, in the
 order of `slice_E`. A push may append further buffers that several of its frames share. `_P` lists are parallel
 to each other, but not to the slices.
-`data`, `workers`, `shards` and `p2p` group the messages by sender and receiver. `lbfgs` holds the messages of
-`client.minimize`, and `fields` defines the field types.
+
+`data_plane`, `worker_control`, `server_control` and `p2p` group the messages by sender and receiver. `lbfgs` holds the
+messages of `client.minimize`, `fields` defines the field types, and `codec_ids` lists the reserved codec ids.
 """
 
 from __future__ import annotations

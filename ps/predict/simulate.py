@@ -15,7 +15,7 @@ from ps.errors import ConfigError
 from ps.experiments.cells import Cell, untuned_cells
 from ps.experiments.config_file import Experiment
 from ps.experiments.simulate_cell import build_network
-from ps.experiments.tables import Table
+from ps.experiments.tables import ReportTable
 from ps.predict.profile import CompressionOptions, Measured
 from ps.sim.network import Network
 from ps.sim.scale import Outcome, keyspace_of, simulate
@@ -118,7 +118,7 @@ def check_workers(experiment: Experiment, folder: Path) -> None:
             )
 
 
-def prediction_table(found: Sequence[Prediction]) -> Table:
+def prediction_table(found: Sequence[Prediction]) -> ReportTable:
     """Format predictions as a table with one row per arm."""
     head = ("arm", "s per clock", "p95", "commits/s", "bytes per step", "staleness", "max staleness", "waited for")
     rows = [
@@ -132,7 +132,7 @@ def prediction_table(found: Sequence[Prediction]) -> Table:
         )
         for prediction in found
     ]
-    return Table("Predicted", head, tuple(rows))
+    return ReportTable("Predicted", head, tuple(rows))
 
 
 def write_csv(found: Sequence[Prediction], path: Path) -> None:

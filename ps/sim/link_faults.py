@@ -24,7 +24,7 @@ class LinkFaults:
     reorder_s: float = 2e-2  # maximum time that it is held back
 
 
-class Links:
+class LinkFaultInjector:
     """The fault injector that decides whether, when and how many times each message arrives."""
 
     def __init__(self, faults: LinkFaults, random: Random) -> None:

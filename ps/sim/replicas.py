@@ -11,7 +11,7 @@ from ps.server.replication.follower import Follower
 from ps.server.replication.stream import ReplicationReceiver, ReplicationSender
 from ps.server.runtime import Server
 from ps.sim.event_queue import Timeline
-from ps.sim.link_faults import Links
+from ps.sim.link_faults import LinkFaultInjector
 from ps.transport.base import Message
 from ps.types import PeerId
 
@@ -29,7 +29,7 @@ class SimulatedReplication:
     def __init__(
         self,
         timeline: Timeline,
-        links: Links,
+        links: LinkFaultInjector,
         servers: Mapping[int, Server],
         job: bytes,
         make_follower: Callable[[], Follower],

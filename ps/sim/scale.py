@@ -18,7 +18,7 @@ from ps.sim.network import Network
 from ps.sim.scale_context import Outcome, Profile, ScaleContext, Watch, keyspace_of
 from ps.sim.scale_peers import ShardPeer, WorkerPeer
 
-__all__ = ["Cluster", "Outcome", "Profile", "keyspace_of", "random_of", "simulate"]
+__all__ = ["Cluster", "Outcome", "Profile", "Watch", "keyspace_of", "random_of", "simulate"]
 
 
 def simulate(

@@ -20,7 +20,7 @@ from ps.server.replication.follower import Follower
 from ps.server.runtime import Server
 from ps.sim.event_queue import Timeline
 from ps.sim.imposed_staleness import StalenessInjector
-from ps.sim.link_faults import LinkFaults, Links
+from ps.sim.link_faults import LinkFaultInjector, LinkFaults
 from ps.sim.network import Network, Processor, Wires
 from ps.sim.replicas import DETECT_S, KILL_RETRY_S, SimulatedReplication
 from ps.sim.script_threads import Script
@@ -69,7 +69,7 @@ class Simulator(Timeline):
         self.random = Random(seed)
         if faults is None:
             faults = LinkFaults() if network is None else LinkFaults(delay_s=0.0, jitter_s=0.0)
-        self.links = Links(faults, self.random)
+        self.links = LinkFaultInjector(faults, self.random)
         self.wires = None if network is None else Wires(network, self)
         self._staleness = None if staleness is None else StalenessInjector(staleness, config, seed)
         self._watch = watch

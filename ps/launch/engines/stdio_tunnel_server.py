@@ -1,8 +1,9 @@
 """The launcher's end of the stdio tunnel, for frameworks that start remote processes but do not forward stdio.
 
-Each slot (a pod or task) runs a `tunnel_agent` that connects to this server. For every remote program, the launcher
-starts a local `tunnel_stdio`, which this server connects to the agent, so that it behaves like `ssh`. Connections use
-TLS. Agents verify the server's certificate and authenticate with a token delivered through the framework.
+Each slot (a pod or task) runs a `stdio_tunnel_agent` that connects to this server. For every remote program, the
+launcher starts a local `stdio_tunnel_client`, which this server connects to the agent, so that it behaves like `ssh`.
+Connections use TLS. Agents verify the server's certificate and authenticate with a token delivered through the
+framework.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ class TunnelServer:
                 del self._slots[name]
 
     async def _on_local_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Start a program in the slot that a local `tunnel_stdio` process names, and connect the two."""
+        """Start a program in the slot that a local `stdio_tunnel_client` process names, and connect the two."""
         name, program = (await reader.readline()).decode().strip(), secrets.token_hex(16)
         opened = self._pending[program] = self._loop.create_future()
         try:

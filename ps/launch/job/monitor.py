@@ -27,6 +27,7 @@ from ps.launch.stop_rules import (
     progress_from_status,
 )
 from ps.strict_json import json_text
+from ps.units import format_bytes
 
 PEERS_FILE = "peers.json"  # per-process metrics and spans, written to the log directory of a traced run
 POLL_S = 0.2  # controller polling interval
@@ -264,5 +265,5 @@ class FinalCheckpoint:
 
 def format_checkpoint(checkpoint: Mapping[str, Any]) -> str:
     """Format the log message for a completed checkpoint."""
-    size = f"{checkpoint['bytes'] / 1e6:,.1f} MB in {checkpoint['seconds']:.1f} s"
+    size = f"{format_bytes(checkpoint['bytes'])} in {checkpoint['seconds']:.1f} s"
     return f"Wrote checkpoint {checkpoint['number']}: clock {checkpoint['clock']}, {size}"

@@ -118,15 +118,20 @@ class DatasetLeases:
         self._observed[0] += positions
         self._observed[1] += seconds
 
-    def state(self) -> dict[str, Any]:
+    def state(self, with_open_rounds: bool = False) -> dict[str, Any]:
         """Return, for a checkpoint, the positions whose updates are in the parameters at the current clock.
 
         They include everything sent before this clock, even if unacknowledged, and exclude progress of other workers
         that was learned during this clock.
+
+        Args:
+            with_open_rounds: Also include local steps that only some fragments have sent. A checkpoint holds those.
         """
         self._settle()
         clock, (updated_at, before) = self._worker.session.clock, self._floor_before
-        sent = [span for span, last in self._awaiting_ack if last < clock]
+        cadence = self._worker.session.cadence
+        end = clock + (cadence.push_every - cadence.stretch) * with_open_rounds
+        sent = [span for span, last in self._awaiting_ack if last < end]
         return {
             "floor": before if updated_at == clock else self.floor,
             "done": [list(span) for span in union([*self.done, *sent])],

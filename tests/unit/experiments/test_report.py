@@ -20,7 +20,7 @@ from ps.experiments import report as report_module
 from ps.experiments.cells import Cell, Settings, final_cells
 from ps.experiments.plot_style import RenderedPlot
 from ps.experiments.results import read_results
-from ps.experiments.tables import Table, markdown, tuning_table
+from ps.experiments.tables import ReportTable, markdown, tuning_table
 from ps.metrics import Metrics
 from tests.unit.experiments.sweeps import PEERS, FakeRun, RunFactory, metric_rows, write_cell, write_sweep
 
@@ -279,7 +279,7 @@ def test_best_min_prefers_lower_values(tmp_path: Path) -> None:
 
 
 def test_markdown_keeps_last_line_of_multiline_cell() -> None:
-    table = Table(
+    table = ReportTable(
         "t", ("arm", "why"), (("a", "exit code 1: failed:\n  File 'x'\nValueError: no | such\n\n"), ("b", ""))
     )
     assert markdown(table).splitlines()[2:] == ["| a | ValueError: no \\| such |", "| b |  |"]
