@@ -51,14 +51,9 @@ class CheckpointRow:
 
     def format_cells(self) -> tuple[str, ...]:
         """Format the row as human-readable table cells."""
-<<<<<<< ours
         health = "diverged" if self.diverged else "ok" if self.finite else "has NaN or Inf"
         state = "incomplete (in progress or interrupted)" if self.unfinished else health
-        size = None if self.bytes is None else f"{self.bytes / 1e6:,.1f} MB"
-=======
-        state = "incomplete (in progress or interrupted)" if self.unfinished else "ok"
         size = None if self.bytes is None else format_bytes(self.bytes)
->>>>>>> theirs
         written = None if self.written is None else self.written[:16].replace("T", " ")
         counts = (None if count is None else f"{count:,}" for count in (self.clock, self.parameters, self.elements))
         clock, parameters, elements = counts

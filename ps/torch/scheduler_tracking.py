@@ -41,7 +41,7 @@ def find_schedulers(optimizers: Iterable[torch.optim.Optimizer]) -> list[Any]:
 
 
 class Rhythm(NamedTuple):
-    """A scheduler has taken `steps` steps, the last one before `clock`, and steps every `period` clocks (0: unknown)."""
+    """A scheduler has taken `steps` steps, the last before `clock`, one every `period` clocks (0 if unknown)."""
 
     steps: int
     clock: int
