@@ -69,7 +69,7 @@ def main() -> None:
                 client.log(error_rate=float((abs(error) > 0.5).mean()))
         client.barrier()
         params = client.pull()
-        if client.rank == 0:
+        if client.is_chief:
             accuracy = float(((probability(params, test[0]) > 0.5) == test[1]).mean())
             zeros = int((params["weights"] == 0).sum())
             client.log(test_acc=accuracy)

@@ -74,7 +74,7 @@ def main() -> None:
             result = client.minimize(problem.gradient, examples, steps=args.steps, memory=50, portion=WORK_ITEM_ROWS)
             passes, stop_reason = result.passes, result.why
         params = client.pull()
-        if client.rank == 0:
+        if client.is_chief:
             loss = problem.gradient(params, np.arange(len(problem.sign)))[0] / len(problem.sign)
             accuracy = float((test.margins(params["weights"]) > 0).mean())
             print(f"a9a: loss {loss:.8f} after {passes} passes over the data: {stop_reason}")

@@ -89,7 +89,7 @@ def main() -> None:
             for _ in range(args.steps):
                 ids, probs, click = stream(rng, day, args.batch)
                 history.append((click, train_step(client, ids, click), probs))
-            if client.rank == 0:
+            if client.is_chief:
                 click, score, probs = map(np.concatenate, zip(*history, strict=True))
                 auc, best = roc_auc_score(click, score), roc_auc_score(click, probs)
                 rows = len(reader.table("weights")[0])

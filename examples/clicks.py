@@ -82,7 +82,7 @@ def main() -> None:
             client.log(loss=float(np.mean(np.logaddexp(0, score) - y * score)))
             client.tick()
         client.barrier()
-        if client.rank == 0:
+        if client.is_chief:
             x, y = load(folder / "test.tsv")
             print(f"AUC {roc_auc(predict(client.pull(rows={'w': x, 'v': x}))[0], y):.3f}", flush=True)
 

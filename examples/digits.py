@@ -120,7 +120,7 @@ def train(client: ps.Client, data: Data, args: argparse.Namespace) -> None:
         if (now := client.now - start) >= last_log + LOG_INTERVAL_S:  # logging costs more than a step
             last_log = now
             client.log(loss=loss, epoch=client.clock // steps_per_epoch)
-            if client.rank == 0:
+            if client.is_chief:
                 client.log(seconds=now, accuracy=accuracy(params, data.test))  # demo.py relies on this order
         client.spend(step_s)
         client.push(grads, weight=len(labels))
@@ -128,7 +128,7 @@ def train(client: ps.Client, data: Data, args: argparse.Namespace) -> None:
     if client.should_stop:
         return
     client.barrier()  # wait until all workers' pushes are applied
-    if client.rank == 0:
+    if client.is_chief:
         print(f"test accuracy: {accuracy(client.pull(), data.test):.1%} ({len(data.test[1]):,} images)")
 
 

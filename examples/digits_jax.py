@@ -66,7 +66,7 @@ def main() -> None:
                 client.log(loss=value)
         client.barrier()
         params = optimizer.pull()
-        if client.rank == 0:
+        if client.is_chief:
             x, y = data.test
             accuracy = float((forward(params, x).argmax(1) == y).mean())
             client.log(test_acc=accuracy)

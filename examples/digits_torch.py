@@ -76,7 +76,7 @@ def main() -> None:
                 break
         client.barrier()
         client.pull(out={name: p.data.numpy() for name, p in model.named_parameters()})
-        if client.rank == 0:
+        if client.is_chief:
             with torch.no_grad():
                 accuracy = (model(test[0]).argmax(1) == test[1]).float().mean().item()
             client.log(test_acc=accuracy)

@@ -71,7 +71,7 @@ if __name__ == "__main__":
     if os.environ.get("PS_CONTROLLER"):  # started as a worker by `psctl run`
         with ps.connect() as client:
             train(client)
-            if client.rank == 0:
+            if client.is_chief:
                 print(format_accuracy(client.pull()))
     else:
         main()

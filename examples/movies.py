@@ -75,7 +75,7 @@ def main() -> None:
             if client.clock % LOG_EVERY == 0:
                 client.log(train_rmse=loss.item() ** 0.5)
         client.barrier()
-        if client.rank == 0:
+        if client.is_chief:
             user, film, rating = torch.from_numpy(test).T
             with torch.no_grad():
                 rmse = (model(user, film).clip(1, 5) - rating).square().mean().sqrt().item()

@@ -66,7 +66,7 @@ def main() -> None:
             if client.clock % LOG_EVERY == 0:
                 client.log(train_rmse=error**0.5)
         client.barrier()
-        if client.rank == 0:
+        if client.is_chief:
             ids, rating = test
             predictions = predict(optimizer.params_with(dict.fromkeys(tables, ids)), mean)
             rmse = float(jnp.square(predictions.clip(1, 5) - rating).mean() ** 0.5)

@@ -84,7 +84,7 @@ def main() -> None:
             optimizer.step()
             client.log(loss=loss.item())
         client.barrier()
-        if client.rank == 0:
+        if client.is_chief:
             dense, ids, clicks = load(folder / "test.tsv")
             with torch.no_grad():
                 score = model(torch.from_numpy(dense), torch.from_numpy(ids))

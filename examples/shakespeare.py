@@ -105,7 +105,7 @@ def main() -> None:
                 client.log(loss=loss.item())
         client.barrier()
         client.pull(out={name: p.data.numpy() for name, p in model.named_parameters()})
-        if client.rank == 0:
+        if client.is_chief:
             with torch.no_grad():
                 nats = compute_loss(model, test, np.arange(0, len(test) - CONTEXT - 1, CONTEXT)).item()
             client.log(test_loss=nats)

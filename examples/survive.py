@@ -59,7 +59,7 @@ def main() -> None:
             longest_step_s = max(longest_step_s, client.now - start)
             client.spend(0.004)
         client.barrier()
-        if client.rank == 0:
+        if client.is_chief:
             report(f"test accuracy: {accuracy(client.pull(), data.test):.1%} ({len(data.test[1]):,} images)")
             results = client.push(grads).result()  # under async, every push increments the version
             versions = [result.version for result in results.values() if isinstance(result, ps.Applied)]
