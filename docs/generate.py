@@ -42,11 +42,11 @@ CLIENT = {
     "training": "register pull push push_pull tick log should_stop",
     "batch": "minimize minimise",
     "ahead": "pull_later push_pull_later fetches_next",
-    "run": "rank size clock has_ticked seed lr config set_lr barrier stop close",
+    "run": "rank is_chief size clock has_ticked seed lr config set_lr barrier stop close",
     "mail": "send receive part data_rank data_ranks",
     "steps": "step_to skip_step step_by take_steps can_write write",
     "epochs": "epoch_done epoch_ended epoch_skipped leases data_clock",
-    "state": "register_state state load_state",
+    "state": "register_state end_setup state load_state is_resuming",
     "measures": "metrics now busy_s spend bundles push_bytes factors_pay measure_link",
 }
 SECTIONS = {  # valid values of run options, mostly as links within docs/reference/options.md

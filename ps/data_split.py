@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, fields
 from functools import cached_property
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -97,14 +97,14 @@ class Segment:
         return self.positions(self._offset(self._batches_before(step)), self.size)
 
     def count(self, slot: int, stop: int) -> Counter[str]:
-        """Count the examples that a slot trains, repeats or skips before step `stop`."""
+        """Count the examples that a slot trains or repeats before step `stop`."""
         counts, step = Counter[str](), self.starts[slot]
         while step < stop:
             length = self._run_length(slot, step, stop)
             start, end, padding = self.bounds(slot, step)
             counts.update(trained=length * (end - start), repeated=length * padding)
             step += length
-        return counts + Counter(skipped=self.dropped * (slot == 0 and stop == self.steps))
+        return counts
 
     def _run_length(self, slot: int, step: int, stop: int) -> int:
         """Return the number of steps from `step` on with equal batch sizes, which never grow before the last step."""
@@ -127,10 +127,29 @@ class Split:
     epoch: int
     spans: Spans
     starts: tuple[int, ...]  # each slot's first step
+    # Loaders that are in different epochs train `spans` within their own: by slot, that epoch, or `ENDLESS` for a slot
+    # that has already moved past them. Empty if all slots take them in `epoch`.
+    head_epochs: tuple[int, ...] = ()
+
+    @cached_property
+    def _head_slots(self) -> dict[int, int]:
+        """The index in the first segment of each slot that takes part in it."""
+        slots = [slot for slot in range(len(self.starts)) if self.head_epoch(slot) <= self.epoch]
+        return {slot: index for index, slot in enumerate(slots)}
 
     @cached_property
     def _head(self) -> Segment:
-        return Segment(self.spans, self.starts, self.batch, self.layout)
+        return Segment(self.spans, [self.starts[slot] for slot in self._head_slots], self.batch, self.layout)
+
+    def head_epoch(self, slot: int) -> int:
+        """Return the epoch in which a slot trains its share of `spans`."""
+        return self.head_epochs[slot] if self.head_epochs else self.epoch
+
+    def start_of(self, slot: int, epoch: int = 0) -> int:
+        """Return a slot's first step that belongs to `epoch` or a later one."""
+        if slot in self._head_slots and epoch <= self.head_epoch(slot):
+            return self.starts[slot]
+        return self.first_step(max(epoch, self.epoch + 1))
 
     @cached_property
     def _whole(self) -> Segment:
@@ -139,7 +158,7 @@ class Split:
     @property
     def has_empty_batches(self) -> bool:
         """Whether `spans` are too few to give every slot an example in each of its steps."""
-        return self._head.size < sum(self._head.steps - start for start in self.starts)
+        return self._head.size < sum(self._head.steps - start for start in self._head.starts)
 
     def first_step(self, epoch: int) -> int:
         """Return the step at which an epoch begins. Epochs before the split's own are empty."""
@@ -162,6 +181,8 @@ class Split:
         epoch, segment, index, shift = self._locate(step)
         if not segment.steps:  # a loader drops the whole epoch
             return Batch(ENDLESS, [], 0)
+        if epoch == self.epoch:
+            epoch, slot = self.head_epoch(slot), self._head_slots[slot]
         start, stop, padding = segment.bounds(slot, index)
         return Batch(epoch, [(a + shift, b + shift) for a, b in segment.positions(start, stop)], padding)
 
@@ -175,16 +196,20 @@ class Split:
 
     def dropped_until(self, last_epoch: int) -> int:
         """Return the number of examples that the layout drops up to the end of `last_epoch`."""
+        if last_epoch < self.epoch:
+            return 0
         return self._head.dropped + (last_epoch - self.epoch) * self._whole.dropped
 
     def count(self, slot: int, stop: int) -> Counter[str]:
-        """Count the examples that a slot trains, repeats or skips before step `stop`."""
-        epoch, segment, index, _ = self._locate(stop)
-        counts = segment.count(slot, index)
+        """Count the examples that a slot trains or repeats before step `stop`."""
+        epoch, _, index, _ = self._locate(stop)
+        counts = Counter[str]()
+        if slot in self._head_slots:
+            counts += self._head.count(self._head_slots[slot], min(stop, self._head.steps))
         if epoch > self.epoch:
             whole = self._whole.count(slot, self._whole.steps)
-            counts += self._head.count(slot, self._head.steps)
             counts += Counter({kind: count * (epoch - self.epoch - 1) for kind, count in whole.items()})
+            counts += self._whole.count(slot, min(index, self._whole.steps))
         return counts
 
 
@@ -231,7 +256,7 @@ class Stream:
         """Return the index of the first batch that belongs to `epoch` or a later one."""
         end = self.base
         for begin, piece in self._indexed():
-            if (step := max(piece.split.first_step(epoch), piece.first)) < piece.stop:
+            if (step := max(piece.split.start_of(piece.slot, epoch), piece.first)) < piece.stop:
                 return begin + step - piece.first
             end = begin + piece.stop - piece.first
         return end
@@ -247,7 +272,7 @@ class Stream:
         return pieces
 
     def count(self, start: int, stop: int) -> Counter[str]:
-        """Count the examples that the batches [start, stop) train, repeat or skip."""
+        """Count the examples that the batches [start, stop) train or repeat."""
         counts = Counter[str]()
         for piece in self.between(start, stop):
             counts += piece.split.count(piece.slot, piece.stop) - piece.split.count(piece.slot, piece.first)
@@ -255,7 +280,7 @@ class Stream:
 
     def to_json(self) -> dict[str, Any]:
         """Convert the stream to plain data for `from_json`."""
-        return {"base": self.base, "pieces": [[asdict(piece.split), *piece[1:]] for piece in self.pieces]}
+        return {"base": self.base, "pieces": [[_split_to_json(piece.split), *piece[1:]] for piece in self.pieces]}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> Stream:
@@ -263,8 +288,13 @@ class Stream:
         return cls([Piece(_parse_split(split), *steps) for split, *steps in data["pieces"]], data["base"])
 
 
+def _split_to_json(split: Split) -> dict[str, Any]:
+    return {item.name: getattr(split, item.name) for item in fields(split)}
+
+
 def _parse_split(data: dict[str, Any]) -> Split:
-    return Split(**data | {"spans": [(start, stop) for start, stop in data["spans"]], "starts": tuple(data["starts"])})
+    per_slot = {key: tuple(data[key]) for key in ("starts", "head_epochs")}
+    return Split(**data | per_slot | {"spans": [(start, stop) for start, stop in data["spans"]]})
 
 
 def positions_of(pieces: Sequence[Piece], last_epoch: int) -> Spans:
@@ -281,6 +311,6 @@ def positions_of(pieces: Sequence[Piece], last_epoch: int) -> Spans:
     return union(spans)
 
 
-def note_at(notes: Iterable[tuple[int, int, int]], clock: int) -> dict[int, int]:
-    """Return the cursors by key after `clock` finished clocks, given (clock, key, cursor) notes from ticks."""
-    return {key: cursor for noted_at, key, cursor in sorted(notes) if noted_at <= clock}
+def cursors_at(history: Iterable[tuple[int, int, int]], clock: int) -> dict[int, int]:
+    """Return the cursors by key after `clock` finished clocks, given the (clock, key, cursor) of some ticks."""
+    return {key: cursor for ticked_at, key, cursor in sorted(history) if ticked_at <= clock}

@@ -52,13 +52,13 @@ class DatasetsMixin(TrainingMixin):
         with self.lock:
             return self._worker.datasets[name].query_epoch() if self._worker.start_clock else 0
 
-    def _begin_epoch(self, epoch: int, has_barriers: bool) -> None:
-        """Handle a sampler's new iteration. If no update preceded it, everything so far was setup code."""
+    def _begin_epoch(self, epoch: int, has_barriers: bool, follows_peek: bool) -> None:
+        """Handle a sampler's new iteration. `follows_peek` means that the script abandoned the previous one."""
         with self.lock:
             self._epoch, self._worker.barriers_to_skip = epoch, 0
             self._skips_barriers = self._in_setup and not has_barriers
-            if self._restorer is not None and self._last_setup_point is not StepPoint.EPOCH_END:
-                self._restorer.rewind()  # the script has only glanced at a batch
+            if self._restorer is not None and follows_peek:
+                self._restorer.rewind()
             if self._in_setup:
                 self._last_setup_point = None
 
@@ -83,4 +83,4 @@ class DatasetsMixin(TrainingMixin):
 
     def _report_datasets(self) -> None:
         for dataset in self._worker.datasets.values():
-            dataset.report()
+            dataset.report(is_settled=True)

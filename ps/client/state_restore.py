@@ -124,7 +124,8 @@ class StateRestorer:
         if not (self.knows_clock or self.uses_data):
             log.warning(
                 "worker %d: Training continues at clock %d, but the script's data loop appears to start over, which "
-                "repeats examples. Use ps.data or ps.torch.DistributedSampler, or start the loop at client.clock.",
+                "repeats examples. Use ps.data, or ps.torch.DistributedSampler with set_epoch, or start the loop at "
+                "client.clock.",
                 rank, clock,
             )  # fmt: skip
 

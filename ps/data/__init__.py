@@ -17,7 +17,7 @@ from ps.client.state_entry import StepPoint
 from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
 from ps.data.example_order import EpochOrders, fingerprint, shuffled
-from ps.data.loop_tracking import LoopRhythm, StreamPass
+from ps.data.loop_tracking import LoopPattern, StreamPass
 from ps.data.row_indexing import RowGetter, rows_of
 from ps.data_split import Batch
 from ps.errors import ConfigError
@@ -61,7 +61,7 @@ def shard(
         client: This worker's client.
         batch: Examples per worker and batch.
         epochs: The total number of epochs, including those that the job has already finished.
-        name: A unique name for the dataset. By default, datasets of different sizes are numbered in order of use.
+        name: A unique name for the dataset. By default, each combination of size and `batch` is a dataset.
 
     Returns:
         An iterator of tuples that hold the same rows of each array.
@@ -77,13 +77,15 @@ def shard(
             f"{examples}; run fewer workers"
         )
     spec = DatasetSpec(examples, epochs, batch, "even", client.seed, fingerprint(rows, examples))
-    return _batches(rows, client, _checked_name("shard", name or client._dataset_name("shard", examples)), spec)
+    return _batches(
+        rows, client, _checked_name("shard", name or client._dataset_name("shard", (examples, batch))), spec
+    )
 
 
 def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: DatasetSpec) -> Iterator[tuple[Any, ...]]:
     if (data := client._open_dataset(name, spec, _derived_cursor(client, spec))) is None:
         return
-    current = StreamPass(client, data, LoopRhythm(), data.cursor, data.cursor)
+    current = StreamPass(client, data, LoopPattern(), data.cursor, data.cursor)
     orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
     epoch = data.stream.batch_at(data.cursor).epoch
     if epoch >= spec.epochs and data.assignment is not None and data.cursor > data.assignment.cursor:
@@ -106,13 +108,15 @@ def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs
                 data.report()
             if (epoch := batch.epoch) >= epochs:
                 current.finish()
+                if not current.has_trained:  # such as a pass that computes statistics
+                    current.detach()
                 data.is_finished = True
                 break
-            if client.config.epoch_share < 1 and client.epoch_ended(epoch):
+            if client.config.epoch_share < 1 and client._worker.epoch_ended >= epoch:  # a poll could revoke the batch
                 end = data.stream.first_index(epoch + 1)
                 client.epoch_skipped(epoch, data.stream.count(current.index, end)["trained"])
                 current.jump(end, is_skip=True)
-                epoch += 1  # this worker has not finished it
+                epoch += 1  # suppresses `epoch_done` for the epoch that was cut short
             elif batch.spans:
                 current.hand_out()
                 return batch

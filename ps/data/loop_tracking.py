@@ -17,7 +17,7 @@ from ps.messages.data_progress import STEP_CLOCKS_MAX
 from ps.worker.ops.dataset_stream import DatasetStream, Pace
 
 
-class LoopRhythm:
+class LoopPattern:
     """The pattern of a loop's batches per clock, learned from its first clocks.
 
     Attributes:
@@ -57,6 +57,7 @@ class LoopRhythm:
             self.period = self._batch_clocks + 1
         if self._clocks == 1 and new and not (self._is_learned or is_exhausted):
             self.stride, self._lookahead = new, max(self._first - new, 0)
+            self._trained_before = self._first - self._lookahead
         self._clock, self._fetched, self._was_exhausted = clock, fetched, is_exhausted
         self.is_mid_batch = (0 if new else self._batch_clocks + 1) + 1 < self.period
         if self._lookahead and (is_exhausted or new == self.stride or not self._clocks):
@@ -89,12 +90,12 @@ class StreamPass:
         self,
         client: Client,
         data: DatasetStream,
-        rhythm: LoopRhythm,
+        pattern: LoopPattern,
         handled: int,
         first: int,
         fetched: Callable[[], int] | None = None,
     ) -> None:
-        self._client, self._data, self._rhythm = client, data, rhythm
+        self._client, self._data, self._pattern = client, data, pattern
         self._fetched = fetched or (lambda: self._count)
         self.index = first  # of the next batch
         self.is_exhausted = False
@@ -104,7 +105,7 @@ class StreamPass:
         self._skips: Spans = [(handled, first)] if first > handled else []
         self._padding: dict[int, int] = {}  # count -> index, for the batches that hold only padding
         self._thread = threading.get_ident()  # that iterates
-        rhythm.restart()
+        pattern.restart()
         data.started, data.on_update = first, self._on_update
 
     @property
@@ -147,22 +148,30 @@ class StreamPass:
         self.is_exhausted = True
         if self.is_trained and (self.has_trained or len(self._jumps) > 1):
             self._data.settle(self._cursor_after(self._count))
+            self.detach()
+
+    def detach(self) -> None:
+        """Stop attributing the script's updates to this pass."""
+        if self._data.on_update == self._on_update:
+            self._data.on_update, self._data.is_mid_batch = lambda: None, False
 
     def _on_update(self) -> None:
-        clock, data, rhythm, fetched = self._client._worker.session.clock, self._data, self._rhythm, self._fetched()
+        clock, data, pattern, fetched = self._client._worker.session.clock, self._data, self._pattern, self._fetched()
         if self._thread != threading.get_ident():  # a prefetching thread is ahead by a varying number of batches
             self._trained = min(clock + 1 - self._origin_clock, fetched)
         else:
-            self._trained = rhythm.count_trained(fetched, clock, self.is_complete)
+            self._trained = pattern.count_trained(fetched, clock, self.is_complete)
         data.advance(self._cursor_after(self._trained))
-        data.is_mid_batch = rhythm.is_mid_batch
-        if self._padding and rhythm.in_update and all(count in self._padding for count in rhythm.in_update):
+        data.is_mid_batch = pattern.is_mid_batch
+        if self._padding and pattern.in_update and all(count in self._padding for count in pattern.in_update):
             self._client._padding_clock = clock
-            for index in (self._padding[count] for count in rhythm.in_update):
+            for index in (self._padding[count] for count in pattern.in_update):
                 data.skip(index, index + 1)
-        if not rhythm.is_mid_batch:
-            data.pace = Pace(clock + 1, data.cursor, rhythm.stride, rhythm.period)
-            data.report_period(rhythm.period, clock + 1)
+        if not pattern.is_mid_batch:
+            data.pace = Pace(clock + 1, data.cursor, pattern.stride, pattern.period)
+            data.report_period(pattern.period, clock + 1)
+            if self.is_exhausted and self.is_trained:
+                self.detach()
 
     def _cursor_after(self, batches: int) -> int:
         count, index = self._jumps[-1]

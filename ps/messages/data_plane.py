@@ -165,7 +165,7 @@ class JoinReply:
         clock_E: Number of clocks that the worker has finished, per slice.
         ahead_slice_P: With `ahead_clock_P`, one entry for each push of an earlier incarnation that was applied in an
             unfinished clock. The worker does not repeat these pushes.
-        notes: Triples of finished clocks, key and data cursor from the latest ticks of earlier incarnations.
+        cursor_history: Triples of finished clocks, key and data cursor from earlier incarnations' latest ticks.
     """
 
     incarnation: Number
@@ -176,7 +176,7 @@ class JoinReply:
     clock_E: Counts
     ahead_slice_P: Ids
     ahead_clock_P: Counts
-    notes: Counts = field(default_factory=list)
+    cursor_history: Counts = field(default_factory=list)
 
 
 @message(21)

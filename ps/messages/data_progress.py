@@ -149,7 +149,7 @@ class LastCursors:
     cursor_P: Counts
 
     @property
-    def notes(self) -> list[tuple[int, int, int]]:
+    def history(self) -> list[tuple[int, int, int]]:
         """The cursors as (clock, key, cursor)."""
         return list(zip(self.clock_P, self.key_P, self.cursor_P, strict=True))
 

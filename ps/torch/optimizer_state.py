@@ -25,7 +25,13 @@ from ps.torch.checkpoint_state import (
     optimizer_state,
 )
 from ps.torch.optimizer_map import group_lr
-from ps.torch.scheduler_tracking import GROUP_SETTINGS, Rhythm, TrackedScheduler, extrapolate, find_schedulers
+from ps.torch.scheduler_tracking import (
+    GROUP_SETTINGS,
+    SchedulerProgress,
+    TrackedScheduler,
+    extrapolate,
+    find_schedulers,
+)
 
 log = logging.getLogger("ps")
 
@@ -44,7 +50,9 @@ class OptimizerState:
         self.sets_rates = True
         self._configured: list[Plain] = []  # each group's options as the script created it
         self._schedulers: list[TrackedScheduler] = []
-        self._has_searched = self._has_restored = False
+        self._last_seen: tuple[list[int], float] | None = None  # the schedulers' steps and the learning rate
+        self._unexplained_changes = 0
+        self._has_restored = False
         self._saved: dict[str, tuple[Any, SavedState]] = {}  # restored entries by kind, until setup has ended
         self._restored_rates: list[float] | None = None
         self._reported: set[str] = set()
@@ -86,14 +94,18 @@ class OptimizerState:
             self._schedulers.append(TrackedScheduler(scheduler, group_options(optimizer), self._client.clock))
 
     def _search(self) -> None:
-        self._has_searched = True
         for scheduler in find_schedulers((self.optimizer, self.optimizer.inner)):
             self.track(scheduler)
 
     def on_step(self) -> None:
-        """Note the schedulers' progress. All of them but ReduceLROnPlateau announce themselves by `initial_lr`."""
-        if not self._has_searched and "initial_lr" in self.optimizer.param_groups[0]:
-            self._search()
+        """Note the schedulers' progress, and look for a new one if the learning rate has changed without them."""
+        steps = [tracked.steps for tracked in self._schedulers]
+        rate = group_lr(self.optimizer.param_groups[0])
+        if self._last_seen is not None and self._last_seen[0] == steps and self._last_seen[1] != rate:
+            self._unexplained_changes += 1
+            if self._unexplained_changes.bit_count() == 1:  # the script may be setting the rate itself at every step
+                self._search()
+        self._last_seen = steps, rate
         for tracked in self._schedulers:
             if tracked.observe(self._client.clock):
                 self._client._sharing.publish_soon()
@@ -139,7 +151,7 @@ class OptimizerState:
         else:
             self._search()
             for tracked, state in self._match_schedulers(value):
-                tracked.restore(state, Rhythm(*state["rhythm"]), is_changed=False)
+                tracked.restore(state, SchedulerProgress(*state["progress"]), is_changed=False)
 
     def _restore_moments(self) -> None:
         if "optimizer" in self._saved:
@@ -150,10 +162,9 @@ class OptimizerState:
         if self.optimizer is None:
             return
         restorer = self._client._restorer
-        if restorer is None or restorer.is_released:
-            self.on_step()
-            return
         self._search()
+        if restorer is None or restorer.is_released:
+            return
         if point is StepPoint.UPDATE:
             self._check_rates()
         if is_restore or not (self._has_restored and all(tracked.is_restored for tracked in self._schedulers)):
@@ -217,7 +228,7 @@ class OptimizerState:
             for change in changes:
                 self._report(f"The schedule changes: {change}.")
             clock, epochs = None if is_exact else self._client.clock, (schedule["epoch"], self._client._epoch)
-            tracked.restore(state, extrapolate(Rhythm(*state["rhythm"]), clock, epochs), bool(changes))
+            tracked.restore(state, extrapolate(SchedulerProgress(*state["progress"]), clock, epochs), bool(changes))
 
     def _check_rates(self) -> None:
         """Warn if this process's learning rates start over, and keep a late worker from imposing them on the run."""

@@ -15,7 +15,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
 from ps.data.example_order import EpochOrders
-from ps.data.loop_tracking import LoopRhythm, StreamPass
+from ps.data.loop_tracking import LoopPattern, StreamPass
 from ps.data_split import Batch, Layout, Split
 from ps.errors import ConfigError
 from ps.messages.data_progress import UNSHUFFLED
@@ -62,11 +62,11 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self.num_replicas, self.rank = client.data_ranks, client.data_rank
         self.epoch = 0
         self._client, self._examples = client, len(dataset)
-        self._name = name or client._dataset_name("sampler", self._examples)
+        self._name = name or client._dataset_name("sampler", object())
         self._has_set_epoch = False
         self._offset = 0  # the job's epoch minus the script's, which may repeat its epoch numbers
         self._last: tuple[int, StreamPass] | None = None  # the last iteration and its epoch
-        self._rhythm = LoopRhythm()
+        self._pattern = LoopPattern()
         self._data: DatasetStream | None = None
 
     def set_epoch(self, epoch: int) -> None:
@@ -91,7 +91,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         batcher = None if loader is None else loader._index_sampler
         batch, drops_short = getattr(batcher, "batch_size", None) or 1, getattr(batcher, "drop_last", False)
         layout: Layout = "drop_short" if drops_short else "drop_empty" if self.drop_last else "pad"
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() and (self.shuffle or self._has_set_epoch):
             batches = self._training_batches(batch, layout, None if loader is None else _batch_counter(loader))
         else:
             batches = self._evaluation_batches(batch, layout)
@@ -124,13 +124,16 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         if (data := self._open(epoch, batch, layout)) is None:
             return
         upcoming = data.stream.batch_at(data.cursor).epoch
-        if epoch < upcoming and not self._has_set_epoch and client._restorer is not None:
+        if epoch < upcoming and not self._has_set_epoch and client._worker.start_clock:
             yield from self._peek_batches(data, upcoming)
             return
-        client._begin_epoch(epoch, has_barriers=epoch >= upcoming or self._is_barrier_due(data, epoch))
         previous = None if self._last is None else self._last[1]
+        follows_peek = previous is not None and not previous.is_complete
+        client._begin_epoch(epoch, epoch >= upcoming or self._is_barrier_due(data, epoch), follows_peek)
         handled = data.cursor if previous is None or not previous.is_complete else previous.index
-        current = StreamPass(client, data, self._rhythm, handled, max(data.stream.first_index(epoch), handled), fetched)
+        current = StreamPass(
+            client, data, self._pattern, handled, max(data.stream.first_index(epoch), handled), fetched
+        )
         self._last = epoch, current
         while True:
             with client.lock:
@@ -145,7 +148,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
             yield upcoming_batch
 
     def _next_epoch(self) -> int:
-        """Return the job's epoch for a new iteration. Only a glance at the first batches may repeat an epoch."""
+        """Return the job's epoch for a new iteration. Only a peek at the first batches may repeat an epoch."""
         if self._last is not None:
             last, current = self._last
             is_over = current.is_complete or current.has_trained
@@ -178,8 +181,11 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
             )
 
         data.on_update = refuse
-        indices = range(data.cursor, data.stream.first_index(epoch + 1))
-        return map(data.stream.batch_at, indices)
+        try:
+            yield from map(data.stream.batch_at, range(data.cursor, data.stream.first_index(epoch + 1)))
+        finally:
+            if data.on_update is refuse:
+                data.on_update = lambda: None
 
 
 def _calling_loader(frame: FrameType | None) -> Any:

@@ -40,7 +40,7 @@ def find_schedulers(optimizers: Iterable[torch.optim.Optimizer]) -> list[Any]:
     return sorted(outermost.values(), key=lambda scheduler: type(scheduler).__name__)
 
 
-class Rhythm(NamedTuple):
+class SchedulerProgress(NamedTuple):
     """A scheduler has taken `steps` steps, the last before `clock`, one every `period` clocks (0 if unknown)."""
 
     steps: int
@@ -48,18 +48,20 @@ class Rhythm(NamedTuple):
     period: int
 
 
-def extrapolate(rhythm: Rhythm, clock: int | None, epochs: tuple[int | None, int | None]) -> Rhythm:
+def extrapolate(
+    progress: SchedulerProgress, clock: int | None, epochs: tuple[int | None, int | None]
+) -> SchedulerProgress:
     """Return a saved scheduler's progress at another point of the job.
 
     Args:
         clock: The clock to continue at, or None if it is the one at which the state was saved.
         epochs: The sampler's epoch when the state was saved and now, or None without a sampler.
     """
-    (steps, stepped_at, period), (saved_epoch, epoch) = rhythm, epochs
+    (steps, stepped_at, period), (saved_epoch, epoch) = progress, epochs
     if saved_epoch is not None and epoch is not None and period != 1 and steps - saved_epoch in (0, 1):
-        return Rhythm(steps + epoch - saved_epoch, stepped_at, period)  # it steps once per epoch
+        return SchedulerProgress(steps + epoch - saved_epoch, stepped_at, period)  # it steps once per epoch
     periods = 0 if clock is None or not period else (clock - stepped_at) // period
-    return Rhythm(steps + periods, stepped_at + periods * period, period)
+    return SchedulerProgress(steps + periods, stepped_at + periods * period, period)
 
 
 class TrackedScheduler:
@@ -72,7 +74,7 @@ class TrackedScheduler:
     def __init__(self, scheduler: Any, options: list[Plain], clock: int) -> None:
         self.scheduler, self.kind = scheduler, type(scheduler).__name__
         self.initial = {"state": self._state(), "options": options}
-        self._rhythm = Rhythm(self.steps, clock, 0)
+        self._progress = SchedulerProgress(self.steps, clock, 0)
         self.is_restored = False
 
     @property
@@ -91,34 +93,34 @@ class TrackedScheduler:
         return _plain_entries(self.scheduler.state_dict())
 
     def observe(self, clock: int) -> bool:
-        """Note the scheduler's progress at `clock`. Return whether its rhythm has changed."""
-        before, steps = self._rhythm, self.steps
+        """Note the scheduler's progress at `clock`. Return whether its period has changed."""
+        before, steps = self._progress, self.steps
         if steps != before.steps:
-            self._rhythm = Rhythm(steps, clock, (clock - before.clock) // max(steps - before.steps, 1))
-        return self._rhythm.period != before.period
+            self._progress = SchedulerProgress(steps, clock, (clock - before.clock) // max(steps - before.steps, 1))
+        return self._progress.period != before.period
 
     def state(self) -> dict[str, Any]:
         """Return everything that `restore` needs, as plain data."""
-        return {"kind": self.kind, "state": self._state(), "initial": self.initial, "rhythm": list(self._rhythm)}
+        return {"kind": self.kind, "state": self._state(), "initial": self.initial, "progress": list(self._progress)}
 
     def changes(self, saved: Mapping[str, Any]) -> list[str]:
         """Describe the settings that the script has changed since `saved` was captured."""
         old, new = _settings(saved["initial"]), _settings(self.initial)
         return [f"{self.kind} {key}: {old[key]} -> {new[key]}" for key in new if old.get(key, new[key]) != new[key]]
 
-    def restore(self, saved: Mapping[str, Any], rhythm: Rhythm, is_changed: bool) -> None:
+    def restore(self, saved: Mapping[str, Any], progress: SchedulerProgress, is_changed: bool) -> None:
         """Continue from a saved state. The optimizer's groups must hold the options that were saved with it.
 
         Args:
-            rhythm: The progress to continue with.
+            progress: The progress to continue with.
             is_changed: Follow the script's settings instead of the saved ones.
         """
-        self._rhythm = rhythm
+        self._progress = progress
         self.initial, self.is_restored = self.initial if is_changed else saved["initial"], True
         if not self.can_replay:
             settings = {key: value for key, value in self.initial["state"].items() if key not in PROGRESS_KEYS}
             self._load(saved["state"] | (settings if is_changed else {}))
-        elif is_changed or rhythm.steps < saved["rhythm"][0]:
+        elif is_changed or progress.steps < saved["progress"][0]:
             for group, options in zip(self.scheduler.optimizer.param_groups, self.initial["options"], strict=False):
                 group.update(from_plain(options))
             self._load(self.initial["state"])
@@ -133,7 +135,7 @@ class TrackedScheduler:
     def _replay(self) -> None:
         with warnings.catch_warnings(), suppress(ValueError):  # OneCycleLR refuses to step past its end
             warnings.simplefilter("ignore")  # about stepping before the optimizer
-            for _ in range(self._rhythm.steps - self.steps):
+            for _ in range(self._progress.steps - self.steps):
                 self.scheduler.step()
 
 

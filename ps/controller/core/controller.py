@@ -234,6 +234,8 @@ class Controller:
         catch_up: list[Any] = [registration.placement for registration in self.registry.registrations]
         lost = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
         catch_up += [WorkerLost(WorkerId(rank), member.incarnation, member.is_reserved) for rank, member in lost]
+        restarted = [rank for rank in self.live if self.data.awaits_cursor(rank) and self.members[rank].state != "lost"]
+        catch_up += [WorkerLost(WorkerId(rank), self.members[rank].incarnation, True) for rank in restarted]
         catch_up += self.context.commands_to_resend(shard)
         if self.committed_by_all:
             catch_up.append(CommittedByAll(self.committed_by_all))

@@ -16,8 +16,8 @@ from typing import Any, cast
 from ps.consistency import Consistency, Gather
 from ps.controller.core.context import ControllerContext
 from ps.controller.core.data_leases import LeaseManager
-from ps.controller.core.static_shards import Share, StaticShards
-from ps.data_split import LAYOUTS, Layout, Piece, Split, Stream, note_at
+from ps.controller.core.static_shards import Share, SplitSettings, StaticShares
+from ps.data_split import LAYOUTS, Layout, Piece, Split, Stream, cursors_at
 from ps.intervals import union
 from ps.messages import Rejected
 from ps.messages.data_progress import (
@@ -37,17 +37,20 @@ from ps.messages.data_progress import (
 from ps.types import worker_peer
 from ps.wire_fields import COUNT_MAX
 
+UNREPORTED_BATCHES_MAX = 1 << 26  # far more than a worker trains or skips between two reports
+STORED_FIELDS = ("examples", "epochs", "seeds", "fingerprint", "repeated", "is_stale")
+
 
 @dataclass
 class DatasetRecord:
-    """One dataset's identity and progress. Ranks are worker ranks; `shards` uses data ranks."""
+    """One dataset's identity and progress. Ranks are worker ranks; `static` uses data ranks."""
 
     name: str
     examples: int
     epochs: int
     seeds: list[tuple[int, int]]  # (first epoch, seed)
     fingerprint: int
-    shards: StaticShards | None = None  # None if the dataset is leased
+    static: StaticShares | None = None  # None if the dataset is leased
     repeated: int = 0  # examples that reached only some shards before their worker was lost
     is_stale: bool = False  # the split does not match the membership
     is_restored: bool = False  # from a checkpoint, and not opened since
@@ -91,6 +94,7 @@ class DataProgress:
         self.warnings: list[str] = []  # for the run's summary
         self._keys = count(1)
         self._open_rounds: dict[int, int] = {}  # by lost rank: its last clocks that reached only some fragments
+        self._opened_at: dict[int, int] = {}  # by rank: the clock at which its process first opened a dataset
         self._last_cursors: dict[int, dict[int, LastCursors]] = {}  # by lost rank, then shard, until all have reported
 
     # Worker messages
@@ -98,6 +102,10 @@ class DataProgress:
     def on_open(self, message: OpenDataset) -> None:
         """Create or check a dataset's record, and answer with the worker's batches as soon as they are known."""
         rank, record = int(message.worker), self.records.get(message.data)
+        if self._context.members[rank].state != "running":  # a share of a dropped worker would never be reclaimed
+            reason = f"worker {rank}: dataset {message.data!r}: This worker was declared lost and dropped."
+            self._context.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=True))
+            return
         if error := _check(record, message):
             reason = f"worker {rank}: dataset {message.data!r}: {error}"
             self._context.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=False))
@@ -107,20 +115,25 @@ class DataProgress:
         if record.is_restored:
             self._adapt(record, message)
         record.unanswered[rank] = message
+        self._opened_at.setdefault(rank, message.clock)
         self._advance(record)
 
     def on_message(self, message: DataRevoked | DataTrained | DataSkipped | StepPeriod) -> None:
         """Record a worker's report on a statically sharded dataset."""
         rank, record = int(message.worker), self.records.get(message.data)
-        if record is None or record.shards is None or rank not in record.opened:
+        if record is None or record.static is None or rank not in record.opened:
             return
-        if isinstance(message, DataTrained):
+        claimed = max(getattr(message, "cursor", 0), getattr(message, "started", 0))
+        if claimed > record.static.shares[rank // self._stages].cursor + UNREPORTED_BATCHES_MAX:
+            reason = f"worker {rank}: dataset {record.name!r}: Batch {claimed} is implausibly far ahead."
+            self._context.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=False))
+        elif isinstance(message, DataTrained):
             self._set_cursor(record, rank, message.cursor)
             record.next_epochs[rank] = message.epoch
         elif isinstance(message, StepPeriod):
             record.step_period = message.clocks, message.clock
         elif isinstance(message, DataSkipped):
-            share = record.shards.shares[rank // self._stages]
+            share = record.static.shares[rank // self._stages]
             share.skipped = union([*share.skipped, (message.start, message.stop)])
         elif record.revoked is not None and rank in record.revoked:
             record.revoked[rank] = message
@@ -130,7 +143,7 @@ class DataProgress:
         """Tell a worker whom its assignment waits for, or in which epoch to begin."""
         to, record = worker_peer(message.worker), self.records.get(message.data)
         if isinstance(message, EpochQuery):
-            epoch = 0 if record is None or record.shards is None else record.shards.earliest_epoch()
+            epoch = 0 if record is None or record.static is None else record.static.earliest_epoch()
             self._context.post(to, EpochReply(message.data, epoch))
         elif record is not None:
             silent = [rank for rank, report in (record.revoked or {}).items() if report is None]
@@ -159,7 +172,7 @@ class DataProgress:
             if rank in record.opened:
                 self._last_cursors[rank] = {}
                 self._open_rounds[rank] = 0 if has_left else self._cadence.push_every - self._cadence.stretch
-            if record.shards is not None and is_replaced and rank in record.opened:
+            if record.static is not None and is_replaced and rank in record.opened:
                 record.suspended.add(rank)
             is_out_of_step = self._cadence.stretch > 1 if has_left else self._cadence.fragments > 1
             if is_out_of_step and self._stages == 1 and rank in record.suspended:
@@ -167,13 +180,13 @@ class DataProgress:
             if not is_replaced:
                 record.suspended.discard(rank)
                 record.joiners.pop(rank, None)
-                if record.shards is not None and rank // self._stages in record.shards.participants:
+                if record.static is not None and rank // self._stages in record.static.participants:
                     record.dropped.add(rank // self._stages)
                     record.is_stale = True
             self._forget(record, rank)
 
     def on_worker_done(self, rank: int) -> None:
-        """Stop waiting for a worker that has finished. What it has left of its share is not reassigned."""
+        """Stop waiting for a worker that has finished. What it has left of its share causes no re-split."""
         for record in self.records.values():
             record.suspended.discard(rank)
             record.joiners.pop(rank, None)
@@ -200,19 +213,21 @@ class DataProgress:
         if len(reports) < self._context.shards:
             return
         del self._last_cursors[rank]
-        notes = [note for report in reports.values() for note in report.notes]
+        history = [entry for report in reports.values() for entry in report.history]
         finished = min(report.finished for report in reports.values())
         touched = max(report.touched for report in reports.values())
-        open_clocks, member = self._open_rounds.pop(rank), self._context.members[rank]
-        complete = note_at(notes, finished - open_clocks)
+        open_clocks, opened_at = self._open_rounds.pop(rank), self._opened_at.pop(rank, 0)
+        complete, lost = cursors_at(history, finished - open_clocks), f"Worker {rank} was lost at clock {finished}"
         # Steps that reached only some fragments are repeated, except by a pipeline stage or from before a resume.
-        if open_clocks and (self._stages > 1 or (not complete and finished > open_clocks)):
-            self.warnings.append(
-                f"Worker {rank} was lost at clock {member.clock}, so up to {open_clocks} of its steps have reached "
-                "only some of the fragments."
-            )
+        if open_clocks and (self._stages > 1 or 0 < finished - open_clocks < opened_at):
+            self.warnings.append(f"{lost}, so up to {open_clocks} of its steps may have reached only some fragments.")
+        is_unknown = not history and opened_at + self._cadence.push_every < finished < COUNT_MAX
+        if is_unknown:  # followers do not hold cursors
+            self.warnings.append(f"{lost} together with its servers, so its last few seconds of data may repeat.")
         for record in self.records.values():
-            self._record_loss(record, rank, complete, note_at(notes, touched))
+            if is_unknown and rank in record.suspended and self._stages == 1:
+                record.joiners[rank] = 0
+            self._record_loss(record, rank, complete, cursors_at(history, touched))
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
@@ -220,11 +235,12 @@ class DataProgress:
     def _record_loss(
         self, record: DatasetRecord, rank: int, finished: Mapping[int, int], touched: Mapping[int, int]
     ) -> None:
-        if record.shards is None:
+        if record.static is None:
             if (key := record.lease_keys.pop(rank, None)) is not None:
                 self._leases.mark_trained(record.name, rank, finished.get(key, 0))
                 record.repeated += max(touched.get(key, 0) - finished.get(key, 0), 0)
-        elif (share := record.shards.shares.get(rank // self._stages)) is not None:
+        elif rank in record.cursors:
+            share = record.static.shares[rank // self._stages]
             self._set_cursor(record, rank, finished.get(share.key, 0))
             continues = rank in record.suspended and rank not in record.joiners  # and so skips its partial pushes
             if not continues and rank % self._stages == 0:
@@ -249,7 +265,7 @@ class DataProgress:
             ranks, whole = self._data_ranks, [(0, message.examples)]
             split = Split(message.examples, message.batch, cast(Layout, message.layout), 0, whole, (0,) * len(ranks))
             streams = {rank: Stream([Piece(split, slot, 0)]) for slot, rank in enumerate(ranks)}
-            record.shards = StaticShards(split, {r: Share(next(self._keys), stream) for r, stream in streams.items()})
+            record.static = StaticShares(split, {r: Share(next(self._keys), stream) for r, stream in streams.items()})
         if unused := [other.name for other in self.records.values() if other.is_restored]:
             record.notice = f"It starts at epoch 0. The checkpoint has the progress of {', '.join(map(repr, unused))}."
         self.records[record.name] = record
@@ -262,16 +278,17 @@ class DataProgress:
         if message.fingerprint and record.fingerprint not in (0, message.fingerprint):
             notices.append("Its contents or order differ from the checkpoint's, so this epoch may repeat examples.")
         record.fingerprint = message.fingerprint
-        if (shards := record.shards) is not None:
-            ranks, old = self._data_ranks, shards.split
-            kept = {rank: shards.shares[rank].cursor for rank in ranks if rank in shards.participants}
-            is_uneven = self._has_common_clock and len({shards.shares[r].position(c) for r, c in kept.items()}) > 1
-            is_changed = (message.batch, message.layout, ranks) != (old.batch, old.layout, shards.participants)
+        if (static := record.static) is not None:
+            ranks, old = self._data_ranks, static.split
+            kept = {rank: static.shares[rank].cursor for rank in ranks if rank in static.participants}
+            is_uneven = self._has_common_clock and len({static.shares[r].position(c) for r, c in kept.items()}) > 1
+            is_changed = (message.batch, message.layout, ranks) != (old.batch, old.layout, static.participants)
             if is_changed or is_uneven or record.is_stale:
-                settings = message.batch, cast(Layout, message.layout), record.epochs
+                has_spread = self._is_lockstep and not self._has_common_clock
+                settings = SplitSettings(message.batch, cast(Layout, message.layout), record.epochs, has_spread)
                 joiners = {rank: 0 for rank in ranks if rank not in kept}
-                self._add_shares(shards, joiners)
-                shards.resplit(kept, kept, joiners, None, settings, self._is_lockstep and not self._has_common_clock)
+                self._add_shares(static, joiners)
+                static.resplit(settings, started=kept, continuing=kept, joiners=joiners)
                 record.is_stale = False
                 record.dropped.clear()
             if message.batch != old.batch:
@@ -286,20 +303,22 @@ class DataProgress:
         self._on_resplit()
 
     def _first_untouched_epoch(self, record: DatasetRecord) -> int:
-        if record.shards is None:
+        if record.static is None:
             return -(-max((stop for _, stop in self._leases.completed(record.name)), default=0) // record.examples)
-        return record.shards.first_untouched_epoch()
+        return record.static.first_untouched_epoch()
 
-    def _add_shares(self, shards: StaticShards, data_ranks: Mapping[int, int]) -> None:
-        for rank in data_ranks.keys() - shards.shares.keys():
-            shards.shares[rank] = Share(next(self._keys))
+    def _add_shares(self, static: StaticShares, data_ranks: Mapping[int, int]) -> None:
+        for rank in data_ranks.keys() - static.shares.keys():
+            static.shares[rank] = Share(next(self._keys))
 
     def _set_cursor(self, record: DatasetRecord, rank: int, cursor: int) -> None:
-        """Raise a rank's cursor. A pipeline has trained a batch once all of its stages have."""
-        assert record.shards is not None
-        share, first = record.shards.shares[rank // self._stages], rank - rank % self._stages
+        """Raise a rank's cursor. A pipeline has trained a batch once all stages that read it have."""
+        assert record.static is not None
+        share, first = record.static.shares[rank // self._stages], rank - rank % self._stages
         record.cursors[rank] = max(cursor, record.cursors.get(rank, 0), share.cursor)
-        share.cursor = min(record.cursors.get(other, share.cursor) for other in range(first, first + self._stages))
+        share.cursor = min(
+            record.cursors[other] for other in range(first, first + self._stages) if other in record.cursors
+        )
 
     # Assignment
 
@@ -316,21 +335,21 @@ class DataProgress:
 
     def _admit(self, record: DatasetRecord, rank: int, message: OpenDataset) -> None:
         record.opened.add(rank)
-        if (shards := record.shards) is None:
+        if (static := record.static) is None:
             record.lease_keys[rank] = next(self._keys)
             return
         data_rank = rank // self._stages
-        self._add_shares(shards, {data_rank: 0})
+        self._add_shares(static, {data_rank: 0})
         if rank in record.joiners:
             record.suspended.discard(rank)
         elif rank in record.suspended:
             record.suspended.discard(rank)
             cursors = dict(zip(message.cursor_key_P, message.cursor_P, strict=True))
-            self._set_cursor(record, rank, cursors.get(shards.shares[data_rank].key, 0))
+            self._set_cursor(record, rank, cursors.get(static.shares[data_rank].key, 0))
             period, origin = record.step_period
             if (message.clock - origin) % period and self._stages == 1:  # it was lost between two clocks of one batch
                 record.joiners[rank] = message.clock
-        elif data_rank not in shards.participants or data_rank in record.dropped:
+        elif data_rank not in static.participants or data_rank in record.dropped:
             record.joiners[rank] = message.clock
         else:
             self._set_cursor(record, rank, message.derived_cursor)
@@ -358,13 +377,13 @@ class DataProgress:
 
     def _resplit(self, record: DatasetRecord, reports: Mapping[int, DataRevoked]) -> dict[int, int]:
         """Re-split a dataset if some worker can take more of it, and return the joiners' first clocks."""
-        shards, stages = record.shards, self._stages
-        assert shards is not None
+        static, stages = record.static, self._stages
+        assert static is not None
         finished = {rank // stages for rank, report in reports.items() if report.is_finished}
         finished -= {rank // stages for rank in record.unanswered}  # those have begun another loop
         joiners = {rank // stages: clock for rank, clock in record.joiners.items()}
-        active = set(self._data_ranks).intersection(shards.participants) - record.dropped
-        kept = {rank: shards.shares[rank].cursor for rank in active}
+        active = set(self._data_ranks).intersection(static.participants) - record.dropped
+        kept = {rank: static.shares[rank].cursor for rank in active}
         for rank, report in reports.items():
             if rank // stages in kept:
                 kept[rank // stages] = max(kept[rank // stages], report.started)
@@ -373,8 +392,8 @@ class DataProgress:
             return {}
         paces = [(rank // stages, report) for rank, report in reports.items() if report.batches and report.clocks]
         pace = next((pace for pace in paces if pace[0] in continuing), None)
-        settings = shards.split.batch, shards.split.layout, record.epochs
-        begin_clocks = shards.resplit(kept, continuing, joiners, pace, settings, self._is_lockstep)
+        settings = SplitSettings(static.split.batch, static.split.layout, record.epochs, self._is_lockstep)
+        begin_clocks = static.resplit(settings, started=kept, continuing=continuing, joiners=joiners, pace=pace)
         record.is_stale = False
         record.dropped.clear()
         self._on_resplit()
@@ -383,8 +402,8 @@ class DataProgress:
     def _assign(self, record: DatasetRecord, rank: int, begin_clock: int = 0) -> None:
         record.unanswered.pop(rank, None)
         key, cursor, stream = record.lease_keys.get(rank, 0), 0, Stream()
-        if record.shards is not None:
-            share = record.shards.shares[rank // self._stages]
+        if record.static is not None:
+            share = record.static.shares[rank // self._stages]
             self._set_cursor(record, rank, 0)
             key, cursor, stream = share.key, record.cursors[rank], share.stream
             if rank // self._stages in record.dropped:  # the others have finished, so it cannot fall in step
@@ -402,11 +421,14 @@ class DataProgress:
         """Return each dataset's examples over all epochs: `trained`, `skipped`, `repeated` and `remaining`."""
         rows = []
         for record in self.records.values():
-            if record.shards is None:
+            epochs = record.epochs
+            if record.static is None:
                 counts = Counter(trained=sum(stop - start for start, stop in self._leases.completed(record.name)))
             else:
-                counts = record.shards.count()
-            remaining = max(record.examples * record.epochs - counts["trained"] - counts["skipped"], 0)
+                counts = record.static.count()
+                if record.static.split.layout != "even":  # a sampler does not declare its epochs
+                    epochs = max(epochs, record.static.first_untouched_epoch())
+            remaining = max(record.examples * epochs - counts["trained"] - counts["skipped"], 0)
             totals = {"trained": counts["trained"], "skipped": counts["skipped"], "remaining": remaining}
             rows.append({"name": record.name, **totals, "repeated": counts["repeated"] + record.repeated})
         return rows
@@ -415,7 +437,7 @@ class DataProgress:
         """Return the records for a checkpoint manifest. The workers' files add their cursors at the cut."""
         return {
             name: {key: getattr(record, key) for key in STORED_FIELDS}
-            | (record.shards.to_json() if record.shards else {})
+            | (record.static.to_json() if record.static else {})
             for name, record in self.records.items()
         }
 
@@ -423,16 +445,13 @@ class DataProgress:
         """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank)."""
         for name, data in saved.items():
             fields = {key: data[key] for key in STORED_FIELDS} | {"seeds": list(map(tuple, data["seeds"]))}
-            shards = StaticShards.from_json(data, self._keys) if "shares" in data else None
-            self.records[name] = DatasetRecord(name, shards=shards, is_restored=True, **fields)
+            static = StaticShares.from_json(data, self._keys) if "shares" in data else None
+            self.records[name] = DatasetRecord(name, static=static, is_restored=True, **fields)
         for (name, rank), position in positions.items():
-            if name in self.records and (shards := self.records[name].shards) is not None:
-                share = shards.shares[rank // self._stages]
+            if name in self.records and (static := self.records[name].static) is not None:
+                share = static.shares[rank // self._stages]
                 share.cursor = position["cursor"]
                 share.skipped = union([*share.skipped, *map(tuple, position["skipped"])])
-
-
-STORED_FIELDS = ("examples", "epochs", "seeds", "fingerprint", "repeated", "is_stale")
 
 
 def _check(record: DatasetRecord | None, message: OpenDataset) -> str:
@@ -443,7 +462,7 @@ def _check(record: DatasetRecord | None, message: OpenDataset) -> str:
         return f"expected 1 to 2^62 examples over all epochs, got {message.examples} x {message.epochs}"
     if record is None:
         return ""
-    if (record.shards is None) != (message.layout == LEASED):
+    if (record.static is None) != (message.layout == LEASED):
         return "This name is used both for leasing and for static sharding. Give one of them another name."
     if message.examples != record.examples:
         if record.is_restored:
@@ -455,9 +474,9 @@ def _check(record: DatasetRecord | None, message: OpenDataset) -> str:
             f"expected {record.examples} examples like the other workers, got {message.examples}. Every worker must "
             "pass the whole dataset. Use a separate name for each dataset."
         )
-    if record.shards is not None and not record.is_restored and message.batch != record.shards.split.batch:
+    if record.static is not None and not record.is_restored and message.batch != record.static.split.batch:
         return (
-            f"expected batch size {record.shards.split.batch} as in the rest of the run, got {message.batch}. Use "
+            f"expected batch size {record.static.split.batch} as in the rest of the run, got {message.batch}. Use "
             "ps.data.leased for batch sizes that differ between workers."
         )
     return ""

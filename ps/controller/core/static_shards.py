@@ -5,11 +5,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ps.data_split import ENDLESS, Layout, Piece, Split, Stream, positions_of
 from ps.intervals import Spans, difference, union
 from ps.messages.data_progress import DataRevoked
+
+
+class SplitSettings(NamedTuple):
+    """The settings of a new split. In lockstep, workers wait for each other, so their streams must end together."""
+
+    batch: int
+    layout: Layout
+    epochs: int
+    is_lockstep: bool
 
 
 @dataclass
@@ -28,8 +37,7 @@ class Share:
         for start, stop in trained:
             counts += self.stream.count(start, stop)
         for start, stop in difference(handled, trained):
-            passed = self.stream.count(start, stop)
-            counts["skipped"] += passed["trained"] + passed["skipped"]
+            counts["skipped"] += self.stream.count(start, stop)["trained"]
         return counts
 
     def position(self, index: int) -> int:
@@ -39,7 +47,7 @@ class Share:
         return self.stream.pieces[-1].first + index - self.stream.newest_index
 
 
-class StaticShards:
+class StaticShares:
     """All data shards' streams of one dataset, by data rank. Every untrained position is in exactly one stream."""
 
     def __init__(self, split: Split, shares: dict[int, Share], counts: Mapping[str, int] | None = None) -> None:
@@ -53,7 +61,9 @@ class StaticShards:
 
     def count(self) -> Counter[str]:
         """Count the trained, repeated and skipped examples."""
-        return sum((share.count() for share in self.shares.values()), self._counts.copy())
+        latest = max(share.position(share.cursor) for share in self.shares.values())
+        tails = Counter(skipped=self.split.dropped_until(self.split.epoch_of(max(latest, 0)) - 1))
+        return sum((share.count() for share in self.shares.values()), self._counts + tails)
 
     def earliest_epoch(self) -> int:
         """Return the epoch of the last batch that the slowest participant has trained."""
@@ -72,12 +82,12 @@ class StaticShards:
 
     def resplit(
         self,
+        settings: SplitSettings,
+        *,
         started: Mapping[int, int],
         continuing: Collection[int],
         joiners: Mapping[int, int],
-        pace: tuple[int, DataRevoked] | None,
-        settings: tuple[int, Layout, int],
-        is_lockstep: bool,
+        pace: tuple[int, DataRevoked] | None = None,
     ) -> dict[int, int]:
         """Deal all positions that nobody has started on to the continuing and the joining ranks.
 
@@ -85,36 +95,36 @@ class StaticShards:
             started: By rank, the index below which it keeps its batches. The default is its cursor.
             joiners: The clock of each rank that is not in step with the old split.
             pace: A continuing rank and its report, which relates clocks to steps. None if no rank is training.
-            settings: The batch size, the layout and the number of epochs.
-            is_lockstep: Workers wait for each other, so their streams must end at the same clock.
 
         Returns:
             The clock at which each joiner begins.
         """
-        batch, layout, epochs = settings
-        old, is_loader = self.split, layout != "even"
+        old, ranks = self.split, sorted({*continuing, *joiners})
         kept = {rank: started.get(rank, share.cursor) for rank, share in self.shares.items()}
         latest = max(share.position(kept[rank]) for rank, share in self.shares.items())
-        epoch = old.epoch_of(max(latest if is_loader else latest - 1, 0))
-        if is_loader and pace is not None:  # a loader that is in an earlier epoch finishes it as planned
-            for rank in continuing:
-                stream = self.shares[rank].stream
-                kept[rank] = max(kept[rank], stream.first_index(min(stream.batch_at(kept[rank]).epoch + 1, epoch)))
-        steps = {rank: self.shares[rank].position(kept[rank]) for rank in continuing}
-        # the earliest step at which a rank may begin; a loader cannot begin before its epoch does
-        origin = old.first_step(epoch) if is_loader and epoch > old.epoch else -ENDLESS
-        steps = {rank: max(step, origin) for rank, step in steps.items()}
-        begin_clocks, slowest = dict(joiners), min(steps.values(), default=0)
+        epoch, head_epochs = old.epoch_of(max(latest - 1, 0)), tuple[int, ...]()
+        origin = -ENDLESS  # the earliest step of the old split at which a rank may begin the new one
+        if settings.layout != "even":  # a loader cannot return to an epoch that it has left
+            current = {rank: self.shares[rank].stream.batch_at(kept[rank]).epoch for rank in continuing}
+            if not settings.is_lockstep and (slowest := min(current.values(), default=epoch)) <= epoch:
+                head_epochs = tuple(current.get(rank, slowest) for rank in ranks)
+            else:
+                epoch = old.epoch_of(max(latest, 0))
+                origin = old.first_step(epoch) if epoch > old.epoch else origin
+                for rank in continuing if pace is not None else ():  # it finishes its current epoch as planned
+                    kept[rank] = max(kept[rank], self.shares[rank].stream.first_index(min(current[rank] + 1, epoch)))
+        steps = {rank: max(self.shares[rank].position(kept[rank]), origin) for rank in continuing}
+        begin_clocks, default = dict(joiners), min(steps.values(), default=0)
         for rank, clock in joiners.items():
-            begin_clocks[rank], steps[rank] = (clock, slowest) if pace is None else self._align(clock, origin, *pace)
-        ranks, lowest = sorted(steps), min(steps.values())
-        starts = tuple(steps[rank] - lowest if is_lockstep else 0 for rank in ranks)
+            aligned = self._align(clock, origin, *pace) if pace and settings.is_lockstep else (clock, default)
+            begin_clocks[rank], steps[rank] = aligned
+        starts = tuple(steps[rank] - min(steps.values()) if settings.is_lockstep else 0 for rank in ranks)
         remaining = [piece for rank, share in self.shares.items() for piece in share.stream.between(kept[rank])]
-        split = Split(old.examples, batch, layout, epoch, positions_of(remaining, epoch), starts)
-        if not is_loader and split.has_empty_batches and epoch + 1 < epochs:
+        split = Split(old.examples, *settings[:2], epoch, positions_of(remaining, epoch), starts, head_epochs)
+        if settings.layout == "even" and split.has_empty_batches and epoch + 1 < settings.epochs:
             split = replace(split, epoch=epoch + 1, spans=positions_of(remaining, epoch + 1))
         self._replace_streams(split, ranks, kept)
-        return begin_clocks if is_lockstep else dict(joiners)
+        return begin_clocks
 
     def _align(self, clock: int, origin: int, rank: int, report: DataRevoked) -> tuple[int, int]:
         """Return the first clock from `clock` on at which `rank` begins a batch at or after `origin`, and its step."""
@@ -123,16 +133,13 @@ class StaticShards:
         return report.clock + rounds * report.clocks, step + rounds * report.batches
 
     def _replace_streams(self, split: Split, ranks: list[int], kept: Mapping[int, int]) -> None:
-        first = next(rank for rank in self.participants if self.shares[rank].stream.pieces[-1].slot == 0)
-        # slot 0 accounts for the dropped examples of the epochs that it completes
-        completed = self.split.count(0, max(self.shares[first].position(kept[first]), 0))["skipped"]
-        self._counts["skipped"] += self.split.dropped_until(split.epoch) - completed
+        self._counts["skipped"] += self.split.dropped_until(split.epoch)
         for rank, share in self.shares.items():
             self._counts += share.count()
             share.stream = Stream(share.stream.between(share.cursor, kept[rank]), share.cursor)
             share.skipped = difference(share.skipped, [(0, share.cursor)])
         for slot, rank in enumerate(ranks):
-            self.shares[rank].stream.pieces.append(Piece(split, slot, split.starts[slot]))
+            self.shares[rank].stream.pieces.append(Piece(split, slot, split.start_of(slot)))
         self.split = split
 
     def to_json(self) -> dict[str, Any]:
@@ -144,7 +151,7 @@ class StaticShards:
         return {"shares": shares, "counts": dict(self._counts)}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any], keys: Iterator[int]) -> StaticShards:
+    def from_json(cls, data: Mapping[str, Any], keys: Iterator[int]) -> StaticShares:
         """Rebuild the streams from `to_json`, with new cursor keys."""
         shares = {
             item["rank"]: Share(next(keys), Stream.from_json(item), item["cursor"], union(map(tuple, item["skipped"])))

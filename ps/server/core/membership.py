@@ -81,8 +81,8 @@ class Membership:
         ahead = committer.ahead(worker)
         ahead_P = [ids[index] for index, _ in ahead], [clock for _, clock in ahead]
         position = Clock(member.clock), ids, seq_S, clock_S
-        notes = [number for note in member.cursor_notes for number in note]
-        self.context.send(worker, JoinReply(join.incarnation, member.joined, *position, *ahead_P, notes))
+        history = [number for entry in member.cursor_history for number in entry]
+        self.context.send(worker, JoinReply(join.incarnation, member.joined, *position, *ahead_P, history))
 
     @property
     def by_version(self) -> bool:
@@ -129,7 +129,7 @@ class Membership:
         finished = self._closed_clock(member)
         touched = max([finished, *(tick.clock + 1 for tick in member.ticks if len(tick.pending) < slices)])
         progress = (finished, touched) if slices else (COUNT_MAX, 0)  # a shard without slices limits neither
-        columns = [[note[column] for note in member.cursor_notes] for column in range(3)]
+        columns = [[entry[column] for entry in member.cursor_history] for column in range(3)]
         report = LastCursors(self.context.shard, WorkerId(worker), *progress, *columns)
         self.context.actions.append(ShardSend(CONTROLLER, report))
 

@@ -396,7 +396,7 @@ class Shard:
         """Handle a tick. It is acknowledged once its clock is closed on every slice, or now if it is a duplicate."""
         worker, member = tick.worker, self.members[tick.worker]
         if tick.cursors:
-            member.note_cursors(tick)
+            member.record_cursors(tick)
         if not self.ledger.live_W[worker] and self.ledger.done_W[worker]:
             self._repeat_leave_ack(tick)
         elif tick.clock >= member.clock:

@@ -44,14 +44,14 @@ class ShardWorkerState:
     fenced: bool = False
     cursors: dict[int, list[int]] = field(default_factory=dict)  # `Tick.cursors` of recent ticks, by finished clocks
 
-    def note_cursors(self, tick: Tick) -> None:
+    def record_cursors(self, tick: Tick) -> None:
         """Remember a tick's data cursors."""
         self.cursors[tick.clock + 1] = tick.cursors
         if len(self.cursors) > CURSOR_TICKS_KEPT:
             del self.cursors[next(iter(self.cursors))]
 
     @property
-    def cursor_notes(self) -> list[tuple[int, int, int]]:
+    def cursor_history(self) -> list[tuple[int, int, int]]:
         """The remembered cursors as (finished clocks, key, cursor)."""
-        noted = self.cursors.items()
-        return [(clock, key, at) for clock, pairs in noted for key, at in zip(pairs[::2], pairs[1::2], strict=False)]
+        ticks = self.cursors.items()
+        return [(clock, key, at) for clock, pairs in ticks for key, at in zip(pairs[::2], pairs[1::2], strict=False)]

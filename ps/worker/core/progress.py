@@ -13,7 +13,7 @@ import numpy as np
 from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency import Consistency, Gather
-from ps.data_split import note_at
+from ps.data_split import cursors_at
 from ps.keyspace import Parameter
 from ps.messages import RAW, UNCHANGED, JoinReply, PullReply
 from ps.optim.sgd import Sgd
@@ -200,8 +200,8 @@ class WorkerProgress:
 
     def cursors_at_join(self) -> dict[int, int]:
         """Return the data cursors that earlier incarnations had reached at this clock, by key."""
-        flat = [number for reply in self.join_replies.values() for number in reply.notes]
-        return note_at(zip(flat[::3], flat[1::3], flat[2::3], strict=False), self.clock)
+        flat = [number for reply in self.join_replies.values() for number in reply.cursor_history]
+        return cursors_at(zip(flat[::3], flat[1::3], flat[2::3], strict=False), self.clock)
 
     def last_exchange(self) -> Clock:
         """Return the clock after the last exchange that every slice completed. All shards must have answered Join."""

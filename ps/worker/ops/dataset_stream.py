@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -22,11 +23,13 @@ from ps.messages.data_progress import (
     RevokeData,
     StepPeriod,
 )
-from ps.types import CONTROLLER, Array, PeerId, WorkerId
+from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.feature_hooks import FeatureHooks
 
 log = logging.getLogger("ps")
+
+REPORT_S = 5.0  # interval between reports of the cursor, which bound the repeated data if its servers are lost too
 
 
 class DatasetSpec(NamedTuple):
@@ -101,6 +104,8 @@ class DatasetStream:
         self._seeds: list[tuple[int, int]] = []
         self._is_waiting = False  # for an assignment
         self._updated_at = -1  # the clock in which the cursor last moved
+        self._exchanged: deque[tuple[int, int]] = deque(maxlen=4)  # (clock, cursor) of the latest exchanges
+        self._report_at = worker.driver.now() + REPORT_S
         self._period = (1, 0)  # as last reported
 
     @property
@@ -146,6 +151,7 @@ class DatasetStream:
         """Adopt an assignment, or give back the batches that have not been started."""
         worker, self._is_waiting = self._worker, isinstance(body, RevokeData)
         if isinstance(body, RevokeData):
+            self.report()
             pace = self.pace or Pace(0, 0, 0, 0)
             worker.post(CONTROLLER, DataRevoked(*self._sender, self.started, self.is_finished, *pace))
             return
@@ -165,15 +171,20 @@ class DatasetStream:
     def advance(self, cursor: int) -> None:
         """Record that the updates up to and including this clock's contain the batches below `cursor`."""
         assert self.assignment is not None
-        session = self._worker.session
+        worker, session = self._worker, self._worker.session
+        if session.clock != self._updated_at:
+            # The first clock's cursor is left out, because it may count batches that the loop has only fetched ahead.
+            if self._updated_at > worker.start_clock and not session.clock % session.cadence.stretch:
+                self._exchanged.append((session.clock - 1, self.cursor))
+            if worker.driver.now() >= self._report_at:
+                self.report()
         session.cursors[self.assignment.key] = self.cursor = max(cursor, self.stream.base)
         self._updated_at = session.clock
 
     def settle(self, cursor: int) -> None:
         """Move the cursor past batches that need no update."""
-        updated_at = self._updated_at
-        self.advance(cursor)
-        self._updated_at = updated_at
+        assert self.assignment is not None
+        self._worker.session.cursors[self.assignment.key] = self.cursor = cursor
 
     def skip(self, start: int, stop: int) -> None:
         """Record that the batches [start, stop) are not trained on."""
@@ -186,10 +197,17 @@ class DatasetStream:
             self._period = clocks, clock % clocks
             self._worker.post(CONTROLLER, StepPeriod(*self._sender, clocks, clock))
 
-    def report(self) -> None:
-        """Tell the controller this worker's epoch, and its cursor if the servers have all updates up to it."""
-        session = self._worker.session
+    def report(self, is_settled: bool = False) -> None:
+        """Tell the controller this worker's epoch, and the latest cursor whose updates have all reached the servers.
+
+        Args:
+            is_settled: The servers have acknowledged everything that this worker has sent.
+        """
+        worker, session, cursor = self._worker, self._worker.session, 0
+        self._report_at = worker.driver.now() + REPORT_S
+        if is_settled and session.has_closed(Clock(self._updated_at)) and not worker.arrays.accumulators:
+            cursor = self.cursor
+        elif session.cadence.fragments == 1:
+            cursor = next((at for clock, at in reversed(self._exchanged) if session.has_closed(Clock(clock))), 0)
         if self.stream.pieces:
-            is_safe = session.has_closed(self._updated_at) and not self._worker.arrays.accumulators
-            epoch = self.stream.batch_at(self.cursor).epoch
-            self._worker.post(CONTROLLER, DataTrained(*self._sender, self.cursor * is_safe, epoch))
+            worker.post(CONTROLLER, DataTrained(*self._sender, cursor, self.stream.batch_at(self.cursor).epoch))

@@ -50,6 +50,7 @@ class StateTransfer:
         self._worker = worker
         self.wanted: list[StateWanted] = []  # requests of joining workers that this worker has yet to serve
         self._uploads: deque[tuple[int, bool, bytes]] = deque()  # (joiner, is_final, snapshot); the first is under way
+        self._has_progressed = False  # a chunk has been sent since `drain` last looked
         self._download: SnapshotDownload | None = None
         worker.features.enable(
             FeatureHooks({StateWanted: self._on_wanted, StateUploadAck: self._on_ack, StateDownload: self._on_chunk})
@@ -65,9 +66,9 @@ class StateTransfer:
         """Wait until all snapshots have been sent. The timeout applies to each chunk."""
         worker = self._worker
         while self._uploads:
-            self._is_acked = False
+            self._has_progressed = False
             worker.wait(
-                lambda: self._is_acked, timeout_s, lambda: "close: the controller has not taken the model state"
+                lambda: self._has_progressed, timeout_s, lambda: "close: the controller has not taken the model state"
             )
 
     def download(self, from_peer: bool) -> SnapshotDownload:
@@ -93,7 +94,7 @@ class StateTransfer:
         return download
 
     def _send_from(self, offset: int) -> None:
-        worker, self._is_acked = self._worker, True
+        worker, self._has_progressed = self._worker, True
         while self._uploads:
             joiner, is_final, snapshot = self._uploads[0]
             chunk = snapshot[offset : offset + STATE_CHUNK_BYTES]
