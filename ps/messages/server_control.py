@@ -48,11 +48,17 @@ class CommittedByAll:
 @message(52)
 @frozen
 class WorkerLost:
-    """Controller -> shard: a worker has failed. If `wait` is set, its rank is reserved for a restart."""
+    """Controller -> shard: a worker has failed.
+
+    Attributes:
+        wait: Its rank is reserved for a restart.
+        report_cursors: The worker had a dataset open. The reply is `LastCursors`.
+    """
 
     worker: RankField
     incarnation: Number
     wait: Flag
+    report_cursors: Flag = False
 
 
 @message(61)

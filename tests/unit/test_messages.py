@@ -39,6 +39,8 @@ def field_values(expected: str, length: int) -> st.SearchStrategy[Any]:
         return lists.map(lambda numbers: np.array(numbers, np.int64)) if match[1] else lists
     if expected.startswith("text of at most "):
         return st.text(st.characters(exclude_categories=["Cs"]), max_size=number["at most"] // 4)
+    if re.fullmatch(r"at most \d+ bytes", expected):
+        return st.binary(max_size=64)
     return {"a finite float": st.floats(allow_nan=False, allow_infinity=False), "a boolean": st.booleans()}[expected]
 
 
@@ -74,7 +76,8 @@ def test_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
 
 def test_every_message_class_has_unique_code() -> None:
     """Specs, terms and push statuses are nested in other messages, so they have no code."""
-    classes = {cls for _, cls in inspect.getmembers(messages, inspect.isclass)}
+    modules = messages, messages.data_progress, messages.state_transfer
+    classes = {cls for module in modules for _, cls in inspect.getmembers(module, inspect.isclass)}
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
         messages.RecordedSpec,
@@ -107,7 +110,10 @@ def test_message_codes_are_stable() -> None:
         "90:Holding 91:WorkerHeld 92:CutTaken 93:HoldReleased 94:OptimizerChange "
         "100:WorkRequest 101:WorkItem "
         "102:WorkResult 103:MinimizeResult 104:CombineVectors 105:DotProducts 106:PointRequest 107:PointReply "
-        "108:WorkGradients 109:GradientsAck 110:PeerFactors"
+        "108:WorkGradients 109:GradientsAck 110:PeerFactors 111:OpenDataset 112:DataAssignment 113:RevokeData "
+        "114:DataRevoked 115:DataTrained 116:DataSkipped 117:LastCursors 118:StepPeriod 119:AssignmentPoll "
+        "120:ChiefChanged 121:StateAvailable 122:StateWanted 123:StateUpload 124:StateUploadAck 125:StateRequest "
+        "126:StateDownload 127:EpochQuery 128:EpochReply"
     )
 
 

@@ -90,10 +90,11 @@ class ControllerContext:
         pending = [command.body for command in self._unconfirmed.values() if shard in command.missing]
         return [*self._idle_notices.values(), *(body for body in pending if not isinstance(body, WorkerIdle))]
 
-    def announce_loss(self, rank: int, wait: bool) -> None:
-        """Tell every shard that a worker is lost, and whether to wait for its replacement."""
+    def announce_loss(self, rank: int, wait: bool, report_cursors: bool = False) -> None:
+        """Tell every shard that a worker is lost. See `WorkerLost` for the arguments."""
+        notice = WorkerLost(WorkerId(rank), self.members[rank].incarnation, wait, report_cursors)
         for shard in range(self.shards):
-            self.post(server_peer(shard), WorkerLost(WorkerId(rank), self.members[rank].incarnation, wait))
+            self.post(server_peer(shard), notice)
 
     def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
         """Stop the job and notify its workers and readers. Only the first call has an effect."""

@@ -232,10 +232,11 @@ class Controller:
         self.context.now = now
         replica_id = self.replicas.promote(shard)
         catch_up: list[Any] = [registration.placement for registration in self.registry.registrations]
-        lost = [(rank, member) for rank, member in sorted(self.members.items()) if member.state == "lost"]
-        catch_up += [WorkerLost(WorkerId(rank), member.incarnation, member.is_reserved) for rank, member in lost]
-        restarted = [rank for rank in self.live if self.data.awaits_cursor(rank) and self.members[rank].state != "lost"]
-        catch_up += [WorkerLost(WorkerId(rank), self.members[rank].incarnation, True) for rank in restarted]
+        for rank, member in sorted(self.members.items()):
+            is_lost, awaits_cursor = member.state == "lost", self.data.awaits_cursor(rank)
+            if is_lost or awaits_cursor:  # a rank that is not lost has been restarted meanwhile
+                wait = member.is_reserved or not is_lost
+                catch_up.append(WorkerLost(WorkerId(rank), member.incarnation, wait, awaits_cursor))
         catch_up += self.context.commands_to_resend(shard)
         if self.committed_by_all:
             catch_up.append(CommittedByAll(self.committed_by_all))
@@ -478,7 +479,7 @@ class Controller:
         if member is not None and member.state == "running":
             self.data.on_process_lost(rank, is_replaced=True)
             if self.data.awaits_cursor(rank):
-                self.context.announce_loss(rank, wait=True)
+                self.context.announce_loss(rank, wait=True, report_cursors=True)
 
     def _on_committed(self, shard: int, clock: int) -> None:
         self.committed[shard] = max(clock, self.committed.get(shard, 0))
@@ -624,7 +625,7 @@ class Controller:
         self.members.set_state(rank, "lost")
         self.data.on_process_lost(rank, member.is_reserved, has_left)
         self._replace_chief()
-        self.context.announce_loss(rank, wait=member.is_reserved)
+        self.context.announce_loss(rank, member.is_reserved, self.data.awaits_cursor(rank))
         if not member.is_reserved:
             self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
         if not self.live:

@@ -227,7 +227,7 @@ class DataProgress:
         for record in self.records.values():
             if is_unknown and rank in record.suspended and self._stages == 1:
                 record.joiners[rank] = 0
-            self._record_loss(record, rank, complete, cursors_at(history, touched))
+            self._record_loss(record, rank, complete, _extrapolate_cursors(history, touched))
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
@@ -452,6 +452,13 @@ class DataProgress:
                 share = static.shares[rank // self._stages]
                 share.cursor = position["cursor"]
                 share.skipped = union([*share.skipped, *map(tuple, position["skipped"])])
+
+
+def _extrapolate_cursors(history: list[tuple[int, int, int]], clock: int) -> dict[int, int]:
+    """Return the cursors at a clock whose tick may never have arrived, assuming that the worker kept its pace."""
+    known = min(max((entry[0] for entry in history), default=clock), clock)
+    latest, previous = cursors_at(history, known), cursors_at(history, known - 1)
+    return {key: at + (clock - known) * (at - previous.get(key, at)) for key, at in latest.items()}
 
 
 def _check(record: DatasetRecord | None, message: OpenDataset) -> str:

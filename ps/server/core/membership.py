@@ -107,7 +107,8 @@ class Membership:
     def on_lost(self, lost: WorkerLost) -> None:
         """Remove and fence a worker that the controller reports as lost, unless the run waits for its restart."""
         worker = lost.worker
-        self._report_cursors(worker)
+        if lost.report_cursors:
+            self._report_cursors(worker)
         if lost.wait:
             return
         self.ensure_rank(worker)  # its Join may arrive after this notice and must then be refused
@@ -127,7 +128,10 @@ class Membership:
         members, slices = self.context.members, len(self.context.ledger.ids_S)
         member = members[worker] if worker < len(members) else ShardWorkerState()
         finished = self._closed_clock(member)
-        touched = max([finished, *(tick.clock + 1 for tick in member.ticks if len(tick.pending) < slices)])
+        open_clocks = [tick.clock for tick in member.ticks if len(tick.pending) < slices]
+        if worker < len(members):
+            open_clocks += [clock for _, clock in self.context.committer.ahead(worker)]
+        touched = max([finished, *(clock + 1 for clock in open_clocks)])
         progress = (finished, touched) if slices else (COUNT_MAX, 0)  # a shard without slices limits neither
         columns = [[entry[column] for entry in member.cursor_history] for column in range(3)]
         report = LastCursors(self.context.shard, WorkerId(worker), *progress, *columns)

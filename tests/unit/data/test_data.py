@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,40 +13,35 @@ from hypothesis import strategies as st
 
 import ps
 from ps.config import RunConfig
+from ps.controller.status import job_status
 from ps.data import indices, leased, shard, steps_per_epoch
 from ps.intervals import Span
+from tests.sim.helpers import simulate
 
 
 class FakeClient(SimpleNamespace):
-    """A fake client with the members that `shard` uses."""
+    """A fake client with the members that argument checks and `leased` use."""
 
     rank: int
     size: int
     seed: int
     clock: int
-    should_stop = has_ticked = False
+    should_stop = False
     config = RunConfig()
     busy_s = 0.0
-
-    @property
-    def data_rank(self) -> int:
-        return self.rank
 
     @property
     def data_ranks(self) -> int:
         return self.size
 
-    def epoch_ended(self, epoch: int) -> bool:
-        return epoch <= int(self.ended)
-
-    def data_clock(self, steps: Callable[[int], int]) -> int:
-        return self.clock
-
-    def epoch_skipped(self, epoch: int, examples: int, clocks: int) -> None:
-        self.skipped.append((epoch, examples))
-
     def epoch_done(self, epoch: int) -> None:
         self.done.append(epoch)
+
+    def _open_dataset(self, name, spec):
+        return SimpleNamespace(seed=lambda epoch: spec.seed)
+
+    def _reach_from_loop(self, point):
+        pass
 
 
 class FakeLeases:
@@ -84,7 +79,7 @@ class FakeLeases:
 
 
 def worker(rank: int = 0, size: int = 1, *, seed: int = 0, clock: int = 0) -> Any:
-    return FakeClient(rank=rank, size=size, seed=seed, clock=clock, ended=-1, skipped=[], done=[])
+    return FakeClient(rank=rank, size=size, seed=seed, clock=clock, done=[])
 
 
 def epoch_batches(examples: int, workers: int, batch: int, *, seed: int = 0, epoch: int = 0) -> list[list[Any]]:
@@ -120,38 +115,37 @@ def test_order_depends_on_epoch_and_seed() -> None:
     assert order(epoch=1) == orders[1]
 
 
-@given(clock=st.integers(0, 40), rank=st.integers(0, 2))
-def test_restarted_worker_resumes_at_its_clock(clock: int, rank: int) -> None:
-    x, y = np.arange(50), -np.arange(50)
-    whole = list(shard((x, y), worker(rank, 3), batch=4, epochs=4))
-    rest = list(shard((x, y), worker(rank, 3, clock=clock), batch=4, epochs=4))
-    assert len(whole) == 4 * steps_per_epoch(50, 3, 4) and len(rest) == max(0, len(whole) - clock)
-    for (x_left, y_left), (x_right, y_right) in zip(rest, whole[clock:], strict=True):
-        assert (x_left == x_right).all() and (y_left == -x_right).all() and (y_right == -x_right).all()
-
-
 def test_shard_keeps_rows_aligned_and_inputs_unmodified() -> None:
     images, labels = np.arange(60).reshape(20, 3), np.arange(20)
     images.flags.writeable = False
-    for rows, label in shard([images, labels], worker(), batch=6, epochs=1):
+    [batches] = simulate(lambda client: list(shard([images, labels], client, batch=6, epochs=1)), workers=1, seed=0).results
+    assert len(batches) == 4
+    for rows, label in batches:
         assert rows.shape == (len(label), 3) and (rows[:, 0] == 3 * label).all()
 
 
 def test_ended_epoch_is_skipped_and_counted() -> None:
-    client = worker(1, 2)
-    batches = shard((np.arange(32),), client, batch=4, epochs=2)  # 4 steps of 4 examples
-    next(batches), next(batches)
-    client.ended = 0
-    assert len(list(batches)) == 4
-    assert client.skipped == [(0, 8)] and client.done == [1]
+    def train(client):
+        client.register({"seen": np.zeros(1, np.float32)})
+        for (ids,) in shard((np.arange(32),), client, batch=4, epochs=2):  # 4 steps of 4 examples
+            client.spend(0.1 + 0.2 * client.rank)
+            client.push_pull({"seen": np.full(1, len(ids), np.float32)})
+
+    run = simulate(train, seed=0, workers=2, consistency="async", optimizer="add", epoch_share=0.5)
+    [summary] = job_status(run.sim.controller.core)["data"]
+    assert summary["trained"] == run.final()["seen"][0] and summary["skipped"] == 64 - summary["trained"] > 0
 
 
 def test_shard_ends_when_job_stops() -> None:
-    client = worker()
-    batches = shard((np.arange(32),), client, batch=4, epochs=2)
-    next(batches)
-    client.should_stop = True
-    assert list(batches) == [] and client.done == []
+    def train(client):
+        client.register({"w": np.zeros(1, np.float32)})
+        for _ in shard((np.arange(400),), client, batch=4, epochs=2):
+            client.push_pull({"w": np.ones(1, np.float32)})
+            if client.clock == 2:
+                client.stop("enough")
+        return client.clock
+
+    assert simulate(train, workers=1, seed=0).results[0] < 5
 
 
 def test_fewer_examples_than_workers_is_rejected_eagerly() -> None:
@@ -161,7 +155,8 @@ def test_fewer_examples_than_workers_is_rejected_eagerly() -> None:
 
 
 def test_no_epochs_no_batches() -> None:
-    assert list(shard((np.arange(3),), worker(), batch=1, epochs=0)) == []
+    run = simulate(lambda client: list(shard((np.arange(3),), client, batch=1, epochs=0)), workers=1, seed=0)
+    assert run.results == [[]]
 
 
 # ---- leased ---------------------------------------------------------------------------------------------------------

@@ -34,6 +34,9 @@ class FakeJob:
     def completed_ranges(self) -> dict[str, Any]:
         return {}
 
+    def data_records(self) -> dict[str, Any]:
+        return {}
+
     def departed_clock(self) -> int:
         return 0
 
