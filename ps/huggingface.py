@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import logging
 import math
-from typing import Any
+import os
+import sys
+from collections.abc import Callable
+from typing import Any, NoReturn
 
 import torch
 import transformers
+from accelerate.utils import send_to_device
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DistributedSampler
 from transformers.trainer_pt_utils import find_batch_size
-from transformers.trainer_utils import has_length
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint, has_length
 
 from ps.client.client import Client
+from ps.client.state_entry import StepPoint
 from ps.errors import ConfigError, DeadlineError
 from ps.torch import DistributedOptimizer
+from ps.torch import DistributedSampler as ResumableSampler
+from ps.torch.trainer_data import ShardedStepBatches, StepBatches
+from ps.torch.trainer_progress import TrainerProgress, counts_steps, move_scheduler
 
 log = logging.getLogger("ps")
 
@@ -28,7 +37,10 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     The configured optimizer is wrapped in `ps.torch.DistributedOptimizer`, so it runs on the servers, or on the worker
     under `local`. Gradients are weighted by token count if the model reports one, otherwise by batch size. Logged
-    metrics go to `client.log`, stopping the job ends training, and only rank 0 saves Trainer checkpoints.
+    metrics go to `client.log`, stopping the job ends training, and only the chief saves Trainer checkpoints.
+
+    The Trainer's state is part of the job's checkpoints, so a resumed, restarted or new worker continues at the job's
+    step, learning rate and data position.
 
     Args:
         client: The client from `ps.connect()`. All other arguments go to `transformers.Trainer`.
@@ -48,8 +60,49 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             )
         self.client = client
         self.distributed: DistributedOptimizer | None = None  # set when training starts
+        self._progress: TrainerProgress
+        self._sampler: ResumableSampler | None = None
+        self._batches: StepBatches | None = None  # set when the first epoch begins
+        self._loop: dict[str, Any] = {}  # the arguments of the current epoch
+        self._is_restored = False
+        self.callback_handler.callbacks.insert(0, _StepEnd(self._end_step))  # the others read what it corrects
         self.add_callback(Follow(client))
         self.add_callback(_RefreshModel(client))
+
+    def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **kwargs: Any) -> Any:
+        """Train, continuing where the job was interrupted, if it was.
+
+        Args:
+            resume_from_checkpoint: Not needed, because the job's own checkpoint determines where training continues.
+
+        Raises:
+            ConfigError: `resume_from_checkpoint` refers to a Trainer checkpoint, but the job is new.
+        """
+        self._progress = TrainerProgress(self.client)
+        self._sampler, self._batches, self._is_restored = None, None, False
+        try:
+            self._check_folder(resume_from_checkpoint)
+            return super().train(None, *args, **kwargs)
+        finally:
+            self._progress.detach()
+            if self._batches is not None:
+                self._batches.close()
+
+    def _check_folder(self, folder: Any) -> None:
+        if folder is True:
+            folder = get_last_checkpoint(self.args.output_dir) if os.path.isdir(self.args.output_dir) else None
+        if not folder:
+            return
+        if not self._progress.continues:
+            raise ConfigError(
+                f"resume_from_checkpoint: A new job cannot continue from {folder}, because a Trainer checkpoint lacks "
+                "the servers' optimizer state and the data position. To resume, run with the --checkpoint-dir of the "
+                "interrupted job. To start from these weights, load them with from_pretrained() and omit "
+                "resume_from_checkpoint."
+            )
+        step = self._progress.position.step
+        if os.path.basename(os.path.normpath(folder)) != f"{PREFIX_CHECKPOINT_DIR}-{step}":
+            log.warning("worker %d: Ignoring %s, because the job continues at step %d.", self.client.rank, folder, step)
 
     def create_optimizer(self, model: torch.nn.Module | None = None) -> torch.optim.Optimizer:
         """Create the Trainer's usual optimizer and wrap it in a `DistributedOptimizer`."""
@@ -68,7 +121,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return batches, items
 
     def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
-        if self.client.rank == 0:
+        if self.client.is_chief:
             super()._save_checkpoint(*args, **kwargs)
 
     def _get_train_sampler(self, train_dataset: Any = None) -> Any:
@@ -81,7 +134,183 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
                 "Other strategies do not shard the data across workers."
             )
         seed = self.args.seed if self.args.data_seed is None else self.args.data_seed
-        return DistributedSampler(dataset, self.client.size, self.client.rank, seed=seed)
+        if not self.is_in_train or self._batches is not None:  # the script only inspects the data
+            return DistributedSampler(dataset, self.client.size, self.client.rank, seed=seed)
+        self._sampler = ResumableSampler(dataset, seed=seed, client=self.client, name=self._progress.name)
+        return self._sampler
+
+    # ---- start-up ---------------------------------------------------------------------------------------------------
+
+    def set_initial_training_values(self, args: Any, *others: Any, **kwargs: Any) -> tuple[Any, ...]:
+        """Plan training as usual, but let `max_steps` take as many epochs as the job's workers need."""
+        self._planned_epochs, *values = super().set_initial_training_values(args, *others, **kwargs)
+        is_elastic = args.max_steps > 0 and self._sampler is not None
+        return sys.maxsize if is_elastic else self._planned_epochs, *values
+
+    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        super()._init_training_state(*args, **kwargs)
+        progress, state = self._progress, self.state
+        progress.attach(self)
+        state.num_train_epochs, state.best_model_checkpoint = self._planned_epochs, self._best_folder()
+        if self._sampler is None or not progress.continues:
+            return 0, 0
+        return progress.position.epoch if progress.is_current else self._sampler.start_epoch, 0
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        if self._progress.continues and self._batches is None:  # `eval_on_start` has been done
+            return {}
+        return super()._evaluate(*args, **kwargs)
+
+    def _open_batches(self, loader: Any, length: int) -> StepBatches:
+        position, accumulation = self._progress.position, self.args.gradient_accumulation_steps
+        before, position.layout = position.layout, [self.client.size, self._train_batch_size * accumulation]
+        if self._sampler is not None:
+            return ShardedStepBatches(loader, accumulation, position.step, self._sampler, self.client)
+        if before and before != position.layout:
+            log.warning(
+                "worker %d: The position in %s was reached with %d workers and %d examples per worker and step, but "
+                "now there are %d and %d, so examples may be repeated or skipped. A dataset with __len__ and "
+                "__getitem__ and the standard loader resumes exactly.",
+                self.client.rank, type(self.train_dataset).__name__, *before, *position.layout,
+            )  # fmt: skip
+        is_skipping = not (self.args.ignore_data_skip or self._is_finished())
+        return StepBatches(loader, accumulation, length, position.step if is_skipping else 0)
+
+    def _restore(self) -> None:
+        """Apply the saved state. The loader's iterator must exist by now, because creating it draws a random number."""
+        self._is_restored, progress = True, self._progress
+        if self.distributed is not None and not counts_steps(self.lr_scheduler):
+            self.distributed.register_state(**{f"ps.huggingface.{progress.name}.scheduler": self.lr_scheduler})
+        if not progress.continues:
+            return
+        if not progress.position.is_superseded:
+            self.client.end_setup()
+            self._move_scheduler()
+        progress.restore_loop()
+        self._log_save_evaluate()
+
+    # ---- the training loop ------------------------------------------------------------------------------------------
+
+    def _run_epoch(self, **loop: Any) -> None:
+        """Train on this worker's part of what remains of an epoch, however many steps that takes."""
+        self._loop, progress = loop, self._progress
+        if self._batches is None:
+            self._batches = self._open_batches(loop["train_dataloader"], loop["steps_in_epoch"])
+        batches, position = self._batches, progress.position
+        if not self._is_finished():
+            batches.open(loop["epoch"])
+        if batches.steps_to_skip and batches.has_data:
+            return
+        if not self._is_restored:
+            self._restore()
+        is_open = progress.is_current and position.epoch == loop["epoch"] and not position.epoch_ended
+        while step_batches := self._fetch_step(batches):
+            self._run_step(step_batches)
+            is_open = True
+        if self.client.should_stop:
+            progress.detach()
+        self.control.should_training_stop |= self.client.should_stop or not batches.has_data
+        if is_open:
+            self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
+            self._log_save_evaluate()
+            progress.mark_epoch_end()
+
+    def _is_finished(self) -> bool:
+        stoppers = [x for x in self.callback_handler.callbacks if isinstance(x, transformers.EarlyStoppingCallback)]
+        return (
+            self._progress.position.is_superseded
+            or 0 < self.args.max_steps <= self.state.global_step
+            or any(0 < x.early_stopping_patience <= x.early_stopping_patience_counter for x in stoppers)
+        )
+
+    def _fetch_step(self, batches: StepBatches) -> list[Any]:
+        """Return the next step's batches, or none if the epoch or the training ends."""
+        control, progress = self.control, self._progress
+        control.should_training_stop |= self._is_finished()
+        if control.should_training_stop or control.should_epoch_stop:
+            return []
+        fetched = batches.fetch()
+        if self.client.clock != progress.position.clock and progress.continues:  # a new worker waited for its share
+            progress.skip_to(self.client.clock)
+            self.state.global_step = progress.position.step
+            self._globalstep_last_logged = progress.position.logged_step
+            self._move_scheduler()
+        self._plan(batches)
+        control.should_training_stop |= self.state.global_step >= self.state.max_steps
+        return [] if control.should_training_stop else send_to_device(fetched, self.args.device)
+
+    def _run_step(self, batches: list[Any]) -> None:
+        """Run the standard Trainer's loop on one step's batches, leaving it where it would end the epoch."""
+        one_step = {"train_dataloader": batches, "steps_in_epoch": len(batches), "num_update_steps_per_epoch": 1}
+        self.callback_handler.on_epoch_end = _leave_loop
+        try:
+            super()._run_epoch(**self._loop | one_step)
+        except _StepDoneError:
+            self._progress.mark(self.client.clock, self._loop["epoch"])
+            self.client._reach_from_loop(StepPoint.BATCH)  # a checkpoint includes the step's logging and evaluation
+        finally:
+            del self.callback_handler.on_epoch_end
+
+    def _end_step(self) -> None:
+        assert self._batches is not None
+        self._plan(self._batches)
+        self.state.epoch = self._batches.position
+        self._progress.mark(self.client.clock, self._loop["epoch"])
+
+    def _plan(self, batches: StepBatches) -> None:
+        """Fit `state.max_steps` and the schedule to the number of steps that `num_train_epochs` now takes."""
+        left = None if self.args.max_steps > 0 else batches.steps_left(self.args.num_train_epochs)
+        if left is None or (total := self.state.global_step + left) == self.state.max_steps:
+            return
+        self.state.max_steps = total
+        self.state.compute_steps(self.args, total)
+        if left and self._created_lr_scheduler and isinstance(scheduler := self.lr_scheduler, LambdaLR):
+            self.lr_scheduler = None
+            self.create_scheduler(num_training_steps=total)
+            scheduler.lr_lambdas, self.lr_scheduler = self.lr_scheduler.lr_lambdas, scheduler
+            self._move_scheduler()
+
+    def _move_scheduler(self) -> None:
+        if counts_steps(self.lr_scheduler):
+            move_scheduler(self.lr_scheduler, self.state.global_step)
+
+    def _get_grad_norm(self, *args: Any, **kwargs: Any) -> Any:
+        position = self._progress.position  # the log entry at the end of an epoch repeats its last step's values
+        position.grad_norm, position.learning_rate = super()._get_grad_norm(*args, **kwargs), self._get_learning_rate()
+        return position.grad_norm
+
+    def _log_save_evaluate(self) -> None:
+        position = self._progress.position
+        others = [self._loop[name] for name in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")]
+        self._maybe_log_save_evaluate(self._tr_loss, position.grad_norm, *others, learning_rate=position.learning_rate)
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        self._progress.detach()
+        self.state.best_model_checkpoint = self._best_folder()
+        return super()._finalize_training(*args, **kwargs)
+
+    def _best_folder(self) -> str | None:
+        """Return the best Trainer checkpoint, which an earlier chief may have written. Other workers have none."""
+        folder = os.path.join(self.args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{self.state.best_global_step}")
+        return folder if self.client.is_chief and os.path.isdir(folder) else None
+
+
+class _StepDoneError(Exception):
+    """Leaves the standard Trainer's loop after one step."""
+
+
+def _leave_loop(*_: Any) -> NoReturn:
+    raise _StepDoneError
+
+
+class _StepEnd(transformers.TrainerCallback):  # type: ignore[misc]
+    """A Trainer callback that calls a function after each optimizer step."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._function()
 
 
 class Follow(transformers.TrainerCallback):  # type: ignore[misc]

@@ -68,6 +68,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self._last: tuple[int, StreamPass] | None = None  # the last iteration and its epoch
         self._rhythm = LoopRhythm()
         self._data: DatasetStream | None = None
+        self._derived_cursor = 0  # batches trained so far, for a checkpoint that records no data position
 
     def set_epoch(self, epoch: int) -> None:
         """Select the epoch of the next iteration. A job can resume only if its script calls this."""
@@ -155,7 +156,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
     def _open(self, epoch: int, batch: int, layout: Layout) -> DatasetStream | None:
         spec = DatasetSpec(self._examples, epoch + 1, batch, layout, self._seed)
         if self._data is None or self._data.spec is None or self._data.spec.batch != batch:
-            self._data = self._client._open_dataset(self._name, spec)
+            self._data = self._client._open_dataset(self._name, spec, self._derived_cursor)
         else:
             with self._client.lock:
                 self._data.report()

@@ -1,0 +1,175 @@
+"""The progress of a Hugging Face Trainer, as worker state in the job's checkpoints."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+
+from ps.client.client import Client
+
+# The fields of `TrainerState` that training changes. The others follow from the script's arguments.
+HISTORY_FIELDS = (
+    "epoch", "log_history", "best_metric", "best_global_step", "num_input_tokens_seen",
+    "total_flos",
+)  # fmt: skip
+DUE_FLAGS = ("should_log", "should_evaluate", "should_save", "should_epoch_stop")
+
+
+@dataclass
+class Position:
+    """Where a Trainer was at the end of its latest step.
+
+    Attributes:
+        epoch_ended: The callbacks, evaluation and checkpoint at the end of `epoch` have run.
+        loss: The sum of the losses since `logged_step`.
+        is_superseded: A later `train` call has begun, so this one must not continue.
+        layout: The number of workers and the examples per worker and step.
+    """
+
+    step: int = 0
+    clock: int = 0
+    epoch: int = 0
+    epoch_ended: bool = False
+    loss: Any = 0.0
+    logged_step: int = 0
+    grad_norm: Any = None
+    learning_rate: float | None = None
+    is_superseded: bool = False
+    layout: list[int] = field(default_factory=list)
+
+
+class TrainerProgress:
+    """The state of one `train` call. A script's calls are numbered, so that each continues from its own state.
+
+    Attributes:
+        name: The name of the call, and of its dataset.
+        continues: An earlier process of the job began this call.
+        is_current: The saved state describes the clock at which this process starts.
+    """
+
+    def __init__(self, client: Client) -> None:
+        calls = _CALLS.setdefault(client, [])
+        if calls:
+            calls[-1].position.is_superseded = True
+        calls.append(self)
+        self.name = f"trainer{len(calls)}" if len(calls) > 1 else "trainer"
+        self._trainer: Any = None
+        self._history: dict[str, Any] = {}  # as restored, or as training ended
+        self._configured: list[dict[str, Any]] = []  # each stateful callback's arguments before training
+        self._saved: str | None = None
+        client.register_state(f"ps.huggingface.{self.name}", self._get, self._set, moves_behind=True, replicated=True)
+        clock = client.clock
+        self.continues = self._saved is not None or (clock > 0 and len(calls) == 1 and not client.has_ticked)
+        if self._saved is not None:
+            self._history = json.loads(self._saved)
+            self.position = Position(**self._history.pop("position"))
+        else:
+            self.position = Position(clock=0 if self.continues else clock)
+        self.is_current = self._saved is not None and self.position.clock == clock
+        if not self.position.is_superseded:
+            self.skip_to(clock)
+        if client._restorer is not None:
+            client._restorer.knows_clock = True
+
+    def skip_to(self, clock: int) -> None:
+        """Count the clocks that have passed without this worker as steps."""
+        position, missed = self.position, clock - self.position.clock
+        position.step, position.logged_step, position.clock = (
+            position.step + missed,
+            position.logged_step + missed,
+            clock,
+        )
+
+    def attach(self, trainer: Any) -> None:
+        """Load the saved state into a Trainer's new `TrainerState` and its callbacks, and save theirs from now on."""
+        self._trainer, callbacks = trainer, _stateful_callbacks(trainer)
+        self._configured = [callback.state().get("args", {}) for callback in callbacks]
+        trainer.state.global_step = self.position.step
+        vars(trainer.state).update(self._history.get("state", {}))
+        saved = list(self._history.get("callbacks", ()))
+        for callback in callbacks:
+            if (entry := next((x for x in saved if x["kind"] == type(callback).__name__), None)) is not None:
+                saved.remove(entry)
+                for name, value in entry["attributes"].items():
+                    setattr(callback, name, value)
+
+    def restore_loop(self) -> None:
+        """Restore the running loss, and what was still due after the last step. The Trainer resets both at start-up."""
+        trainer, position = self._trainer, self.position
+        trainer._tr_loss += position.loss
+        trainer._total_loss_scalar -= float(position.loss)  # `train_loss` covers this process's steps
+        trainer._globalstep_last_logged = position.logged_step
+        if self.is_current:
+            vars(trainer.control).update(self._history["due"])
+
+    def mark(self, clock: int, epoch: int) -> None:
+        """Record the end of a step."""
+        trainer, position = self._trainer, self.position
+        position.step, position.clock = trainer.state.global_step, clock
+        position.epoch, position.epoch_ended = epoch, False
+        position.loss, position.logged_step = trainer._tr_loss.clone(), trainer._globalstep_last_logged
+
+    def mark_epoch_end(self) -> None:
+        """Record that the work at the end of an epoch is done."""
+        if self._trainer is not None:
+            self.mark(self.position.clock, self.position.epoch)
+            self.position.epoch_ended = True
+
+    def detach(self) -> None:
+        """Keep the state as it is now, because a job that continues will not have done what follows."""
+        if self._trainer is not None:
+            self._history, self._trainer = json.loads(_encode(self._capture())), None
+
+    def _capture(self) -> dict[str, Any]:
+        trainer = self._trainer
+        state = {name: getattr(trainer.state, name) for name in HISTORY_FIELDS}
+        state["total_flos"] += trainer.current_flos
+        callbacks = []
+        for callback, configured in zip(_stateful_callbacks(trainer), self._configured, strict=False):
+            exported = callback.state()
+            changed = {k: v for k, v in exported.get("args", {}).items() if repr(v) != repr(configured.get(k))}
+            callbacks.append({"kind": type(callback).__name__, "attributes": changed | exported.get("attributes", {})})
+        return {"state": state, "callbacks": callbacks, "due": {x: getattr(trainer.control, x) for x in DUE_FLAGS}}
+
+    def _get(self) -> str:
+        history = self._history if self._trainer is None else self._capture()
+        return _encode(history | {"position": vars(self.position)})
+
+    def _set(self, value: str) -> None:
+        self._saved = value
+
+
+_CALLS: WeakKeyDictionary[Client, list[TrainerProgress]] = WeakKeyDictionary()
+
+
+def _stateful_callbacks(trainer: Any) -> list[Any]:
+    return [callback for callback in trainer.callback_handler.callbacks if hasattr(callback, "from_state")]
+
+
+def _encode(state: dict[str, Any]) -> str:
+    return json.dumps(state, default=lambda value: value.tolist() if hasattr(value, "tolist") else str(value))
+
+
+def counts_steps(scheduler: Any) -> bool:
+    """Return whether a scheduler depends on the step alone, and not on a metric."""
+    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def move_scheduler(scheduler: torch.optim.lr_scheduler.LRScheduler, step: int) -> None:
+    """Advance a scheduler to a step, unless it is already there or beyond. A `LambdaLR` recomputes its rates."""
+    if isinstance(scheduler, LambdaLR):
+        step = max(step, scheduler.last_epoch)
+        scheduler.last_epoch = step - 1
+    elif getattr(scheduler, "last_epoch", step) == 0:  # the groups hold restored rates, which must not decay twice
+        for group, rate in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
+            group["lr"] = rate
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # about stepping before the optimizer
+        for _ in range(step - getattr(scheduler, "last_epoch", step)):
+            scheduler.step()
