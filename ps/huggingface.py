@@ -60,7 +60,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             )
         self.client = client
         self.distributed: DistributedOptimizer | None = None  # set when training starts
-        self._progress: TrainerProgress
+        self._progress: TrainerProgress  # set by `train`, like the following
+        self._planned_epochs = 0
         self._sampler: ResumableSampler | None = None
         self._batches: StepBatches | None = None  # set when the first epoch begins
         self._loop: dict[str, Any] = {}  # the arguments of the current epoch
@@ -157,7 +158,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         return progress.position.epoch if progress.is_current else self._sampler.start_epoch, 0
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
-        if self._progress.continues and self._batches is None:  # `eval_on_start` has been done
+        if self.is_in_train and self._progress.continues and self._batches is None:  # `eval_on_start` has been done
             return {}
         return super()._evaluate(*args, **kwargs)
 
@@ -165,7 +166,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         position, accumulation = self._progress.position, self.args.gradient_accumulation_steps
         before, position.layout = position.layout, [self.client.size, self._train_batch_size * accumulation]
         if self._sampler is not None:
-            return ShardedStepBatches(loader, accumulation, position.step, self._sampler, self.client)
+            return ShardedStepBatches(loader, accumulation, self._sampler, self._progress.unrecorded_steps)
         if before and before != position.layout:
             log.warning(
                 "worker %d: The position in %s was reached with %d workers and %d examples per worker and step, but "

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from ps.client.client import Client
 from ps.torch.sampler import DistributedSampler
 
 
@@ -65,12 +64,16 @@ class StepBatches:
 
 
 class ShardedStepBatches(StepBatches):
-    """The steps of a loader with a `DistributedSampler`, whose number changes when workers come or go."""
+    """The steps of a loader with a `DistributedSampler`, whose number changes when workers come or go.
 
-    def __init__(self, loader: Any, accumulation: int, step: int, sampler: DistributedSampler, client: Client) -> None:
+    Args:
+        unrecorded_steps: Steps that the job has taken according to a checkpoint that records no data position.
+    """
+
+    def __init__(self, loader: Any, accumulation: int, sampler: DistributedSampler, unrecorded_steps: int) -> None:
         super().__init__(loader, accumulation, len(loader), 0)
-        self._sampler, self._client = sampler, client
-        epochs, steps = divmod(step, max(self._steps(self._length), 1))
+        self._sampler, self._client = sampler, sampler._client
+        epochs, steps = divmod(unrecorded_steps, max(self._steps(self._length), 1))
         sampler._derived_cursor = epochs * self._length + steps * accumulation
         sampler._rhythm.stride = accumulation
 

@@ -50,6 +50,7 @@ class TrainerProgress:
     Attributes:
         name: The name of the call, and of its dataset.
         continues: An earlier process of the job began this call.
+        unrecorded_steps: The steps before a checkpoint of an earlier release, which has no Trainer state.
         is_current: The saved state describes the clock at which this process starts.
     """
 
@@ -71,6 +72,8 @@ class TrainerProgress:
             self.position = Position(**self._history.pop("position"))
         else:
             self.position = Position(clock=0 if self.continues else clock)
+        is_unrecorded = self.continues and self._saved is None and not client._worker.joins_late
+        self.unrecorded_steps = clock if is_unrecorded else 0
         self.is_current = self._saved is not None and self.position.clock == clock
         if not self.position.is_superseded:
             self.skip_to(clock)

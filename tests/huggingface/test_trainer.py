@@ -192,7 +192,7 @@ class StopAtStep(transformers.TrainerCallback):  # type: ignore[misc]
 
 
 @pytest.mark.parametrize("strategy", [pytest.param("steps", marks=pytest.mark.soak), "epoch", "best"])
-def test_only_rank_0_saves(strategy: str, dataset: CharDataset, tmp_path: Path) -> None:
+def test_only_chief_saves(strategy: str, dataset: CharDataset, tmp_path: Path) -> None:
     """All workers share the output directory."""
     writers = set[int]()
     saves = dict(save_strategy=strategy, save_steps=6, eval_strategy="epoch", metric_for_best_model="loss")

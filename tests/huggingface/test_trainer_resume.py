@@ -73,6 +73,7 @@ class Job(jobs.Job):
                 trainer.train(resume)
 
         super().__init__(Script(train), jobs.MODELS["bsp"], 0, str(folder / "ps"), "drop")
+        del self._options["parameters"]
 
     def run(self, *disturbances):
         with closing(self):
@@ -105,7 +106,7 @@ soak = pytest.mark.soak
     [
         pytest.param(EPOCHS, id="epochs"),
         pytest.param(STEPS | dict(patience=5, metric_for_best_model="loss"), id="early-stopping"),
-        pytest.param(dict(max_steps=16, gradient_accumulation_steps=3, iterable=True), id="iterable"),
+        pytest.param(dict(max_steps=16, gradient_accumulation_steps=3, iterable=True), id="iterable", marks=soak),
         pytest.param(dict(max_steps=7, calls=2), id="two-calls", marks=soak),
         pytest.param(dict(num_train_epochs=2.2, logging_strategy="epoch"), id="fraction", marks=soak),
         pytest.param(STEPS | dict(dataloader_num_workers=1), id="loader-workers", marks=soak),
@@ -125,17 +126,11 @@ def test_resumed_job_matches_bitwise(options, tmp_path):
     assert job.trainers[0].state.best_metric == expected.trainers[0].state.best_metric
 
 
-@pytest.mark.parametrize("disturb", [jobs.add, jobs.replace, jobs.resize])
+@pytest.mark.parametrize("disturb", [pytest.param(jobs.add, marks=soak), jobs.replace, jobs.resize])
 def test_epochs_and_schedule_follow_membership(disturb, tmp_path):
-    job = Job(tmp_path, **EPOCHS)
-
-    def disturb_and_forget(job, rng):
-        disturb(job, rng)
-        if disturb is jobs.resize:
-            [job.steps.pop(key) for key in list(job.steps) if key[0] >= 4]
-
-    job.run((5, disturb_and_forget))
-    assert set(job.counts) <= {4, 5} and job.counts[5] <= 8  # a lost worker's last step is trained again
+    job = Job(tmp_path, **EPOCHS).run((5, disturb))
+    repeats_max = 8 if disturb is jobs.replace else 0  # the record includes the step that a lost worker did not push
+    assert set(job.counts) <= {4, 5} and job.counts[5] <= repeats_max
     last = max(clock for clock, _ in job.steps)
     assert all(rate == pytest.approx(0.02 / (last + 1)) for (clock, _), (rate, _) in job.steps.items() if clock == last)
     assert {trainer.state.epoch for trainer in job.trainers.values()} == {4}
@@ -145,6 +140,17 @@ def test_max_steps_counts_clocks_when_a_worker_joins(tmp_path):
     job = Job(tmp_path, max_steps=21).run((3, jobs.add))
     assert {trainer.state.global_step for trainer in job.trainers.values()} == {21} and len(job.trainers) == 3
     assert all(rate == pytest.approx(0.02 * (1 - clock / 21)) for (clock, _), (rate, _) in job.steps.items())
+
+
+def test_finished_job_continues_with_more_steps(tmp_path):
+    def extend(job, rng):
+        job.run_to_end()
+        job.arguments["max_steps"] = 14
+        job.launch("must")
+
+    job = Job(tmp_path, max_steps=8).run((1, extend))
+    assert job.counts == {2: ROWS}
+    assert job.steps[8, 0][0] == pytest.approx(0.02 * 6 / 14)
 
 
 def test_checkpoint_without_trainer_state_continues_at_its_clock(tmp_path, monkeypatch):
