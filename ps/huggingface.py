@@ -50,6 +50,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             server-side equivalent.
     """
 
+    lr_scheduler: Any
+
     def __init__(self, *args: Any, client: Client, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         if self.args.world_size > 1 or self.args.n_gpu > 1:
@@ -188,6 +190,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self.client.end_setup()
             self._move_scheduler()
         progress.restore_loop()
+        if self.control.should_save or self.control.should_evaluate:  # the checkpoint preceded them
+            with self.client.lock:
+                self.client._refresh_final(False, math.inf)
         self._log_save_evaluate()
 
     # ---- the training loop ------------------------------------------------------------------------------------------
@@ -218,10 +223,11 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     def _is_finished(self) -> bool:
         stoppers = [x for x in self.callback_handler.callbacks if isinstance(x, transformers.EarlyStoppingCallback)]
+        has_stopped = any(0 < x.early_stopping_patience <= x.early_stopping_patience_counter for x in stoppers)
         return (
             self._progress.position.is_superseded
             or 0 < self.args.max_steps <= self.state.global_step
-            or any(0 < x.early_stopping_patience <= x.early_stopping_patience_counter for x in stoppers)
+            or (has_stopped and self._progress.continues)
         )
 
     def _fetch_step(self, batches: StepBatches) -> list[Any]:
@@ -268,7 +274,8 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if left and self._created_lr_scheduler and isinstance(scheduler := self.lr_scheduler, LambdaLR):
             self.lr_scheduler = None
             self.create_scheduler(num_training_steps=total)
-            scheduler.lr_lambdas, self.lr_scheduler = self.lr_scheduler.lr_lambdas, scheduler
+            replanned: Any = self.lr_scheduler  # a subclass's `create_scheduler` need not return it
+            scheduler.lr_lambdas, self.lr_scheduler = replanned.lr_lambdas, scheduler
             self._move_scheduler()
 
     def _move_scheduler(self) -> None:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import torch
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from ps.client.client import Client
@@ -69,7 +68,7 @@ class TrainerProgress:
         self.continues = self._saved is not None or (clock > 0 and len(calls) == 1 and not client.has_ticked)
         if self._saved is not None:
             self._history = json.loads(self._saved)
-            self.position = Position(**self._history.pop("position"))
+            self.position: Position = Position(**self._history.pop("position"))
         else:
             self.position = Position(clock=0 if self.continues else clock)
         is_unrecorded = self.continues and self._saved is None and not client._worker.joins_late
@@ -164,7 +163,7 @@ def counts_steps(scheduler: Any) -> bool:
     return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
 
 
-def move_scheduler(scheduler: torch.optim.lr_scheduler.LRScheduler, step: int) -> None:
+def move_scheduler(scheduler: LRScheduler, step: int) -> None:
     """Advance a scheduler to a step, unless it is already there or beyond. A `LambdaLR` recomputes its rates."""
     if isinstance(scheduler, LambdaLR):
         step = max(step, scheduler.last_epoch)

@@ -277,3 +277,13 @@ def test_final_model_and_checkpoint_equal_servers(consistency: str, dataset: Cha
         models, saved = cluster.run(train), cluster.pull()
     models.append(transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "checkpoint-5").state_dict())
     assert all(torch.equal(model[name], torch.from_numpy(saved[name])) for model in models for name in saved)
+
+
+@pytest.mark.soak
+def test_finished_job_saves_exact_values_when_run_again(dataset: CharDataset, tmp_path: Path) -> None:
+    training_args = dict(max_steps=4, save_strategy="steps", save_steps=4)
+    options = dict(compression="onebit", compute_s=0.2, checkpoint_dir=str(tmp_path / "ps"), checkpoint_every="4clocks")
+    (expected, _), _ = train_distributed(dataset, tmp_path / "first", 2, training_args, **options)
+    (values, _), _ = train_distributed(dataset, tmp_path / "second", 2, training_args, resume="must", **options)
+    saved = transformers.GPT2LMHeadModel.from_pretrained(tmp_path / "second" / "checkpoint-4").state_dict()
+    assert distance(values, expected) == 0 and distance(saved, expected) == 0
