@@ -11,7 +11,6 @@ from typing import Any, NoReturn
 
 import torch
 import transformers
-from accelerate.utils import send_to_device
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DistributedSampler
 from transformers.trainer_pt_utils import find_batch_size
@@ -50,6 +49,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             server-side equivalent.
     """
 
+    control: Any
     lr_scheduler: Any
 
     def __init__(self, *args: Any, client: Client, **kwargs: Any) -> None:
@@ -82,14 +82,12 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             ConfigError: `resume_from_checkpoint` refers to a Trainer checkpoint, but the job is new.
         """
         self._progress = TrainerProgress(self.client)
-        self._sampler, self._batches, self._is_restored = None, None, False
         try:
             self._check_folder(resume_from_checkpoint)
             return super().train(None, *args, **kwargs)
         finally:
             self._progress.detach()
-            if self._batches is not None:
-                self._batches.close()
+            self._sampler, self._batches, self._is_restored = None, None, False  # ends the loader's processes
 
     def _check_folder(self, folder: Any) -> None:
         if folder is True:
@@ -244,7 +242,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
             self._move_scheduler()
         self._plan(batches)
         control.should_training_stop |= self.state.global_step >= self.state.max_steps
-        return [] if control.should_training_stop else send_to_device(fetched, self.args.device)
+        return [] if control.should_training_stop else [self._prepare_input(batch) for batch in fetched]
 
     def _run_step(self, batches: list[Any]) -> None:
         """Run the standard Trainer's loop on one step's batches, leaving it where it would end the epoch."""

@@ -44,10 +44,6 @@ class StepBatches:
         self._fetched += len(batches)
         return batches
 
-    def close(self) -> None:
-        """Release the loader's iterator and its worker processes."""
-        self._batches = iter(())
-
     @property
     def has_data(self) -> bool:
         """Whether another epoch would have any batches. It is valid at the end of an epoch."""

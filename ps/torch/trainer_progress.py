@@ -62,18 +62,18 @@ class TrainerProgress:
         self._trainer: Any = None
         self._history: dict[str, Any] = {}  # as restored, or as training ended
         self._configured: list[dict[str, Any]] = []  # each stateful callback's arguments before training
-        self._saved: str | None = None
+        self._saved = ""  # JSON, which `register_state` sets if the job has any
         client.register_state(f"ps.huggingface.{self.name}", self._get, self._set, moves_behind=True, replicated=True)
         clock = client.clock
-        self.continues = self._saved is not None or (clock > 0 and len(calls) == 1 and not client.has_ticked)
-        if self._saved is not None:
+        self.continues = bool(self._saved) or (clock > 0 and len(calls) == 1 and not client.has_ticked)
+        if self._saved:
             self._history = json.loads(self._saved)
             self.position: Position = Position(**self._history.pop("position"))
         else:
             self.position = Position(clock=0 if self.continues else clock)
-        is_unrecorded = self.continues and self._saved is None and not client._worker.joins_late
+        is_unrecorded = self.continues and not self._saved and not client._worker.joins_late
         self.unrecorded_steps = clock if is_unrecorded else 0
-        self.is_current = self._saved is not None and self.position.clock == clock
+        self.is_current = bool(self._saved) and self.position.clock == clock
         if not self.position.is_superseded:
             self.skip_to(clock)
         if client._restorer is not None:
