@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
+from ps.checkpoint.state_names import DATA_CURSORS
 from ps.client.base import ClientBase
 from ps.client.state_entry import SavedState, SetupObserver, StateEntry, StepPoint
 from ps.client.state_restore import BUILT_IN_PREFIX, StateRestorer
@@ -265,7 +266,7 @@ class CheckpointStateMixin(ClientBase):
 
     def state(self) -> dict[str, Any]:
         """Return the current value of all registered worker state, by name."""
-        return {name: entry.get() for name, entry in self._states.items()}
+        return {name: entry.get() for name, entry in self._states.items() if name != DATA_CURSORS}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         """Restore registered worker state. It takes precedence over what a checkpoint or a peer provides.

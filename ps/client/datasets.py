@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 from collections.abc import Callable
@@ -13,6 +14,8 @@ from ps.client.training import TrainingMixin
 from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
 from ps.worker.runtime import Worker
 
+log = logging.getLogger("ps")
+
 
 class DatasetsMixin(TrainingMixin):
     """Client methods for `ps.data` and the samplers."""
@@ -23,6 +26,7 @@ class DatasetsMixin(TrainingMixin):
         self._default_names: dict[tuple[str, Any], str] = {}
         self._skips_barriers = False  # the script is passing through epochs that the other workers have finished
         self._epoch: int | None = None  # of a sampler's latest iteration, if the script uses one
+        self._job_epoch = 0  # of the last batch that this rank had trained when that iteration began
 
     def _dataset_name(self, kind: str, identity: Any) -> str:
         """Return the name of an unnamed dataset: `kind` for the script's first, then `kind2` and so on."""
@@ -52,15 +56,24 @@ class DatasetsMixin(TrainingMixin):
         with self.lock:
             return self._worker.datasets[name].query_epoch() if self._worker.start_clock else 0
 
-    def _begin_epoch(self, epoch: int, has_barriers: bool, follows_peek: bool) -> None:
+    def _begin_epoch(self, epoch: int, job_epoch: int, has_barriers: bool, follows_peek: bool) -> None:
         """Handle a sampler's new iteration. `follows_peek` means that the script abandoned the previous one."""
         with self.lock:
-            self._epoch, self._worker.barriers_to_skip = epoch, 0
+            self._epoch, self._job_epoch, self._worker.barriers_to_skip = epoch, job_epoch, 0
             self._skips_barriers = self._in_setup and not has_barriers
             if self._restorer is not None and follows_peek:
                 self._restorer.rewind()
             if self._in_setup:
                 self._last_setup_point = None
+
+    def _warn_if_ended_before_resuming(self) -> None:
+        if self._in_setup and self._epoch is not None and self._epoch < self._job_epoch and not self.should_stop:
+            log.warning(
+                "worker %d: The script ended in epoch %d without training, but the job had reached epoch %d. If the "
+                "job is unfinished, code such as early stopping has acted on an empty epoch. Loop over "
+                "range(sampler.start_epoch, epochs) to skip finished epochs.",
+                self.rank, self._epoch, self._job_epoch,
+            )  # fmt: skip
 
     def _reach_from_loop(self, point: StepPoint) -> None:
         """Restore or capture state when a loop asks for a batch, unless a prefetching thread is asking."""

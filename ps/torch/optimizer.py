@@ -443,7 +443,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load state into the wrapped optimizer. Moments held by the servers are unchanged, which logs a warning."""
-        warn = bool(state_dict["state"]) or self._worker.info.clock > 0  # Accelerate reloads a fresh state
+        warn = bool(state_dict["state"]) or self._has_stepped  # Accelerate reloads a fresh state
         warn = warn and not (self.client is not None and self.client.is_resuming)  # servers resume too
         if self.client is not None and warn and not self._steps_locally and has_moments(self.inner):
             log.warning(

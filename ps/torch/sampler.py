@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import sys
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sized
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -15,6 +16,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
 from ps.data.example_order import EpochOrders
+from ps.data.loop_index import IndexUse, find_index_use
 from ps.data.loop_tracking import LoopPattern, StreamPass
 from ps.data_split import Batch, Layout, Split
 from ps.errors import ConfigError
@@ -22,13 +24,17 @@ from ps.messages.data_progress import UNSHUFFLED
 from ps.types import Array
 from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
 
+log = logging.getLogger("ps")
+
+T = TypeVar("T")
+
 
 class DistributedSampler(torch.utils.data.Sampler[int]):
     """A sampler that gives each worker its share of every epoch and continues where the job was interrupted.
 
     Use it like PyTorch's: pass it to a `DataLoader` and call `set_epoch` before each epoch. Each step's global batch
-    is the same as with PyTorch's sampler and the same seed. Epochs that the job has finished are empty, so a plain
-    `for epoch in range(n)` loop resumes correctly. When workers come or go, the remaining examples are split anew.
+    is the same as with PyTorch's sampler and the same seed. When workers come or go, the remaining examples are split
+    anew. Epochs that the job has finished are empty; `start_epoch` skips them along with the code that follows them.
 
     Args:
         dataset: The whole dataset. Only its length is used.
@@ -68,6 +74,8 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self._last: tuple[int, StreamPass] | None = None  # the last iteration and its epoch
         self._pattern = LoopPattern()
         self._data: DatasetStream | None = None
+        self._skipped_batches = 0  # of the latest iteration's epoch, before its first batch
+        self._count_examples: Callable[[], int | None] = lambda: None  # of the current iteration, if the loop needs it
         self._derived_cursor = 0  # batches trained so far, for a checkpoint that records no data position
 
     def set_epoch(self, epoch: int) -> None:
@@ -82,8 +90,23 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         """
         return self._client._first_epoch(self._name)
 
+    def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
+        """Number a loader's batches like `enumerate`, but by their position in the epoch.
+
+        The built-in restarts at 0 when the job resumes in the middle of an epoch.
+        """
+        for index, batch in enumerate(loader, start):
+            yield self._skipped_batches + index, batch
+
     def __len__(self) -> int:
-        """Return this worker's number of examples in a whole epoch."""
+        """Return this worker's number of examples in a whole epoch.
+
+        During a loop that finds its last batch with `i + 1 == len(loader)`, the length is that of the iteration.
+        """
+        return self._count_examples() or self._epoch_examples
+
+    @property
+    def _epoch_examples(self) -> int:
         return (math.floor if self.drop_last else math.ceil)(self._examples / self.num_replicas)
 
     def __iter__(self) -> Iterator[int]:
@@ -92,8 +115,10 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         batcher = None if loader is None else loader._index_sampler
         batch, drops_short = getattr(batcher, "batch_size", None) or 1, getattr(batcher, "drop_last", False)
         layout: Layout = "drop_short" if drops_short else "drop_empty" if self.drop_last else "pad"
+        self._skipped_batches, self._count_examples = 0, lambda: None
         if torch.is_grad_enabled() and (self.shuffle or self._has_set_epoch):
-            batches = self._training_batches(batch, layout, None if loader is None else _batch_counter(loader))
+            fetched = None if loader is None else _batch_counter(loader)
+            batches = self._training_batches(batch, layout, fetched, find_index_use(sys._getframe(1)))
         else:
             batches = self._evaluation_batches(batch, layout)
         del loader  # a reference from this generator would keep the loader's worker processes alive
@@ -120,7 +145,9 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         split = Split(self._examples, batch, layout, self.epoch, spans, starts)
         return (split.batch_at(self.rank, step) for step in range(split.first_step(self.epoch + 1)))
 
-    def _training_batches(self, batch: int, layout: Layout, fetched: Callable[[], int] | None) -> Iterator[Batch]:
+    def _training_batches(
+        self, batch: int, layout: Layout, fetched: Callable[[], int] | None, index_use: IndexUse
+    ) -> Iterator[Batch]:
         client, epoch = self._client, self._next_epoch()
         if (data := self._open(epoch, batch, layout)) is None:
             return
@@ -130,12 +157,14 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
             return
         previous = None if self._last is None else self._last[1]
         follows_peek = previous is not None and not previous.is_complete
-        client._begin_epoch(epoch, epoch >= upcoming or self._is_barrier_due(data, epoch), follows_peek)
+        job_epoch = data.stream.batch_at(data.cursor - 1).epoch if data.cursor else 0
+        client._begin_epoch(epoch, job_epoch, epoch >= upcoming or self._is_barrier_due(data, epoch), follows_peek)
         handled = data.cursor if previous is None or not previous.is_complete else previous.index
         current = StreamPass(
             client, data, self._pattern, handled, max(data.stream.first_index(epoch), handled), fetched
         )
         self._last = epoch, current
+        self._adapt_to_index(index_use, data, current, epoch, batch, layout)
         while True:
             with client.lock:
                 if not data.await_assignment():
@@ -147,6 +176,28 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                     return
                 current.hand_out(is_padding=not upcoming_batch.spans)
             yield upcoming_batch
+
+    def _adapt_to_index(
+        self, use: IndexUse, data: DatasetStream, current: StreamPass, epoch: int, batch: int, layout: Layout
+    ) -> None:
+        """Keep a loop's batch index meaningful in a partial epoch, or warn if the script has to do that."""
+        first = current.index
+
+        def count_examples() -> int | None:
+            is_over = current.is_exhausted and current.is_trained
+            return None if is_over else max(data.stream.first_index(epoch + 1) - first, 0) * batch
+
+        if use.finds_last:
+            self._count_examples = count_examples
+        whole = (math.floor if layout == "drop_short" else math.ceil)(self._epoch_examples / batch)
+        if self._client._in_setup and 0 < (remaining := data.stream.first_index(epoch + 1) - first) < whole:
+            self._skipped_batches = whole - remaining
+        if use.affects_training and self._skipped_batches:
+            log.warning(
+                "worker %d: Epoch %d continues at batch %d, but the loop at %s numbers its batches from 0 and uses "
+                "that index. Replace enumerate(loader) with sampler.enumerate(loader).",
+                self._client.rank, epoch, self._skipped_batches, use.location,
+            )  # fmt: skip
 
     def _next_epoch(self) -> int:
         """Return the job's epoch for a new iteration. Only a peek at the first batches may repeat an epoch."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import gc
 import warnings
+import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
 
 from ps.errors import ConfigError
 from ps.torch.checkpoint_state import Plain, from_plain, to_plain
@@ -73,7 +74,7 @@ class TrackedScheduler:
 
     def __init__(self, scheduler: Any, options: list[Plain], clock: int) -> None:
         self.scheduler, self.kind = scheduler, type(scheduler).__name__
-        self.initial = {"state": self._state(), "options": options}
+        self.initial = {"state": self._state(), "options": options, "lambdas": _lambda_checksum(scheduler)}
         self._progress = SchedulerProgress(self.steps, clock, 0)
         self.is_restored = False
 
@@ -139,6 +140,16 @@ class TrackedScheduler:
                 self.scheduler.step()
 
 
+def _lambda_checksum(scheduler: Any) -> int:
+    """Return a checksum of a LambdaLR's factors at sample steps, because its state omits the functions."""
+    factors = []
+    for function in scheduler.lr_lambdas if isinstance(scheduler, LambdaLR) else ():
+        with suppress(Exception):  # the script's function need not be defined past the end of its schedule
+            for exponent in range(24):
+                factors.append(f"{float(function(2**exponent)):.9g}")
+    return zlib.crc32(" ".join(factors).encode())
+
+
 def _plain_entries(state: Mapping[str, Any]) -> Plain:
     """Convert a scheduler's state, without entries such as functions, which the script's constructor provides."""
     plain = {}
@@ -156,6 +167,7 @@ def _settings(initial: Mapping[str, Any]) -> dict[str, str]:
         for key in GROUP_SETTINGS
         if key in options
     }
+    settings["lr_lambda (checksum)"] = f"{initial['lambdas']:08x}"
     states = [("", initial["state"])]
     for prefix, state in states:
         states += [(f"{prefix}schedulers[{i}].", child) for i, child in enumerate(state.get("_schedulers", ()))]

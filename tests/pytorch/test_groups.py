@@ -228,8 +228,9 @@ def state_names(context: RankContext) -> list[str]:
 
 
 def test_worker_state_is_kept_by_rank_0(world: GroupHarness) -> None:
-    torch_names = [f"ps.torch.{name}" for name in ("groups", "optimizer", "random", "scaler")]
-    names = ["ps.compression", "ps.health", *torch_names, "schedule"]
+    kinds = "groups", "optimizer", "random", "random_at_forward", "scaler", "schedule", "writes"
+    torch_names = [f"ps.torch.{kind}" for kind in kinds]
+    names = ["ps.compression", "ps.health", "ps.model.buffers", "ps.model.untrained", *torch_names, "schedule"]
     assert assert_succeeded(world.run(state_names)) == [names, [], names, []]
 
 

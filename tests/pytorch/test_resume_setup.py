@@ -6,7 +6,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
-from torch.optim.lr_scheduler import CosineAnnealingLR, StepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, StepLR
 from torch.utils.data import DataLoader
 
 import ps
@@ -72,6 +72,15 @@ def test_changed_schedule_continues_as_plain_pytorch_would_have_run_it(tmp_path,
     expected = lr * (1 + torch.cos(torch.pi * torch.arange(11, STEPS) / length)) / 2
     torch.testing.assert_close(weights.diff(), expected, rtol=0, atol=1e-5)
     assert ("lr of group 0 changes from 1.0 to 0.5" if lr < 1 else "T_max: 20 -> 40") in caplog.text
+
+
+def test_changed_lambda_applies_from_the_first_resumed_step(tmp_path, caplog):
+    def linear(length):
+        return lambda client, model, optimizer: LambdaLR(optimizer, lambda step: 1 - step / length).step
+
+    launch(tmp_path, partial(climb, until=10, setup=linear(10)), workers=1)
+    weights = launch(tmp_path, partial(climb, setup=linear(20)), workers=1)
+    assert weights[0] == pytest.approx(5.5 + 0.5) and "lr_lambda" in caplog.text
 
 
 def test_only_worker_recovers_its_schedule_from_the_published_snapshot():
@@ -160,3 +169,63 @@ def test_resumed_sampler_refuses_to_train_without_set_epoch(tmp_path):
     launch(tmp_path, partial(train, until=15))
     with pytest.raises(ps.ConfigError, match=r"continues in epoch 1, .* Call sampler\.set_epoch"):
         launch(tmp_path, train)
+
+
+def run_epochs(client, loop, until=-1, stop_after=None):
+    """Run three epochs of seven batches through `loop`. Return the weight, which sums the batches' factors."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), model, client)
+    sampler = DistributedSampler(range(14), client=client)
+
+    def accumulate(factor=1.0):
+        if client.clock == until:
+            raise Preempted
+        client.spend(0.1)
+        (-factor * model(torch.ones(1))).backward()
+
+    for epoch in range(3):
+        sampler.set_epoch(epoch)
+        loop(DataLoader(range(14), sampler=sampler), accumulate, lambda: (optimizer.step(), optimizer.zero_grad()))
+        if epoch == stop_after:
+            break
+    return model.weight.item()
+
+
+def flush_at_last_batch(loader, accumulate, step):
+    for i, _ in enumerate(loader):
+        accumulate()
+        if (i + 1) % 2 == 0 or i + 1 == len(loader):
+            step()
+        print(f"batch {i}")
+
+
+def scale_by_position(loader, accumulate, step):
+    for i, _ in loader.sampler.enumerate(loader):
+        accumulate(i)
+        step()
+
+
+def scale_by_builtin_index(loader, accumulate, step):
+    for i, _ in enumerate(loader):
+        accumulate(i)
+        step()
+
+
+@pytest.mark.parametrize(("loop", "weight"), [(flush_at_last_batch, 3 * 7), (scale_by_position, 3 * 21)])
+def test_batch_index_survives_a_resume_within_an_epoch(tmp_path, caplog, loop, weight):
+    assert launch(tmp_path, partial(run_epochs, loop=loop, until=11), workers=2) is None
+    assert launch(tmp_path, partial(run_epochs, loop=loop), workers=2) == weight
+    assert "sampler.enumerate" not in caplog.text
+
+
+def test_loop_that_depends_on_the_builtin_index_is_reported(tmp_path, caplog):
+    launch(tmp_path, partial(run_epochs, loop=scale_by_builtin_index, until=11), workers=2)
+    launch(tmp_path, partial(run_epochs, loop=scale_by_builtin_index), workers=2)
+    assert f"Epoch 1 continues at batch 3, but the loop at {__file__}:" in caplog.text
+
+
+def test_script_that_ends_in_a_finished_epoch_is_reported(tmp_path, caplog):
+    launch(tmp_path, partial(run_epochs, loop=scale_by_position, until=11), workers=2)
+    launch(tmp_path, partial(run_epochs, loop=scale_by_position, stop_after=0), workers=2)
+    assert "ended in epoch 0 without training, but the job had reached epoch 1" in caplog.text

@@ -126,13 +126,10 @@ def test_restarted_job_matches_uninterrupted_job(job: str) -> None:
     train, options, needed = JOBS[job]
     uninterrupted, _ = run_segment(train, options, 7, None, N + M)
     values, state = run_segment(train, options, 7, None, N)
-    # the last two both contain the learning rates
-    assert set(state) - needed <= {
-        "ps.compression",
-        "ps.health",
-        "ps.torch.groups",
-        "ps.torch.optimizer",
-    }
+    torch_names = {f"ps.torch.{name}" for name in ("groups", "optimizer", "schedule", "writes", "random_at_forward")}
+    assert (
+        set(state) - needed <= {"ps.compression", "ps.health", "ps.model.buffers", "ps.model.untrained"} | torch_names
+    )
     resumed, _ = run_segment(train, options, 99, (values, state), M)
     assert equal_values(resumed, uninterrupted)
     for name in sorted(needed):

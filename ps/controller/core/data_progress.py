@@ -227,13 +227,18 @@ class DataProgress:
         for record in self.records.values():
             if is_unknown and rank in record.suspended and self._stages == 1:
                 record.joiners[rank] = 0
-            self._record_loss(record, rank, complete, _extrapolate_cursors(history, touched))
+            self._record_loss(record, rank, complete, _extrapolate_cursors(history, touched), touched > finished)
         self._on_cursor_known(rank)
         for record in self.records.values():
             self._advance(record)
 
     def _record_loss(
-        self, record: DatasetRecord, rank: int, finished: Mapping[int, int], touched: Mapping[int, int]
+        self,
+        record: DatasetRecord,
+        rank: int,
+        finished: Mapping[int, int],
+        touched: Mapping[int, int],
+        is_partial: bool,
     ) -> None:
         if record.static is None:
             if (key := record.lease_keys.pop(rank, None)) is not None:
@@ -244,7 +249,8 @@ class DataProgress:
             self._set_cursor(record, rank, finished.get(share.key, 0))
             continues = rank in record.suspended and rank not in record.joiners  # and so skips its partial pushes
             if not continues and rank % self._stages == 0:
-                record.repeated += share.stream.count(share.cursor, touched.get(share.key, 0))["trained"]
+                end = touched.get(share.key, share.cursor + is_partial)  # its first tick may be missing
+                record.repeated += share.stream.count(share.cursor, end)["trained"]
 
     def _forget(self, record: DatasetRecord, rank: int) -> None:
         record.opened.discard(rank)
@@ -458,7 +464,8 @@ def _extrapolate_cursors(history: list[tuple[int, int, int]], clock: int) -> dic
     """Return the cursors at a clock whose tick may never have arrived, assuming that the worker kept its pace."""
     known = min(max((entry[0] for entry in history), default=clock), clock)
     latest, previous = cursors_at(history, known), cursors_at(history, known - 1)
-    return {key: at + (clock - known) * (at - previous.get(key, at)) for key, at in latest.items()}
+    paces = {key: at - previous.get(key, 0 if known == 1 else max(at - 1, 0)) for key, at in latest.items()}
+    return {key: at + (clock - known) * paces[key] for key, at in latest.items()}
 
 
 def _check(record: DatasetRecord | None, message: OpenDataset) -> str:

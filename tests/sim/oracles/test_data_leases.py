@@ -126,7 +126,7 @@ def test_killed_workers_leases_are_reassigned(seed: int, notice: bool, model: st
     workload, dead = CountingWorkload(), seed % 3
     run = simulate(
         workload.train, seed=seed, consistency=model, optimizer="add", lease_s=2.0, timeout_s=20.0,
-        plan=lambda sim: workload.at_step(dead, (2, 7, 11)[seed], lambda: sim.kill_worker(dead, notice=notice)),
+        plan=lambda sim: workload.at_step(dead, (2, 7, 10)[seed], lambda: sim.kill_worker(dead, notice=notice)),
     )  # fmt: skip
     assert run.scripts[dead].is_killed
     check_counts(run, deaths=1)

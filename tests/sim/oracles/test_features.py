@@ -19,13 +19,15 @@ from ps.messages import (
     PlaceSlices,
     PullReply,
 )
+from ps.messages.state_transfer import StateDownload, StateUploadAck, StateWanted
 from tests.sim.helpers import simulate
 
 
 def registered(client: Client) -> tuple[set[type], int]:
-    """Return the message types that features handle, and the number of feature timers."""
+    """Return the message types that optional features handle, and the number of feature timers."""
     features = client._worker.features
-    return {*features.from_controller, *features.from_servers, *features.from_workers}, len(features.timers)
+    handled = {*features.from_controller, *features.from_servers, *features.from_workers}
+    return handled - {StateDownload, StateUploadAck, StateWanted}, len(features.timers)  # any job may get a joiner
 
 
 @pytest.mark.parametrize(

@@ -118,7 +118,9 @@ def test_order_depends_on_epoch_and_seed() -> None:
 def test_shard_keeps_rows_aligned_and_inputs_unmodified() -> None:
     images, labels = np.arange(60).reshape(20, 3), np.arange(20)
     images.flags.writeable = False
-    [batches] = simulate(lambda client: list(shard([images, labels], client, batch=6, epochs=1)), workers=1, seed=0).results
+    [batches] = simulate(
+        lambda client: list(shard([images, labels], client, batch=6, epochs=1)), workers=1, seed=0
+    ).results
     assert len(batches) == 4
     for rows, label in batches:
         assert rows.shape == (len(label), 3) and (rows[:, 0] == 3 * label).all()
