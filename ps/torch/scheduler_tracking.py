@@ -142,11 +142,10 @@ class TrackedScheduler:
 
 def _lambda_checksum(scheduler: Any) -> int:
     """Return a checksum of a LambdaLR's factors at sample steps, because its state omits the functions."""
-    factors = []
+    factors: list[str] = []
     for function in scheduler.lr_lambdas if isinstance(scheduler, LambdaLR) else ():
         with suppress(Exception):  # the script's function need not be defined past the end of its schedule
-            for exponent in range(24):
-                factors.append(f"{float(function(2**exponent)):.9g}")
+            factors.extend(f"{float(function(2**exponent)):.9g}" for exponent in range(24))
     return zlib.crc32(" ".join(factors).encode())
 
 

@@ -78,7 +78,7 @@ def test_changed_lambda_applies_from_the_first_resumed_step(tmp_path, caplog):
     def linear(length):
         return lambda client, model, optimizer: LambdaLR(optimizer, lambda step: 1 - step / length).step
 
-    launch(tmp_path, partial(climb, until=10, setup=linear(10)), workers=1)
+    launch(tmp_path, partial(climb, until=12, setup=linear(10)), workers=1)
     weights = launch(tmp_path, partial(climb, setup=linear(20)), workers=1)
     assert weights[0] == pytest.approx(5.5 + 0.5) and "lr_lambda" in caplog.text
 

@@ -133,7 +133,8 @@ def test_restarted_job_matches_uninterrupted_job(job: str) -> None:
     resumed, _ = run_segment(train, options, 99, (values, state), M)
     assert equal_values(resumed, uninterrupted)
     for name in sorted(needed):
-        without, _ = run_segment(train, options, 99, (values, {k: v for k, v in state.items() if k != name}), M)
+        omitted = {name, f"ps.torch.{name}"}  # a scheduler is also saved without being registered
+        without, _ = run_segment(train, options, 99, (values, {k: state[k] for k in state if k not in omitted}), M)
         assert not equal_values(without, uninterrupted), f"omitting {name} must change the result"
 
 
