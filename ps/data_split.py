@@ -293,8 +293,9 @@ def _split_to_json(split: Split) -> dict[str, Any]:
 
 
 def _parse_split(data: dict[str, Any]) -> Split:
-    per_slot = {key: tuple(data[key]) for key in ("starts", "head_epochs")}
-    return Split(**data | per_slot | {"spans": [(start, stop) for start, stop in data["spans"]]})
+    converted: dict[str, Any] = {key: tuple(data[key]) for key in ("starts", "head_epochs")}
+    converted["spans"] = [(start, stop) for start, stop in data["spans"]]
+    return Split(**data | converted)
 
 
 def positions_of(pieces: Sequence[Piece], last_epoch: int) -> Spans:

@@ -96,10 +96,10 @@ class StreamPass:
         fetched: Callable[[], int] | None = None,
     ) -> None:
         self._client, self._data, self._pattern = client, data, pattern
+        self._count = self._trained = 0  # batches handed out, and trained on
         self._fetched = fetched or (lambda: self._count)
         self.index = first  # of the next batch
         self.is_exhausted = False
-        self._count = self._trained = 0  # batches handed out, and trained on
         self._origin, self._origin_clock = handled, client.clock
         self._jumps = [(0, first)]  # (count, index) wherever the index jumps
         self._skips: Spans = [(handled, first)] if first > handled else []

@@ -151,8 +151,8 @@ def _column_hashes(width: int, seed: int) -> Array:
     """Return random bits for each column, from MurmurHash3's 32-bit finalizer."""
     hash_W: Array = np.arange(width, dtype=np.uint32) * np.uint32(0x9E3779B9) + np.uint32(seed)
     hash_W = (hash_W ^ (hash_W >> 16)) * np.uint32(0x85EBCA6B)
-    hash_W = (hash_W ^ (hash_W >> 13)) * np.uint32(0xC2B2AE35)
-    return hash_W
+    mixed_W: Array = (hash_W ^ (hash_W >> 13)) * np.uint32(0xC2B2AE35)
+    return mixed_W
 
 
 def _column_factors(body: UInt8, width: int, scaled: bool, seed: int) -> Float32:

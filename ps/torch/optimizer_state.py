@@ -211,7 +211,8 @@ class OptimizerState:
 
     def _match_schedulers(self, schedule: Mapping[str, Any]) -> list[tuple[TrackedScheduler, Any]]:
         """Pair the schedulers with the saved ones of the same class, latest first."""
-        unused, pairs = list(schedule["schedulers"]), []
+        unused = list(schedule["schedulers"])
+        pairs: list[tuple[TrackedScheduler, Any]] = []
         for tracked in reversed(self._schedulers):
             index = next((i for i, state in reversed(list(enumerate(unused))) if state["kind"] == tracked.kind), None)
             if index is not None:

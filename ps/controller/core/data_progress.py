@@ -450,7 +450,8 @@ class DataProgress:
     def restore(self, saved: Mapping[str, Any], positions: Mapping[tuple[str, int], Mapping[str, Any]]) -> None:
         """Restore the result of `to_json`, advanced by each saved worker's position by (dataset, rank)."""
         for name, data in saved.items():
-            fields = {key: data[key] for key in STORED_FIELDS} | {"seeds": list(map(tuple, data["seeds"]))}
+            fields = {key: data[key] for key in STORED_FIELDS}
+            fields["seeds"] = list(map(tuple, data["seeds"]))
             static = StaticShares.from_json(data, self._keys) if "shares" in data else None
             self.records[name] = DatasetRecord(name, static=static, is_restored=True, **fields)
         for (name, rank), position in positions.items():

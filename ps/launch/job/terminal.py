@@ -155,7 +155,7 @@ def describe_data(status: Mapping[str, Any]) -> list[str]:
         f"{data['repeated']:,} repeated" + (f", {data['remaining']:,} remaining." if data["remaining"] else ".")
         for data in status.get("data", ())
     ]
-    return lines + status.get("data_warnings", [])
+    return [*lines, *status.get("data_warnings", ())]
 
 
 def format_metrics(values: Mapping[str, float]) -> list[str]:

@@ -35,6 +35,7 @@ class WorkerContext:
         self.optimizer = self.config.rule()
         metrics.traces = self.config.trace
         model, codecs = self.config.model(), self.config.codecs()
+        self.start_clock = 0  # the clock at which this process joined the job
         self.session = Session(
             self.rank,
             self.incarnation,

@@ -116,8 +116,11 @@ class DatasetStream:
         """Ask for this worker's batches. Return False if the job stops or the worker must leave before they arrive."""
         session, self.spec, self.is_finished, self._is_waiting = self._worker.session, spec, False, True
         cursors = session.cursors_at_join()
-        position = session.clock, derived_cursor, list(cursors), list(cursors.values())
-        self._worker.post(CONTROLLER, OpenDataset(*self._sender, *spec, *position))
+        request = OpenDataset(
+            *self._sender, **spec._asdict(), clock=session.clock, derived_cursor=derived_cursor,
+            cursor_key_P=list(cursors), cursor_P=list(cursors.values()),
+        )  # fmt: skip
+        self._worker.post(CONTROLLER, request)
         return self.await_assignment()
 
     def query_epoch(self) -> int:
