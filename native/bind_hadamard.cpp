@@ -25,7 +25,7 @@ HadamardLayout make_layout(size_t n, size_t width, bool scaled) {
     const size_t rows = n / width, scales_at = scaled ? width : 0;
     const size_t bits_at = scales_at + rows * scale_bytes(width) + scale_bytes(n % width);
     const size_t bytes = bits_at + rows * bit_bytes(width) + bit_bytes(n % width);
-    return {n, width, scaled, scales_at, bits_at, bytes, scale_bytes(width), bit_bytes(width)};
+    return {n, width, scaled, scales_at, bits_at, bytes};
 }
 
 HadamardLayout checked_layout(size_t n, size_t width, bool scaled, size_t bytes) {

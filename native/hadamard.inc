@@ -11,9 +11,46 @@ constexpr float GAIN = 1.5625f, FEEDBACK = 0.25f, HEADROOM = 0x1p-12f;
 constexpr uint32_t EXPONENT_MIN = 27, DITHER_PERIOD = 8;
 constexpr float SCALE_MIN[] = {0x1p-100f, 0x1p-30f}, SCALE_MAX[] = {0x1p120f, 0x1p56f};
 
+// The transform of eight signs, by their byte. It replaces the decoder's first three butterfly stages.
+constexpr struct SignTable {
+    alignas(32) float row[256][8] = {};
+    constexpr SignTable() {
+        for (int byte = 0; byte < 256; ++byte)
+            for (int i = 0; i < 8; ++i)
+                for (int j = 0; j < 8; ++j) row[byte][i] += ((byte >> j) + __builtin_popcount(i & j)) & 1 ? -1 : 1;
+    }
+} SIGN_TABLE;
+
 // A block is held in registers of WIDTH floats. `transform_lanes` runs the butterflies within one register. Use
 // `multiply_add` only where the product is exact: it then gives the same bits whether or not it is fused.
-#if defined(__AVX2__)
+#if defined(__AVX512F__)
+constexpr size_t WIDTH = 16;
+typedef float Reg __attribute__((vector_size(64)));
+constexpr Reg HALF_SIGNS = {1, 1, 1, 1, 1, 1, 1, 1, -1, -1, -1, -1, -1, -1, -1, -1};
+
+INLINE Reg multiply_add(Reg a, Reg b, Reg c) { return _mm512_fmadd_ps(a, b, c); }
+INLINE Reg transform_lanes(Reg x) {
+    x = multiply_add(x, Reg{1, -1, 1, -1, 1, -1, 1, -1, 1, -1, 1, -1, 1, -1, 1, -1}, _mm512_permute_ps(x, 0xb1));
+    x = multiply_add(x, Reg{1, 1, -1, -1, 1, 1, -1, -1, 1, 1, -1, -1, 1, 1, -1, -1}, _mm512_permute_ps(x, 0x4e));
+    x = multiply_add(x, Reg{1, 1, 1, 1, -1, -1, -1, -1, 1, 1, 1, 1, -1, -1, -1, -1}, _mm512_shuffle_f32x4(x, x, 0xb1));
+    return multiply_add(x, HALF_SIGNS, _mm512_shuffle_f32x4(x, x, 0x4e));
+}
+INLINE Reg absolute(Reg x) { return _mm512_abs_ps(x); }
+INLINE uint16_t sign_bits(const Reg* x) { return _mm512_movepi32_mask(__m512i(*x)); }
+INLINE Reg table_signs(const uint8_t* bits, size_t k) {
+    const float *low = SIGN_TABLE.row[bits[2 * k]], *high = SIGN_TABLE.row[bits[2 * k + 1]];
+    return multiply_add(_mm512_broadcast_f32x8(_mm256_load_ps(high)), HALF_SIGNS,
+                        _mm512_broadcast_f32x8(_mm256_load_ps(low)));
+}
+INLINE float sum_lanes(Reg x) {
+    const __m256 eight = _mm512_castps512_ps256(x) + _mm512_extractf32x8_ps(x, 1);
+    const __m128 four = _mm256_castps256_ps128(eight) + _mm256_extractf128_ps(eight, 1);
+    const __m128 two = four + _mm_movehl_ps(four, four);
+    return two[0] + two[1];
+}
+INLINE Reg load_first(const float* p, size_t count) { return _mm512_maskz_loadu_ps(__mmask16(first_bits(count)), p); }
+INLINE void store_first(Reg x, float* p, size_t count) { _mm512_mask_storeu_ps(p, __mmask16(first_bits(count)), x); }
+#elif defined(__AVX2__)
 constexpr size_t WIDTH = 8;
 typedef float Reg __attribute__((vector_size(32)));
 
@@ -24,7 +61,8 @@ INLINE Reg transform_lanes(Reg x) {
 }
 INLINE Reg multiply_add(Reg a, Reg b, Reg c) { return _mm256_fmadd_ps(a, b, c); }
 INLINE Reg absolute(Reg x) { return _mm256_andnot_ps(_mm256_set1_ps(-0.0f), x); }
-INLINE uint8_t sign_byte(const Reg* x) { return uint8_t(_mm256_movemask_ps(*x)); }
+INLINE uint8_t sign_bits(const Reg* x) { return uint8_t(_mm256_movemask_ps(*x)); }
+INLINE Reg table_signs(const uint8_t* bits, size_t k) { return _mm256_load_ps(SIGN_TABLE.row[bits[k]]); }
 INLINE float sum_lanes(Reg x) {
     const __m128 four = _mm256_castps256_ps128(x) + _mm256_extractf128_ps(x, 1), two = four + _mm_movehl_ps(four, four);
     return two[0] + two[1];
@@ -44,9 +82,13 @@ INLINE Reg transform_lanes(Reg x) {
 }
 INLINE Reg multiply_add(Reg a, Reg b, Reg c) { return a * b + c; }
 INLINE Reg absolute(Reg x) { return Reg(FourI(x) & 0x7fffffff); }
-INLINE uint8_t sign_byte(const Reg* x) {
+INLINE uint8_t sign_bits(const Reg* x) {
     const FourI bits = (FourI(x[0]) >> 31 & FourI{1, 2, 4, 8}) | (FourI(x[1]) >> 31 & FourI{16, 32, 64, 128});
     return uint8_t(bits[0] | bits[1] | bits[2] | bits[3]);
+}
+INLINE Reg table_signs(const uint8_t* bits, size_t k) {
+    const float* row = SIGN_TABLE.row[bits[k / 2]] + k % 2 * WIDTH;
+    return Reg{row[0], row[1], row[2], row[3]};
 }
 INLINE float sum_lanes(Reg x) { return (x[0] + x[2]) + (x[1] + x[3]); }
 __attribute__((noinline)) Reg load_first(const float* p, size_t count) {
@@ -56,6 +98,9 @@ __attribute__((noinline)) void store_first(Reg x, float* p, size_t count) {
     UNROLLED(i, WIDTH - 1) if (i < count) p[i] = x[i];
 }
 #endif
+
+constexpr size_t SIGN_LANES = WIDTH < 8 ? 8 : WIDTH;  // the span of `sign_bits`, and of the transform in `table_signs`
+typedef decltype(sign_bits(nullptr)) FrameSigns __attribute__((aligned(1), may_alias));
 
 // The butterflies between COUNT registers, from a distance of STRIDE registers upwards.
 template <size_t COUNT, size_t STRIDE>
@@ -80,16 +125,6 @@ INLINE float sum_by_halves(Reg* x) {
         return sum_by_halves<COUNT / 2>(x);
     }
 }
-
-// The transform of eight signs, by their byte. It replaces the decoder's first three butterfly stages.
-constexpr struct SignTable {
-    alignas(32) float row[256][8] = {};
-    constexpr SignTable() {
-        for (int byte = 0; byte < 256; ++byte)
-            for (int i = 0; i < 8; ++i)
-                for (int j = 0; j < 8; ++j) row[byte][i] += ((byte >> j) + __builtin_popcount(i & j)) & 1 ? -1 : 1;
-    }
-} SIGN_TABLE;
 
 INLINE Reg load_register(const float* p) {
     Reg x;
@@ -131,9 +166,8 @@ INLINE void each_block(size_t columns, Body body) {
 template <typename Byte>
 struct Cursor {
     Byte *scale, *bits;
-    Cursor(const ps::HadamardLayout& layout, Byte* body, size_t row = 0)
-        : scale(body + layout.scales_at + row * layout.row_scale_bytes),
-          bits(body + layout.bits_at + row * layout.row_bit_bytes) {}
+    Cursor(const ps::HadamardLayout& layout, Byte* body)
+        : scale(body + layout.scales_at), bits(body + layout.bits_at) {}
 };
 
 INLINE uint32_t column_hash(size_t column, uint32_t seed) {
@@ -161,8 +195,9 @@ INLINE void encode_row(size_t columns, bool scaled, const float* inverse, Cursor
         Reg y[COUNT];
         UNROLLED(k, COUNT) y[k] = transform_lanes(input(block, k) * block.load(inverse, k));
         transform_registers<COUNT, 1>(y);
-        // volatile: GCC would otherwise merge the bytes with shifts, which is slower than eight stores.
-        UNROLLED(k, LENGTH / 8) static_cast<volatile uint8_t*>(to.bits)[k] = sign_byte(y + k * 8 / WIDTH);
+        // volatile: GCC would otherwise merge the signs with shifts, which is slower than separate stores.
+        volatile FrameSigns* signs = reinterpret_cast<FrameSigns*>(to.bits);
+        UNROLLED(k, LENGTH / SIGN_LANES) signs[k] = sign_bits(y + k * SIGN_LANES / WIDTH);
         UNROLLED(k, COUNT) y[k] = absolute(y[k]);
         const float sum = sum_by_halves<COUNT>(y);
         uint32_t scale = bits_of(sum * (GAIN / HEADROOM / float(LENGTH * LENGTH)));
@@ -173,19 +208,24 @@ INLINE void encode_row(size_t columns, bool scaled, const float* inverse, Cursor
     });
 }
 
-// Passes each register of a row to `output(block, k, x, factor)`; it decodes to x * factor. A transformed sign has 6
+// Passes each register of a block to `output(block, k, x, factor)`; it decodes to x * factor. A transformed sign has 6
 // significant bits, a scale 8 and a factor 2, so that product is exact.
+template <typename Shape, typename Output>
+INLINE void decode_block(Shape block, const float* factor, const uint8_t* scale_bits, const uint8_t* bits,
+                         Output output) {
+    const float scale = float_of(uint32_t(*reinterpret_cast<const FrameU16*>(scale_bits)) << 16);
+    Reg x[Shape::COUNT];
+    UNROLLED(k, Shape::COUNT) x[k] = table_signs(bits, k);
+    transform_registers<Shape::COUNT, SIGN_LANES / WIDTH>(x);
+    UNROLLED(k, Shape::COUNT) output(block, k, x[k] * scale, block.load(factor, k));
+}
+
 template <typename Output>
 INLINE void decode_row(size_t columns, const float* factor, Cursor<const uint8_t>& from, Output output) {
     each_block(columns, BODY(auto block) {
-        constexpr size_t COUNT = decltype(block)::COUNT;
-        const float scale = float_of(uint32_t(*reinterpret_cast<const FrameU16*>(from.scale)) << 16);
-        Reg x[COUNT];
-        UNROLLED(k, COUNT) x[k] = load_register(SIGN_TABLE.row[from.bits[k * WIDTH / 8]] + k * WIDTH % 8);
-        transform_registers<COUNT, 8 / WIDTH>(x);
-        UNROLLED(k, COUNT) output(block, k, x[k] * scale, block.load(factor, k));
+        decode_block(block, factor, from.scale, from.bits, output);
         from.scale += 2;
-        from.bits += COUNT * WIDTH / 8;
+        from.bits += block.COUNT * WIDTH / 8;
     });
 }
 
@@ -202,6 +242,8 @@ INLINE void add_squares(size_t width, const float* grad, const float* residual, 
         Reg sum[block.COUNT];
         UNROLLED(k, block.COUNT) sum[k] = block.load(energy, k);
         for (size_t at = 0; at < ROWS * width; at += width) {
+            block.prefetch(grad + at + ROWS * width);
+            if (residual) block.prefetch(residual + at + ROWS * width);
             UNROLLED(k, block.COUNT) {
                 Reg c = block.load(grad + at, k);
                 if (residual) c += FEEDBACK * block.load(residual + at, k);
@@ -272,48 +314,38 @@ void move(const ps::HadamardLayout& layout, const float* w, float* view, uint32_
     });
 }
 
-// out = (out + weight * decoded) / total, for one row.
-INLINE void add_row(size_t columns, const float* factor, Cursor<const uint8_t> from, float weight, float total,
-                    float* out) {
-    if (weight == 1.0f && total == 1.0f) {
-        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
-            if (k == 0) block.prefetch(out + PREFETCH);
-            block.store(multiply_add(x, f, block.load(out, k)), out, k);
-        });
-    } else if (total == 1.0f) {
-        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
-            block.store(block.load(out, k) + weight * (x * f), out, k);
-        });
-    } else {
-        decode_row(columns, factor, from, BODY(auto block, size_t k, Reg x, Reg f) {
-            block.store((block.load(out, k) + weight * (x * f)) / total, out, k);
-        });
-    }
-}
-
-// Adds the term's rows from element `begin` to `end`, then divides them by `total`.
-void add_rows(const ps::HadamardTerm& term, const float* factor, size_t begin, size_t end, float total, float* out) {
-    const ps::HadamardLayout layout = term.layout;
-    const size_t width = layout.width;
-    for (size_t at = begin, row = begin / width; at < end; at += width, ++row)
-        add_row(end - at < width ? end - at : width, factor, {layout, term.body, row}, term.weight, total, out + at);
-}
-
 void decode_add(const ps::HadamardTerm& term, float* out, float* scratch) {
     column_factors(term.layout, term.body, term.seed, scratch);
-    add_rows(term, scratch, 0, term.layout.n, 1.0f, out);
+    const float weight = term.weight;
+    Cursor<const uint8_t> from(term.layout, term.body);
+    each_row(term.layout, BODY(size_t start, size_t columns) {
+        float* row = out + start;
+        decode_row(columns, scratch, from, BODY(auto block, size_t k, Reg x, Reg f) {
+            if (k == 0) block.prefetch(row + PREFETCH);
+            block.store(block.load(row, k) + weight * (x * f), row, k);
+        });
+    });
 }
 
-// A few rows at a time, so that the sum stays in the cache while all terms are added.
+// Accumulates each block over all frames in registers, so that `out` is written only once.
 void mean(size_t count, const ps::HadamardTerm* terms, float total, float* out, float* scratch) {
-    const size_t n = terms[0].layout.n, width = terms[0].layout.width, tile = (2047 / width + 1) * width;
-    EACH(k, count) column_factors(terms[k].layout, terms[k].body, terms[k].seed, scratch + k * width);
-    for (size_t begin = 0; begin < n; begin += tile) {
-        const size_t end = n - begin < tile ? n : begin + tile;
-        EACH(i, end - begin) out[begin + i] = 0.0f;
-        for (size_t k = 0; k < count; ++k)
-            add_rows(terms[k], scratch + k * width, begin, end, k + 1 < count ? 1.0f : total, out);
-    }
+    const size_t width = terms[0].layout.width;
+    EACH(i, count) column_factors(terms[i].layout, terms[i].body, terms[i].seed, scratch + i * width);
+    size_t scale_at = 0, bits_at = 0;
+    each_row(terms[0].layout, BODY(size_t start, size_t columns) {
+        each_block(columns, BODY(auto block) {
+            Reg sum[block.COUNT] = {};
+            for (size_t i = 0; i < count; ++i) {
+                const Cursor<const uint8_t> from(terms[i].layout, terms[i].body);
+                decode_block(block, scratch + i * width, from.scale + scale_at, from.bits + bits_at,
+                             BODY(auto, size_t k, Reg x, Reg f) { sum[k] += terms[i].weight * (x * f); });
+            }
+            block.prefetch(out + start + PREFETCH);
+            UNROLLED(k, block.COUNT) block.store(sum[k] / total, out + start, k);
+            scale_at += 2;
+            bits_at += block.COUNT * WIDTH / 8;
+        });
+    });
 }
 
 bool valid(const ps::HadamardLayout& layout, const uint8_t* body) {

@@ -58,7 +58,7 @@ struct OneBitTerm {
 struct HadamardLayout {
     size_t n, width;
     bool scaled;
-    size_t scales_at, bits_at, bytes, row_scale_bytes, row_bit_bytes;
+    size_t scales_at, bits_at, bytes;
 };
 
 // One rotated 1-bit frame of a weighted sum.
