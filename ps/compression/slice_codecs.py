@@ -153,4 +153,4 @@ def _bytes_max(codec: Codec | None, item: Slice) -> int:
 def _if_applicable(codec: Codec | Identity, item: Slice) -> Codec | None:
     if isinstance(codec, Identity) or item.dtype != "float32" or not item.trainable:
         return None
-    return codec if item.smallest >= codec.min_elements else None
+    return codec if item.size and item.smallest >= codec.min_elements else None

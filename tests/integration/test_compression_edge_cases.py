@@ -125,3 +125,16 @@ def test_parameter_codec_is_checked_against_the_scripts_optimizer() -> None:
 
     with ps.LocalCluster(seed=1, consistency="local") as cluster, pytest.raises(ps.ConfigError, match="diverges"):
         cluster.run(train)
+
+
+@pytest.mark.parametrize("codec", ["onebit", "int8", "topk"])
+def test_empty_parameter_bypasses_codec(codec: str) -> None:
+    def train(client: ps.Client) -> tuple[int, ...]:
+        client.register({"w": np.zeros((0, 5), np.float32)})
+        for _ in range(2):
+            client.push(client.pull())
+            client.tick()
+        return client.pull()["w"].shape
+
+    with ps.LocalCluster(compression=f"{codec}:min_elements=0", seed=1) as cluster:
+        assert cluster.run(train) == [(0, 5)]
