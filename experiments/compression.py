@@ -1,7 +1,4 @@
-"""Measure the accuracy cost and traffic savings of compression, for the tables in docs/benchmarks/compression.md.
-
-    python experiments/compression.py --data FOLDER            # all tables, about 20 minutes on two cores
-    python experiments/compression.py --data FOLDER --only a9a
+"""Measure the effect of error feedback on sparse features, for docs/benchmarks/compression.md.
 
 Simulates four workers and two servers under BSP, so results are bitwise reproducible. Byte counts are the gradient and
 parameter payloads of all workers, excluding headers. The final loss is the mean over the last epoch.
@@ -17,7 +14,6 @@ from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
-from mnist_data import mnist as load_mnist  # type: ignore[import-not-found]  # sibling module
 from sklearn.datasets import load_svmlight_file
 
 import ps
@@ -51,36 +47,13 @@ class Outcome(NamedTuple):
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=os.environ.get("PS_DATA", "data"), help="dataset folder [PS_DATA]")
-    parser.add_argument("--only", choices=["mnist", "a9a"], help="print only this table")
-    options = parser.parse_args()
-    if options.only != "a9a":
-        print_table("MNIST, MLP 784-128-10", mnist(options.data), MNIST_ARMS)
-    if options.only != "mnist":
-        print_table("a9a, logistic regression, bag of words", a9a(options.data), A9A_ARMS)
+    print_table("a9a, logistic regression", a9a(parser.parse_args().data), A9A_ARMS)
 
 
-MNIST_ARMS: dict[str, dict[str, str]] = {
-    "none": {},
-    "onebit, both ways": {"compression": "onebit"},
-    "onebit:group=64, both ways": {"compression": "onebit:group=64"},
-    "onebit:group=131072, both ways": {"compression": "onebit:group=131072"},
-    "onebit push": {"push_compression": "onebit"},
-    "onebit push, no feedback": {"push_compression": "onebit:error_feedback=false"},
-    "onebit:threshold=mean, both ways": {"compression": "onebit:threshold=mean"},
-    "sign, both ways": {"compression": "sign"},
-    "int8, both ways": {"compression": "int8"},
-    "fp16, both ways": {"compression": "fp16"},
-    "topk:ratio=0.01 push": {"push_compression": "topk:ratio=0.01"},
-    "topk:ratio=0.001 push": {"push_compression": "topk:ratio=0.001"},
-    "topk:ratio=0.001 push, no feedback": {"push_compression": "topk:ratio=0.001,error_feedback=false"},
-    "dgc:ratio=0.001 push": {"push_compression": "dgc:ratio=0.001,momentum=0.0"},
-    "powersgd:rank=2 push": {"push_compression": "powersgd:rank=2"},
-    "qsgd push": {"push_compression": "qsgd"},
-}
 A9A_ARMS: dict[str, dict[str, str]] = {
     "none": {},
-    "onebit": {"push_compression": "onebit:min_elements=0"},
-    "onebit, no feedback": {"push_compression": "onebit:min_elements=0,error_feedback=false"},
+    "onebit:rotate=false": {"push_compression": "onebit:min_elements=0,rotate=false"},
+    "onebit:rotate=false, no feedback": {"push_compression": "onebit:min_elements=0,rotate=false,error_feedback=false"},
     "onebit:group=32": {"push_compression": "onebit:min_elements=0,group=32"},
     "onebit:group=32, no feedback": {"push_compression": "onebit:min_elements=0,group=32,error_feedback=false"},
 }
@@ -136,41 +109,6 @@ def run(task: Task, options: dict[str, str], seed: int) -> Outcome:
 
 
 # ---- Tasks ----
-
-
-def mnist(folder: Path) -> Task:
-    """Build the MNIST task: an MLP with one hidden ReLU layer."""
-
-    x, y, images, labels = load_mnist(folder / "mnist")
-    x, images = ((pixels - np.float32(0.1307)) / np.float32(0.3081) for pixels in (x, images))
-
-    def initial(seed: int) -> Params:
-        rng = np.random.default_rng(seed)
-        w1, w2 = rng.standard_normal((784, 128)) * np.sqrt(2 / 784), rng.standard_normal((128, 10)) * np.sqrt(2 / 128)
-        zeros = {"b1": np.zeros(128, np.float32), "b2": np.zeros(10, np.float32)}
-        return {"w1": w1.astype(np.float32), "w2": w2.astype(np.float32), **zeros}
-
-    def gradients(p: Params, x: Array, y: Array) -> tuple[float, Params]:
-        hidden = np.maximum(x @ p["w1"] + p["b1"], 0)
-        logits = hidden @ p["w2"] + p["b2"]
-        probs = np.exp(logits - logits.max(axis=1, keepdims=True))
-        probs /= probs.sum(axis=1, keepdims=True)
-        loss = -np.log(probs[np.arange(len(y)), y] + 1e-12).mean()
-        probs[np.arange(len(y)), y] -= 1
-        grad_logits = probs / np.float32(len(y))
-        grad_hidden = (grad_logits @ p["w2"].T) * (hidden > 0)
-        return float(loss), {
-            "w2": hidden.T @ grad_logits,
-            "b2": grad_logits.sum(0),
-            "w1": x.T @ grad_hidden,
-            "b1": grad_hidden.sum(0),
-        }
-
-    def accuracy(p: Params) -> float:
-        logits = np.maximum(images @ p["w1"] + p["b1"], 0) @ p["w2"] + p["b2"]
-        return float((logits.argmax(axis=1) == labels).mean())
-
-    return Task(initial, gradients, accuracy, (x, y), lr=0.3, batch=100, epochs=5)
 
 
 def a9a(folder: Path) -> Task:

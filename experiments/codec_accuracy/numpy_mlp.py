@@ -74,7 +74,7 @@ def train(client: ps.Client, spec: str, steps: int) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("optimizer", help="optimizer spec, such as momentum:lr=0.05,decay=0.9")
-    parser.add_argument("--steps", type=int, default=240, help="235 steps of four workers are one epoch")
+    parser.add_argument("--steps", type=int, default=120, help="235 steps of four workers are one epoch")
     args = parser.parse_args()
     with ps.connect() as client:
         train(client, args.optimizer, args.steps)

@@ -73,6 +73,7 @@ class Task(NamedTuple):
 
 TASKS = {
     "mlp": Task(mlp, fashion_mnist, 64, 0.05, 1e-3, (705, 2820)),  # 3 and 12 epochs
+    "mlp-short": Task(mlp, fashion_mnist, 64, 0.05, 1e-3, (705,)),
     "cnn": Task(cnn, cifar10_subset, 16, 0.01, 1e-3, (316,)),  # 4 epochs
     "transformer": Task(Transformer, lambda: shakespeare(CONTEXT), 4, 0.1, 3e-3, (400,)),
 }

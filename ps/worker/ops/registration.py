@@ -10,11 +10,12 @@ import numpy as np
 
 from ps import wire
 from ps.buffers import Buffer, Pool
+from ps.compression.accuracy_loss import accuracy_warnings
 from ps.compression.startup_summary import describe_compression
 from ps.config.auto_compression import AUTO, with_selected_codec
 from ps.config.pipeline import count_pipelines
 from ps.errors import ConfigError, DeadlineError, StoppedError
-from ps.keyspace import Options, Parameter
+from ps.keyspace import Options, Parameter, Slice
 from ps.messages import (
     REGISTRATION_PARAMETERS_MAX,
     PlaceSlices,
@@ -44,6 +45,7 @@ class Registrar:
         self._worker, self._schemes = worker, schemes
         self.count = 0
         self.is_sole_writer = False  # this worker initialized the last registration, and no other worker can change it
+        self._warnings: set[str] = set()  # already printed
         # parameters of the other pipeline stages, by registration number
         self._other_stages: dict[int, PlaceSlices] = {}
         if worker.config.parts > 1:
@@ -129,9 +131,18 @@ class Registrar:
         self._announce(
             lambda: describe_compression(slices, worker.arrays.codecs, pipelines, shared, is_first=not number)
         )
+        self._announce(lambda: self._new_accuracy_warnings(slices))
         self.count += 1
         worker.session.add_slices(reply.shard_E.tolist(), [item.nbytes for item in slices])
         return ids
+
+    def _new_accuracy_warnings(self, slices: Sequence[Slice]) -> str:
+        """Return the warnings about these slices' codecs that no earlier registration has printed."""
+        worker, codecs = self._worker, self._worker.arrays.codecs
+        used = (codec for item in slices for codec in (codecs.push_codec(item), codecs.pull_codec(item)))
+        new = accuracy_warnings(used, worker.optimizer, worker.config.model()) - self._warnings
+        self._warnings |= new
+        return "\nps: ".join(sorted(new))
 
     def _announce(self, build_text: Callable[[], str]) -> None:
         """Print a run-wide notice from the first incarnation of rank 0. Other workers do not build the text."""
