@@ -19,6 +19,7 @@ from matplotlib.figure import Figure
 BENCHMARKS = Path(__file__).parent / "benchmarks"
 COLOR, BASELINE_COLOR = "#4051b5", "#e08a1e"
 BASELINES = ("DDP", "ps-lite", "none", "bsp")  # prefixes of row labels
+MARKERS = "sovx^+*D<>ph"  # one per codec
 
 
 @dataclass(frozen=True)
@@ -45,9 +46,14 @@ class Chart:
 
     def draw(self) -> None:
         """Write the SVG file."""
-        rows = self.rows()
-        figure = Figure(figsize=(9, 1.1 + 0.25 * len(rows)), layout="constrained")
+        figure = self.figure(self.rows())
         figure.suptitle(self.title, fontweight="bold", fontsize=11)
+        with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": self.name}):
+            figure.savefig(self.path, metadata={"Date": None, "Identifier": self.fingerprint()})
+
+    def figure(self, rows: list[dict[str, str]]) -> Figure:
+        """Plot the rows."""
+        figure = Figure(figsize=(9, 1.1 + 0.25 * len(rows)), layout="constrained")
         figure.subplots(1, len(self.columns), sharex=True, sharey=True)
         for axes, column in zip(figure.axes, self.columns, strict=True):
             for row in reversed(rows):
@@ -56,8 +62,33 @@ class Chart:
                 axes.set_title(column, fontsize=10)
             axes.margins(x=0.14, y=0.02)
             axes.spines[["top", "right"]].set_visible(False)
-        with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": self.name}):
-            figure.savefig(self.path, metadata={"Date": None, "Identifier": self.fingerprint()})
+        return figure
+
+
+class CodecChart(Chart):
+    """A scatter plot of the codec grid's runs, with one panel per optimizer and consistency model.
+
+    `columns` names the x and y values.
+    """
+
+    def figure(self, rows: list[dict[str, str]]) -> Figure:
+        rows = [row for row in rows if row["task"] == "grid"]
+        optimizers, models, codecs = (
+            list(dict.fromkeys(row[key] for row in rows)) for key in ("optimizer", "consistency", "codec")
+        )
+        figure = Figure(figsize=(9, 6.5), layout="constrained")
+        panels = figure.subplots(len(optimizers), len(models), sharex=True, sharey="row", squeeze=False)
+        markers = {}
+        for row in rows:
+            axes = panels[optimizers.index(row["optimizer"]), models.index(row["consistency"])]
+            index, (x, y) = codecs.index(row["codec"]), (float(row[column]) for column in self.columns)
+            (markers[row["codec"]],) = axes.semilogx(x, y, MARKERS[index], color=f"C{index}", fillstyle="none")
+            axes.set_title(f"{row['consistency']}, {row['optimizer']}", fontsize=10)
+            axes.spines[["top", "right"]].set_visible(False)
+        panels[0, 0].set_xticks([10, 100, 1000], ["10", "100", "1,000"])
+        figure.supxlabel("MB in both directions", fontsize=10)
+        figure.legend(markers.values(), markers, loc="outside right center", frameon=False, fontsize=9)
+        return figure
 
 
 def _numbers(cell: str) -> list[float]:
@@ -79,7 +110,7 @@ CHARTS = (
         ("100 Mbit/s persistent",),
         sort=True,
     ),
-    Chart("codec_traffic", "MB pushed in five MNIST epochs", ("MB pushed",), sort=True),
+    CodecChart("codec_runs", "Fashion-MNIST test accuracy (%) after 120 steps, one point per run", ("mb", "accuracy")),
     Chart("diloco", "Test loss increase over BSP (%)", ("IID", "Split by position", "Split by class")),
     Chart("staleness", "Virtual seconds to 95.5% MNIST accuracy", ("Transient stragglers", "Persistent straggler")),
     Chart("throughput", "Loopback throughput in GB/s (higher is better)", ("1 × 1 MiB", "8 × 4 MiB")),
