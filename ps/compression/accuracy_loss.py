@@ -25,13 +25,12 @@ from ps.optim.sgd import Sgd
 # Points of test accuracy lost against uncompressed training, by codec, consistency model and optimizer. Losses of up
 # to 2 points are within the benchmark's noise and are left out. A test derives this table from the stored results.
 POINTS_LOST: dict[tuple[str, str], dict[str, float]] = {
-    ("dgc", "async"): {"sgd": 3.1},
     ("onebit:rotate=false", "DiLoCo"): {"sgd": 2.7, "momentum": 3.0, "adamw": 3.6},
     ("onebit:rotate=false", "async"): {"momentum": 24.7},
     ("onebit:rotate=false", "bsp"): {"momentum": 23.3, "adamw": 4.9},
     ("onebit:rotate=false", "ssp"): {"momentum": 21.6, "adamw": 4.6},
-    ("powersgd", "async"): {"momentum": 7.4, "adamw": 3.4},
-    ("powersgd", "ssp"): {"momentum": 3.9, "adamw": 5.6},
+    ("powersgd", "async"): {"momentum": 6.7, "adamw": 2.2},
+    ("powersgd", "ssp"): {"adamw": 3.9},
     ("sign", "DiLoCo"): {"sgd": 5.8, "momentum": 7.9, "adamw": 3.8},
     ("sign", "async"): {"momentum": 20.9, "adamw": 5.1},
     ("sign", "bsp"): {"momentum": 35.0, "adamw": 4.7},
