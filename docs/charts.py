@@ -19,7 +19,7 @@ from matplotlib.figure import Figure
 BENCHMARKS = Path(__file__).parent / "benchmarks"
 COLOR, BASELINE_COLOR = "#4051b5", "#e08a1e"
 BASELINES = ("DDP", "ps-lite", "none", "bsp")  # prefixes of row labels
-MARKERS = "sovx^+*D<>ph"  # one per codec
+MARKERS = "sovx^+*D<>1d"  # one per codec
 
 
 @dataclass(frozen=True)
