@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.harness import Bench, checksum
-from ps.buffers import allocate_private
+from ps.buffer_pool import allocate_private
 from ps.client.client import Client
 from ps.config import RunConfig
 from ps.controller.build import build_controller

@@ -23,7 +23,7 @@ from ps.keyspace import Keyspace, Options
 from ps.optim import optimizer
 from ps.optim.base import Step
 from ps.tables.bucket import TableBucket
-from ps.tables.rows import Lookup, Rows, Table
+from ps.tables.worker_table_api import Lookup, Rows, Table
 from ps.types import Array
 
 BATCH, LR = (4096, 26), 0.01

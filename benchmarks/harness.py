@@ -31,7 +31,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ps.experiments.environment import cpu_model, run_git
+from ps.experiments.provenance import cpu_model, run_git
 from ps.kernels import ACTIVE_BACKEND
 
 FOLDER = Path(__file__).resolve().parent

@@ -22,7 +22,7 @@ import zmq
 
 from benchmarks.mlp_torch import BATCH, LR, WARM_UP, cpu_s, network
 from ps import kernels
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression.base import Memory
 from ps.compression.onebit import OneBit
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from ps.cli.sweep import run_sweep
-from ps.experiments.results import Results, read_results
-from ps.predict.measure import measure
+from ps.experiments.results_loader import Results, read_results
+from ps.predict.fit_cost_model import measure
 from ps.predict.profile import Measured
 
 SCRIPT = Path(__file__).with_name("synthetic_workload.py")

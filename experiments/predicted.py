@@ -14,9 +14,9 @@ from statistics import mean, median
 
 from netlab_sweep import measure_profiles, parse_args, run  # type: ignore[import-not-found]  # sibling module
 
-from ps.experiments.results import Results
+from ps.experiments.results_loader import Results
 from ps.experiments.tables import ReportTable, Row, markdown
-from ps.predict.measure import WARM_UP
+from ps.predict.fit_cost_model import WARM_UP
 from ps.predict.profile import Measured
 from ps.predict.simulate import predict_experiment
 

@@ -13,9 +13,9 @@ from math import isfinite
 
 from netlab_sweep import measure_profiles, parse_args, run  # type: ignore[import-not-found]  # sibling module
 
-from ps.cluster.colocated import COLOCATED
+from ps.cluster.colocated_server_counts import COLOCATED
 from ps.experiments.config_file import Link
-from ps.experiments.results import Results
+from ps.experiments.results_loader import Results
 from ps.experiments.run_metrics import steps_per_s
 from ps.experiments.tables import ReportTable, Row, markdown
 from ps.predict.profile import Measured

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from ps import torch as torch
     from ps.client.aio import AsyncClient as AsyncClient
     from ps.client.client import Client as Client
-    from ps.client.id_parsing import ids as ids
+    from ps.client.embedding_ids import ids as ids
     from ps.client.reader import Reader as Reader
-    from ps.client.snapshot import Snapshot as Snapshot
+    from ps.client.reader_snapshot import Snapshot as Snapshot
     from ps.cluster.local import LocalCluster as LocalCluster
     from ps.cluster.local import connect as connect
     from ps.compression.factors import Factors as Factors
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
     from ps.errors import PeerError as PeerError
     from ps.errors import StoppedError as StoppedError
     from ps.keyspace import Options as Options
-    from ps.tables.rows import Rows as Rows
-    from ps.tables.rows import Table as Table
+    from ps.tables.worker_table_api import Rows as Rows
+    from ps.tables.worker_table_api import Table as Table
     from ps.worker.ops.push_future import Accumulated as Accumulated
     from ps.worker.ops.push_future import Applied as Applied
     from ps.worker.ops.push_future import Gathered as Gathered
@@ -52,15 +52,15 @@ _DEFINING_MODULE = {
     **dict.fromkeys(("Applied", "Gathered", "Refused", "Accumulated"), "ps.worker.ops.push_future"),
     "DivergenceError": "ps.errors",
     "Factors": "ps.compression.factors",
-    "Rows": "ps.tables.rows",
-    "Table": "ps.tables.rows",
-    "ids": "ps.client.id_parsing",
+    "Rows": "ps.tables.worker_table_api",
+    "Table": "ps.tables.worker_table_api",
+    "ids": "ps.client.embedding_ids",
     "Options": "ps.keyspace",
     "LocalCluster": "ps.cluster.local",
     "connect": "ps.cluster.local",
     "Client": "ps.client.client",
     "Reader": "ps.client.reader",
-    "Snapshot": "ps.client.snapshot",
+    "Snapshot": "ps.client.reader_snapshot",
     "AsyncClient": "ps.client.aio",
 }
 _MODULES = ("data", "files", "testing")

@@ -2,7 +2,7 @@
 
 # current module path -> old name -> "new_name", or "other.module:new_name" if the definition moved
 RENAMED: dict[str, dict[str, str]] = {
-    "ps.buffers": {"Empty": "Allocator", "UnderWay": "InFlightCounter", "own_memory": "allocate_private"},
+    "ps.buffer_pool": {"Empty": "Allocator", "UnderWay": "InFlightCounter", "own_memory": "allocate_private"},
     "ps.checkpoint.export": {"Change": "BucketDelta"},
     "ps.checkpoint.filesystem_store": {"Folder": "DirectoryBackend"},
     "ps.checkpoint.manifest": {"SUM": "CHECKSUM_PREFIX", "SlicePlace": "SliceLocation", "parsed": "parse_manifest"},
@@ -69,19 +69,19 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.cli.worker": {"Divided": "WorkerCommand"},
     "ps.client.base": {"Calls": "ClientBase", "one_at_a_time": "synchronized"},
     "ps.client.checkpoint_state": {"DataPlace": "DataPosition", "StateCalls": "CheckpointStateMixin"},
-    "ps.client.id_parsing": {
+    "ps.client.embedding_ids": {
         "FILL": "MISSING_VALUE_HINT",
         "RAGGED": "RAGGED_MESSAGE",
         "one_shape": "as_rectangular_array",
     },
     "ps.client.lbfgs": {"Gradient": "LossAndGradient", "MinimisingCalls": "LbfgsMixin", "SAME": "RELATIVE_TOLERANCE"},
-    "ps.client.overrides": {"TellingCalls": "OverridesMixin"},
+    "ps.client.value_and_option_overrides": {"TellingCalls": "OverridesMixin"},
     "ps.client.pipeline_p2p": {"MailCalls": "P2PMixin"},
     "ps.client.reader": {"LOOK_S": "POLL_INTERVAL_S", "Take": "SliceCallback", "Wanted": "OutstandingRead"},
-    "ps.client.snapshot": {"Kept": "SnapshotCache", "Renewal": "SnapshotBuilder"},
-    "ps.client.training": {"TrainingCalls": "TrainingMixin"},
+    "ps.client.reader_snapshot": {"Kept": "SnapshotCache", "Renewal": "SnapshotBuilder"},
+    "ps.client.push_pull_tick": {"TrainingCalls": "TrainingMixin"},
     "ps.client.validation": {"Fitted": "CheckedGradient", "nonfinite": "report_nonfinite"},
-    "ps.cluster.colocated": {"SHARES_MAX": "SHARDS_PER_MACHINE_MAX", "counted": "resolve_counts"},
+    "ps.cluster.colocated_server_counts": {"SHARES_MAX": "SHARDS_PER_MACHINE_MAX", "counted": "resolve_counts"},
     "ps.cluster.local": {"HERE": "CURRENT_CLIENT", "Plain": "SyncTrain"},
     "ps.cluster.join_cluster": {
         "ClusterPort": "ClusterDriver",
@@ -107,19 +107,19 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.compression": {"wrong_id": "codec_id_error"},
     "ps.compression.base": {"TAKEN": "RESERVED_IDS", "wrong_id": "codec_id_error"},
-    "ps.compression.partial_bundles": {
+    "ps.compression.partial_slice_push": {
         "SOME": "ps.messages.codec_ids:PARTIAL_BUNDLE",
         "elements": "element_indices",
         "incomplete": "find_partial",
     },
     "ps.compression.slice_codecs": {"SAME": "UNCHANGED", "SOME": "PARTIAL_BUNDLE", "checked": "validate_frame"},
-    "ps.compression.cost": {
+    "ps.compression.traffic_cost_model": {
         "Choice": "PushCost",
         "Machine": "HardwareProfile",
         "Step": "StepCost",
         "link_s": "transfer_s",
     },
-    "ps.compression.factor_step": {
+    "ps.compression.factor_commit_frame": {
         "HEAD": "HEADER",
         "PUSH": "SUMMAND",
         "Told": "StepDescriptor",
@@ -131,7 +131,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "sent_by": "make_broadcast_tag",
         "shared": "shared_buffer",
     },
-    "ps.compression.override_frames": {
+    "ps.compression.parameter_override_frames": {
         "HEAD": "OVERRIDE_HEADER",
         "NOTES": "ps.messages.codec_ids:OVERRIDE_IDS",
         "RULE": "OPTIMIZER_OVERRIDE",
@@ -189,7 +189,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "limit_of": "read_cgroup_value",
         "machine_name": "machine_id",
     },
-    "ps.control.key_check": {"KEY_S": "KEY_CHECK_INTERVAL_S", "LOOK_S": "PROBE_TIMEOUT_S"},
+    "ps.control.key_mismatch_diagnosis": {"KEY_S": "KEY_CHECK_INTERVAL_S", "LOOK_S": "PROBE_TIMEOUT_S"},
     "ps.control.controller_connection": {
         "ALIVE_S": "HEARTBEAT_S",
         "ANEW_S": "RECONNECT_TIMEOUT_S",
@@ -206,9 +206,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "is_here": "in_loop_thread",
         "leave": "release",
     },
-    "ps.control.outbox": {"Outbox": "FrameQueue"},
+    "ps.control.bounded_send_queue": {"Outbox": "FrameQueue"},
     "ps.control.resend_buffer": {"GOT_EVERY": "ACK_EVERY", "Kept": "ResendBuffer"},
-    "ps.controller.checkpoint_io": {
+    "ps.controller.checkpoint_finalizer": {
         "KEPT": "CHECKPOINTS_KEPT",
         "LEASED": "LEASE_STATE_PREFIX",
         "add_checkpoints": "enable_checkpoints",
@@ -253,7 +253,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.controller.core.lbfgs.work_queue": {"COPIES": "COPIES_MAX", "Portions": "WorkQueue"},
     "ps.controller.core.members": {"Member": "WorkerRecord"},
-    "ps.controller.core.pipeline_peers": {"HERE": "LOCAL_PREFIX", "Parts": "PipelineGroups"},
+    "ps.controller.core.peer_discovery": {"HERE": "LOCAL_PREFIX", "Parts": "PipelineGroups"},
     "ps.controller.core.registration": {
         "Batch": "RegistrationState",
         "Batches": "ParameterRegistry",
@@ -268,7 +268,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.controller.core.replica_roles": {"Seats": "ReplicaRoles"},
     "ps.controller.memory_estimate": {"Bill": "MemoryEstimate", "bill_of": "estimate_memory"},
     "ps.controller.rpc.connection": {"Line": "ControlConnection", "misplaced": "check_sender"},
-    "ps.controller.rpc.failover": {"Replacing": "ps.controller.rpc.router:Router", "TOGETHER_S": "SIGNAL_SKEW_S"},
+    "ps.controller.rpc.server_failover": {
+        "Replacing": "ps.controller.rpc.router:Router",
+        "TOGETHER_S": "SIGNAL_SKEW_S",
+    },
     "ps.controller.rpc.job_submission": {
         "Agent": "AgentConnection",
         "Jobs": "JobScheduler",
@@ -359,7 +362,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "worlds": "execution_modes",
     },
     "ps.experiments.config_file": {"TCP_SHARE": "TCP_PAYLOAD_FRACTION", "Values": "GridValues"},
-    "ps.experiments.environment": {
+    "ps.experiments.provenance": {
         "GIT_S": "GIT_TIMEOUT_S",
         "environment": "describe_environment",
         "git": "run_git",
@@ -410,7 +413,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.experiments.ddp_baseline_launcher": {"Log": "RankLogReader"},
     "ps.experiments.report": {"Group": "ReportSection", "state": "format_progress", "warnings": "collect_warnings"},
-    "ps.experiments.results": {
+    "ps.experiments.results_loader": {
         "COUNTS": "INT_COLUMNS",
         "NUMBERS": "FLOAT_COLUMNS",
         "Outcome": "CellOutcome",
@@ -461,7 +464,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "read_object": "read_json_object",
     },
     "ps.experiments.tables": {"COST_HEADS": "COST_HEADERS", "Table": "ReportTable", "shown": "format_spread"},
-    "ps.experiments.token_bucket": {"layout_of": "build_layout", "place_of": "make_placement"},
+    "ps.experiments.rootless_net_emulation": {"layout_of": "build_layout", "place_of": "make_placement"},
     "ps.experiments.trace_export": {"LATENCIES": "LATENCY_BUCKETS_S", "LOOP": "LOOP_SPANS", "SIZES": "SIZE_BUCKETS"},
     "ps.experiments.simulate_cell": {"Measured": "LazyPeerMetrics", "network_of": "build_network"},
     "ps.intervals": {"united": "union", "without": "difference"},
@@ -494,7 +497,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "MASTER": "MASTER_DTYPE",
         "place": "place_slices",
     },
-    "ps.launch.agent": {
+    "ps.launch.submitted_job_agent": {
         "IDLE_S": "IDLE_POLL_S",
         "checked_directory": "resolve_directory",
         "script_in": "resolve_script",
@@ -622,7 +625,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "judge": "classify_exit",
         "missed": "describe_missed_faults",
     },
-    "ps.launch.job.monitor": {
+    "ps.launch.job.metrics_polling": {
         "BILL_BYTES_MIN": "MEMORY_NOTICE_BYTES_MIN",
         "LAST_S": "FINAL_CHECKPOINT_S",
         "LOST": "DROP_WARNINGS",
@@ -633,7 +636,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "in_words": "format_checkpoint",
     },
     "ps.launch.job.sink_fanout": {"Journal": "SinkFanout"},
-    "ps.launch.job.submit_output": {
+    "ps.launch.job.submitter_messages": {
         "FOLLOW_EVERY_S": "PROGRESS_EVERY_S",
         "Followed": "SubmitterView",
         "Followers": "SubmitterChannel",
@@ -675,13 +678,17 @@ RENAMED: dict[str, dict[str, str]] = {
         "Stream": "ChildOutput",
         "last_words": "error_tail",
     },
-    "ps.launch.process.preflight": {"check_room": "check_capacity"},
-    "ps.launch.process.signals": {"Asked": "SignalWatcher", "LOOK_S": "POLL_S", "sender": "describe_sender"},
+    "ps.launch.process.cpu_memory_preflight": {"check_room": "check_capacity"},
+    "ps.launch.process.server_stop_signals": {
+        "Asked": "SignalWatcher",
+        "LOOK_S": "POLL_S",
+        "sender": "describe_sender",
+    },
     "ps.launch.process.supervisor": {"CATCH": "STOP_SIGNALS", "Exit": "ProcessExit"},
     "ps.launch.run": {
         "Control": "LauncherController",
         "NAMED": "BANNER_OPTIONS",
-        "PEERS": "ps.launch.job.monitor:PEERS_FILE",
+        "PEERS": "ps.launch.job.metrics_polling:PEERS_FILE",
         "RELATIVE": "RELATIVE_IMPORT_ERROR",
         "Run": "RunAttempt",
         "SERVER": "SERVER_COMMAND",
@@ -693,9 +700,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "save_values": "save_parameters",
         "without_values": "describe_missing_peers",
     },
-    "ps.launch.serve.follower": {"ASK_S": "SYNC_RETRY_S", "follow": "run_follower"},
-    "ps.launch.serve.server_pool": {"LOOK_S": "POLL_S", "MOVE_S": "MIGRATION_S", "serve_many": "run_server_pool"},
-    "ps.launch.serve.primary": {"SPARE_JOIN_S": "STANDBY_JOIN_S", "SPARE_S": "STANDBY_RETRY_S"},
+    "ps.launch.serve.shard_follower": {"ASK_S": "SYNC_RETRY_S", "follow": "run_follower"},
+    "ps.launch.serve.shard_process_pool": {
+        "LOOK_S": "POLL_S",
+        "MOVE_S": "MIGRATION_S",
+        "serve_many": "run_server_pool",
+    },
+    "ps.launch.serve.shard_primary": {"SPARE_JOIN_S": "STANDBY_JOIN_S", "SPARE_S": "STANDBY_RETRY_S"},
     "ps.launch.sinks": {"LOG_TO": "DEFAULT_SINKS", "sinks_of": "create_sinks"},
     "ps.launch.sinks.queued": {"Call": "SinkCall", "Queued": "QueuedSink"},
     "ps.launch.gc_freeze": {"for_good": "freeze_allocations"},
@@ -843,7 +854,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "ps.optim": {"own_class": "import_class", "refuse_sum": "check_wrappable"},
     "ps.optim.wrapper": {"refuse_sum": "check_wrappable"},
     "ps.plugins": {"describe": "format_validation_error", "own_class": "import_class", "validated": "instantiate"},
-    "ps.predict.measure": {
+    "ps.predict.fit_cost_model": {
         "BARE": "EMPTY_WORKLOAD",
         "BEGIN_S": "STARTUP_TIMEOUT_S",
         "HALVINGS": "BISECTION_STEPS",
@@ -949,7 +960,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "NOBODYS": "NO_PAYLOAD",
         "WITH_BUFFERS": "PAYLOAD_MESSAGES",
     },
-    "ps.server.storage.factor_steps": {
+    "ps.server.storage.factor_commit_frames": {
         "Made": "LastCommit",
         "Telling": "StepDescriptors",
         "all_have": "were_broadcast",
@@ -977,7 +988,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.server.storage.values": {"Values": "ParameterStore"},
     "ps.server.payload_validation": {"Payloads": "PayloadValidator"},
-    "ps.sim.cluster": {"Virtual": "VirtualBackend"},
+    "ps.sim.local_cluster_backend": {"Virtual": "VirtualBackend"},
     "ps.sim.network": {"EXACT": "TIME_TOLERANCE", "FREE": "UNLIMITED", "Then": "Callback"},
     "ps.sim.replicas": {"ASK_S": "SYNC_RETRY_S", "Copies": "SimulatedReplication", "LATER_S": "KILL_RETRY_S"},
     "ps.sim.link_faults": {"Links": "LinkFaultInjector"},
@@ -1028,14 +1039,14 @@ RENAMED: dict[str, dict[str, str]] = {
         "salt_of": "make_salt",
         "words_of": "ids_to_uint64",
     },
-    "ps.tables.rows": {"Merged": "MergedRows", "edges_of": "bucket_edges", "grouped": "unique_keys"},
+    "ps.tables.worker_table_api": {"Merged": "MergedRows", "edges_of": "bucket_edges", "grouped": "unique_keys"},
     "ps.tables.snapshot": {
         "Frozen": "BucketSnapshot",
         "PIECE_ROWS": "COPY_BATCH_ROWS",
         "name_of": "array_name",
         "shapes": "array_specs",
     },
-    "ps.tables.undo": {"Undo": "UndoLog"},
+    "ps.tables.row_undo_log": {"Undo": "UndoLog"},
     "ps.testing.consistency": {"BEYOND": "FAR_AHEAD", "LATER": "LARGE_CLOCKS", "LIVE": "WORKER_COUNTS"},
     "ps.testing.fault_schedules": {
         "Cut": "Partition",
@@ -1100,7 +1111,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "SCORES": "EVALUATION",
         "SHOWN": "TARGET_SAMPLE_SIZE",
     },
-    "ps.torch.process_group": {
+    "ps.torch.multi_process_worker": {
         "About": "WorkerInfo",
         "Alone": "SingleProcessWorker",
         "Group": "ProcessGroupWorker",
@@ -1109,7 +1120,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "member": "worker_processes",
     },
     "ps.torch.checkpoint_state": {"options_of": "group_options", "plain": "to_plain", "restored": "from_plain"},
-    "ps.torch.tensors": {
+    "ps.torch.numpy_bridge": {
         "Mirror": "ParameterMirror",
         "gradient": "gradient_array",
         "in_buckets": "exchange_in_buckets",
@@ -1154,7 +1165,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "table_of": "reservation_table_path",
     },
     "ps.transport.memory": {"Item": "InboxEntry"},
-    "ps.transport.outbox": {"Copied": "ReplicationProgress"},
+    "ps.transport.batching_send_queue": {"Copied": "ReplicationProgress"},
     "ps.transport.zmq_framing": {
         "ALIGNED": "ALIGNMENT",
         "FAR": "RDMA_DESCRIPTOR",
@@ -1183,7 +1194,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "large_in": "has_shareable_buffers",
         "with_places": "to_descriptor_message",
     },
-    "ps.transport.shm_peers": {
+    "ps.transport.shm_peer_discovery": {
         "ASK_S": "REAP_INTERVAL_S",
         "HAS_READ": "ACK",
         "NEW_TABLE": "EMPTY_TABLE",
@@ -1266,19 +1277,19 @@ RENAMED: dict[str, dict[str, str]] = {
         "Settled": "PushSettled",
         "Thin": "FrameSize",
     },
-    "ps.worker.core.progress": {"Progress": "WorkerProgress", "knows_updates": "can_reproduce_updates"},
+    "ps.worker.core.clocks_and_versions": {"Progress": "WorkerProgress", "knows_updates": "can_reproduce_updates"},
     "ps.worker.core.retransmit": {"Due": "RetransmitTimer", "Resends": "RetransmitTimers"},
     "ps.worker.core.session": {"NOTHING_THIN": "ALL_DENSE", "VERDICTS": "STATUS_BY_CODE", "cut": "split_into_chunks"},
     "ps.worker.encoding.accumulator": {"Sum": "GradientAccumulator"},
     "ps.worker.encoding.array_store": {"Arrays": "WorkerArrays", "Collected": "AccumulatedUpdate"},
-    "ps.worker.encoding.bundling": {
+    "ps.worker.encoding.shared_slice_pushes": {
         "Held": "PendingBundle",
         "Some": "PartialGradient",
         "travelling": "select_pushed_members",
     },
     "ps.worker.encoding.encoder": {"Packed": "EncodedFrame", "shared_by": "index_shared_buffers"},
     "ps.worker.encoding.factor_choice": {"DenseOrFactors": "SchemeSelector", "WORDS": "SCHEME_LABELS"},
-    "ps.worker.encoding.table_rows": {"NOTHING": "NO_PULLED_ROWS", "buckets_of": "select_buckets"},
+    "ps.worker.encoding.table_bucket_routing": {"NOTHING": "NO_PULLED_ROWS", "buckets_of": "select_buckets"},
     "ps.worker.io.context": {"Shared": "WorkerContext"},
     "ps.worker.io.deadlines": {
         "ASLEEP_S": "SUSPENDED_S",
@@ -1330,9 +1341,9 @@ RENAMED: dict[str, dict[str, str]] = {
         "TELL_S": "POLL_S",
     },
     "ps.worker.ops.data_leases": {"FAR": "ps.consistency.base:UNREACHABLE", "Leases": "DatasetLeases"},
-    "ps.worker.ops.loop_checks": {"Unfinished": "LoopChecker"},
-    "ps.worker.ops.overlapped_sync": {"Ahead": "OverlappedSync"},
-    "ps.worker.ops.overrides": {"Notes": "OverrideQueue"},
+    "ps.worker.ops.training_loop_misuse": {"Unfinished": "LoopChecker"},
+    "ps.worker.ops.overlapped_local_sgd": {"Ahead": "OverlappedSync"},
+    "ps.worker.ops.value_and_option_overrides": {"Notes": "OverrideQueue"},
     "ps.worker.ops.push": {"Pushed": "PushedGradients", "Pushing": "Pusher", "Ready": "PreparedPush"},
     "ps.worker.ops.registration": {
         "BATCH_BYTES_MAX": "REGISTRATION_BYTES_MAX",

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression.onebit import OneBit
 from ps.kernels import ACTIVE_BACKEND
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
 
-from ps.experiments.results import CellRun, read_results
+from ps.experiments.results_loader import CellRun, read_results
 
 DATA = Path(__file__).parents[2] / "docs" / "benchmarks" / "data"
 TRAFFIC = (("push_bytes", (("direction", "sent"),)), ("pull_bytes", (("direction", "received"),)))

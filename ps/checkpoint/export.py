@@ -12,10 +12,10 @@ import numpy as np
 
 from ps.checkpoint.filesystem_store import DirectoryBackend
 from ps.checkpoint.manifest import Manifest, keys_name, values_name
+from ps.checkpoint.merge_worker_tensors import complete_model, read_model_states
 from ps.checkpoint.process_files import CheckpointFileReader
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec, encode_safetensors, lazy_tensors
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.whole_model import complete_model, read_model_states
 from ps.errors import ConfigError
 from ps.keyspace import Parameter, Piece, numpy_dtype
 from ps.tables.id_hashing import export_names, keys_to_ids

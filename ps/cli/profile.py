@@ -9,7 +9,7 @@ import typer
 
 from ps.cli.common import make_parameter, report_errors, with_parameters
 from ps.cli.run import RunCommand, config_options
-from ps.predict.measure import measure
+from ps.predict.fit_cost_model import measure
 from ps.predict.profile import Costs, Measured, write_profile
 
 DEFAULT_OUTPUT = "profile.json"

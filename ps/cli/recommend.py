@@ -8,7 +8,7 @@ from ps.cli.common import ScriptCommand, report_errors
 from ps.errors import ConfigError
 from ps.experiments.config_file import Link
 from ps.launch.options import check_script
-from ps.predict.measure import measure, observe_empty_workload
+from ps.predict.fit_cost_model import measure, observe_empty_workload
 from ps.predict.recommend import COMPRESSIONS, advise, check_servers, format_advice, loopback_mbit
 
 RATE_HELP = "Link bandwidth per host in Mbit/s. [default: the measured loopback bandwidth]"

@@ -8,7 +8,7 @@ import typer
 
 from ps.cli.common import report_errors
 from ps.experiments.report import collect_warnings, format_progress, write_report
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 
 
 @report_errors("report")

@@ -23,8 +23,8 @@ from ps.control.addresses import check_exposure, is_wildcard, split_address
 from ps.errors import ConfigError
 from ps.launch.config_file import ServerFile
 from ps.launch.options import locate_errors
-from ps.launch.process.signals import SignalWatcher
-from ps.launch.serve.server_pool import run_server_pool
+from ps.launch.process.server_stop_signals import SignalWatcher
+from ps.launch.serve.shard_process_pool import run_server_pool
 from ps.transport.key import KEY_ENV, key_in
 from ps.web.probes import HTTP_VARIABLE as HTTP
 

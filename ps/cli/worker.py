@@ -74,7 +74,10 @@ def worker(**flags: Any) -> int:
             return _exec_worker(script, args, controller, options, key, http)
         if http is not None:
             raise ConfigError("--http: Agents do not serve HTTP. Remove this option or pass a SCRIPT.")
-        from ps.launch.agent import resolve_directory, run_agent  # imported lazily: loads the network stack
+        from ps.launch.submitted_job_agent import (  # imported lazily: loads the network stack
+            resolve_directory,
+            run_agent,
+        )
 
         resolve_directory(options.get("directory", "."))
     return run_agent(controller, options.get("directory", "."), options.get("log_dir", LOG_DIR), key)

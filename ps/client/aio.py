@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, SupportsFloat, TypeVar
 from ps.client.client import Client
 from ps.client.validation import Gradients
 from ps.keyspace import Options
-from ps.tables.rows import Table
+from ps.tables.worker_table_api import Table
 from ps.types import Array
 from ps.worker.ops.push_future import PushFuture, Verdict
 

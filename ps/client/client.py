@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
-from ps.client.datasets import DatasetsMixin
+from ps.client.data_progress import DatasetsMixin
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.model_refresh import RefreshMixin
 from ps.client.pipeline_p2p import P2PMixin

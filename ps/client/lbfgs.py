@@ -10,9 +10,9 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from ps import kernels
-from ps.client.overrides import OverridesMixin
-from ps.client.training import TrainingMixin
+from ps.client.push_pull_tick import TrainingMixin
 from ps.client.validation import checked_mapping, checked_number
+from ps.client.value_and_option_overrides import OverridesMixin
 from ps.config.conflict_features import COMPRESSED_PARAMETERS, HALF_PRECISION, LBFGS, TABLES
 from ps.config.conflicts import check_conflicts
 from ps.errors import ConfigError

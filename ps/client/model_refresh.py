@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 from typing import Protocol
 
-from ps.client.training import TrainingMixin
+from ps.client.push_pull_tick import TrainingMixin
 from ps.errors import DeadlineError
 from ps.types import Array
 from ps.worker.runtime import Worker

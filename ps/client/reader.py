@@ -10,10 +10,17 @@ from typing import Any, NamedTuple, TypeAlias, overload
 import numpy as np
 
 from ps import wire
-from ps.checkpoint.whole_model import complete_model
-from ps.client.snapshot import Snapshot, SnapshotBuilder, SnapshotCache, checked_age, checked_timeout, checked_version
+from ps.checkpoint.merge_worker_tensors import complete_model
+from ps.client.reader_snapshot import (
+    Snapshot,
+    SnapshotBuilder,
+    SnapshotCache,
+    checked_age,
+    checked_timeout,
+    checked_version,
+)
+from ps.client.replicated_state_upload import OMITTED
 from ps.client.state_entry import SavedState
-from ps.client.state_sharing import OMITTED
 from ps.client.state_sources import parse_snapshot
 from ps.client.validation import checked_names, checked_rows
 from ps.compression.slice_codecs import RAW, UNCHANGED
@@ -29,7 +36,7 @@ from ps.tables.id_hashing import keys_to_ids
 from ps.transport.base import Message, Unreachable
 from ps.types import CONTROLLER, NO_WORKER, Array, Float32, Int64, PeerId, WorkerId, server_peer
 from ps.worker.encoding.array_store import WorkerArrays
-from ps.worker.encoding.table_rows import PulledRows
+from ps.worker.encoding.table_bucket_routing import PulledRows
 from ps.worker.io.clock_and_network import Driver
 from ps.worker.ops.state_transfer import SnapshotDownload
 

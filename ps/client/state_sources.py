@@ -6,10 +6,10 @@ import logging
 from functools import cached_property
 from typing import Any
 
+from ps.checkpoint.merge_worker_tensors import chief_file
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.state_encoding import read_state, unpack_states
 from ps.checkpoint.store import CheckpointStore
-from ps.checkpoint.whole_model import chief_file
 from ps.client.state_entry import SavedState, StateEntry, StepPoint
 from ps.errors import ConfigError
 from ps.worker.ops.state_transfer import SnapshotDownload, StateTransfer

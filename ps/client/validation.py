@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from ps import kernels
-from ps.client.id_parsing import as_rectangular_array
+from ps.client.embedding_ids import as_rectangular_array
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, numpy_dtype
-from ps.tables.rows import Lookup, MergedRows, Rows, Table
+from ps.tables.worker_table_api import Lookup, MergedRows, Rows, Table
 from ps.types import Array
 
 if TYPE_CHECKING:

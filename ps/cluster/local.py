@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, overload
 from ps.client.aio import AsyncClient
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.client.snapshot import Snapshot, SnapshotCache
-from ps.cluster.colocated import resolve_counts
+from ps.client.reader_snapshot import Snapshot, SnapshotCache
+from ps.cluster.colocated_server_counts import resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, DeadlineError, StoppedError
@@ -39,7 +39,7 @@ Train = SyncTrain | Callable[[AsyncClient], Awaitable[Any]]
 
 
 class Backend(Protocol):
-    """The execution mode of a local cluster: `ps.cluster.threads` in real time or `ps.sim.cluster` in virtual time."""
+    """The execution mode of a local cluster: threads in real time, or the simulator in virtual time."""
 
     failures: list[BaseException]  # worker exceptions in chronological order
 
@@ -107,7 +107,7 @@ class LocalCluster:
 
             self._backend = ThreadBackend(self.config, folder)
         else:
-            from ps.sim.cluster import VirtualBackend
+            from ps.sim.local_cluster_backend import VirtualBackend
 
             self._backend = VirtualBackend(self.config, network, staleness, folder)
 

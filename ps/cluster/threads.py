@@ -15,7 +15,7 @@ from ps.client.reader import Reader
 from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.build import build_controller
-from ps.controller.checkpoint_io import BackgroundFinalizer
+from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.in_process import ControllerRuntime
 from ps.controller.status import status
 from ps.messages import Stop

@@ -15,7 +15,7 @@ import numpy as np
 from pydantic import Field
 
 from ps import kernels
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.messages.codec_ids import RESERVED_IDS
 from ps.types import Array, Float32, UInt8
 

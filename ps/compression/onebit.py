@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field
 
 from ps import kernels
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression import onebit_rotated
 from ps.compression.base import Codec, Memory
 from ps.compression.frame import HEADER_BYTES, check_header, put_header, refuse

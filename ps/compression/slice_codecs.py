@@ -11,7 +11,7 @@ from functools import cache
 from typing import NamedTuple
 
 from ps import kernels
-from ps.compression import compressor, factors, override_frames, partial_bundles
+from ps.compression import compressor, factors, parameter_override_frames, partial_slice_push
 from ps.compression.base import Codec
 from ps.compression.none import Identity
 from ps.errors import FrameError
@@ -79,11 +79,11 @@ class Codecs:
     def check_push(self, item: Slice, frame: Frame) -> None:
         """Raise FrameError unless an encoded (not raw) frame is a valid push to the slice."""
         if frame.codec == PARTIAL_BUNDLE and frame.shared is None:
-            partial_bundles.check(item, frame.data)
+            partial_slice_push.check(item, frame.data)
         elif frame.codec == TABLE_ROWS and item.table is not None and frame.shared is None:
             check_rows(item, frame.data)
         elif frame.codec in OVERRIDE_IDS and frame.shared is None:
-            override_frames.check(item, frame.codec, frame.data)
+            parameter_override_frames.check(item, frame.codec, frame.data)
         elif frame.codec != FACTORS or item.dtype != "float32":
             validate_frame(self.push_codec(item), frame, item)
         else:

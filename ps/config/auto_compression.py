@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ps.compression.base import Codec
-from ps.compression.cost import encoded_s, transfer_s
 from ps.compression.slice_codecs import Codecs
+from ps.compression.traffic_cost_model import encoded_s, transfer_s
 from ps.config import RunConfig
 from ps.config.codec_selection import AUTO
 from ps.kernels.dispatch import ACTIVE_BACKEND, NUMPY_BACKEND

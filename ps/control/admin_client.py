@@ -7,7 +7,7 @@ from typing import Any
 
 from ps.control import control_pb2 as pb
 from ps.control.grpc_channels import SERVICE, channel, grpc
-from ps.control.key_check import check_key
+from ps.control.key_mismatch_diagnosis import check_key
 from ps.errors import ConfigError, DeadlineError
 from ps.transport.key import Key
 

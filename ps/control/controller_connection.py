@@ -16,6 +16,7 @@ from typing import Any
 
 from ps.control import asyncio_thread
 from ps.control.addresses import split_address
+from ps.control.bounded_send_queue import FrameQueue
 from ps.control.frames import (
     AckFrame,
     FromController,
@@ -29,8 +30,7 @@ from ps.control.frames import (
 )
 from ps.control.grpc_channels import SERVICE, aio, aio_channel, grpc
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd, Refusal
-from ps.control.key_check import KEY_CHECK_INTERVAL_S, check_key
-from ps.control.outbox import FrameQueue
+from ps.control.key_mismatch_diagnosis import KEY_CHECK_INTERVAL_S, check_key
 from ps.control.resend_buffer import ACK_EVERY, ResendBuffer
 from ps.errors import ConfigError, DeadlineError, FrameError, OutboxFull, PeerError, StoppedError
 from ps.transport.base import Unreachable

@@ -13,7 +13,7 @@ from ps.control import control_pb2 as pb
 from ps.control.admin_client import check_address, fetch_status
 from ps.control.grpc_channels import SERVICE, channel, grpc
 from ps.control.handshake import Refusal
-from ps.control.key_check import KEY_CHECK_INTERVAL_S, check_key
+from ps.control.key_mismatch_diagnosis import KEY_CHECK_INTERVAL_S, check_key
 from ps.errors import ConfigError, DeadlineError, PeerError, StoppedError
 from ps.transport.key import Key
 from ps.version import __version__

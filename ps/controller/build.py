@@ -8,7 +8,7 @@ from functools import partial
 from ps.config import RunConfig
 from ps.config.auto_compression import AUTO, Decision, select_codec, with_selected_codec
 from ps.consistency import Gather
-from ps.controller.checkpoint_io import BackgroundFinalizer, enable_checkpoints
+from ps.controller.checkpoint_finalizer import BackgroundFinalizer, enable_checkpoints
 from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ps.checkpoint.manifest import Manifest
 from ps.config import RunConfig
-from ps.consistency.change import have_same_updates, is_lockstep
-from ps.controller.core.optimizer_change import ResumedOptimizer
+from ps.consistency.change_on_resume import have_same_updates, is_lockstep
+from ps.controller.core.optimizer_change_on_resume import ResumedOptimizer
 from ps.errors import ConfigError
 
 STORAGE_OPTIONS = {"checkpoint_dir": None, "checkpoint_every": None, "resume": "never"}  # never compared

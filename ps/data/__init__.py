@@ -17,16 +17,16 @@ from ps.client.state_entry import StepPoint
 from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
 from ps.data.example_order import EpochOrders, fingerprint, shuffled
-from ps.data.loop_tracking import LoopPattern, StreamPass
 from ps.data.row_indexing import RowGetter, rows_of
-from ps.data_split import Batch
+from ps.data.trained_batch_tracking import LoopPattern, StreamPass
 from ps.errors import ConfigError
 from ps.intervals import Span
 from ps.keyspace import NAME_BYTES_MAX
 from ps.messages.data_progress import LEASED, STEP_CLOCKS_MAX
+from ps.static_data_sharding import Batch
 from ps.types import Array
 from ps.wire_fields import COUNT_MAX
-from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
+from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 
 log = logging.getLogger("ps")
 

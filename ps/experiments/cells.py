@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from ps.cluster.colocated import is_colocated, resolve_counts
+from ps.cluster.colocated_server_counts import is_colocated, resolve_counts
 from ps.config import FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.experiments.config_file import Arm, Experiment, Fault, Launch, Links, Setting, World

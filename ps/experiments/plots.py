@@ -14,7 +14,7 @@ from ps.experiments.arm_comparisons import format_target
 from ps.experiments.cells import Settings, expand_arms, format_setting
 from ps.experiments.config_file import Best
 from ps.experiments.plot_style import WIDTH_IN, RenderedPlot, line_style, plot_style, render_plot
-from ps.experiments.results import AXES, Results
+from ps.experiments.results_loader import AXES, Results
 from ps.experiments.run_metrics import COSTS, StepBreakdown, curve, staleness, step_breakdown
 from ps.experiments.seed_aggregation import ArmSummary, Spread
 from ps.experiments.statistics import Curve, band

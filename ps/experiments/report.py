@@ -11,7 +11,7 @@ from ps.experiments.arm_comparisons import Comparison, compare_arms, describe_me
 from ps.experiments.dependency_check import require_packages
 from ps.experiments.plot_style import RenderedPlot
 from ps.experiments.plots import is_plot_name, plot_group, plot_overviews
-from ps.experiments.results import Results
+from ps.experiments.results_loader import Results
 from ps.experiments.seed_aggregation import AXIS_DESCRIPTIONS, ArmSummary, group_by_axis, group_by_condition, summarize
 from ps.experiments.tables import (
     ReportTable,

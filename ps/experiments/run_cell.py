@@ -15,7 +15,7 @@ from typing import Any
 from ps.config import RunConfig
 from ps.controller.rpc.service import ControlServer
 from ps.errors import ConfigError, Error
-from ps.experiments import ddp_baseline_launcher, netlab, token_bucket
+from ps.experiments import ddp_baseline_launcher, netlab, rootless_net_emulation
 from ps.experiments.cells import Cell, file_sha256
 from ps.experiments.config_file import Fault, Links
 from ps.experiments.metrics_parquet import SYSTEM_METRICS_INTERVAL_S, build_points, read_log, time_axis, write_points
@@ -74,7 +74,10 @@ def _run(cell: Cell, folder: Path) -> dict[str, Any]:
         return {**_run_processes(cell, folder, netlab.make_placement(cell)), "links": "netlab"}
     if cell.links == Links():
         return {**_run_processes(cell, folder, lambda name: ProcessPlacement()), "links": "none"}
-    return {**_run_processes(cell, folder, token_bucket.make_placement(cell, folder)), "links": "token bucket"}
+    return {
+        **_run_processes(cell, folder, rootless_net_emulation.make_placement(cell, folder)),
+        "links": "token bucket",
+    }
 
 
 def read_end_event(path: Path) -> dict[str, Any]:

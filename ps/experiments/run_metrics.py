@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ps.experiments.config_file import Best, Report
-from ps.experiments.results import CellRun, Points
+from ps.experiments.results_loader import CellRun, Points
 from ps.experiments.statistics import Curve, Floats
 from ps.launch.job.system_metrics import MB
 from ps.launch.stop_rules import EPOCH_METRIC

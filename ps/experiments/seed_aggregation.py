@@ -10,7 +10,7 @@ import numpy as np
 
 from ps.experiments.cells import Settings, expand_arms, format_setting
 from ps.experiments.config_file import Experiment
-from ps.experiments.results import AXES, CellRun, Results
+from ps.experiments.results_loader import AXES, CellRun, Results
 from ps.experiments.run_metrics import RunMetrics, measure
 
 AXIS_DESCRIPTIONS = {

@@ -23,7 +23,7 @@ from ps.experiments.cells import Cell
 from ps.experiments.config_file import Fault, Links
 from ps.experiments.metrics_parquet import SYSTEM_METRICS_INTERVAL_S
 from ps.launch.job.exit_status import Failure, describe_missed_faults
-from ps.launch.job.monitor import POLL_S, JobMonitor
+from ps.launch.job.metrics_polling import POLL_S, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout
 from ps.launch.job.system_metrics import SystemMetrics
 from ps.launch.job.terminal import PlainView

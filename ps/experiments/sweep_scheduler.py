@@ -31,8 +31,8 @@ from ps.experiments.cells import (
     tuning_sources,
 )
 from ps.experiments.config_file import Best, Experiment, Tune, in_virtual_time, parse_experiment, read_experiment
-from ps.experiments.environment import describe_environment
 from ps.experiments.metrics_parquet import wrap_parquet_errors
+from ps.experiments.provenance import describe_environment
 from ps.launch.config_file import read_text
 from ps.launch.process.supervisor import ProcessExit, Supervisor
 from ps.strict_json import json_text

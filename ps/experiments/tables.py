@@ -14,7 +14,7 @@ import numpy as np
 from ps.experiments.arm_comparisons import Comparison, format_target
 from ps.experiments.cells import Settings, expand_grid
 from ps.experiments.config_file import Tune
-from ps.experiments.results import Results
+from ps.experiments.results_loader import Results
 from ps.experiments.run_metrics import COSTS, network_mb, pull_wait_times
 from ps.experiments.seed_aggregation import (
     ArmSummary,

@@ -12,7 +12,7 @@ import numpy as np
 
 from ps.errors import ConfigError, FrameError
 from ps.experiments.tables import ReportTable
-from ps.launch.job.monitor import PEERS_FILE
+from ps.launch.job.metrics_polling import PEERS_FILE
 from ps.metrics import Snapshot, Span
 
 FILES = ("outcome.json", PEERS_FILE)  # written by a sweep cell and by the launcher, respectively

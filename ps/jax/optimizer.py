@@ -12,7 +12,7 @@ import numpy as np
 from ps.client.client import Client
 from ps.errors import ConfigError
 from ps.jax.trees import TreeLayout, named_leaves, to_numpy, trainable_leaves
-from ps.tables.rows import Rows
+from ps.tables.worker_table_api import Rows
 from ps.types import Array
 from ps.worker.ops.pull import PullFuture
 

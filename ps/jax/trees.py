@@ -9,10 +9,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from ps.client.id_parsing import as_rectangular_array
+from ps.client.embedding_ids import as_rectangular_array
 from ps.client.validation import checked_mapping
 from ps.errors import ConfigError
-from ps.tables.rows import Table
+from ps.tables.worker_table_api import Table
 from ps.types import Array
 
 DTYPES = ("float16", "bfloat16", "float32", "float64")  # trainable dtypes

@@ -12,7 +12,6 @@ never affect a result.
 from __future__ import annotations
 
 from ps.kernels import (
-    basic,
     dcasgd,
     embedding_rows,
     factors,
@@ -23,9 +22,9 @@ from ps.kernels import (
     optimizers,
     quantize,
     sparse,
+    sum_scale_finite,
     threshold,
 )
-from ps.kernels.basic import dots, power, sum_of_squares
 from ps.kernels.blockwise import blocks
 from ps.kernels.dispatch import ACTIVE_BACKEND, available, kernel
 from ps.kernels.half_precision import HALF_BITS_MAX, HALF_BLOCK, SCALE_BITS_MAX, SCALE_BITS_MIN, split_halves
@@ -33,11 +32,12 @@ from ps.kernels.lowrank import factor, product_add, product_bound
 from ps.kernels.onebit import words
 from ps.kernels.quantization_groups import FLOAT32_MAX
 from ps.kernels.quantize import INT8_LEVELS, bits_per_code, random_key, unit_max
+from ps.kernels.sum_scale_finite import dots, power, sum_of_squares
 
-all_finite = kernel(basic.all_finite)
-weighted_sum = kernel(basic.weighted_sum)
-scale_into = kernel(basic.scale_into)
-divide = kernel(basic.divide)
+all_finite = kernel(sum_scale_finite.all_finite)
+weighted_sum = kernel(sum_scale_finite.weighted_sum)
+scale_into = kernel(sum_scale_finite.scale_into)
+divide = kernel(sum_scale_finite.divide)
 compensate = kernel(dcasgd.compensate)
 compensate_adaptive = kernel(dcasgd.compensate_adaptive)
 factors_add = kernel(factors.factors_add)

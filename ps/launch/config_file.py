@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, Field, ValidationError
 
 from ps import files
-from ps.cluster.colocated import COLOCATED
+from ps.cluster.colocated_server_counts import COLOCATED
 from ps.config import ParameterRule, RunConfig
 from ps.errors import ConfigError
 from ps.plugins import format_validation_error

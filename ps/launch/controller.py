@@ -23,10 +23,10 @@ from ps.controller.rpc.wal import WriteAheadLog
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, JobOutcome
-from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor
+from ps.launch.job.metrics_polling import POLL_S, FinalCheckpoint, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.stop_rule_history import open_history
-from ps.launch.job.submit_output import MissingPeerReporter, SubmitterView
+from ps.launch.job.submitter_messages import MissingPeerReporter, SubmitterView
 from ps.launch.job.terminal import PlainView, RunView, write_line
 from ps.launch.job.worker_exits import WorkerTracker
 from ps.launch.options import LOG_DIR, cluster_environment

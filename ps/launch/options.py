@@ -12,14 +12,14 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ps.cluster.colocated import is_colocated, resolve_counts
+from ps.cluster.colocated_server_counts import is_colocated, resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.config.conflict_features import RECORDING, RESTART_AFTER_DROP
 from ps.config.conflicts import check_conflicts
 from ps.errors import ConfigError
 from ps.launch.config_file import STORED_NAMES, flag_names
 from ps.launch.job.system_metrics import METRICS_INTERVAL_S
-from ps.launch.process.preflight import check_capacity
+from ps.launch.process.cpu_memory_preflight import check_capacity
 from ps.launch.process.supervisor import GRACE_S, Supervisor
 from ps.launch.save import check_output_path
 from ps.launch.sinks import DEFAULT_SINKS, Sink, create_sinks

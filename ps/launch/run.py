@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
-from ps.cluster.colocated import endpoint
+from ps.cluster.colocated_server_counts import endpoint
 from ps.config import RunConfig
 from ps.controller.core.checkpoint import FINAL_CHECKPOINT_TIMEOUT_S
 from ps.controller.resume import resolve_resume
@@ -21,7 +21,7 @@ from ps.errors import ConfigError, Error
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, describe_missed_faults, evaluator_failed, exited_cleanly
-from ps.launch.job.monitor import POLL_S, FinalCheckpoint, JobMonitor, MonitoredController
+from ps.launch.job.metrics_polling import POLL_S, FinalCheckpoint, JobMonitor, MonitoredController
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.stop_rule_history import open_history
 from ps.launch.job.system_metrics import SystemMetrics

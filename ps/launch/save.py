@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import ps
 from ps.atomic_file import atomic_write
 from ps.errors import ConfigError, Error
-from ps.launch.process.signals import SIGNALS
+from ps.launch.process.server_stop_signals import SIGNALS
 
 if TYPE_CHECKING:
     from ps.types import Array

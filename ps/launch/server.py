@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ps.errors import Error
 from ps.launch.gc_freeze import freeze_allocations
-from ps.launch.process.signals import SignalWatcher
+from ps.launch.process.server_stop_signals import SignalWatcher
 
 if TYPE_CHECKING:
     from ps.control.handshake import LinkEnd
@@ -57,7 +57,7 @@ def serve(
         DeadlineError: The controller is unreachable.
     """
     with freeze_allocations():  # these imports start threads, so they must come after signals are blocked
-        from ps.launch.serve.primary import serve_shard
+        from ps.launch.serve.shard_primary import serve_shard
 
     return serve_shard(listen, advertise, signals, record)
 

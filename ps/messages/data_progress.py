@@ -1,4 +1,4 @@
-"""Messages that record which examples have been trained on. See `ps.data_split` for streams and cursors.
+"""Messages that record which examples have been trained on. See `ps.static_data_sharding` for streams and cursors.
 
 A worker attaches its cursors to every `Tick`, so the servers can tell exactly how far a lost worker got.
 """
@@ -26,7 +26,7 @@ class OpenDataset:
 
     Attributes:
         epochs: The total number of epochs, or the number so far if the script does not declare it.
-        layout: A `ps.data_split.Layout`, or `LEASED`.
+        layout: A `ps.static_data_sharding.Layout`, or `LEASED`.
         fingerprint: A checksum of a few examples, or 0 if unknown.
         derived_cursor: The position that follows from the clock, for a checkpoint without a data record.
         cursor_key_P: With `cursor_P`, the cursors that the servers hold for this rank at `clock`.
@@ -57,7 +57,7 @@ class DataAssignment:
         cursor: The first batch to train on. It applies only to a process that has not started yet.
         begin_clock: A joining worker ticks without pushing until this clock, to fall in step with the others.
         barrier_is_due: The other workers have yet to pass the barrier that ends the previous epoch, if there is one.
-        plan: JSON with the shuffling seeds and the `ps.data_split.Stream`.
+        plan: JSON with the shuffling seeds and the `ps.static_data_sharding.Stream`.
         notice: A warning to show.
     """
 

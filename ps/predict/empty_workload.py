@@ -1,4 +1,4 @@
-"""A one-element training loop that `ps.predict.measure` runs to measure the fixed cost per message."""
+"""A one-element training loop that `ps.predict.fit_cost_model` runs to measure the fixed cost per message."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from threading import Thread
 from typing import Any
 
-from ps.cluster.colocated import COLOCATED
+from ps.cluster.colocated_server_counts import COLOCATED
 from ps.config import RunConfig
 from ps.consistency import Consistency
 from ps.controller.memory_estimate import estimate_memory

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field, fields, replace
 
 import numpy as np
 
-from ps.buffers import Buffer
-from ps.compression.override_frames import OptimizerOverride, decode_overrides, encode_overrides
+from ps.buffer_pool import Buffer
+from ps.compression.parameter_override_frames import OptimizerOverride, decode_overrides, encode_overrides
 from ps.compression.slice_codecs import RAW, Codecs, Frame
 from ps.config import RunConfig
 from ps.config.codec_selection import AUTO

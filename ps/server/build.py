@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from ps.buffers import Allocator, allocate_private
+from ps.buffer_pool import Allocator, allocate_private
 from ps.checkpoint.background_writer import CheckpointWriter
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore

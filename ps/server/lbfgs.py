@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ps import kernels
-from ps.buffers import InFlightCounter
+from ps.buffer_pool import InFlightCounter
 from ps.errors import PeerError
 from ps.messages import (
     POINT,
@@ -31,7 +31,7 @@ from ps.messages import (
 )
 from ps.server.core.ledger import Ledger
 from ps.server.storage.values import ParameterStore
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import CONTROLLER, Array, PeerId
 
 Vector: TypeAlias = NDArray[np.float64]

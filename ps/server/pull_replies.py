@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from ps.buffers import Buffer, InFlightCounter
+from ps.buffer_pool import Buffer, InFlightCounter
 from ps.compression.slice_codecs import RAW
 from ps.kernels.embedding_rows import UInt64
 from ps.messages import PullReply as ValuesMessage
@@ -15,7 +15,7 @@ from ps.server.core.ledger import Ledger
 from ps.server.storage.pull_deltas import SliceReply, WorkerViews
 from ps.server.storage.values import ParameterStore
 from ps.tables.frame import NO_KEYS
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.transport.priorities import send_priority
 from ps.types import Float32, PeerId
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN

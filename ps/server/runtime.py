@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from ps import wire
-from ps.buffers import Allocator, allocate_private
+from ps.buffer_pool import Allocator, allocate_private
 from ps.checkpoint.background_writer import CheckpointWriter
-from ps.compression.override_frames import find_write_conflict
+from ps.compression.parameter_override_frames import find_write_conflict
 from ps.compression.slice_codecs import RAW, Codecs, Frame
 from ps.config.conflict_features import RECORDING, TABLES
 from ps.config.conflicts import check_conflicts
@@ -69,7 +69,7 @@ from ps.server.storage.pull_deltas import WorkerViews
 from ps.server.storage.slice_state import restore_slice
 from ps.server.storage.values import ParameterStore, checksum
 from ps.transport.base import Message
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import CONTROLLER, Array, PeerId, worker_peer
 
 RUNTIME_MESSAGES = frozenset({Probe, AssignFollower, SyncRequest, ReplicationAck}) | LBFGS_MESSAGES

@@ -22,7 +22,7 @@ from ps.sim.event_queue import Timeline
 from ps.sim.network import Network, Wires
 from ps.sim.simulator import JOB
 from ps.types import PeerId
-from ps.worker.core.progress import can_reproduce_updates
+from ps.worker.core.clocks_and_versions import can_reproduce_updates
 
 Watch = Callable[[int, Record], None]
 Shape: TypeAlias = tuple[Any, ...]

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ps.buffers import allocate_private
+from ps.buffer_pool import allocate_private
 from ps.metrics import Metrics
 from ps.sim.event_queue import Timeline
 from ps.sim.network import Network

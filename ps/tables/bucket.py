@@ -16,10 +16,10 @@ from ps.tables.eviction import Evictor, entries, max_bucket_rows
 from ps.tables.frame import CURSOR_LOW_BITS, CURSOR_SHIFT, KEY_BYTES, decode, encode, encode_page, page_rows
 from ps.tables.id_hashing import make_salt
 from ps.tables.initializers import build_initializer
-from ps.tables.rows import unique_keys
+from ps.tables.row_undo_log import UndoLog
 from ps.tables.snapshot import BucketSnapshot, array_name
 from ps.tables.unadmitted_rows import PLACEHOLDER, has_placeholders
-from ps.tables.undo import UndoLog
+from ps.tables.worker_table_api import unique_keys
 from ps.types import Array, Float32, UInt8
 
 INDEX_BYTES = 29  # upper bound on the hash index size per row

@@ -6,7 +6,7 @@ from functools import partial
 
 import numpy as np
 
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression.base import Codec, Memory, codec_id_error
 from ps.errors import FrameError
 from ps.types import Float32, UInt8

@@ -15,7 +15,7 @@ from ps.compression.factors import Factors
 from ps.compression.slice_codecs import FACTORS, RAW, Frame
 from ps.messages import PullReply, PushResults, PushStatus, TickAck
 from ps.optim.base import Step
-from ps.tables.rows import Rows
+from ps.tables.worker_table_api import Rows
 from ps.testing.invariants import InvariantChecker, ObservedPush
 from ps.types import Array, PeerId
 from ps.worker.core.actions import Action, PushEntry, PushHandle, PushSettled

@@ -18,7 +18,7 @@ import torch
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
 from ps.errors import ConfigError
-from ps.torch.tensors import from_array, to_array
+from ps.torch.numpy_bridge import from_array, to_array
 
 TENSOR, TUPLE, DICT, COUNTER = "ps:tensor", "ps:tuple", "ps:dict", "ps:counter"
 Plain = Any

@@ -10,8 +10,8 @@ import torch
 
 from ps.client.client import Client
 from ps.errors import ConfigError
-from ps.tables.rows import Rows, Table
-from ps.torch.tensors import run_eagerly, to_array, unwrap_compiled
+from ps.tables.worker_table_api import Rows, Table
+from ps.torch.numpy_bridge import run_eagerly, to_array, unwrap_compiled
 
 
 class Embedding(torch.nn.Module):

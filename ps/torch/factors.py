@@ -17,7 +17,7 @@ from torch import nn
 
 from ps.client.client import Client
 from ps.compression.factors import Factors
-from ps.torch.tensors import ParameterMirror
+from ps.torch.numpy_bridge import ParameterMirror
 
 log = logging.getLogger("ps")
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from ps.client.client import Client
-from ps.torch.tensors import ParameterMirror
+from ps.torch.numpy_bridge import ParameterMirror
 from ps.torch.write_detection import is_unchanged, keep_baseline_copies, record_baseline
 from ps.types import Array
 

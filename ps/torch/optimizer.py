@@ -18,7 +18,8 @@ from ps.config.conflict_features import TABLES, TORCH_CLIP_NORM, TORCH_OVERLAP, 
 from ps.config.conflicts import check_conflicts
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.tables.rows import Rows
+from ps.tables.worker_table_api import Rows
+from ps.torch.buffers_and_untrained_state import model_state
 from ps.torch.checkpoint_state import (
     Stateful,
     load_object_state,
@@ -28,8 +29,9 @@ from ps.torch.checkpoint_state import (
 from ps.torch.embedding import find_embeddings
 from ps.torch.factors import LinearFactors
 from ps.torch.model_refresh import torch_replica
-from ps.torch.model_state import model_state
+from ps.torch.multi_process_worker import WorkerInfo, worker_processes
 from ps.torch.nonfinite import RunningStatsGuard, reset_nonfinite_moments
+from ps.torch.numpy_bridge import ParameterMirror, unwrap_compiled
 from ps.torch.optimizer_map import group_lr, has_moments
 from ps.torch.optimizer_state import OptimizerState
 from ps.torch.overlap import Overlap, remove_gradient_hooks
@@ -37,9 +39,7 @@ from ps.torch.param_group_tracker import ParamGroupTracker
 from ps.torch.param_names import NameAssignment, name_registry
 from ps.torch.pending_params import wait_for_value
 from ps.torch.prepare_gradients import GradientCollector
-from ps.torch.process_group import WorkerInfo, worker_processes
 from ps.torch.scheduler_tracking import is_scheduler
-from ps.torch.tensors import ParameterMirror, unwrap_compiled
 from ps.torch.write_detection import WriteDetector, record_baseline, record_digests
 from ps.types import Array
 

@@ -14,8 +14,8 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from ps.client.client import Client
 from ps.compression.factors import Factors
 from ps.errors import ConfigError, Error
+from ps.torch.numpy_bridge import ParameterMirror, gradient_array, run_eagerly
 from ps.torch.pending_params import clear_pending, is_pending, mark_pending
-from ps.torch.tensors import ParameterMirror, gradient_array, run_eagerly
 from ps.torch.write_detection import digest, record_baseline
 from ps.types import Array
 from ps.wire import CHUNK_BYTES

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from ps.torch.tensors import run_eagerly
+from ps.torch.numpy_bridge import run_eagerly
 
 Tensor = torch.Tensor
 # Attributes that scripts read between steps and that do not depend on the parameter's value.

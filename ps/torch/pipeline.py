@@ -15,8 +15,8 @@ import torch
 
 from ps.client.client import Client
 from ps.errors import ConfigError, StoppedError
+from ps.torch.numpy_bridge import from_array, to_array
 from ps.torch.pipeline_tied_weights import ConstantGuard, SharedState, find_shared_state
-from ps.torch.tensors import from_array, to_array
 
 log = logging.getLogger("ps")
 

@@ -9,7 +9,7 @@ import torch
 
 from ps.compression.factors import Factors
 from ps.torch.nonfinite import is_finite
-from ps.torch.tensors import ParameterMirror, gradient_array
+from ps.torch.numpy_bridge import ParameterMirror, gradient_array
 
 Factorizer = Callable[[ParameterMirror], Factors | None]  # returns the factored gradient, or None to send it dense
 

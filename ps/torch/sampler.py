@@ -15,14 +15,14 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
+from ps.data.enumerate_usage_check import IndexUse, find_index_use
 from ps.data.example_order import EpochOrders
-from ps.data.loop_index import IndexUse, find_index_use
-from ps.data.loop_tracking import LoopPattern, StreamPass
-from ps.data_split import Batch, Layout, Split
+from ps.data.trained_batch_tracking import LoopPattern, StreamPass
 from ps.errors import ConfigError
 from ps.messages.data_progress import UNSHUFFLED
+from ps.static_data_sharding import Batch, Layout, Split
 from ps.types import Array
-from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
+from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 
 log = logging.getLogger("ps")
 

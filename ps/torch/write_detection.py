@@ -11,7 +11,7 @@ import xxhash
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from ps.errors import ConfigError
-from ps.torch.tensors import ParameterMirror
+from ps.torch.numpy_bridge import ParameterMirror
 from ps.types import Array
 
 FetchValues = Callable[[list[str]], Mapping[str, Array]]

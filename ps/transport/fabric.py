@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
 from ps.transport.shm_buffers import DESCRIPTOR_HEADER, has_shareable_buffers, to_descriptor_message

@@ -19,8 +19,8 @@ from dataclasses import dataclass, field
 from ps.errors import OutboxFull
 from ps.metrics import Metrics
 from ps.transport.base import Message, Transport, Unreachable
+from ps.transport.batching_send_queue import Outbox
 from ps.transport.emulated_nics import EmulatedNics
-from ps.transport.outbox import Outbox
 from ps.transport.priorities import Backlog
 from ps.transport.zmq_framing import wire_bytes
 from ps.types import PeerId

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from ps.buffers import allocate_private
+from ps.buffer_pool import allocate_private
 from ps.types import Array
 
 CAN_SHARE = hasattr(os, "memfd_create") and hasattr(os, "pidfd_open")

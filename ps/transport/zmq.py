@@ -30,14 +30,14 @@ import zmq
 import zmq.utils.garbage  # its thread frees zero-copy buffers; imported early so that it shuts down last
 from zmq.utils.monitor import recv_monitor_message
 
-from ps.buffers import allocate_private
+from ps.buffer_pool import allocate_private
 from ps.errors import ConfigError, OutboxFull
 from ps.transport.base import Message, Unreachable
 from ps.transport.curve import Authenticator, configure_client, configure_server
 from ps.transport.fabric import RdmaDevice, RdmaPeer
 from ps.transport.key import Key
 from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
-from ps.transport.shm_peers import ACK, NO_OFFER, ZeroCopyPeers
+from ps.transport.shm_peer_discovery import ACK, NO_OFFER, ZeroCopyPeers
 from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
 from ps.transport.wakeup import Waker
 from ps.transport.zmq_framing import (

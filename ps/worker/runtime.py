@@ -6,31 +6,31 @@ from collections.abc import Mapping
 from typing import TypeAlias
 
 from ps.checkpoint.background_writer import CheckpointWriter
-from ps.compression.override_frames import OptimizerOverride
+from ps.compression.parameter_override_frames import OptimizerOverride
 from ps.keyspace import Options, Parameter
 from ps.messages import Done
 from ps.metrics import Metrics
-from ps.tables.rows import Lookup, Table
-from ps.transport.outbox import Outbox
+from ps.tables.worker_table_api import Lookup, Table
+from ps.transport.batching_send_queue import Outbox
 from ps.types import CONTROLLER, Array, worker_peer
 from ps.worker.encoding.factor_choice import SchemeSelector
-from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
 from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.factor_broadcast import FactorBroadcast
 from ps.worker.io.join import enroll
 from ps.worker.io.pipeline_p2p import Mailboxes
 from ps.worker.ops.checkpoint import WorkerCheckpointer
-from ps.worker.ops.dataset_stream import Datasets
-from ps.worker.ops.local_replica import ReplicaRestorer
-from ps.worker.ops.loop_checks import LoopChecker
-from ps.worker.ops.overlapped_sync import OverlappedSync
-from ps.worker.ops.overrides import OverrideQueue
+from ps.worker.ops.dataset_cursor import Datasets
+from ps.worker.ops.local_sgd_checkpoint import ReplicaRestorer
+from ps.worker.ops.overlapped_local_sgd import OverlappedSync
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push import PushedGradients, Pusher
 from ps.worker.ops.registration import Registrar
 from ps.worker.ops.resumed_job import ResumedJob, describe_names
 from ps.worker.ops.step_timer import StepTimer
+from ps.worker.ops.training_loop_misuse import LoopChecker
+from ps.worker.ops.value_and_option_overrides import OverrideQueue
 
 Lookups: TypeAlias = Mapping[str, Lookup]  # embedding-table lookups by table name
 NO_LOOKUPS: Lookups = {}

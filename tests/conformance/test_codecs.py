@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import ps
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression import COMPRESSORS, Memory, compressor
 from ps.compression.base import Codec
 from ps.compression.fp16 import Fp16

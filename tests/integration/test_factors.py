@@ -10,7 +10,7 @@ import pytest
 
 import ps
 from ps.compression import Codec, compressor
-from ps.compression.cost import HardwareProfile, factor_bytes
+from ps.compression.traffic_cost_model import HardwareProfile, factor_bytes
 from ps.testing.worker_model import product
 from tests.cases import sampled_product
 from tests.integration.helpers import Arrays, assert_equal, make_cluster, run

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ps.cli.main import main
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 from ps.predict.profile import read_profile
 from ps.predict.recommend import loopback_mbit
 from tests.integration.test_sweep import FILE, SCRIPT

@@ -13,7 +13,7 @@ import pytest
 
 import ps
 from ps.tables import frame
-from ps.tables import rows as tables
+from ps.tables import worker_table_api as tables
 from tests.integration.helpers import DEADLINE_S, make_cluster
 
 ROWS, COLUMNS, CLOCKS = 60, 3, 15

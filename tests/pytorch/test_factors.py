@@ -20,7 +20,7 @@ from torch import nn
 
 import ps
 import ps.torch
-from ps.compression.cost import HardwareProfile, factor_bytes
+from ps.compression.traffic_cost_model import HardwareProfile, factor_bytes
 from tests.pytorch.models import BATCH, Problem, distance, flat, run, train_reference
 
 FAST = HardwareProfile(server_flops=float("inf"))  # chooses factors whenever they are smaller

@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from ps.experiments.results import read_results
 
 import ps
 from ps.cli import main as cli
-from ps.experiments.results import read_results
 from ps.predict.profile import read_profile
 from ps.transport.key import read_key
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 
 
 def test_buffer_is_reused_after_last_release() -> None:

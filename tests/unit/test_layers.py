@@ -16,8 +16,8 @@ from tests.released.source import syntax_trees
 LAYERS = {
     "ps": [
         "types errors version intervals atomic_file units strict_json renamed",
-        "wire_fields moved data_split",
-        "wire keyspace plugins buffers metrics files kernels",
+        "wire_fields moved static_data_sharding",
+        "wire keyspace plugins buffer_pool metrics files kernels",
         "messages optim consistency stragglers",
         "tables",
         "compression",
@@ -45,7 +45,7 @@ LAYERS = {
         "core memory_estimate",
         "resume_changes",
         "resume",
-        "checkpoint_io in_process status",
+        "checkpoint_finalizer in_process status",
         "build",
         "rpc",
     ],
@@ -55,7 +55,8 @@ CORES = ("ps.worker.core", "ps.server.core", "ps.controller.core")
 # Everything that a core may import. None of it opens a socket or file, starts a thread or reads a clock.
 PURE = """
     __future__ array bisect collections dataclasses enum json functools heapq itertools math numpy sys.maxsize typing
-    ps.buffers ps.compression ps.config ps.consistency ps.data_split ps.errors ps.intervals ps.keyspace ps.messages
+    ps.buffer_pool ps.compression ps.config ps.consistency ps.static_data_sharding ps.errors ps.intervals
+    ps.keyspace ps.messages
     ps.optim ps.types ps.wire ps.wire_fields ps.tables.initializers ps.transport.priorities
     ps.checkpoint.numbered_checkpoints.shard_file ps.checkpoint.numbered_checkpoints.worker_file
 """

@@ -23,7 +23,7 @@ from ps.controller.core.data_progress import DataProgress
 from ps.controller.core.deadlock import DeadlockDetector
 from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
 from ps.controller.core.members import Members, WorkerRecord
-from ps.controller.core.pipeline_peers import PipelineGroups
+from ps.controller.core.peer_discovery import PipelineGroups
 from ps.controller.core.registration import CodecChooser, ParameterRegistry
 from ps.controller.core.replica_roles import ReplicaRoles
 from ps.controller.core.state_relay import StateRelay

@@ -16,8 +16,7 @@ from typing import Any, cast
 from ps.consistency import Consistency, Gather
 from ps.controller.core.context import ControllerContext
 from ps.controller.core.data_leases import LeaseManager
-from ps.controller.core.static_shards import Share, SplitSettings, StaticShares
-from ps.data_split import LAYOUTS, Layout, Piece, Split, Stream, cursors_at
+from ps.controller.core.static_data_sharding import Share, SplitSettings, StaticShares
 from ps.intervals import union
 from ps.messages import Rejected
 from ps.messages.data_progress import (
@@ -34,6 +33,7 @@ from ps.messages.data_progress import (
     RevokeData,
     StepPeriod,
 )
+from ps.static_data_sharding import LAYOUTS, Layout, Piece, Split, Stream, cursors_at
 from ps.types import worker_peer
 from ps.wire_fields import COUNT_MAX
 

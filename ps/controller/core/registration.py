@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from ps.config.auto_compression import Decision
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.context import ControllerContext
-from ps.controller.core.optimizer_change import ResumedOptimizer
+from ps.controller.core.optimizer_change_on_resume import ResumedOptimizer
 from ps.controller.core.registration_conflicts import RegistrationVotes, RequestedParameters
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, empty_map, place_slices

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Literal
 
+from ps.control.bounded_send_queue import FrameQueue
 from ps.control.handshake import Hello
-from ps.control.outbox import FrameQueue
 from ps.control.resend_buffer import ResendBuffer
 from ps.messages import Enroll
 from ps.types import PeerId, server_peer, worker_peer

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from google.protobuf.message import DecodeError
 
 from ps.control import control_pb2 as pb
+from ps.control.bounded_send_queue import FrameQueue
 from ps.control.handshake import TEXT_BYTES_MAX, Refusal
-from ps.control.outbox import FrameQueue
 from ps.controller.rpc.connection_table import FLUSH_S
 from ps.controller.rpc.router import Router
 from ps.version import __version__

@@ -24,16 +24,16 @@ from ps.control.frames import (
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello, numerics_id
 from ps.control.resend_buffer import ACK_EVERY
 from ps.controller.build import build_controller
-from ps.controller.checkpoint_io import BackgroundFinalizer
+from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import ControlConnection, check_sender
 from ps.controller.rpc.connection_table import ConnectionTable
-from ps.controller.rpc.failover import Failover
 from ps.controller.rpc.memory_check import MemoryCheck
 from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
 from ps.controller.rpc.reconnect import RECONNECT_S, Reconnect
 from ps.controller.rpc.recovery import Recovery
+from ps.controller.rpc.server_failover import Failover
 from ps.controller.rpc.server_table import ServerTable
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any
 
 from ps.launch.engines.remote_process_proxy import EXIT_MARKER, START_MARKER
-from ps.launch.job.monitor import POLL_S
+from ps.launch.job.metrics_polling import POLL_S
 from ps.launch.process.supervisor import Supervisor
 from ps.transport.key import KEY_ENV, hidden
 from ps.version import __version__

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from ps.config import RunConfig
 from ps.launch.job.exit_status import ExitKind, Failure, classify_exit
-from ps.launch.job.monitor import JobMonitor
+from ps.launch.job.metrics_polling import JobMonitor
 from ps.launch.job.terminal import RunView
 from ps.launch.process.supervisor import GRACE_S, ProcessExit
 from ps.types import worker_peer

@@ -12,7 +12,7 @@ from ps.checkpoint.process_files import CheckpointFileReader
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
 from ps.consistency import Consistency, Gather, consistency
-from ps.consistency.change import have_same_rounds, have_same_updates, is_lockstep
+from ps.consistency.change_on_resume import have_same_rounds, have_same_updates, is_lockstep
 from ps.errors import ConfigError
 from ps.optim import optimizer
 from ps.server.core.log_records import LrChanged

@@ -10,7 +10,7 @@ from functools import partial
 import numpy as np
 
 from ps.checkpoint.background_writer import CheckpointWriter
-from ps.checkpoint.health import with_finite_flags
+from ps.checkpoint.divergence_marks import with_finite_flags
 from ps.checkpoint.numbered_checkpoints import shard_file
 from ps.checkpoint.process_files import CheckpointFile, write_checkpoint_file
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec

@@ -38,7 +38,7 @@ from ps.server.replication.follower import Follower
 from ps.server.storage.pull_deltas import EMPTY_PAYLOAD
 from ps.server.storage.slice_state import export_for_replica, restore_for_replica
 from ps.server.storage.values import ParameterStore
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import Array, PeerId
 
 RECORD_TYPES = (*KINDS, SlicesRestored)

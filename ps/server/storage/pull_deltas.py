@@ -17,7 +17,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 from ps.compression.base import Codec, Memory
 from ps.compression.slice_codecs import RAW, Codecs
 from ps.keyspace import Slice

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ps.compression.override_frames import OptimizerOverride
-from ps.compression.partial_bundles import element_indices
+from ps.compression.parameter_override_frames import OptimizerOverride
+from ps.compression.partial_slice_push import element_indices
 from ps.keyspace import Slice
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Int64

@@ -13,15 +13,15 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from ps.buffers import Allocator, Buffer, Pool, allocate_private
-from ps.compression import partial_bundles
-from ps.compression.override_frames import apply_written, decode_overrides
+from ps.buffer_pool import Allocator, Buffer, Pool, allocate_private
+from ps.compression import partial_slice_push
+from ps.compression.parameter_override_frames import apply_written, decode_overrides
 from ps.compression.slice_codecs import PARTIAL_BUNDLE, RAW, UNCHANGED, Codecs, Frame
 from ps.keyspace import Slice
 from ps.messages.codec_ids import OPTIMIZER_OVERRIDE, OVERRIDE_IDS, WRITTEN_VALUES
 from ps.optim.base import Optimizer, Step
 from ps.server.core.log_records import Commit
-from ps.server.storage.factor_steps import StepDescriptors, were_broadcast
+from ps.server.storage.factor_commit_frames import StepDescriptors, were_broadcast
 from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, PullView, SliceReply
 from ps.server.storage.slice_param_groups import AppliedStep, SliceParamGroups
 from ps.tables.bucket import TableBucket
@@ -236,7 +236,7 @@ class ParameterStore:
         grads = [self._densify(item, frame, weight, weight_M) for frame, weight, weight_M in rows]
         if not self.synchronous and self.optimizer.TAKES == "mean":
             weight_CM = (weight_CM > 0).astype(item.dtype)
-        return partial_bundles.mean(item, weight_CM, grads, takes_sum, out_N)
+        return partial_slice_push.mean(item, weight_CM, grads, takes_sum, out_N)
 
     def _densify(self, item: Slice, frame: Frame, weight: float, weight_M: Float) -> Float:
         """Decode a frame into a full-length gradient, and write each parameter's push weight to `weight_M`."""
@@ -247,9 +247,9 @@ class ParameterStore:
         if frame.codec != PARTIAL_BUNDLE:
             self.codecs.decode_add(item, frame, grad_N, 1.0)
             return grad_N
-        members, values, weights = partial_bundles.decode(item, frame.data)
+        members, values, weights = partial_slice_push.decode(item, frame.data)
         weight_M[:], weight_M[members] = 0, weights
-        grad_N[partial_bundles.element_indices(item, members)] = values
+        grad_N[partial_slice_push.element_indices(item, members)] = values
         return grad_N
 
     def step(

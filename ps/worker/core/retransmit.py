@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from ps.buffers import InFlightCounter
+from ps.buffer_pool import InFlightCounter
 
 BACKOFF_MAX = 5  # the delay grows from resend_s * 2^0 to resend_s * 2^5
 INIT = -1  # stands in for the push id in the key of an Init message

@@ -34,7 +34,7 @@ from ps.transport.priorities import send_priority
 from ps.types import Clock, WorkerId, server_peer
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
 from ps.worker.core.actions import Action, Deliver, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
-from ps.worker.core.progress import WorkerProgress
+from ps.worker.core.clocks_and_versions import WorkerProgress
 from ps.worker.core.retransmit import INIT, Key, RetransmitTimers
 
 GATHERED = int(PushStatus.GATHERED)

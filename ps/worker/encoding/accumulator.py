@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from ps import kernels
-from ps.compression.partial_bundles import element_indices
+from ps.compression.partial_slice_push import element_indices
 from ps.keyspace import Slice
 from ps.types import Float, Int64
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ps import kernels
-from ps.buffers import Allocator, Buffer, Pool, allocate_private
+from ps.buffer_pool import Allocator, Buffer, Pool, allocate_private
 from ps.compression.slice_codecs import RAW, UNCHANGED, Codecs, Frame, validate_frame
 from ps.consistency import Cadence
 from ps.errors import FrameError

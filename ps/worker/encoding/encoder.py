@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from ps import kernels
-from ps.buffers import Buffer, Pool
-from ps.compression import factors, partial_bundles
+from ps.buffer_pool import Buffer, Pool
+from ps.compression import factors, partial_slice_push
 from ps.compression.base import Codec, Memory
 from ps.compression.factors import Factors
 from ps.compression.onebit import uses_rotation
@@ -25,7 +25,7 @@ from ps.compression.slice_codecs import FACTORS, PARTIAL_BUNDLE, RAW, Codecs, Fr
 from ps.errors import ConfigError, FrameError
 from ps.keyspace import Keyspace
 from ps.types import Array, Float
-from ps.worker.encoding.bundling import PartialGradient
+from ps.worker.encoding.shared_slice_pushes import PartialGradient
 
 log = logging.getLogger("ps")
 
@@ -117,7 +117,7 @@ class Encoder:
             self._rescale(slice_id, memory, lr)
             values_K = values_K + memory.residual_N[grad.indices]
             memory.residual_N[grad.indices] = 0
-        data = partial_bundles.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
+        data = partial_slice_push.encode(self.keyspace.slices[slice_id], grad.members, values_K, grad.weights)
         grad.values.release()
         return EncodedFrame(PARTIAL_BUNDLE, Buffer(self.pool, data, lent=True))
 
@@ -145,8 +145,8 @@ class Encoder:
             self._needs_dense.add(slice_id)
         elif packed.codec == PARTIAL_BUNDLE:
             assert memory.residual_N is not None
-            members, values, _ = partial_bundles.decode(item, packed.frame.data)
-            memory.residual_N[partial_bundles.element_indices(item, members)] += values
+            members, values, _ = partial_slice_push.decode(item, packed.frame.data)
+            memory.residual_N[partial_slice_push.element_indices(item, members)] += values
         elif packed.codec == RAW or codec is None:
             assert memory.residual_N is not None
             memory.residual_N += packed.frame.data

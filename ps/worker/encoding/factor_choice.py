@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 
-from ps.compression import cost
+from ps.compression import traffic_cost_model
 from ps.compression.dgc import Dgc
 from ps.compression.factors import SHARED_BYTES_MAX, Factors, make_broadcast_tag
 from ps.config import RunConfig
@@ -27,7 +27,9 @@ class SchemeSelector:
     def __init__(self, keyspace: Keyspace, session: Session, encoder: Encoder, config: RunConfig) -> None:
         self.keyspace, self.session, self.encoder, self.config = keyspace, session, encoder, config
         # assume that servers use the same kernels as this worker
-        self.machine = cost.HardwareProfile(server_flops=cost.SERVER_FLOPS[ACTIVE_BACKEND != NUMPY_BACKEND])
+        self.machine = traffic_cost_model.HardwareProfile(
+            server_flops=traffic_cost_model.SERVER_FLOPS[ACTIVE_BACKEND != NUMPY_BACKEND]
+        )
         self._logged: dict[str, tuple[str, str]] = {}  # parameter -> last logged (scheme, restriction)
 
     def select(self, name: str, factors: Factors) -> Factors | Array:
@@ -77,24 +79,24 @@ class SchemeSelector:
             for slice_id in self.keyspace.slices_of[name]:
                 rows = self.keyspace.slices[slice_id].size // columns
                 shard = self.session.shard_S[slice_id]
-                nbytes = cost.factor_bytes(grad.k, rows, columns, int(shard not in shards), 1)
+                nbytes = traffic_cost_model.factor_bytes(grad.k, rows, columns, int(shard not in shards), 1)
                 shards.add(shard)
                 sizes[slice_id] = FrameSize(nbytes, group)
         return sizes
 
     # ---- internals--------------------------------------------------------------------------------------------------
 
-    def _cheapest_scheme(self, parameter: Parameter, k: int) -> tuple[cost.Scheme, str]:
+    def _cheapest_scheme(self, parameter: Parameter, k: int) -> tuple[traffic_cost_model.Scheme, str]:
         """Return the scheme with the lowest estimated time and a human-readable explanation."""
         slices, (m, n) = self.keyspace.slices_of[parameter.name], parameter.shape
         shards, dense = len({self.session.shard_S[i] for i in slices}), sum(map(self._dense_bytes, slices))
         if self.config.factors == "server":
-            choice = cost.best_scheme(
+            choice = traffic_cost_model.best_scheme(
                 k, m, n, shards=shards, slices=len(slices), dense_bytes=dense, machine=self.machine
             )
             return choice.scheme, _format_push_costs(k, choice)
         workers = self.config.workers
-        step = cost.step_s(
+        step = traffic_cost_model.step_s(
             k, m, n, workers=workers, shards=shards, slices=len(slices), dense_bytes=dense, machine=self.machine
         )
         return step.scheme, _format_step_costs(k, step)
@@ -117,7 +119,7 @@ class SchemeSelector:
             return "each row is split across several slices"
         if isinstance(self.encoder.codec(self.keyspace.slices_of[parameter.name].start), Dgc):
             return "dgc applies momentum to the dense gradient"
-        if cost.FLOAT_BYTES * k * parameter.shape[1] > SHARED_BYTES_MAX:
+        if traffic_cost_model.FLOAT_BYTES * k * parameter.shape[1] > SHARED_BYTES_MAX:
             return f"a factor is larger than {format_bytes(SHARED_BYTES_MAX)}"
         return ""
 
@@ -136,7 +138,7 @@ class SchemeSelector:
                 print(f"ps: {name}: {SCHEME_LABELS[scheme]}, {reason}", file=sys.stderr, flush=True)
 
 
-def _format_push_costs(k: int, choice: cost.PushCost) -> str:
+def _format_push_costs(k: int, choice: traffic_cost_model.PushCost) -> str:
     factored, dense = format_bytes(choice.factor_bytes), format_bytes(choice.dense_bytes)
     seconds = f"{choice.factor_s:.2g} s to send and multiply, {choice.dense_s:.2g} s to send dense"
     if choice.scheme == "factors":
@@ -144,13 +146,13 @@ def _format_push_costs(k: int, choice: cost.PushCost) -> str:
     return f"{dense} per push, {factored} as factors: K = {k}, {seconds}"
 
 
-def _format_step_costs(k: int, step: cost.StepCost) -> str:
+def _format_step_costs(k: int, step: traffic_cost_model.StepCost) -> str:
     """Format each scheme's estimated step time relative to dense.
 
     Absolute times would mislead, because workers that probe a link simultaneously underestimate its bandwidth.
     """
     ratios = [
         f"{SCHEME_LABELS[scheme]} {seconds / step.dense:.2g}"
-        for scheme, seconds in zip(cost.SCHEMES, step, strict=True)
+        for scheme, seconds in zip(traffic_cost_model.SCHEMES, step, strict=True)
     ]
     return f"estimated relative step time with K = {k}: {', '.join(ratios)}"

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from ps.buffers import allocate_private
+from ps.buffer_pool import allocate_private
 from ps.metrics import Metrics
 from ps.transport.base import Message, Transport
 from ps.types import Array, PeerId

@@ -6,7 +6,7 @@ import os
 from typing import Any
 from weakref import ref
 
-from ps.buffers import Buffer
+from ps.buffer_pool import Buffer
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace
@@ -14,10 +14,10 @@ from ps.messages import EnrollReply, Stop, Waiting
 from ps.metrics import Metrics
 from ps.optim.add import Add
 from ps.transport.base import Message
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import PeerId
 from ps.worker.core.actions import PushHandle
-from ps.worker.core.progress import can_reproduce_updates
+from ps.worker.core.clocks_and_versions import can_reproduce_updates
 from ps.worker.core.session import Session
 from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.encoder import EncodedFrame, encoder_seed

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ps import wire
-from ps.buffers import Buffer
+from ps.buffer_pool import Buffer
 from ps.errors import ConfigError, FrameError, PeerError, StoppedError
 from ps.messages import (
     BarrierOpen,
@@ -30,11 +30,11 @@ from ps.messages.codec_ids import OVERRIDE_IDS
 from ps.messages.state_transfer import ChiefChanged
 from ps.metrics import Metrics
 from ps.transport.base import Message
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import CONTROLLER, Array, PeerId, server_peer, worker_peer
 from ps.worker.core.actions import Action, Deliver, PullEntry, PushSettled
 from ps.worker.encoding.encoder import EncodedFrame
-from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
 from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.context import WorkerContext
 from ps.worker.io.deadlines import SUSPENDED_S, WaitDeadline

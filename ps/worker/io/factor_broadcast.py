@@ -13,10 +13,10 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from ps import wire
-from ps.compression import factor_step, factors
-from ps.compression.cost import HardwareProfile, transfer_s
-from ps.compression.override_frames import OptimizerOverride
+from ps.compression import factor_commit_frame, factors
+from ps.compression.parameter_override_frames import OptimizerOverride
 from ps.compression.slice_codecs import FACTORS, Frame
+from ps.compression.traffic_cost_model import HardwareProfile, transfer_s
 from ps.errors import FrameError
 from ps.messages import PeerEnded, PeerFactors, PeerStarted, PullReply
 from ps.transport.base import Message
@@ -136,7 +136,7 @@ class FactorBroadcast:
         for slice_id, seq, frame in zip(body.slice_E, body.seq_E, frames, strict=True):
             clock_frames[slice_id, int(body.worker), factors.read_broadcast_tag(frame.data), seq] = frame
 
-    def _find_frames(self, slice_id: int, summands: Sequence[factor_step.Summand]) -> list[Frame]:
+    def _find_frames(self, slice_id: int, summands: Sequence[factor_commit_frame.Summand]) -> list[Frame]:
         """Return the frames that are available locally for the listed pushes."""
         keys = [(slice_id, summand.worker, summand.broadcast_tag, summand.seq) for summand in summands]
         return [clock_frames[key] for key in keys for clock_frames in self._frames.values() if key in clock_frames]
@@ -157,12 +157,12 @@ class FactorBroadcast:
         return _select_entries(body, buffers, [index for index in range(len(buffers)) if index not in incomplete])
 
     def _has_all(self, slice_id: int, frame: Array) -> bool:
-        summands = factor_step.decode(frame).summands
+        summands = factor_commit_frame.decode(frame).summands
         return len(self._find_frames(slice_id, summands)) == len(summands)
 
     def step(self, slice_id: int, frame: Array) -> Float:
         """Repeat the server's optimizer step, described by `frame`, on this worker's values and return them."""
-        worker, (summands, total, step, spec) = self._worker, factor_step.decode(frame)
+        worker, (summands, total, step, spec) = self._worker, factor_commit_frame.decode(frame)
         arrays, item = worker.arrays, worker.keyspace.slices[slice_id]
         view_N, grad = arrays.view[slice_id], arrays.pool.take(item.dtype, item.size)
         weights = [summand.weight for summand in summands]

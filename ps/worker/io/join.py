@@ -5,7 +5,7 @@ from __future__ import annotations
 from ps import wire
 from ps.errors import ConfigError, DeadlineError, FrameError, StoppedError
 from ps.messages import Enroll, EnrollReply, Rejected, Stop
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import CONTROLLER, WorkerId
 from ps.worker.io.clock_and_network import Driver
 

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from ps.buffers import Buffer
+from ps.buffer_pool import Buffer
 from ps.compression.slice_codecs import RAW
 from ps.errors import FrameError
 from ps.messages import PullReply
@@ -18,9 +18,9 @@ from ps.tables.frame import pack_keys
 from ps.types import Array, PeerId
 from ps.worker.core.actions import Action, PullEntry, PushEntry, PushHandle, SendToShard
 from ps.worker.core.retransmit import INIT
-from ps.worker.encoding.bundling import PartialGradient
 from ps.worker.encoding.encoder import EncodedFrame, index_shared_buffers
-from ps.worker.encoding.table_rows import NO_PULLED_ROWS, PulledRows
+from ps.worker.encoding.shared_slice_pushes import PartialGradient
+from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
 from ps.worker.io.context import WorkerContext
 
 # slice id -> gradient, or an already encoded frame

@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from ps.buffers import Buffer
+from ps.buffer_pool import Buffer
 from ps.errors import FrameError
 from ps.keyspace import numpy_dtype
 from ps.messages import P2PAck, P2PMessage, PeerEnded, PeerStarted, PeerStatusRequest

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from ps.buffers import InFlightCounter
+from ps.buffer_pool import InFlightCounter
 from ps.messages import GradientsAck, PointReply, PointRequest, WorkGradients
 from ps.types import Array, PeerId, server_peer
 from ps.worker.io.event_loop import EventLoop

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from ps.errors import ConfigError
-from ps.tables.rows import Lookup
+from ps.tables.worker_table_api import Lookup
 from ps.types import Array
 from ps.worker.core.actions import PullEntry
 from ps.worker.io.event_loop import EventLoop

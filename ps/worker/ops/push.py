@@ -9,23 +9,23 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 
 from ps import kernels
-from ps.buffers import Buffer
-from ps.compression import factors, partial_bundles
+from ps.buffer_pool import Buffer
+from ps.compression import factors, partial_slice_push
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
-from ps.tables.rows import MergedRows
+from ps.tables.worker_table_api import MergedRows
 from ps.types import Array, Float, Int64
 from ps.worker.core.actions import FrameSize, PushHandle
-from ps.worker.encoding.bundling import PartialGradient, PendingBundle, select_pushed_members
 from ps.worker.encoding.encoder import EncodedFrame
 from ps.worker.encoding.factor_choice import SchemeSelector
-from ps.worker.encoding.table_rows import NO_ROWS, PushedRows
+from ps.worker.encoding.shared_slice_pushes import PartialGradient, PendingBundle, select_pushed_members
+from ps.worker.encoding.table_bucket_routing import NO_ROWS, PushedRows
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.payload_transfer import GradientSource
 from ps.worker.ops.checkpoint import WorkerCheckpointer
-from ps.worker.ops.loop_checks import LoopChecker
-from ps.worker.ops.overrides import OverrideQueue
 from ps.worker.ops.pull import fetch
+from ps.worker.ops.training_loop_misuse import LoopChecker
+from ps.worker.ops.value_and_option_overrides import OverrideQueue
 
 log = logging.getLogger("ps")
 
@@ -103,7 +103,7 @@ class Pusher:
     def step_to(self, values: Mapping[str, Array], weight: float) -> None:
         """Store locally optimized parameters in the cache. Their change is sent as a delta when the round ends."""
         keyspace, arrays = self._worker.keyspace, self._arrays
-        ids, partial = keyspace.slice_ids(values), partial_bundles.find_partial(keyspace, values)
+        ids, partial = keyspace.slice_ids(values), partial_slice_push.find_partial(keyspace, values)
         if not self._session.has_cached(ids):
             raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
         self._worker.poll()
@@ -112,7 +112,9 @@ class Pusher:
             members = partial.get(slice_id)
             updated = arrays.gather(slice_id, values, copy=True, members=members)
             indices = (
-                slice(None) if members is None else partial_bundles.element_indices(keyspace.slices[slice_id], members)
+                slice(None)
+                if members is None
+                else partial_slice_push.element_indices(keyspace.slices[slice_id], members)
             )
             arrays.cache[slice_id][indices] = updated.array
             updated.release()
@@ -134,7 +136,7 @@ class Pusher:
             if tables.frame_sizes
             else keyspace.slice_ids(grads)
         )
-        partial = partial_bundles.find_partial(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
+        partial = partial_slice_push.find_partial(keyspace, grads) if len(grads) < len(keyspace.parameters) else {}
         if not session.has_cached(ids) or (self._cadence.carries == "delta" and session.slices_to_fetch(ids)):
             self._loop_checker.on_fetch()
             self.before_pull(ids)
@@ -173,7 +175,7 @@ class Pusher:
             grad = clipped[slice_id] if clipped else arrays.gather(slice_id, dense, not may_alias, members)
             if members is None:
                 return grad
-            indices = partial_bundles.element_indices(keyspace.slices[slice_id], members)
+            indices = partial_slice_push.element_indices(keyspace.slices[slice_id], members)
             return PartialGradient(members, indices, grad, np.full(len(members), weight))
 
         return PreparedPush(

@@ -10,7 +10,7 @@ from typing import TypeAlias
 from ps.errors import ConfigError
 from ps.messages import PushStatus
 from ps.worker.core.actions import PushHandle
-from ps.worker.encoding.bundling import PendingBundle
+from ps.worker.encoding.shared_slice_pushes import PendingBundle
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.ops.push import Pusher
 

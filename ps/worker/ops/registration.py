@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from ps import wire
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 from ps.compression.accuracy_loss import accuracy_warnings
 from ps.compression.startup_summary import describe_compression
 from ps.config.auto_compression import AUTO, with_selected_codec
@@ -25,10 +25,10 @@ from ps.messages import (
     RegistrationReady,
     Spec,
 )
-from ps.tables.rows import MergedRows, Table
+from ps.tables.worker_table_api import MergedRows, Table
 from ps.transport.base import Message
 from ps.types import CONTROLLER, Array, PeerId, WorkerId
-from ps.worker.core.progress import can_reproduce_updates
+from ps.worker.core.clocks_and_versions import can_reproduce_updates
 from ps.worker.encoding.factor_choice import SchemeSelector
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.feature_hooks import FeatureHooks

@@ -11,7 +11,7 @@ from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.state_encoding import read_state
 from ps.checkpoint.store import CheckpointStore
 from ps.consistency import consistency
-from ps.consistency.change import have_same_rounds, have_same_updates
+from ps.consistency.change_on_resume import have_same_rounds, have_same_updates
 from ps.keyspace import Options
 from ps.optim import optimizer
 from ps.worker.io.context import WorkerContext

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from ps.control import key_check
+from ps.control import key_mismatch_diagnosis
 from ps.control.admin_client import ask_stop, fetch_status
 from ps.control.controller_connection import ControlLink
 from ps.control.handshake import Hello
 from ps.control.job_submission_client import AgentLink, submit
-from ps.control.key_check import check_key
+from ps.control.key_mismatch_diagnosis import check_key
 from ps.errors import DeadlineError
 from ps.transport.key import Key, OtherKey, make_key, read_key
 from tests.integration.control.peers import WAIT_S, ScriptedCluster, send_done
@@ -67,7 +67,7 @@ def test_job_completes_with_matching_key(keys: dict[int | None, Key | None]) -> 
 def test_absent_controller_is_not_a_key_mismatch(
     keys: dict[int | None, Key | None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(key_check, "PROBE_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(key_mismatch_diagnosis, "PROBE_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         check_key(address, keys[0])

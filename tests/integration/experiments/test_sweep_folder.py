@@ -17,7 +17,7 @@ from ps.errors import ConfigError
 from ps.experiments import netlab, run_cell, sweep_scheduler
 from ps.experiments.cells import Cell, final_cells, tuning_cells
 from ps.experiments.config_file import parse_experiment
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 from ps.experiments.sweep_scheduler import TUNED_SETTINGS_FILE, Sweep, is_valid_result, resolve_jobs
 from tests.unit.experiments.sweeps import FakeRun, metric_rows, write_cell, write_sweep
 

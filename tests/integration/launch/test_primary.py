@@ -13,7 +13,7 @@ import pytest
 from ps.cluster.join_cluster import ClusterDriver
 from ps.config import RunConfig
 from ps.control.handshake import LinkEnd
-from ps.launch.serve import primary
+from ps.launch.serve import shard_primary
 from ps.metrics import Metrics
 from ps.testing.transport_helpers import SERVER, WORKER, numbered_message, receive, send
 from ps.transport.zmq import ZmqTransport
@@ -26,7 +26,7 @@ DEADLINE_S = 60.0
 
 def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker stays silent for much longer than the timeout, then disconnects without notice."""
-    monkeypatch.setattr(primary, "IDLE_S", 0.01)
+    monkeypatch.setattr(shard_primary, "IDLE_S", 0.01)
     server: Any = SimpleNamespace(
         shard=SimpleNamespace(ledger=SimpleNamespace(live_W=np.array([True]))),
         has_unsent=False,
@@ -44,7 +44,7 @@ def test_server_without_controller_runs_while_worker_is_connected(monkeypatch: p
         with closing(ZmqTransport(WORKER, b"", {SERVER: endpoint}.get)) as worker:
             send(worker, SERVER, numbered_message(0))
             receive(port.transport)  # confirms the connection
-            serving = pool.submit(primary._serve_loop, port, server, RunConfig(timeout_s=0.01), None)
+            serving = pool.submit(shard_primary._serve_loop, port, server, RunConfig(timeout_s=0.01), None)
             for _ in range(5):
                 receive(worker)  # the server's connectivity probe
             assert not serving.done()
@@ -55,7 +55,7 @@ def test_rejoining_server_is_alive_but_not_ready(monkeypatch: pytest.MonkeyPatch
     """A server may be on standby for hours, so the idle time of its previous role must not fail the liveness probe."""
     probes, status_codes = ProcessProbes(), []
     ends = [LinkEnd("replaced", failed=False, lost=False, may_rejoin=True), None]
-    monkeypatch.setattr(primary, "process_probes", lambda _, insecure: probes)
+    monkeypatch.setattr(shard_primary, "process_probes", lambda _, insecure: probes)
 
     def serve_once(*_: object) -> LinkEnd | None:
         status_codes.append(
@@ -67,6 +67,6 @@ def test_rejoining_server_is_alive_but_not_ready(monkeypatch: pytest.MonkeyPatch
         probes.mark_joined("server:0", idle_s=lambda: 2 * UNRESPONSIVE_S)
         return ends.pop(0)
 
-    monkeypatch.setattr(primary, "_serve_once", serve_once)
-    primary.serve_shard("127.0.0.1:0", "", None, None)
+    monkeypatch.setattr(shard_primary, "_serve_once", serve_once)
+    shard_primary.serve_shard("127.0.0.1:0", "", None, None)
     assert status_codes == [[200, 503]] * 2

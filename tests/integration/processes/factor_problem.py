@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 import ps
-from ps.compression.cost import factor_bytes
+from ps.compression.traffic_cost_model import factor_bytes
 
 Array = np.ndarray[Any, Any]
 

@@ -151,7 +151,7 @@ def test_replacement_of_hung_peer_falls_back_to_socket(
         if reason == "cannot share":
             monkeypatch.setattr("ps.transport.shm_region.CAN_SHARE", False)
         else:
-            monkeypatch.setattr("ps.transport.shm_peers.map_peer_region", lambda *_: None)
+            monkeypatch.setattr("ps.transport.shm_peer_discovery.map_peer_region", lambda *_: None)
         with closing(open_peer("worker:1", endpoint)) as successor:
             handshake(server, successor, shares=False)
             send(server, OTHER, shared_message(server, 7))

@@ -11,9 +11,9 @@ import pytest
 
 from ps.client.client import Client
 from ps.cluster.local import LocalCluster
-from ps.compression.cost import SCHEMES, HardwareProfile, factor_bytes, step_s
-from ps.compression.factor_step import descriptor_bytes
+from ps.compression.factor_commit_frame import descriptor_bytes
 from ps.compression.factors import Factors
+from ps.compression.traffic_cost_model import SCHEMES, HardwareProfile, factor_bytes, step_s
 from ps.errors import ConfigError
 from ps.messages import PeerFactors
 from ps.sim.link_faults import LinkFaults

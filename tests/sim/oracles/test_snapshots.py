@@ -10,7 +10,7 @@ import pytest
 
 from ps.client.client import Client
 from ps.client.reader import Reader
-from ps.client.snapshot import Snapshot
+from ps.client.reader_snapshot import Snapshot
 from ps.config import RunConfig
 from ps.errors import ConfigError, DeadlineError
 from ps.keyspace import Options, Piece

@@ -15,7 +15,7 @@ from ps.server.core.membership import Membership
 from ps.server.core.shard import Shard
 from ps.testing import fault_injection
 from ps.testing.fault_injection import check_schedule, check_schedules, draw_schedule, run_schedule
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.worker.core.session import Session
 from tests.cases import sampled_product
 from tests.sim.schedules.test_schedules import MODELS

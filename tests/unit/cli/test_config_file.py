@@ -186,7 +186,7 @@ def test_agent_reads_config_file(
         calls.append(received)
         return 7
 
-    monkeypatch.setattr("ps.launch.agent.run_agent", run_agent)
+    monkeypatch.setattr("ps.launch.submitted_job_agent.run_agent", run_agent)
     path.write_text(f'controller = "host1:7070"\ndirectory = "{path.parent}"\nlog_dir = "logs"\n')
     assert psctl(capsys, "worker", "--config", str(path), "--log-dir", "x")[0] == 7
     assert calls == [("host1:7070", str(path.parent), "x", None)]

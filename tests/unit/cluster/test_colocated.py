@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import ps
-from ps.cluster.colocated import resolve_counts, shards_for
+from ps.cluster.colocated_server_counts import resolve_counts, shards_for
 from ps.errors import ConfigError
 from ps.launch.config_file import RunFile, read_config_file
 from ps.launch.options import RunOptions

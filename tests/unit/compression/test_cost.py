@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.compression.cost import (
+from ps.compression.traffic_cost_model import (
     HardwareProfile,
     best_scheme,
     factor_bytes,

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression import COMPRESSORS, Codec, Memory
 from ps.errors import ConfigError
 from ps.types import Float32

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ps.compression.factor_step import StepDescriptor, Summand, decode, descriptor_bytes, encode
+from ps.compression.factor_commit_frame import StepDescriptor, Summand, decode, descriptor_bytes, encode
 from ps.errors import FrameError
 from ps.optim.base import Step
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy.linalg import norm
 
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression import Memory
 from ps.errors import FrameError
 from ps.types import Float32

@@ -7,7 +7,7 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from ps.compression.override_frames import (
+from ps.compression.parameter_override_frames import (
     OVERRIDE_HEADER,
     OptimizerOverride,
     decode_overrides,

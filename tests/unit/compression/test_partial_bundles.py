@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ps.compression import partial_bundles
+from ps.compression import partial_slice_push
 from ps.errors import FrameError
 from ps.keyspace import Keyspace, Parameter, Slice
 from ps.types import UInt8
@@ -25,9 +25,9 @@ def bundle(dtype: str = "float32") -> Slice:
 def test_round_trip_preserves_positions_values_and_weights(dtype: str, positions: list[int]) -> None:
     item, size = bundle(dtype), sum(SIZES[position] for position in positions)
     values, weights = np.arange(size).astype(dtype), np.array(positions) + 0.5
-    frame = partial_bundles.encode(item, np.array(positions), values, weights)
-    partial_bundles.check(item, frame)
-    out_positions, out_values, out_weights = partial_bundles.decode(item, frame)
+    frame = partial_slice_push.encode(item, np.array(positions), values, weights)
+    partial_slice_push.check(item, frame)
+    out_positions, out_values, out_weights = partial_slice_push.decode(item, frame)
     assert (out_positions.tolist(), out_values.tolist(), out_weights.tolist()) == (
         positions,
         values.tolist(),
@@ -40,7 +40,7 @@ def test_element_indices_match_slice_layout() -> None:
     owners = np.concatenate([np.full(size, position) for position, size in enumerate(SIZES)])
     for positions in ([0], [3, 4], [1, 5, 8], [2], list(range(9))):
         expected = np.flatnonzero(np.isin(owners, positions))
-        assert partial_bundles.element_indices(bundle(), np.array(positions)).tolist() == expected.tolist()
+        assert partial_slice_push.element_indices(bundle(), np.array(positions)).tolist() == expected.tolist()
 
 
 def test_partial_bundles_are_detected_from_pushed_names() -> None:
@@ -51,13 +51,13 @@ def test_partial_bundles_are_detected_from_pushed_names() -> None:
     keyspace.extend([Parameter(name, (2,), "float32") for name in "cd"])
     partial = {
         slice_id: positions.tolist()
-        for slice_id, positions in partial_bundles.find_partial(keyspace, ["d", "b", "big", "a"]).items()
+        for slice_id, positions in partial_slice_push.find_partial(keyspace, ["d", "b", "big", "a"]).items()
     }
     assert partial == {2: [1]}
-    assert partial_bundles.find_partial(keyspace, ["b", "a", "c", "d"]) == {}
+    assert partial_slice_push.find_partial(keyspace, ["b", "a", "c", "d"]) == {}
 
 
-VALID_FRAME = partial_bundles.encode(bundle(), np.array([1, 4]), np.ones(3, np.float32), np.ones(2))
+VALID_FRAME = partial_slice_push.encode(bundle(), np.array([1, 4]), np.ones(3, np.float32), np.ones(2))
 
 
 def corrupted(numbers: dict[int, float]) -> UInt8:
@@ -82,13 +82,13 @@ def corrupted(numbers: dict[int, float]) -> UInt8:
     ],
 )
 def test_malformed_frame_is_rejected(frame: UInt8, field: str) -> None:
-    partial_bundles.check(bundle(), VALID_FRAME)
+    partial_slice_push.check(bundle(), VALID_FRAME)
     with pytest.raises(FrameError, match=f"partial bundle frame: {field}"):
-        partial_bundles.check(bundle(), frame)
+        partial_slice_push.check(bundle(), frame)
 
 
 def test_partial_frame_for_single_parameter_slice_is_rejected() -> None:
     keyspace = Keyspace()
     keyspace.extend([Parameter("w", (90, 90), "float32")])
     with pytest.raises(FrameError, match="members: expected a slice of several parameters, got 1"):
-        partial_bundles.check(keyspace.slices[0], VALID_FRAME)
+        partial_slice_push.check(keyspace.slices[0], VALID_FRAME)

@@ -10,7 +10,7 @@ from ps.controller.memory_estimate import estimate_memory
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
 from ps.optim.base import Step
 from ps.tables.bucket import TableBucket
-from ps.tables.rows import Table
+from ps.tables.worker_table_api import Table
 from ps.units import format_memory
 
 N = 4 * 4096 * 256  # bytes of the matrix

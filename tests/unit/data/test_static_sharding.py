@@ -6,11 +6,11 @@ from random import Random
 import numpy as np
 import pytest
 
-from ps.controller.core.static_shards import Share, SplitSettings, StaticShares
+from ps.controller.core.static_data_sharding import Share, SplitSettings, StaticShares
 from ps.data import indices
 from ps.data.example_order import EpochOrders, shuffled
-from ps.data_split import LAYOUTS, Piece, Split, Stream
 from ps.messages.data_progress import DataRevoked
+from ps.static_data_sharding import LAYOUTS, Piece, Split, Stream
 
 EPOCHS = 3
 

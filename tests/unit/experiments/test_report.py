@@ -19,7 +19,7 @@ from ps.experiments import plots
 from ps.experiments import report as report_module
 from ps.experiments.cells import Cell, Settings, final_cells
 from ps.experiments.plot_style import RenderedPlot
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 from ps.experiments.tables import ReportTable, markdown, tuning_table
 from ps.metrics import Metrics
 from tests.unit.experiments.sweeps import PEERS, FakeRun, RunFactory, metric_rows, write_cell, write_sweep

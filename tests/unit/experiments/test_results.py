@@ -13,7 +13,7 @@ from pyarrow import parquet
 from ps.errors import ConfigError
 from ps.experiments import dependency_check
 from ps.experiments.cells import Cell
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 from ps.experiments.tables import tuning_table
 from tests.unit.experiments.sweeps import FakeRun, metric_rows, write_sweep
 

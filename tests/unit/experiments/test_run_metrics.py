@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ps.experiments.results import read_results
+from ps.experiments.results_loader import read_results
 from ps.experiments.run_metrics import RunMetrics, measure, pull_wait_times, step_breakdown
 from ps.metrics import Metrics
 from tests.unit.experiments.sweeps import PEERS, FakeRun, metric_rows, write_sweep

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ps.errors import ConfigError
-from ps.kernels import basic, dcasgd, dispatch, optimizers
+from ps.kernels import dcasgd, dispatch, optimizers, sum_scale_finite
 from ps.types import Float
 
 native = dispatch._native
@@ -86,12 +86,14 @@ def check_basic(n: int, dtype: type[np.floating[Any]], seed: int, count: int, ba
     grads = [random_values(n, dtype, seed + i) for i in range(count)]
     out = np.zeros(n, dtype)
     for total in (1.0, 3.7):
-        assert_matches_reference(basic.weighted_sum, grads, [1.0 + 0.3 * i for i in range(count)], total, out)
-    assert_matches_reference(basic.scale_into, grads[0], 0.3, out)
-    assert_matches_reference(basic.divide, grads[0], 3.0, out)
+        assert_matches_reference(
+            sum_scale_finite.weighted_sum, grads, [1.0 + 0.3 * i for i in range(count)], total, out
+        )
+    assert_matches_reference(sum_scale_finite.scale_into, grads[0], 0.3, out)
+    assert_matches_reference(sum_scale_finite.divide, grads[0], 3.0, out)
     if bad >= 0 and n:
         grads[0][bad % n] = (np.nan, np.inf, -np.inf)[bad % 3]
-    assert_matches_reference(basic.all_finite, grads[0])
+    assert_matches_reference(sum_scale_finite.all_finite, grads[0])
 
 
 def test_optimizer_kernels_match_reference(target: str) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ps.errors import ConfigError
-from ps.launch.agent import resolve_script
+from ps.launch.submitted_job_agent import resolve_script
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Parameter
 from ps.metrics import Metrics, Snapshot, Span
-from ps.predict.measure import (
+from ps.predict.fit_cost_model import (
     MeasuredStep,
     Sample,
     fit_costs,
@@ -52,7 +52,7 @@ def sample(shape: tuple[int, ...], compute_s: float) -> Sample:
 def profile_from_sample(script: Path, run: Sample, monkeypatch: pytest.MonkeyPatch, **options: str) -> Measured:
     """Profile a script, substituting `run` for the real measurements."""
     script.write_text("")
-    monkeypatch.setattr("ps.predict.measure.observe", lambda *_: run)
+    monkeypatch.setattr("ps.predict.fit_cost_model.observe", lambda *_: run)
     return measure(str(script), (), options, bare=sample((1,), 0.0), with_check=False)
 
 

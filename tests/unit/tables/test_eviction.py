@@ -15,7 +15,7 @@ from ps.optim import optimizer
 from ps.optim.base import Step
 from ps.tables import snapshot
 from ps.tables.bucket import TableBucket
-from ps.tables.rows import Table
+from ps.tables.worker_table_api import Table
 
 ADD = optimizer("add")
 

@@ -13,7 +13,7 @@ from ps.kernels.embedding_rows import mix
 from ps.keyspace import Keyspace, Options, Parameter, empty_map, place_slices
 from ps.tables import frame
 from ps.tables.id_hashing import ids_to_uint64, keys_to_ids
-from ps.tables.rows import Lookup, Rows, Table
+from ps.tables.worker_table_api import Lookup, Rows, Table
 
 EDGE_IDS = np.array([0, 1, -1, 2**63 - 1, -(2**63)])
 

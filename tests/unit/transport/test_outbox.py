@@ -9,7 +9,7 @@ from ps.errors import OutboxFull
 from ps.messages import Stop
 from ps.metrics import Metrics
 from ps.transport.base import Message, Unreachable
-from ps.transport.outbox import Outbox
+from ps.transport.batching_send_queue import Outbox
 from ps.types import PeerId
 
 JOB = bytes(8)

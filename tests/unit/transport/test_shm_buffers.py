@@ -10,7 +10,7 @@ from random import Random
 import numpy as np
 import pytest
 
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 from ps.errors import OutboxFull
 from ps.transport import shm_buffers
 from ps.transport.base import Message

@@ -8,7 +8,7 @@ import pytest
 
 from ps import wire
 from ps.config import RunConfig
-from ps.control import outbox
+from ps.control import bounded_send_queue
 from ps.control.frames import MessageFrame, decode_controller_frame, encode_peer_frame
 from ps.control.handshake import ControlWelcome, Goodbye, Hello
 from ps.controller.rpc.connection import ControlConnection
@@ -26,7 +26,7 @@ def join(router: Router, hello: Hello) -> ControlConnection:
 
 
 def test_server_that_stops_reading_is_dropped_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outbox, "BYTES_MAX", 4096)
+    monkeypatch.setattr(bounded_send_queue, "BYTES_MAX", 4096)
 
     async def scenario() -> None:
         router = Router(RunConfig(), JOB, 60.0, lambda: None)

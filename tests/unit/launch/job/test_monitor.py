@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from ps.controller.rpc.metric_queue import LoggedMetrics
-from ps.launch.job.monitor import JobMonitor
+from ps.launch.job.metrics_polling import JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout
 from ps.launch.job.terminal import PlainView
 from ps.launch.stop_rules import StopAfter

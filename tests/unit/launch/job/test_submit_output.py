@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ps.launch.job.submit_output import MISSING_EVERY_S, MissingPeerReporter
+from ps.launch.job.submitter_messages import MISSING_EVERY_S, MissingPeerReporter
 from ps.launch.job.terminal import PlainView
 
 

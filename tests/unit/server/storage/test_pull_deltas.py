@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ps.buffers import Pool
+from ps.buffer_pool import Pool
 from ps.compression import Codec, compressor
 from ps.compression.base import Memory
 from ps.compression.slice_codecs import RAW, Codecs, Frame

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from ps.buffers import Buffer, Pool
+from ps.buffer_pool import Buffer, Pool
 from ps.compression import factors
 from ps.compression.factors import Factors
 from ps.config import RunConfig

@@ -13,7 +13,7 @@ from ps.cluster.join_cluster import JOIN_S, job_id
 from ps.control import control_pb2 as pb
 from ps.control.job_submission_client import AgentLink
 from ps.errors import ConfigError
-from ps.launch.job.monitor import POLL_S
+from ps.launch.job.metrics_polling import POLL_S
 from ps.launch.job.sink_fanout import make_log_dir
 from ps.launch.job.terminal import PlainView
 from ps.launch.options import check_script, cluster_environment, worker_environment

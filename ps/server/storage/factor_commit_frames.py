@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ps.buffers import Buffer
-from ps.compression import factor_step, factors
+from ps.buffer_pool import Buffer
+from ps.compression import factor_commit_frame, factors
 from ps.compression.slice_codecs import FACTORS, RAW, UNCHANGED, Frame
 from ps.server.core.log_records import Commit
 from ps.server.storage.pull_deltas import EMPTY_PAYLOAD, SliceReply
@@ -47,10 +47,12 @@ class StepDescriptors:
             pushes = [push for push in commit.contributions if push.weight]  # overrides have weight 0
             pairs = zip(pushes, frames, strict=True)
             summands = [
-                factor_step.Summand(push.worker, factors.read_broadcast_tag(frame.data), push.seq, push.weight)
+                factor_commit_frame.Summand(push.worker, factors.read_broadcast_tag(frame.data), push.seq, push.weight)
                 for push, frame in pairs
             ]
-            frame = factor_step.encode(factor_step.StepDescriptor(summands, total, applied.step, applied.spec))
+            frame = factor_commit_frame.encode(
+                factor_commit_frame.StepDescriptor(summands, total, applied.step, applied.spec)
+            )
         self.last_commits[commit.slice] = LastCommit(frame, applied)
 
     def reply(self, index: int, current: Buffer, version: int, view_version: int, min_clock: int) -> SliceReply:

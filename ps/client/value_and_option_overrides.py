@@ -8,7 +8,7 @@ import numpy as np
 
 from ps.client.base import ClientBase
 from ps.client.validation import checked_arrays, checked_mapping, checked_number
-from ps.compression.override_frames import OptimizerOverride
+from ps.compression.parameter_override_frames import OptimizerOverride
 from ps.consistency import Gather
 from ps.errors import ConfigError
 from ps.types import Array

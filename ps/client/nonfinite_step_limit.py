@@ -34,7 +34,7 @@ class DivergenceGuard:
         self._warnings = 0  # including the suppressed ones
 
     def state(self) -> dict[str, int]:
-        """Return the entry for this worker's checkpoint file. See `ps.checkpoint.health`."""
+        """Return the entry for this worker's checkpoint file. See `ps.checkpoint.divergence_marks`."""
         return {"accepted_clock": self._accepted_clock, "skipped_in_a_row": self._skipped_in_a_row}
 
     def load_state(self, state: Mapping[str, int]) -> None:

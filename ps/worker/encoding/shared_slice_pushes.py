@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ps.buffers import Buffer
-from ps.compression.partial_bundles import element_indices
+from ps.buffer_pool import Buffer
+from ps.compression.partial_slice_push import element_indices
 from ps.keyspace import Slice
 from ps.types import Float, Int64
 from ps.worker.core.actions import PushHandle

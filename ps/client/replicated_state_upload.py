@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from ps.checkpoint.state_encoding import pack_entry, pack_states
-from ps.checkpoint.state_names import MODEL_PREFIX
+from ps.checkpoint.worker_state_keys import MODEL_PREFIX
 from ps.client.state_entry import StateEntry, StepPoint
 from ps.client.state_sources import MOMENT
 from ps.errors import ConfigError

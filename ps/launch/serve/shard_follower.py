@@ -10,7 +10,7 @@ from ps import wire
 from ps.cluster.join_cluster import ClusterDriver
 from ps.control.handshake import ControlWelcome
 from ps.errors import FrameError, OutboxFull
-from ps.launch.process.signals import SignalWatcher
+from ps.launch.process.server_stop_signals import SignalWatcher
 from ps.messages import Probe, Promote, ReplicationAck, ReplicationEntry, SyncRequest
 from ps.server.build import build_follower, build_server
 from ps.server.replication.stream import ReplicationReceiver

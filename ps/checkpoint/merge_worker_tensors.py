@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.state_encoding import read_state
-from ps.checkpoint.state_names import MODEL_PREFIX
 from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.worker_state_keys import MODEL_PREFIX
 from ps.types import Array
 
 T = TypeVar("T")

@@ -11,14 +11,14 @@ from weakref import WeakKeyDictionary, ref
 import numpy as np
 import torch
 
-from ps.checkpoint.state_names import MODEL_BUFFERS, MODEL_UNTRAINED
+from ps.checkpoint.worker_state_keys import MODEL_BUFFERS, MODEL_UNTRAINED
 from ps.client.client import Client
 from ps.client.state_entry import StateEntry, StepPoint
 from ps.client.state_restore import OVERWRITE_REMEDY
 from ps.errors import ConfigError
 from ps.torch.checkpoint_state import from_plain, to_plain
 from ps.torch.model_refresh import torch_replica
-from ps.torch.tensors import ParameterMirror, from_array, to_array, unwrap_compiled
+from ps.torch.numpy_bridge import ParameterMirror, from_array, to_array, unwrap_compiled
 from ps.torch.write_detection import digest, is_unchanged, record_baseline
 from ps.types import Array
 

@@ -8,13 +8,13 @@ from functools import partial
 from threading import Thread
 from typing import Any
 
-from ps.checkpoint.health import read_health
+from ps.checkpoint.divergence_marks import read_health
 from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import CheckpointFile
 from ps.checkpoint.state_encoding import read_state
-from ps.checkpoint.state_names import DATA_CURSORS
 from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.worker_state_keys import DATA_CURSORS
 from ps.config import RunConfig
 from ps.config.every import CHECKPOINTS_KEPT as CHECKPOINTS_KEPT
 from ps.config.every import every

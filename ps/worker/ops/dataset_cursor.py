@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from ps.data_split import Stream
 from ps.intervals import Spans, difference, union
 from ps.messages.data_progress import (
     AssignmentPoll,
@@ -23,6 +22,7 @@ from ps.messages.data_progress import (
     RevokeData,
     StepPeriod,
 )
+from ps.static_data_sharding import Stream
 from ps.types import CONTROLLER, Array, Clock, PeerId, WorkerId
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.io.feature_hooks import FeatureHooks

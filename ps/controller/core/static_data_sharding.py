@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from ps.data_split import ENDLESS, Layout, Piece, Split, Stream, positions_of
 from ps.intervals import Spans, difference, union
 from ps.messages.data_progress import DataRevoked
+from ps.static_data_sharding import ENDLESS, Layout, Piece, Split, Stream, positions_of
 
 
 class SplitSettings(NamedTuple):

@@ -8,10 +8,10 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from ps.checkpoint.state_names import DATA_CURSORS
+from ps.checkpoint.worker_state_keys import DATA_CURSORS
+from ps.client.push_pull_tick import TrainingMixin
 from ps.client.state_entry import StateEntry, StepPoint
-from ps.client.training import TrainingMixin
-from ps.worker.ops.dataset_stream import DatasetSpec, DatasetStream
+from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ps.buffers import Buffer, Pool, aligned
+from ps.buffer_pool import Buffer, Pool, aligned
 from ps.compression.factors import Factors
 from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
 from ps.messages.codec_ids import TABLE_ROWS
 from ps.tables.frame import NO_KEYS
-from ps.tables.rows import Lookup, MergedRows
+from ps.tables.worker_table_api import Lookup, MergedRows
 from ps.types import Array
 from ps.worker.core.actions import FrameSize
 from ps.worker.encoding.encoder import EncodedFrame

@@ -7,8 +7,13 @@ from collections.abc import Iterable, Mapping
 
 import numpy as np
 
-from ps.buffers import Buffer
-from ps.compression.override_frames import OptimizerOverride, apply_written, decode_overrides, encode_overrides
+from ps.buffer_pool import Buffer
+from ps.compression.parameter_override_frames import (
+    OptimizerOverride,
+    apply_written,
+    decode_overrides,
+    encode_overrides,
+)
 from ps.messages.codec_ids import OPTIMIZER_OVERRIDE, WRITTEN_VALUES
 from ps.optim.sgd import Sgd
 from ps.types import Array, Float, UInt8

@@ -13,7 +13,7 @@ import torch.distributed as dist
 
 from ps import errors
 from ps.client.client import Client
-from ps.torch.tensors import ParameterMirror, exchange_in_buckets
+from ps.torch.numpy_bridge import ParameterMirror, exchange_in_buckets
 
 T = TypeVar("T")
 FRAME_BYTES = 256  # fixed size of rank 0's per-step broadcast; longer messages, such as errors, need a second one

@@ -16,8 +16,8 @@ from ps.config import RunConfig
 from ps.control.controller_connection import JobEndedError, ServerNotNeededError
 from ps.control.handshake import Hello, LinkEnd
 from ps.errors import DeadlineError, Error, OutboxFull, StoppedError
-from ps.launch.process.signals import SignalWatcher
-from ps.launch.serve.follower import run_follower
+from ps.launch.process.server_stop_signals import SignalWatcher
+from ps.launch.serve.shard_follower import run_follower
 from ps.messages import Probe
 from ps.server.build import build_server
 from ps.server.runtime import Server

@@ -14,7 +14,7 @@ from ps.client.client import Client
 from ps.client.state_entry import StepPoint
 from ps.intervals import Spans
 from ps.messages.data_progress import STEP_CLOCKS_MAX
-from ps.worker.ops.dataset_stream import DatasetStream, Pace
+from ps.worker.ops.dataset_cursor import DatasetStream, Pace
 
 
 class LoopPattern:

@@ -13,10 +13,10 @@ import numpy as np
 from ps.compression.slice_codecs import Codecs
 from ps.config import RunConfig
 from ps.consistency import Consistency, Gather
-from ps.data_split import cursors_at
 from ps.keyspace import Parameter
 from ps.messages import RAW, UNCHANGED, JoinReply, PullReply
 from ps.optim.sgd import Sgd
+from ps.static_data_sharding import cursors_at
 from ps.types import Clock
 from ps.wire import SLICE_BYTES_MIN
 

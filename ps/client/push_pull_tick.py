@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from ps.checkpoint.health import HEALTH_STATE
+from ps.checkpoint.divergence_marks import HEALTH_STATE
 from ps.client.checkpoint_state import CheckpointStateMixin
-from ps.client.divergence import DivergenceGuard
+from ps.client.nonfinite_step_limit import DivergenceGuard
 from ps.client.state_entry import StateEntry
-from ps.client.table_validation import check_names, check_tables
+from ps.client.table_config_conflicts import check_names, check_tables
 from ps.client.validation import (
     CheckedGradient,
     Gradients,
@@ -27,7 +27,7 @@ from ps.client.validation import (
 from ps.compression.factors import Factors
 from ps.errors import ConfigError
 from ps.keyspace import Options
-from ps.tables.rows import Lookup, MergedRows, Table, remember_lookups
+from ps.tables.worker_table_api import Lookup, MergedRows, Table, remember_lookups
 from ps.types import Array
 from ps.worker.ops.bandwidth_probe import ensure_bandwidth
 from ps.worker.ops.pull import PullFuture
