@@ -42,6 +42,11 @@ class DatasetsMixin(TrainingMixin):
                 self._register_entry(DATA_CURSORS, StateEntry(datasets.positions, lambda _: None, is_internal=True))
             if self._restorer is not None:
                 self._restorer.uses_data = True
+            if derived_cursor and self.is_chief:
+                log.warning(
+                    "Dataset %r: The checkpoint records no data position, so it is derived from the clock. If the "
+                    "number of workers or the batch size has changed, this epoch repeats or skips examples.", name
+                )  # fmt: skip
             data = datasets[name]
             if not data.open(spec, derived_cursor):
                 return None

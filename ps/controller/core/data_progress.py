@@ -168,7 +168,10 @@ class DataProgress:
             is_replaced: Another process will continue at its clock.
             has_left: It shut down gracefully, so it has skipped to the end of its round of local steps.
         """
+        was_awaited = self.awaits_cursor(rank)
         for record in self.records.values():
+            if rank not in record.opened and not was_awaited:
+                record.lease_keys.pop(rank, None)  # it belongs to an earlier process of this rank
             if rank in record.opened:
                 self._last_cursors[rank] = {}
                 self._open_rounds[rank] = 0 if has_left else self._cadence.push_every - self._cadence.stretch
@@ -195,7 +198,7 @@ class DataProgress:
     def on_revived(self, rank: int) -> None:
         """Handle a worker that was declared lost but turns out to be alive, and still holds its stream."""
         for record in self.records.values():
-            if rank in record.suspended:
+            if rank in record.suspended or rank in record.lease_keys:
                 record.suspended.discard(rank)
                 record.joiners.pop(rank, None)
                 record.opened.add(rank)
@@ -241,7 +244,7 @@ class DataProgress:
         is_partial: bool,
     ) -> None:
         if record.static is None:
-            if (key := record.lease_keys.pop(rank, None)) is not None:
+            if (key := record.lease_keys.get(rank)) is not None:
                 self._leases.mark_trained(record.name, rank, finished.get(key, 0))
                 record.repeated += max(touched.get(key, 0) - finished.get(key, 0), 0)
         elif rank in record.cursors:
