@@ -424,7 +424,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if self.client is not None:
                 if is_scheduler(owner):
                     for optimizer in name_registry(self.client).optimizers:
-                        optimizer._saved_state.track(owner)
+                        optimizer._saved_state.adopt(owner)
                 get, load = partial(object_state, owner, name), partial(load_object_state, owner)
                 is_loader = hasattr(owner, "__iter__") and not isinstance(owner, torch.nn.Module)
                 self.client.register_state(name, get, load, moves_behind=not is_loader, replicated=not is_loader)

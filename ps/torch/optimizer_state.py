@@ -93,6 +93,12 @@ class OptimizerState:
         if scheduler.optimizer in (optimizer, optimizer.inner) and not any(scheduler is x for x in known + nested):
             self._schedulers.append(TrackedScheduler(scheduler, group_options(optimizer), self._client.clock))
 
+    def adopt(self, scheduler: Any) -> None:
+        """Follow a scheduler that the script registers, and restore the rates that belong to its saved state."""
+        self.track(scheduler)
+        if any(tracked.scheduler is scheduler for tracked in self._schedulers):
+            self._restore_groups()
+
     def _search(self) -> None:
         for scheduler in find_schedulers((self.optimizer, self.optimizer.inner)):
             self.track(scheduler)
@@ -132,7 +138,8 @@ class OptimizerState:
 
     def _group_names(self) -> list[str]:
         """Identify each group by its first parameter."""
-        return [self._name_of(group["params"][0]) if group["params"] else "" for group in self.optimizer.param_groups]
+        groups = self.optimizer.param_groups[: len(self._configured)]  # without any that `add_param_group` rejected
+        return [self._name_of(group["params"][0]) if group["params"] else "" for group in groups]
 
     # ---- restoring --------------------------------------------------------------------------------------------------
 
@@ -184,7 +191,7 @@ class OptimizerState:
         schedule = self._saved["schedule"][0] if "schedule" in self._saved else None
         names = self._group_names()
         saved_names = names if schedule is None else schedule["names"]
-        for index, group in list(enumerate(self.optimizer.param_groups))[first:]:
+        for index, group in list(enumerate(self.optimizer.param_groups))[first : len(names)]:
             if names[index] in saved_names and (position := saved_names.index(names[index])) < len(options_G):
                 options = options_G[position]
                 before = _as_configured(options) if schedule is None else schedule["configured"][position]

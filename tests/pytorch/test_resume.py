@@ -33,6 +33,8 @@ def test_resume_restores_learning_rates_and_random_state(name: str, model: str, 
                 optimizer.register_state(schedule=schedule)
             rates = {}
             while client.clock < clocks:
+                if not schedule:
+                    client.end_setup()  # otherwise the rate is restored by the first forward pass
                 rates[client.clock] = optimizer.param_groups[0]["lr"]
                 optimizer.zero_grad()
                 net(torch.full((16, 20), 1.0 + client.clock)).pow(2).mean().backward()
@@ -56,13 +58,13 @@ def test_resume_restores_learning_rates_and_random_state(name: str, model: str, 
     assert rates_after == {clock: rates[clock] for clock in rates_after}
 
 
-def test_unregistered_scheduler_warns(caplog: pytest.LogCaptureFixture) -> None:
-    def train(client: ps.Client) -> None:
+def test_unregistered_scheduler_is_saved() -> None:
+    def train(client: ps.Client) -> list[str]:
         net = nn.Linear(2, 1)
         optimizer = ps.torch.DistributedOptimizer(torch.optim.SGD(net.parameters(), 0.1), net, client)
-        schedules.StepLR(optimizer, 2)
-        client.state()
+        schedule = schedules.StepLR(optimizer, 2)
+        assert schedule.last_epoch == 0
+        return [saved["kind"] for saved in client.state()["ps.torch.schedule"]["schedulers"]]
 
-    with ps.LocalCluster(seed=1) as cluster:
-        cluster.run(train)
-    assert "optimizer.register_state(schedule=schedule)" in caplog.text
+    with ps.LocalCluster(workers=1, seed=1) as cluster:
+        assert cluster.run(train) == [["StepLR"]]
