@@ -18,6 +18,8 @@ from benchmarks.harness import Bench, Function, checksum
 from ps import messages as m
 from ps import wire
 from ps.keyspace import Parameter
+from ps.messages import data_progress as data
+from ps.messages import state_transfer as state
 from ps.types import Clock, WorkerId
 
 JOB = bytes(range(wire.JOB_BYTES))
@@ -105,6 +107,29 @@ SAMPLES: tuple[Any, ...] = (
     m.PointReply(40),
     m.WorkGradients(40, 12),
     m.GradientsAck(40, 12),
+    m.Holding(RANK, INCARNATION, 7, False),
+    m.WorkerHeld(7, RANK, CLOCK),
+    m.CutTaken(0, 7),
+    m.HoldReleased(7),
+    m.OptimizerChange(5, "adam:lr=0.001"),
+    data.OpenDataset(RANK, INCARNATION, "train", 60_000, 10, 64, "even", 1, 0, CLOCK, 0, [1], [1_000]),
+    data.DataAssignment("train", 1, 1_000, 0, False, "{}", ""),
+    data.RevokeData("train"),
+    data.DataRevoked(RANK, INCARNATION, "train", 1_002, False, CLOCK, 1_000, 1, 1),
+    data.DataTrained(RANK, INCARNATION, "train", 1_000, 4),
+    data.DataSkipped(RANK, INCARNATION, "train", 1_000, 1_175),
+    data.LastCursors(0, RANK, 1_063, 1_064, NUMBERS, [1] * SLICES, NUMBERS),
+    data.StepPeriod(RANK, INCARNATION, "train", 2, CLOCK),
+    data.AssignmentPoll(RANK, INCARNATION, "train"),
+    data.EpochQuery(RANK, INCARNATION, "train"),
+    data.EpochReply("train", 4),
+    state.ChiefChanged(RANK),
+    state.StateAvailable(RANK, INCARNATION),
+    state.StateWanted(RANK, CLOCK),
+    state.StateUpload(RANK, INCARNATION, RANK, False, 1_024, 0, bytes(1_024)),
+    state.StateUploadAck(1_024),
+    state.StateRequest(0, RANK, CLOCK, 0),
+    state.StateDownload(7, 1_024, 0, bytes(1_024)),
 )
 # sent on every step
 STEP = (

@@ -378,4 +378,4 @@ def test_requesting_epochs_one_by_one_warns(caplog: pytest.LogCaptureFixture) ->
 
     with ps.LocalCluster(seed=1) as cluster:
         assert cluster.run(train) == [[3, 0]]
-    assert "Epochs count from clock 0, so request all of them in one call" in caplog.text
+    assert "Epochs count from the start of the job, so request all of them in one call" in caplog.text

@@ -85,7 +85,7 @@ def test_dataset_size_mismatch_raises(seed: int | None) -> None:
         client.register({"w": np.zeros(1, np.float32)})
         list(ps.data.leased(8 + client.rank, client, batch=8, epochs=1))
 
-    with pytest.raises(ps.ConfigError, match=r"worker \d: dataset 'data': expected [89] examples, 1 epochs like the"):
+    with pytest.raises(ps.ConfigError, match=r"worker \d: dataset 'data': expected [89] examples like the other"):
         run(seed, lease_different_sizes, consistency="async")
 
 

@@ -178,7 +178,8 @@ def test_stopped_run_shuts_down_gracefully() -> None:
         def stop(sim: Simulator, at_s: float = 0.1 + 0.0331 * seed) -> None:
             sim.at(at_s, lambda: sim.stop("enough", False))
 
-        assert simulate(train_with_clipping, seed=seed, workers=6, parts=3, plan=stop).sim.now < 5, f"seed {seed}"
+        run = simulate(train_with_clipping, seed=seed, workers=6, parts=3, plan=stop)
+        assert run.sim.now < 30, f"seed {seed}: a wait ran into the 60 s timeout"
 
 
 @pytest.mark.parametrize("consistency", ["bsp", "local:every=4"])

@@ -76,7 +76,7 @@ def test_changed_schedule_continues_as_plain_pytorch_would_have_run_it(tmp_path,
 
 def test_changed_lambda_applies_from_the_first_resumed_step(tmp_path, caplog):
     def linear(length):
-        return lambda client, model, optimizer: LambdaLR(optimizer, lambda step: 1 - step / length).step
+        return lambda client, model, optimizer: LambdaLR(optimizer, lambda step: max(1 - step / length, 0)).step
 
     launch(tmp_path, partial(climb, until=12, setup=linear(10)), workers=1)
     weights = launch(tmp_path, partial(climb, setup=linear(20)), workers=1)

@@ -40,6 +40,7 @@ from ps.messages import (
     Waiting,
     WorkerLost,
 )
+from ps.messages.state_transfer import ChiefChanged
 from ps.types import Clock, WorkerId
 from tests.integration.control.peers import SPEC, WAIT_S, ScriptedCluster, ScriptedPeer, confirm_placement, send_done
 
@@ -97,6 +98,7 @@ def test_disconnected_worker_is_reported_to_servers_and_job_continues() -> None:
         servers, workers = cluster.servers(), cluster.workers(2)
         workers[0].link.close()
         assert [peer.expect(WorkerLost) for peer in servers] == [WorkerLost(WorkerId(0), 1, False)] * 2
+        assert workers[1].expect(ChiefChanged).rank == 1
         workers[1].send(Barrier(WorkerId(1), 1, 1, False))
         assert workers[1].expect(BarrierOpen).number == 1
         assert cluster.server.status()["workers"][0]["state"] == "lost"
@@ -152,6 +154,7 @@ def test_losses_reported_by_launcher_reach_core() -> None:
         workers = cluster.workers(2)
         cluster.server.worker_lost(0, "exit code 137")
         assert int(server.expect(WorkerLost).worker) == 0
+        assert workers[1].expect(ChiefChanged).rank == 1
         cluster.server.server_lost(0, "exit code 1")
         assert "server 0 was lost (exit code 1)" in workers[1].expect(Stop).reason
 
