@@ -80,7 +80,8 @@ class WorkerModel:
                 violation = self.checker.read_violation(slice_id, *numbers, self.incarnation > 1)
                 expect(violation is None, "reads", label, violation)
             in_time = session.late_clock < clock - 1 and session.finished_S[slice_id] < clock
-            if self.checker.by_version and in_time and slice_id in self.base_version:
+            is_trainable = self.worker.keyspace.slices[slice_id].trainable  # other slices wait for no round
+            if self.checker.by_version and in_time and is_trainable and slice_id in self.base_version:
                 before = self.base_version[slice_id]
                 expect(
                     version > before, "reads", label, f"expected a version above {before}, as the worker was on time"

@@ -199,3 +199,19 @@ def test_late_worker_skips_to_newest_version(seed: int) -> None:
     steps = np.diff(run.results[2])
     assert (steps >= 0).all() and steps.max() > 1, run.describe(f"the slow worker read versions {run.results[2]}")
     assert (np.diff(run.results[0]) == 1).all(), run.describe(f"a fast worker read versions {run.results[0]}")
+
+
+def test_frozen_parameter_that_is_not_pulled_makes_no_worker_late():
+    def train(client):
+        client.register(
+            {"w": np.zeros(1, np.float32), "fixed": np.ones(1, np.float32)}, {"fixed": Options(frozen=True)}
+        )
+        for _ in range(CLOCKS):
+            client.pull(["w"])
+            client.spend(0.1 + 0.05 * client.rank)
+            client.push({"w": np.full(1, -1, np.float32)})
+            client.tick()
+        return client.pull(["w"])["w"].item()
+
+    run = simulate(train, seed=1, workers=2, consistency="quorum:n=2", optimizer="sgd:lr=1")
+    assert run.results == [CLOCKS] * 2
