@@ -57,6 +57,8 @@ class OptimizerState:
         self._restored_rates: list[float] | None = None
         self._reported: set[str] = set()
         self.add_groups()
+        if client._worker.start_clock:  # a scheduler may step in finished epochs, which PyTorch would warn about
+            optimizer._opt_called = optimizer.inner._opt_called = True
         weak_self = ref(self)  # an optimizer that the script has dropped saves no state
         for kind, moves_behind in (("optimizer", False), ("groups", True), ("schedule", True)):
 
