@@ -18,7 +18,7 @@ FOLDER = Path(os.environ.get("PS_DATA", "data"))
 @cache
 def fashion_mnist() -> list[Array]:
     """Return the training images and labels, then the test images and labels. Images are rows of 784 bytes."""
-    arrays = []
+    arrays: list[Array] = []
     for split in ("train", "t10k"):
         arrays.append(read_idx(FOLDER / f"fashion-mnist/{split}-images-idx3-ubyte").reshape(-1, 784))
         arrays.append(read_idx(FOLDER / f"fashion-mnist/{split}-labels-idx1-ubyte").astype(np.int64))
@@ -28,7 +28,7 @@ def fashion_mnist() -> list[Array]:
 @cache
 def cifar10_subset() -> list[Array]:
     """Return 5,000 training images and their labels, then 1,000 test images and their labels."""
-    arrays = []
+    arrays: list[Array] = []
     for split in ("train", "test"):
         content = gzip.decompress((FOLDER / f"cifar10-jpeg/cifar10_subset_{split}.bin.gz").read_bytes())
         records = np.frombuffer(content, np.uint8).reshape(-1, 3073)
@@ -40,7 +40,7 @@ def cifar10_subset() -> list[Array]:
 def shakespeare(context: int) -> list[Array]:
     """Return windows of characters and their successors: the first 90 % for training, the rest for validation."""
     _, tokens = np.unique(np.fromfile(FOLDER / "tinyshakespeare/input.txt", np.uint8), return_inverse=True)
-    arrays = []
+    arrays: list[Array] = []
     for text in np.split(tokens, [len(tokens) * 9 // 10]):
         windows = np.lib.stride_tricks.sliding_window_view(text, context + 1)[::context]
         arrays += [windows[:, :-1], windows[:, 1:]]
