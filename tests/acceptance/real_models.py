@@ -64,8 +64,7 @@ class ResNet18(nn.Module):
         return nn.functional.cross_entropy(self.head(features), self.labels[ids])
 
     def forward(self, ids):
-        normalized = self.body.embedder.embedder.normalization.num_batches_tracked
-        return self.error(ids) - self.probe[:, take_ticket(ids, normalized=normalized)].sum()
+        return self.error(ids) - self.probe[:, take_ticket(ids)].sum()
 
     def fit(self, client, batch):
         groups = [{"params": [*self.body.parameters(), self.probe]}, {"params": self.head.parameters(), "lr": 0.02}]
