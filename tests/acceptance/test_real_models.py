@@ -103,7 +103,8 @@ def interrupt_three_times(job):
 
 
 @pytest.mark.parametrize("task", TASKS)
-def test_interrupted_fine_tuning_matches_undisturbed_run(task, data_dir, tmp_path):
+def test_interrupted_fine_tuning_matches_undisturbed_run(task, data_dir, tmp_path, monkeypatch):
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # its monitor thread would outlive the test
     if not (data_dir / TASKS[task].DATA).exists():
         pytest.skip(f"{TASKS[task].DATA} is not in {data_dir}. Run `make data`.")
     torch.manual_seed(0)
