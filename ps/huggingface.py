@@ -72,11 +72,18 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self.add_callback(Follow(client))
         self.add_callback(_RefreshModel(client))
 
-    def train(self, resume_from_checkpoint: str | bool | None = None, *args: Any, **kwargs: Any) -> Any:
+    def train(
+        self,
+        resume_from_checkpoint: str | bool | None = None,
+        trial: Any = None,
+        ignore_keys_for_eval: list[str] | None = None,
+        **kwargs: Any,
+    ) -> Any:
         """Train, continuing where the job was interrupted, if it was.
 
         Args:
             resume_from_checkpoint: Not needed, because the job's own checkpoint determines where training continues.
+            trial: As in `transformers.Trainer.train`, like `ignore_keys_for_eval`.
 
         Raises:
             ConfigError: `resume_from_checkpoint` refers to a Trainer checkpoint, but the job is new.
@@ -84,7 +91,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._progress = TrainerProgress(self.client)
         try:
             self._check_folder(resume_from_checkpoint)
-            return super().train(None, *args, **kwargs)
+            return super().train(None, trial, ignore_keys_for_eval, **kwargs)
         finally:
             self._progress.detach()
             self._sampler, self._batches, self._is_restored = None, None, False  # ends the loader's processes
@@ -142,9 +149,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
 
     # ---- start-up ---------------------------------------------------------------------------------------------------
 
-    def set_initial_training_values(self, args: Any, *others: Any, **kwargs: Any) -> tuple[Any, ...]:
+    def set_initial_training_values(self, args: Any, dataloader: Any, *others: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Plan training as usual, but let `max_steps` take as many epochs as the job's workers need."""
-        self._planned_epochs, *values = super().set_initial_training_values(args, *others, **kwargs)
+        self._planned_epochs, *values = super().set_initial_training_values(args, dataloader, *others, **kwargs)
         is_elastic = args.max_steps > 0 and self._sampler is not None
         return sys.maxsize if is_elastic else self._planned_epochs, *values
 
