@@ -130,6 +130,7 @@ class Split:
     # Loaders that are in different epochs train `spans` within their own: by slot, that epoch, or `ENDLESS` for a slot
     # that has already moved past them. Empty if all slots take them in `epoch`.
     head_epochs: tuple[int, ...] = ()
+    earlier_steps: int = 0  # the steps of `epoch` that precede this split's step 0
 
     @cached_property
     def _head_slots(self) -> dict[int, int]:
@@ -168,6 +169,16 @@ class Split:
         """Return the epoch that contains a step."""
         later = step - self._head.steps
         return self.epoch if later < 0 else self.epoch + 1 + later // max(self._whole.steps, 1)
+
+    def step_in_epoch(self, step: int) -> int:
+        """Return a step's number, counted from the start of its epoch."""
+        epoch, _, index, _ = self._locate(step)
+        return index + self.earlier_steps * (epoch == self.epoch)
+
+    @property
+    def missing_steps(self) -> int:
+        """The number of steps that `spans` lack of a whole epoch."""
+        return max(self._whole.steps - self._head.steps, 0)
 
     def _locate(self, step: int) -> tuple[int, Segment, int, int]:
         """Return a step's epoch, its segment, its index there, and the shift of that segment's positions."""
@@ -251,6 +262,10 @@ class Stream:
             if index - begin < stop - first:
                 return split.batch_at(slot, first + index - begin)
         return Batch(ENDLESS, [], 0)
+
+    def number_at(self, index: int) -> int:
+        """Return a batch's number, counted from the start of its epoch, or 0 after the end of the stream."""
+        return next((piece.split.step_in_epoch(piece.first) for piece in self.between(index)), 0)
 
     def first_index(self, epoch: int) -> int:
         """Return the index of the first batch that belongs to `epoch` or a later one."""

@@ -261,7 +261,7 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
         try:
             if not error:
                 seconds = self._timeout(timeout)
-                self._warn_if_ended_before_resuming()
+                self._check_resumed()
                 self._restore_early()
                 was_mid_round = self._end_training(seconds)
                 worker.settle("close", seconds)

@@ -11,6 +11,7 @@ from typing import Any
 from ps.checkpoint.worker_state_keys import DATA_CURSORS
 from ps.client.push_pull_tick import TrainingMixin
 from ps.client.state_entry import StateEntry, StepPoint
+from ps.errors import ConfigError
 from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 from ps.worker.runtime import Worker
 
@@ -71,14 +72,14 @@ class DatasetsMixin(TrainingMixin):
             if self._in_setup:
                 self._last_setup_point = None
 
-    def _warn_if_ended_before_resuming(self) -> None:
+    def _check_resumed(self) -> None:
+        """Raise ConfigError if the script ends before it has reached the epoch in which the job continues."""
         if self._in_setup and self._epoch is not None and self._epoch < self._job_epoch and not self.should_stop:
-            log.warning(
-                "worker %d: The script ended in epoch %d without training, but the job had reached epoch %d. If the "
-                "job is unfinished, code such as early stopping has acted on an empty epoch. Loop over "
-                "range(sampler.start_epoch, epochs) to skip finished epochs.",
-                self.rank, self._epoch, self._job_epoch,
-            )  # fmt: skip
+            raise ConfigError(
+                f"The script ended in epoch {self._epoch}, but the job had reached epoch {self._job_epoch}. Code such "
+                "as early stopping has acted on a finished epoch, which is empty. Loop over "
+                "range(sampler.start_epoch, epochs) to skip those epochs."
+            )
 
     def _reach_from_loop(self, point: StepPoint) -> None:
         """Restore or capture state when a loop asks for a batch, unless a prefetching thread is asking."""

@@ -14,8 +14,10 @@ import numpy as np
 from ps.client.checkpoint_state import DataPosition
 from ps.client.client import Client
 from ps.client.state_entry import StepPoint
+from ps.client.state_restore import StateRestorer
 from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
+from ps.data.builtin_enumerate import waiting_enumerates
 from ps.data.example_order import EpochOrders, fingerprint, shuffled
 from ps.data.row_indexing import RowGetter, rows_of
 from ps.data.trained_batch_tracking import LoopPattern, StreamPass
@@ -93,9 +95,20 @@ def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: Datas
             "data.shard: No batches remain at clock %d with epochs=%d. Epochs count from the start of the job, so "
             "request all of them in one call.", client.clock, spec.epochs
         )  # fmt: skip
+    if client._restorer is not None and epoch < spec.epochs:
+        _warn_if_index_restarts(client, client._restorer)
     while (batch := _next_batch(client, data, current, spec.epochs, epoch)) is not None:
         epoch, indices = batch.epoch, orders.indices(batch.spans)
         yield tuple(take(indices) for take in rows)
+
+
+def _warn_if_index_restarts(client: Client, restorer: StateRestorer) -> None:
+    """Name the index from `enumerate` as lost state. Existing scripts may rely on its start in each process."""
+    if not restorer.knows_clock and waiting_enumerates():
+        log.warning(
+            "worker %d: Training continues at clock %d, but enumerate counts the batches from the start again. If the "
+            "loop depends on that index, use client.clock instead.", client.rank, client.clock
+        )  # fmt: skip
 
 
 def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs: int, epoch: int) -> Batch | None:
@@ -256,6 +269,8 @@ class LeasedBatches(Iterator[Any]):
     def _train(self) -> Iterator[Any]:
         client, leases = self._client, self._leases
         leases.begin(self._timeout_s)
+        if client._restorer is not None:
+            _warn_if_index_restarts(client, client._restorer)
         busy_start_s = client.busy_s
         while True:
             for batch in self._make_batches(self._indices()):

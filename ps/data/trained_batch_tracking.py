@@ -84,6 +84,9 @@ class StreamPass:
         handled: The batches below this index belong to earlier updates or to the next one.
         first: The index of the first batch. Those from `handled` to this one count as skipped.
         fetched: Returns the number of batches that the loop has received, if a loader prefetches the others.
+
+    Attributes:
+        check: Called at each update that has new batches, until it returns False.
     """
 
     def __init__(
@@ -97,21 +100,23 @@ class StreamPass:
     ) -> None:
         self._client, self._data, self._pattern = client, data, pattern
         self._count = self._trained = 0  # batches handed out, and trained on
-        self._fetched = fetched or (lambda: self._count)
-        self.index = first  # of the next batch
+        self.count_fetched = fetched or (lambda: self._count)
+        self.first = self.index = first  # of the first and the next batch
         self.is_exhausted = False
         self._origin, self._origin_clock = handled, client.clock
         self._jumps = [(0, first)]  # (count, index) wherever the index jumps
         self._skips: Spans = [(handled, first)] if first > handled else []
         self._padding: dict[int, int] = {}  # count -> index, for the batches that hold only padding
         self._thread = threading.get_ident()  # that iterates
+        self.check: Callable[[], bool] | None = None
+        self._checked = 0  # batches fetched at the last check
         pattern.restart()
         data.started, data.on_update = first, self._on_update
 
     @property
     def is_complete(self) -> bool:
         """Whether the loop has received all batches."""
-        return self.is_exhausted and self._fetched() >= self._count
+        return self.is_exhausted and self.count_fetched() >= self._count
 
     @property
     def is_trained(self) -> bool:
@@ -156,7 +161,10 @@ class StreamPass:
             self._data.on_update, self._data.is_mid_batch = lambda: None, False
 
     def _on_update(self) -> None:
-        clock, data, pattern, fetched = self._client._worker.session.clock, self._data, self._pattern, self._fetched()
+        clock, data, pattern = self._client._worker.session.clock, self._data, self._pattern
+        fetched = self.count_fetched()
+        if self.check is not None and fetched > self._checked:
+            self.check, self._checked = self.check if self.check() else None, fetched
         if self._thread != threading.get_ident():  # a prefetching thread is ahead by a varying number of batches
             self._trained = min(clock + 1 - self._origin_clock, fetched)
         else:

@@ -15,6 +15,7 @@ import torch
 
 from ps.client.client import Client
 from ps.client.state_entry import SavedState, StateEntry, StepPoint
+from ps.errors import ConfigError
 from ps.torch.checkpoint_state import (
     NameOf,
     Plain,
@@ -55,6 +56,7 @@ class OptimizerState:
         self._has_restored = False
         self._saved: dict[str, tuple[Any, SavedState]] = {}  # restored entries by kind, until setup has ended
         self._restored_rates: list[float] | None = None
+        self._first_rates: list[float] | None = None  # of the job's first step
         self._reported: set[str] = set()
         self.add_groups()
         if client._worker.start_clock:  # a scheduler may step in finished epochs, which PyTorch would warn about
@@ -79,6 +81,10 @@ class OptimizerState:
     @property
     def optimizer(self) -> Any:
         return self._optimizer()
+
+    @property
+    def _rates(self) -> list[float]:
+        return [group_lr(group) for group in self.optimizer.param_groups]
 
     def add_groups(self) -> None:
         """Note the options of the optimizer's new groups, and restore those of groups that a saved state has."""
@@ -131,7 +137,7 @@ class OptimizerState:
             self._search()
         self.on_step()
         schedulers = [tracked.state() for tracked in self._schedulers]
-        groups = {"names": self._group_names(), "configured": self._configured.copy()}
+        groups = {"names": self._group_names(), "configured": self._configured.copy(), "first": self._first_rates}
         return groups | {"schedulers": schedulers, "epoch": self._client._epoch}
 
     def _moment_bytes(self) -> int:
@@ -172,6 +178,9 @@ class OptimizerState:
             return
         restorer = self._client._restorer
         self._search()
+        if point is StepPoint.UPDATE:
+            saved_rates = self._saved["schedule"][0].get("first") if "schedule" in self._saved else None
+            self._first_rates = self._rates if restorer is None else saved_rates
         if restorer is None or restorer.is_released:
             return
         if point is StepPoint.UPDATE:
@@ -180,7 +189,7 @@ class OptimizerState:
             self._has_restored = True
             self._restore_groups()
             self._restore_schedulers()
-            self._restored_rates = [group_lr(group) for group in self.optimizer.param_groups]
+            self._restored_rates = self._rates
 
     def end_setup(self) -> None:
         """Release the saved state."""
@@ -241,16 +250,24 @@ class OptimizerState:
             tracked.restore(state, extrapolate(SchedulerProgress(*state["progress"]), clock, epochs), bool(changes))
 
     def _check_rates(self) -> None:
-        """Warn if this process's learning rates start over, and keep a late worker from imposing them on the run."""
+        """Keep learning rates that start over from reaching the run: refuse to resume, or mute a late worker."""
         client, restorer = self._client, self._client._restorer
         assert restorer is not None
         saved_kinds = {state["kind"] for state in self._saved.get("schedule", ({"schedulers": []},))[0]["schedulers"]}
         is_lost = any(tracked.steps <= 0 and tracked.kind not in saved_kinds for tracked in self._schedulers)
         if is_lost and "schedule" in self._saved:  # the script has gained a scheduler, or begins one at this clock
             return
-        rates = [group_lr(group) for group in self.optimizer.param_groups]
+        rates, first = self._rates, self._first_rates
         is_recomputed = self._restored_rates is not None and rates[: len(self._restored_rates)] != self._restored_rates
-        if not (is_lost or (is_recomputed and not self._schedulers and not restorer.knows_clock)):
+        is_own = is_recomputed and not self._schedulers and not restorer.knows_clock
+        starts_over = is_own and first is not None and rates[: len(first)] == first
+        if starts_over and not client._worker.joins_late:
+            raise ConfigError(
+                f"The job continues at clock {client.clock}, but the script's learning rate schedule starts over at "
+                f"{rates[0]:g}. Derive the rate from client.clock, or use a PyTorch scheduler. To restart the schedule "
+                "on purpose, call client.end_setup() first."
+            )
+        if not (is_lost or starts_over or (is_own and client._epoch is None)):  # a sampler restores epoch and index
             return
         self.sets_rates = not client._worker.joins_late
         log.warning(

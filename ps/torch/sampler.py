@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sized
-from types import FrameType
-from typing import Any, TypeVar
+from collections.abc import Iterable, Iterator, Sized
+from functools import partial
+from typing import TypeVar
 
 import numpy as np
 import torch
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from ps.client.client import Client
-from ps.client.state_entry import StepPoint
-from ps.data.enumerate_usage_check import IndexUse, find_index_use
+from ps.client.state_entry import StateEntry, StepPoint
 from ps.data.example_order import EpochOrders
 from ps.data.trained_batch_tracking import LoopPattern, StreamPass
 from ps.errors import ConfigError
 from ps.messages.data_progress import UNSHUFFLED
 from ps.static_data_sharding import Batch, Layout, Split
+from ps.torch.batch_numbering import BatchNumbering
+from ps.torch.loader_progress import LoaderProgress
 from ps.types import Array
 from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 
@@ -35,6 +36,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
     Use it like PyTorch's: pass it to a `DataLoader` and call `set_epoch` before each epoch. Each step's global batch
     is the same as with PyTorch's sampler and the same seed. When workers come or go, the remaining examples are split
     anew. Epochs that the job has finished are empty; `start_epoch` skips them along with the code that follows them.
+    In an interrupted epoch, `enumerate(loader)` continues at the number of the next batch.
 
     Args:
         dataset: The whole dataset. Only its length is used.
@@ -47,7 +49,8 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         name: A unique name for the dataset. By default, samplers are numbered in the order of their creation.
 
     Raises:
-        ConfigError: The dataset is empty, or (during iteration) its size differs between workers or from a checkpoint.
+        ConfigError: The dataset is empty. During iteration: its size differs between workers or from a checkpoint, or
+            the loader regroups or reorders the batches.
     """
 
     def __init__(
@@ -74,8 +77,8 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self._last: tuple[int, StreamPass] | None = None  # the last iteration and its epoch
         self._pattern = LoopPattern()
         self._data: DatasetStream | None = None
-        self._skipped_batches = 0  # of the latest iteration's epoch, before its first batch
-        self._count_examples: Callable[[], int | None] = lambda: None  # of the current iteration, if the loop needs it
+        self._first_batch = 0  # the number in its epoch of the latest iteration's first batch
+        self._numbering = BatchNumbering() if client._in_setup and client._worker.start_clock else None
         self._derived_cursor = 0  # batches trained so far, for a checkpoint that records no data position
 
     def set_epoch(self, epoch: int) -> None:
@@ -90,38 +93,43 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         """
         return self._client._first_epoch(self._name)
 
-    def enumerate(self, loader: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
-        """Number a loader's batches like `enumerate`, but by their position in the epoch.
-
-        The built-in restarts at 0 when the job resumes in the middle of an epoch.
-        """
-        for index, batch in enumerate(loader, start):
-            yield self._skipped_batches + index, batch
+    def enumerate(self, batches: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
+        """Number batches by their position in the epoch. The built-in does too, unless a thread prefetches them."""
+        self._numbering = None
+        for index, batch in zip(itertools.count(start), batches):
+            yield self._first_batch + index, batch
 
     def __len__(self) -> int:
-        """Return this worker's number of examples in a whole epoch.
+        """Return this worker's number of examples in the selected epoch, including those trained before a resume.
 
-        During a loop that finds its last batch with `i + 1 == len(loader)`, the length is that of the iteration.
+        It changes when workers come or go, so that `i + 1 == len(loader)` always finds the last batch.
         """
-        return self._count_examples() or self._epoch_examples
+        data, planned = self._data, self._planned_examples
+        if data is None or data.spec is None or self._last is None:
+            return planned
+        epoch, (last, current) = self.epoch + self._offset, self._last
+        first = current.first if epoch == last else data.stream.first_index(epoch)
+        if (remaining := data.stream.first_index(epoch + 1) - first) <= 0:
+            return planned
+        batches = remaining + (self._first_batch if epoch == last else data.stream.number_at(first))
+        return planned if batches == self._planned_batches(data.spec) else batches * data.spec.batch
 
     @property
-    def _epoch_examples(self) -> int:
+    def _planned_examples(self) -> int:
         return (math.floor if self.drop_last else math.ceil)(self._examples / self.num_replicas)
+
+    def _planned_batches(self, spec: DatasetSpec) -> int:
+        return (math.floor if spec.layout == "drop_short" else math.ceil)(self._planned_examples / spec.batch)
 
     def __iter__(self) -> Iterator[int]:
         # This body runs when the loader asks for the first index, so the loader's iterator is on the call stack.
-        loader = _calling_loader(sys._getframe(1))
-        batcher = None if loader is None else loader._index_sampler
-        batch, drops_short = getattr(batcher, "batch_size", None) or 1, getattr(batcher, "drop_last", False)
+        loader = LoaderProgress.find(sys._getframe(1))
+        batch, drops_short = (1, False) if loader is None else (loader.batch, loader.drops_short)
         layout: Layout = "drop_short" if drops_short else "drop_empty" if self.drop_last else "pad"
-        self._skipped_batches, self._count_examples = 0, lambda: None
         if torch.is_grad_enabled() and (self.shuffle or self._has_set_epoch):
-            fetched = None if loader is None else _batch_counter(loader)
-            batches = self._training_batches(batch, layout, fetched, find_index_use(sys._getframe(1)))
+            batches = self._training_batches(batch, layout, loader)
         else:
             batches = self._evaluation_batches(batch, layout)
-        del loader  # a reference from this generator would keep the loader's worker processes alive
         orders = EpochOrders(self._examples, self._permutation)
         for epoch, spans, padding in batches:
             yield from orders.indices(spans).tolist()
@@ -145,9 +153,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         split = Split(self._examples, batch, layout, self.epoch, spans, starts)
         return (split.batch_at(self.rank, step) for step in range(split.first_step(self.epoch + 1)))
 
-    def _training_batches(
-        self, batch: int, layout: Layout, fetched: Callable[[], int] | None, index_use: IndexUse
-    ) -> Iterator[Batch]:
+    def _training_batches(self, batch: int, layout: Layout, loader: LoaderProgress | None) -> Iterator[Batch]:
         client, epoch = self._client, self._next_epoch()
         if (data := self._open(epoch, batch, layout)) is None:
             return
@@ -155,16 +161,13 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         if epoch < upcoming and not self._has_set_epoch and client._worker.start_clock:
             yield from self._peek_batches(data, upcoming)
             return
-        previous = None if self._last is None else self._last[1]
-        follows_peek = previous is not None and not previous.is_complete
-        job_epoch = data.stream.batch_at(data.cursor - 1).epoch if data.cursor else 0
-        client._begin_epoch(epoch, job_epoch, epoch >= upcoming or self._is_barrier_due(data, epoch), follows_peek)
-        handled = data.cursor if previous is None or not previous.is_complete else previous.index
-        current = StreamPass(
-            client, data, self._pattern, handled, max(data.stream.first_index(epoch), handled), fetched
-        )
-        self._last = epoch, current
-        self._adapt_to_index(index_use, data, current, epoch, batch, layout)
+        is_cut_short = self._track_early_end(data, epoch)
+        has_barriers = not is_cut_short and (epoch >= upcoming or self._is_barrier_due(data, epoch))
+        current = self._begin_pass(data, epoch, has_barriers, loader)
+        self._continue_numbering(data, current, epoch, is_cut_short or epoch < upcoming, loader)
+        if is_cut_short:
+            current.reach(StepPoint.EPOCH_END)
+            return
         while True:
             with client.lock:
                 if not data.await_assignment():
@@ -174,30 +177,62 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                     current.reach(StepPoint.EPOCH_END if current.is_trained else StepPoint.BATCH)
                     client.epoch_done(epoch)
                     return
+                if loader is not None:
+                    _check_order(loader, current.index - current.first)
                 current.hand_out(is_padding=not upcoming_batch.spans)
             yield upcoming_batch
 
-    def _adapt_to_index(
-        self, use: IndexUse, data: DatasetStream, current: StreamPass, epoch: int, batch: int, layout: Layout
+    def _begin_pass(
+        self, data: DatasetStream, epoch: int, has_barriers: bool, loader: LoaderProgress | None
+    ) -> StreamPass:
+        previous = None if self._last is None else self._last[1]
+        follows_peek = previous is not None and not previous.is_complete
+        job_epoch = data.stream.batch_at(data.cursor - 1).epoch if data.cursor else 0
+        self._client._begin_epoch(epoch, job_epoch, has_barriers, follows_peek)
+        handled = data.cursor if previous is None or follows_peek else previous.index
+        first, fetched = max(data.stream.first_index(epoch), handled), loader and loader.count_delivered
+        self._last = epoch, StreamPass(self._client, data, self._pattern, handled, first, fetched)
+        self._first_batch = data.stream.number_at(first)
+        return self._last[1]
+
+    def _track_early_end(self, data: DatasetStream, epoch: int) -> bool:
+        """Record where the script broke out of the previous epoch. Return whether the job has left `epoch` that way.
+
+        The cursor moves past the rest of such an epoch only with the next update.
+        """
+        client, key = self._client, f"ps.torch.early_end.{self._name}"
+        if key not in client._states:
+            value: dict[str, int] = {}
+            client._register_entry(key, StateEntry(value.copy, value.update, moves_behind=True, replicated=True))
+        position = {"epoch": data.stream.batch_at(data.cursor).epoch, "batch": data.stream.number_at(data.cursor)}
+        if self._last is not None and self._last[1].has_trained and not self._last[1].is_complete:
+            client._states[key].set(position)
+        return client._in_setup and epoch == position["epoch"] and bool(client._states[key].get() == position)
+
+    def _continue_numbering(
+        self, data: DatasetStream, current: StreamPass, epoch: int, is_finished: bool, loader: LoaderProgress | None
     ) -> None:
-        """Keep a loop's batch index meaningful in a partial epoch, or warn if the script has to do that."""
-        first = current.index
+        """Advance the script's `enumerate` past the batches that were trained before this process began."""
+        if not self._client._in_setup:
+            self._numbering = None
+        if (numbering := self._numbering) is None:
+            return
+        assert data.spec is not None
+        first_batch = None if is_finished else self._first_batch
+        numbering.begin(epoch, self._planned_batches(data.spec), first_batch, current.count_fetched)
+        if numbering.on_fetch() and loader is not None:
+            loader.call_on_fetch(numbering.on_fetch)
+        current.check = partial(self._verify_numbering, numbering, current)
 
-        def count_examples() -> int | None:
-            is_over = current.is_exhausted and current.is_trained
-            return None if is_over else max(data.stream.first_index(epoch + 1) - first, 0) * batch
-
-        if use.finds_last:
-            self._count_examples = count_examples
-        whole = (math.floor if layout == "drop_short" else math.ceil)(self._epoch_examples / batch)
-        if self._client._in_setup and 0 < (remaining := data.stream.first_index(epoch + 1) - first) < whole:
-            self._skipped_batches = whole - remaining
-        if use.affects_training and self._skipped_batches:
+    def _verify_numbering(self, numbering: BatchNumbering, current: StreamPass) -> bool:
+        if numbering.is_behind_thread and self._numbering is not None:
             log.warning(
-                "worker %d: Epoch %d continues at batch %d, but the loop at %s numbers its batches from 0 and uses "
-                "that index. Replace enumerate(loader) with sampler.enumerate(loader).",
-                self._client.rank, epoch, self._skipped_batches, use.location,
+                "worker %d: The epoch continues at batch %d, but a thread prefetches the batches, so enumerate counts "
+                "from 0. If the loop depends on that index, use sampler.enumerate instead.",
+                self._client.rank, self._first_batch,
             )  # fmt: skip
+        self._numbering = None
+        return numbering.verify(current.is_complete)
 
     def _next_epoch(self) -> int:
         """Return the job's epoch for a new iteration. Only a peek at the first batches may repeat an epoch."""
@@ -240,18 +275,10 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                 data.on_update = lambda: None
 
 
-def _calling_loader(frame: FrameType | None) -> Any:
-    """Return the innermost DataLoader iterator on the call stack, or None."""
-    while frame is not None:
-        if frame.f_code.co_name in ("_next_index", "__next__"):
-            caller = frame.f_locals.get("self")
-            if isinstance(caller, _BaseDataLoaderIter):
-                return caller
-        frame = frame.f_back
-    return None
-
-
-def _batch_counter(loader: Any) -> Callable[[], int]:
-    """Return a function that counts the batches that a loader has delivered, even once the loader is gone."""
-    attributes = vars(loader)
-    return lambda: int(attributes["_num_yielded"])
+def _check_order(loader: LoaderProgress, handed_out: int) -> None:
+    """Raise ConfigError unless the loader's batches are the sampler's, on which the job's data record relies."""
+    if not loader.keeps_order or handed_out > loader.count_requested():
+        raise ConfigError(
+            "DistributedSampler: The loader regroups or reorders the examples, so the job could not record which ones "
+            "it has trained. Use batch_size= and in_order=True, or pass your own batches through ps.data.leased."
+        )

@@ -106,6 +106,7 @@ def test_restarted_worker_with_its_own_step_counter_cannot_set_the_rate(caplog):
     run = simulate(train, seed=1, workers=2, optimizer=None, on_worker_loss="wait", plan=plan)
     assert run.final()["weight"].item() == 5 * (1 + 0.5 + 0.25 + 0.125)
     assert "This worker does not change the servers' learning rate" in caplog.text
+    assert "enumerate counts the batches from the start again" in caplog.text
 
 
 def test_export_has_the_whole_model(tmp_path):
@@ -171,61 +172,18 @@ def test_resumed_sampler_refuses_to_train_without_set_epoch(tmp_path):
         launch(tmp_path, train)
 
 
-def run_epochs(client, loop, until=-1, stop_after=None):
-    """Run three epochs of seven batches through `loop`. Return the weight, which sums the batches' factors."""
-    model = nn.Linear(1, 1, bias=False)
-    nn.init.zeros_(model.weight)
-    optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), model, client)
-    sampler = DistributedSampler(range(14), client=client)
+def test_resumed_schedule_from_an_own_step_counter_is_refused(tmp_path):
+    def train(client, until=-1):
+        model = nn.Linear(1, 1)
+        optimizer = DistributedOptimizer(torch.optim.SGD(model.parameters(), 1.0), model, client)
+        for step, (x,) in enumerate(ps.data.shard((torch.ones(2 * STEPS, 1),), client, batch=1, epochs=1)):
+            if step == until:
+                raise Preempted
+            optimizer.param_groups[0]["lr"] = 0.5 ** (step // 5)
+            client.spend(0.1)
+            model(x).sum().backward()
+            optimizer.step()
 
-    def accumulate(factor=1.0):
-        if client.clock == until:
-            raise Preempted
-        client.spend(0.1)
-        (-factor * model(torch.ones(1))).backward()
-
-    for epoch in range(3):
-        sampler.set_epoch(epoch)
-        loop(DataLoader(range(14), sampler=sampler), accumulate, lambda: (optimizer.step(), optimizer.zero_grad()))
-        if epoch == stop_after:
-            break
-    return model.weight.item()
-
-
-def flush_at_last_batch(loader, accumulate, step):
-    for i, _ in enumerate(loader):
-        accumulate()
-        if (i + 1) % 2 == 0 or i + 1 == len(loader):
-            step()
-        print(f"batch {i}")
-
-
-def scale_by_position(loader, accumulate, step):
-    for i, _ in loader.sampler.enumerate(loader):
-        accumulate(i)
-        step()
-
-
-def scale_by_builtin_index(loader, accumulate, step):
-    for i, _ in enumerate(loader):
-        accumulate(i)
-        step()
-
-
-@pytest.mark.parametrize(("loop", "weight"), [(flush_at_last_batch, 3 * 7), (scale_by_position, 3 * 21)])
-def test_batch_index_survives_a_resume_within_an_epoch(tmp_path, caplog, loop, weight):
-    assert launch(tmp_path, partial(run_epochs, loop=loop, until=11), workers=2) is None
-    assert launch(tmp_path, partial(run_epochs, loop=loop), workers=2) == weight
-    assert "sampler.enumerate" not in caplog.text
-
-
-def test_loop_that_depends_on_the_builtin_index_is_reported(tmp_path, caplog):
-    launch(tmp_path, partial(run_epochs, loop=scale_by_builtin_index, until=11), workers=2)
-    launch(tmp_path, partial(run_epochs, loop=scale_by_builtin_index), workers=2)
-    assert f"Epoch 1 continues at batch 3, but the loop at {__file__}:" in caplog.text
-
-
-def test_script_that_ends_in_a_finished_epoch_is_reported(tmp_path, caplog):
-    launch(tmp_path, partial(run_epochs, loop=scale_by_position, until=11), workers=2)
-    launch(tmp_path, partial(run_epochs, loop=scale_by_position, stop_after=0), workers=2)
-    assert "ended in epoch 0 without training, but the job had reached epoch 1" in caplog.text
+    launch(tmp_path, partial(train, until=15))
+    with pytest.raises(ps.ConfigError, match=r"learning rate schedule starts over at 1\. Derive the rate"):
+        launch(tmp_path, train)

@@ -123,7 +123,9 @@ class StaticShares:
         split = Split(old.examples, *settings[:2], epoch, positions_of(remaining, epoch), starts, head_epochs)
         if settings.layout == "even" and split.has_empty_batches and epoch + 1 < settings.epochs:
             split = replace(split, epoch=epoch + 1, spans=positions_of(remaining, epoch + 1))
-        self._replace_streams(split, ranks, kept)
+        # Running loops keep counting their batches. New ones start at the number that ends the epoch at its usual one.
+        taken = min(steps.values()) - old.first_step(epoch) + old.earlier_steps * (epoch == old.epoch)
+        self._replace_streams(replace(split, earlier_steps=max(taken, 0) if pace else split.missing_steps), ranks, kept)
         return begin_clocks
 
     def _align(self, clock: int, origin: int, rank: int, report: DataRevoked) -> tuple[int, int]:
