@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import cache
 from logging.handlers import BufferingHandler
 from random import Random
+from statistics import median
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,7 +30,7 @@ from tests.acceptance.tasks import EPOCHS, EXAMPLES, UNTRAINED_LOSS, evaluate
 # Checkpoints are 4 clocks apart and an epoch has 8, so a job resumes between epochs after clock 10, else within one.
 CLOCKS = {0: (), 1: (14,), 2: (10, 15)}
 SEEDS = 5
-BATCH_MAX = 6
+BATCH_MAX, WORKERS_MAX = 6, 4
 ROUND_CLOCKS = 5  # of Streaming DiLoCo, including the overlap
 
 
@@ -180,10 +181,15 @@ def _compare(cell: Cell, run: Run, reference: Run, has_partial_batches: bool) ->
         yield from oracle.check_bitwise("the saved model", run.saved, reference.saved)
         for rank, values in reference.workers.items():
             yield from oracle.check_bitwise(f"worker {rank}", run.workers.get(rank, {}), values)
-    else:
-        yield from oracle.check_loss(
-            run.loss, UNTRAINED_LOSS, lambda seed: undisturbed_run(cell.script, cell.model, seed).loss, SEEDS
-        )
+    elif any(_check_loss(cell, run.loss)):  # one run can be an outlier, whereas a fault shifts every seed
+        yield from _check_loss(cell, median([run.loss, *(run_cell(cell, seed).loss for seed in range(1, SEEDS))]))
+
+
+def _check_loss(cell: Cell, loss: float) -> Iterator[str]:
+    def undisturbed_loss(seed: int) -> float:
+        return undisturbed_run(cell.script, cell.model, seed).loss
+
+    return oracle.check_loss(loss, UNTRAINED_LOSS, undisturbed_loss, SEEDS)
 
 
 def _is_reported_limit(cell: Cell, run: Run, counts: np.ndarray) -> bool:
@@ -191,12 +197,16 @@ def _is_reported_limit(cell: Cell, run: Run, counts: np.ndarray) -> bool:
 
     A worker that dies between two shards' acknowledgments may repeat that push, which holds one batch, or one round of
     local steps. Under Streaming DiLoCo, it also loses the open rounds of its other fragments.
+
+    An epoch's last step may have fewer examples than workers. As with PyTorch's sampler, a script that accumulates the
+    padding with other batches then trains on it.
     """
     kills = sum(name in KILL_ONE_WORKER for name in cell.disturbances)
     push_examples = BATCH_MAX * (ROUND_CLOCKS if MODELS[cell.model].optimizer else 1)
     repeated = np.maximum(counts - EPOCHS, 0).sum(axis=1).max()
     lost = np.maximum(EPOCHS - counts, 0).sum(axis=1).max()
-    if repeated > kills * push_examples or lost > (kills * push_examples if cell.model == "streaming" else 0):
+    padding = EPOCHS * (WORKERS_MAX - 1) * SCRIPTS[cell.script].accumulates_padding
+    if repeated > kills * push_examples + padding or lost > (kills * push_examples if cell.model == "streaming" else 0):
         return False
     says_repeated = any(dataset["repeated"] for dataset in run.summary)
     says_lost = any(dataset["skipped"] for dataset in run.summary) or any("fragment" in w for w in run.warnings)

@@ -34,6 +34,7 @@ class Script:
     models: tuple[str, ...] = SERVER_SIDE + LOCAL_STEPS  # the consistency models that support it
     plain_sgd: bool = False  # the probe's values are then the learning rates that the servers applied
     deterministic: bool = True
+    accumulates_padding: bool = False
     local_lr: float = 0.0  # for scripts without an optimizer of their own
 
 
@@ -172,6 +173,24 @@ def epoch_scheduler_registered(client, batch):
         for ids in loader:
             step(optimizer, model(ids, epoch))
         schedule.step()
+    return model
+
+
+@script(accumulates_padding=True)
+def indexed_accumulation(client, batch):
+    """It relies on the batch index and the loader's length to flush an epoch's last step."""
+    model = Net(client.seed)
+    optimizer = wrap_sgd(model, client)
+    sampler, loader = make_loader(client, batch // 2)
+    for epoch in range(EPOCHS):
+        sampler.set_epoch(epoch)
+        optimizer.zero_grad()
+        for i, ids in enumerate(batch for batch in loader):
+            (model(ids) / 2).backward()
+            if (i + 1) % 2 == 0 or i + 1 == len(loader):
+                optimizer.step()
+                optimizer.zero_grad()
+        client.barrier()
     return model
 
 
