@@ -29,6 +29,7 @@ class FakeClient(SimpleNamespace):
     should_stop = False
     config = RunConfig()
     busy_s = 0.0
+    _restorer = None
 
     @property
     def data_ranks(self) -> int:

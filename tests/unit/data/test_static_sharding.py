@@ -76,6 +76,20 @@ def test_resplits_deal_each_position_once_and_end_together(layout, seed):
     assert sizes.max() <= max(batch, 2)
 
 
+@pytest.mark.parametrize("cursor", [4, 14])
+@pytest.mark.parametrize("is_running", [False, True])
+def test_batch_numbers_continue_after_a_resplit(cursor, is_running):
+    shards = make_shards(60, 2, 3, "pad")  # 10 steps per epoch; the 36 examples after 4 of them take 3 workers 4 more
+    for share in shards.shares.values():
+        share.cursor = cursor
+    shards.shares[2] = Share(2)
+    pace = (0, DataRevoked(0, 1, "", 0, False, cursor, cursor, 1, 1)) if is_running else None
+    shards.resplit(SplitSettings(3, "pad", EPOCHS, True), started={}, continuing=[0, 1], joiners={2: cursor}, pace=pace)
+    expected = [4, 5, 6, 7, 0] if is_running else [3, 4, 5, 6, 0]  # a whole epoch now has 7 steps
+    for share in StaticShares.from_json(shards.to_json(), iter(range(3))).shares.values():
+        assert [share.stream.number_at(share.cursor + step) for step in range(5)] == expected
+
+
 @pytest.mark.parametrize("fastest", [25, 30])
 def test_loaders_in_different_epochs_train_a_lost_workers_share_within_their_own_epochs(fastest):
     shards, dealt = make_shards(60, 3, 2, "pad"), []  # 10 steps per epoch
