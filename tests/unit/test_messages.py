@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ps import messages, wire, wire_fields
 from ps.errors import ConfigError
 from ps.keyspace import Options, Parameter
-from ps.messages import Spec
+from ps.messages import Spec, version_pulls
 from ps.types import WorkerId
 
 JOB = bytes(16)
@@ -76,7 +76,7 @@ def test_message_round_trips(cls: type[Any], data: st.DataObject) -> None:
 
 def test_every_message_class_has_unique_code() -> None:
     """Specs, terms and push statuses are nested in other messages, so they have no code."""
-    modules = messages, messages.data_progress, messages.state_transfer
+    modules = messages, messages.data_progress, messages.state_transfer, version_pulls
     classes = {cls for module in modules for _, cls in inspect.getmembers(module, inspect.isclass)}
     exported = {cls for cls in classes if cls.__module__.startswith("ps.messages.")} - {
         messages.Spec,
@@ -99,7 +99,8 @@ def test_message_codes_are_stable() -> None:
     """Changing the meaning of a code requires a new wire version."""
     assert " ".join(f"{code}:{cls.__name__}" for code, cls in sorted(wire.CODES.items())) == (
         "1:Join 2:Init 3:Push 4:Tick 5:Pull 6:Read 7:Leave 8:PushStatusRequest 20:JoinReply 21:InitDone "
-        "22:PushResults 23:Gap 24:TickAck 25:PullReply 26:Waiting 27:LeaveDone 28:Rejected 40:Enroll 41:EnrollReply "
+        "22:PushResults 23:Gap 24:TickAck 25:PullReply 26:Waiting 27:LeaveDone 28:Rejected 29:PullVersions "
+        "40:Enroll 41:EnrollReply "
         "42:Register 43:RegisterReply 44:PlaceSlices 45:SlicesPlaced 46:ProgressReport 47:Committed 48:CommittedByAll "
         "49:Barrier 50:BarrierOpen 51:Stop 52:WorkerLost 53:Done 54:EpochDone 55:EpochEnd 56:ExamplesSkipped 57:SetLr "
         "58:LogMetrics 59:RegistrationReady 60:LrSet 61:LrChange 62:WorkerIdle 63:CommandAck 64:Probe 65:LeaseRequest "

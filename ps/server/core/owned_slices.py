@@ -67,9 +67,6 @@ class OwnedSlices:
         self.all_S = self.all_S + new
         self._local_of.update(zip(self.context.ledger.ids_S[first : first + count], new, strict=True))
         committer = self.context.committer
-        if isinstance(committer, SyncCommitter):
-            slices = self.keyspace.slices
-            committer.frozen.update(index for index, i in zip(new, ids, strict=True) if not slices[i].trainable)
         # earlier clocks have no pushes here, so close them
         if is_new and isinstance(committer, SyncCommitter) and committer.by_clock:
             for worker, member in enumerate(self.context.members):

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import compress
 
 from ps.messages import Pull, Read
+from ps.messages.version_pulls import VERSION_ONLY, PullVersions
 from ps.server.core.actions import AnswerPull, ReportPullWait
 from ps.server.core.context import ShardContext
 from ps.server.core.log_records import SlicesSent
@@ -104,15 +105,26 @@ class PullQueue:
                 parked.dirty = NO_SLICES
                 for index in index_E:
                     del pending[index]
-            view_version_E = (
-                [parked.view_versions[index] for index in index_E] if parked.view_versions else [0] * len(index_E)
-            )
+            if not parked.view_versions:
+                view_version_E = [0] * len(index_E)
+            elif index_E := self._answer_versions(parked, index_E):
+                view_version_E = [parked.view_versions[index] for index in index_E]
+            else:
+                continue
             if (version_E := self.gate.version_E(index_E, pull.clock)) is not None:
                 self._answer(worker_peer(worker), pull.id, pull.clock, index_E, version_E, view_version_E)
             if context.optimizer.needs_base:
                 context.record(SlicesSent(worker, index_E))
         if not pulls:
             self.parked.discard(worker)
+
+    def _answer_versions(self, parked: ParkedPull, index_E: list[int]) -> list[int]:
+        """Answer for those readable slices whose values the worker does not want. Return the other slices."""
+        ledger, pull, marks = self.context.ledger, parked.pull, parked.view_versions
+        if unread := [index for index in index_E if marks[index] == VERSION_ONLY]:
+            ids, version_E = [ledger.ids_S[index] for index in unread], [ledger.version_S[index] for index in unread]
+            self.context.send(pull.worker, PullVersions(pull.id, ids, version_E))
+        return [index for index in index_E if marks[index] != VERSION_ONLY]
 
     def _answer(
         self, to: PeerId, id: int, clock: int, index_E: list[int], version_E: list[int], view_version_E: list[int]

@@ -27,7 +27,6 @@ class SyncCommitter:
         self.admitted_WS = [last_S.copy() for last_S in ledger.last_seq_WS]  # last sequence number admitted
         self.blocked: set[int] = set()  # workers that are waiting for others, for example at a barrier
         self.held: set[int] = set()  # workers that are waiting for a checkpoint
-        self.frozen: set[int] = set()  # slices of parameters that are not trainable
         # oldest round that accepts pushes: the version, plus 1 while a commit is in flight
         self.open_S = ledger.version_S.copy()
         self.rounds: list[dict[int, Round]] = [{} for _ in ledger.ids_S]
@@ -144,11 +143,7 @@ class SyncCommitter:
         if self.by_clock:
             return [clock + self.shift_S[index] for index in slices]
         done_S = self.done_WS[worker]
-        return [0 if self._is_constant(index) else done_S[index] for index in slices]
-
-    def _is_constant(self, index: int) -> bool:
-        """Return whether a slice is frozen and has had no push, so that its version-based rounds do not matter."""
-        return index in self.frozen and not any(admitted_S[index] for admitted_S in self.admitted_WS)
+        return [done_S[index] for index in slices]
 
     def clock_S(self, worker: int) -> list[int]:
         """Return the number of clocks that the worker has finished on each slice."""
@@ -235,7 +230,7 @@ class SyncCommitter:
             elif base == open_:
                 done = open_ + 1
             else:
-                done, late = open_, late or not self._is_constant(index)  # workers do not pull such a slice again
+                done, late = open_, True
             if done > before:
                 done_S[index] = done
                 if before <= open_ < done and is_awaited:

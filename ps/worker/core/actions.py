@@ -71,6 +71,7 @@ class PullEntry:
     clock: Clock
     missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
     status: Waiting | None = None  # the latest reason that a shard gave for the delay
+    version_only: frozenset[int] = frozenset()  # slices whose values are not wanted
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)

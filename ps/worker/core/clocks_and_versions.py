@@ -53,7 +53,7 @@ class WorkerProgress:
         self.bytes_by_shard = [0] * shards  # total wire size of each shard's slices
         self.nbytes_S: list[int] = []
         self.seq_S: list[int] = []  # last push sequence number assigned
-        self.base_S: list[int] = []  # version of the last pulled values
+        self.base_S: list[int] = []  # last pulled version
         self.min_clock_S: list[int] = []
         self.view_version_S: list[int] = []  # view version for compressed pulls, or 0 if there is no view
         self.has_views = False  # at least one view version is nonzero

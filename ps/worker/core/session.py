@@ -30,6 +30,7 @@ from ps.messages import (
     Waiting,
 )
 from ps.messages.data_plane import EXACT_VALUES
+from ps.messages.version_pulls import VERSION_ONLY, PullVersions
 from ps.transport.priorities import send_priority
 from ps.types import Clock, WorkerId, server_peer
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
@@ -83,6 +84,7 @@ class Session(WorkerProgress):
         self._series, self._in_series = 1, set[int]()
         self._first_id_after_barrier = 0  # pulls with a lower id were issued before the last barrier
         self._exact_pulls: dict[int, frozenset[int]] = {}  # pull id -> slices that bypass compression
+        self._needs_versions = self.by_version  # no pull has asked for this clock's version-keyed rounds yet
 
     # ---- joining and slices -----------------------------------------------------------------------------------------
 
@@ -184,6 +186,7 @@ class Session(WorkerProgress):
         if self.exact_slices or self.pulled_exact:
             self.exact_slices = self.pulled_exact = frozenset()
         self._begin_series()
+        self._needs_versions = self.by_version
         if self.clock % cadence.stretch and self.clock % cadence.pull_every:
             return []
         self.reported_clock = self.clock
@@ -200,13 +203,21 @@ class Session(WorkerProgress):
         return sends
 
     def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
-        """Start a pull of the given slices, and return its entry and the messages to send."""
-        seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
+        """Start a pull of the given slices, and return its entry and the messages to send.
+
+        With version-keyed rounds, a tick counts only toward the rounds whose versions the worker knows. A clock's
+        first pull therefore also fetches the versions of all other slices.
+        """
         entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {})
         if self.exact_slices:
             self._exact_pulls[entry.id] = self.exact_slices
             self.pulled_exact |= self.exact_slices.intersection(slice_ids)
+        if self._needs_versions:
+            self._needs_versions = False
+            entry.version_only = frozenset(range(len(self.shard_S))).difference(slice_ids)
+            slice_ids = slice_ids + sorted(entry.version_only)
         self.pulls[entry.id] = entry
+        seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
             ids = ids_by_shard[shard]
@@ -244,6 +255,7 @@ class Session(WorkerProgress):
         self._exact_pulls.pop(pull.id, None)
         for shard in pull.missing:
             self.resends.cancel(("pull", shard, pull.id))
+            self._needs_versions = self.by_version
 
     @property
     def is_settled(self) -> bool:
@@ -267,7 +279,7 @@ class Session(WorkerProgress):
         """
         if self.keeps_own_replica:
             return
-        self._first_id_after_barrier = self._next_id
+        self._first_id_after_barrier, self._needs_versions = self._next_id, self.by_version
         self.exact_slices = frozenset(exact)
         may_be_stale = self.cadence.carries == "gradient" or not self.is_synchronous
         self.invalidated_S = [may_be_stale or i in self.exact_slices for i in range(len(self.invalidated_S))]
@@ -311,6 +323,8 @@ class Session(WorkerProgress):
         if kind is TickAck:
             return self._on_tick_ack(shard, message, now) if message.incarnation == self.incarnation else []
         match message:
+            case PullVersions():
+                self._on_versions(shard, message, now)
             case Gap(incarnation) if incarnation == self.incarnation:
                 self._on_gap(message, now)
             case Waiting() if message.id in self.pulls:
@@ -445,6 +459,9 @@ class Session(WorkerProgress):
         mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
         if exact := self._exact_pulls.get(entry.id):
             mark_K = [EXACT_VALUES if i in exact else self.view_version_S[i] for i in ids]
+        if entry.version_only:
+            marks = zip(ids, mark_K or [0] * len(ids), strict=True)
+            mark_K = [VERSION_ONLY if i in entry.version_only else mark for i, mark in marks]
         oldest = min(self.pulls)
         body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
         return SendToShard(self._peers[shard], body)
@@ -476,14 +493,12 @@ class Session(WorkerProgress):
                     self.resends.cancel(("push", shard, entry.id))
         return actions
 
-    def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
-        entry = self.pulls.get(message.id)
+    def _accept_reply(self, shard: int, pull: int, ids: list[int], now: float) -> PullEntry | None:
+        """Record that a shard has answered a pull for these slices. Return the pull, or None to ignore the reply."""
+        entry = self.pulls.get(pull)
         if entry is None or shard not in entry.missing:
-            return []
+            return None
         requested, seq_E = entry.missing[shard]
-        ids = message.slice_E
-        if message.mark_K and not self.matches_views(message):
-            return []  # the view has changed since the request; the retry carries the new view version
         if requested == ids:
             del entry.missing[shard]
             self.resends.cancel(("pull", shard, entry.id))
@@ -491,9 +506,24 @@ class Session(WorkerProgress):
             received = set(ids)
             remaining = [(i, seq) for i, seq in zip(requested, seq_E, strict=True) if i not in received]
             if len(requested) - len(remaining) != len(ids):
-                return []  # a duplicate, or chunked differently; the retry requests what is missing
+                return None  # a duplicate, or chunked differently; the retry requests what is missing
             entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
             self.resends.postpone(("pull", shard, entry.id), now)
+        if not entry.missing:
+            del self.pulls[entry.id]
+        return entry
+
+    def _on_versions(self, shard: int, message: PullVersions, now: float) -> None:
+        if self._accept_reply(shard, message.id, message.slice_E, now) is not None:
+            for slice_id, version in zip(message.slice_E, message.version_E, strict=True):
+                self.base_S[slice_id] = version
+
+    def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
+        ids = message.slice_E
+        if message.mark_K and not (message.id in self.pulls and self.matches_views(message)):
+            return []  # the view has changed since the request; the retry carries the new view version
+        if (entry := self._accept_reply(shard, message.id, ids, now)) is None:
+            return []
         base_S, min_clock_S, cached_S, wrote_S = self.base_S, self.min_clock_S, self.cached_S, self.wrote_S
         for slice_id, version, min_clock in zip(ids, message.version_E, message.min_clock_E, strict=True):
             base_S[slice_id] = version
@@ -512,8 +542,6 @@ class Session(WorkerProgress):
             for slice_id in ids:
                 self.round_S[slice_id] = self._round(slice_id)
         self.lr, self.rate = message.lr, message.rate
-        if not entry.missing:
-            del self.pulls[entry.id]
         return [Deliver(entry.id)]
 
     def _on_tick_ack(self, shard: int, ticked: TickAck, now: float) -> list[Action]:

@@ -13,7 +13,7 @@ from ps.server.core.log_records import Commit, Record, WorkerJoined, WorkerLeft
 from ps.sim.link_faults import LinkFaults
 from ps.types import Array
 from ps.worker.ops.push_future import Applied, PushFuture, Refused, Verdict
-from tests.sim.helpers import SimulationResult, simulate
+from tests.sim.helpers import SimulationResult, assert_bitwise_equal, simulate
 
 NAMES = ("one", "two", "three")  # different options put each in its own slice
 SCALES = {name: Options(lr_scale=2.0**-k) for k, name in enumerate(NAMES)}
@@ -215,3 +215,52 @@ def test_frozen_parameter_that_is_not_pulled_makes_no_worker_late():
 
     run = simulate(train, seed=1, workers=2, consistency="quorum:n=2", optimizer="sgd:lr=1")
     assert run.results == [CLOCKS] * 2
+
+
+# Each returns the names that a worker pulls and pushes in a clock.
+PARTIAL_PULLS = {
+    "unused-head": lambda rank, clock: (["one"], ["one"]),
+    "alternating": lambda rank, clock: ([NAMES[clock % 2]], [NAMES[clock % 2]]),
+    "head-per-worker": lambda rank, clock: (["one", NAMES[1 + rank % 2]], ["one", NAMES[1 + rank % 2]]),
+    "disjoint": lambda rank, clock: ([NAMES[rank]], [NAMES[rank]]),
+    "pushed-unread": lambda rank, clock: (["one"], NAMES),
+}
+
+
+def train_with_partial_pulls(pattern):
+    def train(client):
+        client.register({name: np.ones(2, np.float32) for name in NAMES}, SCALES)
+        rng = np.random.default_rng(client.rank)
+        for clock in range(CLOCKS):
+            pulled, pushed = PARTIAL_PULLS[pattern](client.rank, clock)
+            gradient = sum(client.pull(pulled).values()) + client.rank
+            client.spend(float(rng.exponential(0.1)))
+            client.push(dict.fromkeys(pushed, gradient))
+            client.tick()
+
+    return train
+
+
+@pytest.mark.parametrize("servers", [1, 3])
+@pytest.mark.parametrize("pattern", PARTIAL_PULLS)
+def test_full_quorum_matches_bsp_whatever_workers_pull(pattern, servers):
+    options = dict(seed=servers, servers=servers, schedule="cosine:clocks=20")
+    run = simulate(train_with_partial_pulls(pattern), consistency="quorum:n=3", **options)
+    expected = simulate(train_with_partial_pulls(pattern), consistency="bsp", **options)
+    assert_bitwise_equal(run, run.final(), expected.final(), "servers")
+
+
+def test_unused_parameter_does_not_make_fast_workers_late():
+    def train(client):
+        client.register({name: np.ones(2, np.float32) for name in NAMES}, SCALES)
+        futures = []
+        for _ in range(CLOCKS):
+            client.pull(["one"])
+            client.spend(0.1 * 3**client.rank)
+            futures.append(client.push({"one": np.ones(2, np.float32)}))
+            client.tick()
+        client.barrier()
+        return [type(verdict) for future in futures for verdict in future.verdicts().values()]
+
+    run = simulate(train, seed=1, consistency="quorum:n=2", faults=LinkFaults())
+    assert run.results[:2] == [[Applied] * CLOCKS] * 2
