@@ -24,6 +24,7 @@ PUBLISH_S = 5.0  # interval at which the chief publishes; it also does so whenev
 SMALL_BYTES_MAX = 4 << 20  # a larger entry is captured only for a joining worker or, as part of the model, at the end
 HISTORY_BYTES_MAX, HISTORY_LENGTH_MAX = 32 << 20, 1024
 HISTORY_TIME_SHARE = 0.005  # of the training time, at most
+CAPTURE_S_MIN = 4e-4  # about what a small PyTorch model's capture takes; in virtual time it would otherwise be free
 CATCH_UP_CLOCKS = 16  # a worker that is this close behind a joiner serves it once it has reached the joiner's clock
 OMITTED = "ps.omitted"  # the entry that lists the model entries that a published snapshot lacks
 
@@ -49,6 +50,8 @@ class StateSharing:
         self._large: set[str] = set()
         self._history: deque[tuple[int, PackedState]] = deque()
         self._history_bytes, self._history_at = 0, 0.0
+        # A simulated job that waits for restarts keeps every clock, so that they are exact however short its steps are.
+        self._capture_s_min = 0.0 if worker.config.on_worker_loss == "wait" else CAPTURE_S_MIN
         self._clock = -1  # of the last point
         self._publish_at, self._publish_clock = 0.0, 0
 
@@ -74,7 +77,7 @@ class StateSharing:
         if publishes or (now >= self._history_at and not clock % worker.session.cadence.stretch):
             state = self._capture_small(clock, point)
             self._remember(clock, state)
-            self._history_at = now + (worker.driver.now() - now) / HISTORY_TIME_SHARE
+            self._history_at = now + max(worker.driver.now() - now, self._capture_s_min) / HISTORY_TIME_SHARE
             if publishes:
                 self._publish_at, self._publish_clock = now + PUBLISH_S, 2 * clock + 1
                 self._publish(state)

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from ps.messages.state_transfer import STATE_CHUNK_BYTES
+from ps.sim.link_faults import LinkFaults
 from tests.sim.helpers import restart, simulate
 
 CLOCKS, STEP_S = 20, 0.1
@@ -53,3 +54,17 @@ def test_lost_state_is_named(caplog):
     run = run_with_restart(partial(train, replicated=False))
     assert run.results[0]["steps"] < CLOCKS
     assert "No saved state exists for counter" in caplog.text
+
+
+@pytest.mark.parametrize(("on_worker_loss", "expected"), [("drop", range(1, 15)), ("wait", range(99, 102))])
+def test_short_simulated_steps_are_all_recorded_only_if_the_job_waits_for_restarts(on_worker_loss, expected):
+    def count_captures(client):
+        captures = []
+        client.register({"w": np.zeros(2, np.float32)})
+        client.register_state("counter", lambda: captures.append(client.clock), print, replicated=True)
+        for _ in range(100):
+            client.push_pull({"w": np.ones(2, np.float32)})
+        return len(captures)
+
+    run = simulate(count_captures, seed=1, workers=1, servers=1, faults=LinkFaults(), on_worker_loss=on_worker_loss)
+    assert run.results[0] in expected
