@@ -167,7 +167,14 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         if self.is_in_train and self._progress.continues and self._batches is None:  # `eval_on_start` has been done
             return {}
+        if self.is_in_train:
+            self._progress.position.evaluated_step = self.state.global_step
         return super()._evaluate(*args, **kwargs)
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        if self.state.global_step <= self._progress.known_evaluations:  # callbacks must not count one twice
+            self.control.should_evaluate = False
+        super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _open_batches(self, loader: Any, length: int) -> StepBatches:
         position, accumulation = self._progress.position, self.args.gradient_accumulation_steps
@@ -189,13 +196,16 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._is_restored, progress = True, self._progress
         if self.distributed is not None and not counts_steps(self.lr_scheduler):
             self.distributed.register_state(**{f"ps.huggingface.{progress.name}.scheduler": self.lr_scheduler})
-        if not progress.continues:
-            return
-        if not progress.position.is_superseded:
-            self.client.end_setup()
+        if progress.continues or self.client.clock != progress.position.clock:
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        """Take the job's state as of this clock, and do the logging, evaluation and saving that it still lacks."""
+        self._progress.catch_up()
+        self.state.best_model_checkpoint = self._best_folder()
+        if not self._progress.position.is_superseded:
             self._move_scheduler()
-        progress.restore_loop()
-        if self.control.should_save or self.control.should_evaluate:  # the checkpoint preceded them
+        if self.control.should_save or self.control.should_evaluate:
             with self.client.lock:
                 self.client._refresh_final(False, math.inf)
         self._log_save_evaluate()
@@ -207,21 +217,21 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         self._loop, progress = loop, self._progress
         if self._batches is None:
             self._batches = self._open_batches(loop["train_dataloader"], loop["steps_in_epoch"])
-        batches, position = self._batches, progress.position
+        batches = self._batches
         if not self._is_finished():
             batches.open(loop["epoch"])
         if batches.steps_to_skip and batches.has_data:
             return
         if not self._is_restored:
             self._restore()
-        is_open = progress.is_current and position.epoch == loop["epoch"] and not position.epoch_ended
+        has_trained = False
         while step_batches := self._fetch_step(batches):
             self._run_step(step_batches)
-            is_open = True
+            has_trained = True
         if self.client.should_stop:
             progress.detach()
         self.control.should_training_stop |= self.client.should_stop or not batches.has_data
-        if is_open:
+        if has_trained or progress.is_in_epoch(loop["epoch"]):
             self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
             self._log_save_evaluate()
             progress.mark_epoch_end()
@@ -231,6 +241,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         has_stopped = any(0 < x.early_stopping_patience <= x.early_stopping_patience_counter for x in stoppers)
         return (
             self._progress.position.is_superseded
+            or self._progress.has_stopped
             or 0 < self.args.max_steps <= self.state.global_step
             or (has_stopped and self._progress.continues)
         )
@@ -242,11 +253,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         if control.should_training_stop or control.should_epoch_stop:
             return []
         fetched = batches.fetch()
-        if self.client.clock != progress.position.clock and progress.continues:  # a new worker waited for its share
-            progress.skip_to(self.client.clock)
-            self.state.global_step = progress.position.step
-            self._globalstep_last_logged = progress.position.logged_step
-            self._move_scheduler()
+        if self.client.clock != progress.position.clock and self.client._in_setup:  # it has waited for its share
+            self._catch_up()
+            control.should_training_stop |= self._is_finished()
         self._plan(batches)
         control.should_training_stop |= self.state.global_step >= self.state.max_steps
         return [] if control.should_training_stop else [self._prepare_input(batch) for batch in fetched]

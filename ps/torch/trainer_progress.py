@@ -6,9 +6,10 @@ import json
 import warnings
 from dataclasses import dataclass, field
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from transformers import DefaultFlowCallback, TrainerControl
 
 from ps.client.client import Client
 
@@ -27,6 +28,7 @@ class Position:
     Attributes:
         epoch_ended: The callbacks, evaluation and checkpoint at the end of `epoch` have run.
         loss: The sum of the losses since `logged_step`.
+        evaluated_step: The step of the latest evaluation.
         is_superseded: A later `train` call has begun, so this one must not continue.
         layout: The number of workers and the examples per worker and step.
     """
@@ -39,6 +41,7 @@ class Position:
     logged_step: int = 0
     grad_norm: Any = None
     learning_rate: float | None = None
+    evaluated_step: int = -1
     is_superseded: bool = False
     layout: list[int] = field(default_factory=list)
 
@@ -50,7 +53,9 @@ class TrainerProgress:
         name: The name of the call, and of its dataset.
         continues: An earlier process of the job began this call.
         unrecorded_steps: The steps before a checkpoint of an earlier release, which has no Trainer state.
-        is_current: The saved state describes the clock at which this process starts.
+        missed_steps: The steps between the saved state and this process's clock. Negative if the state is ahead.
+        known_evaluations: A saved state that is ahead already includes the evaluations up to this step.
+        has_stopped: A callback has stopped the worker that provided the saved state, at this clock or earlier.
     """
 
     def __init__(self, client: Client) -> None:
@@ -59,56 +64,93 @@ class TrainerProgress:
             calls[-1].position.is_superseded = True
         calls.append(self)
         self.name = f"trainer{len(calls)}" if len(calls) > 1 else "trainer"
+        self._client = ref(client)  # the client owns this object through its registered state
         self._trainer: Any = None
         self._history: dict[str, Any] = {}  # as restored, or as training ended
         self._configured: list[dict[str, Any]] = []  # each stateful callback's arguments before training
         self._saved = ""  # JSON, which `register_state` sets if the job has any
+        self._is_from_peer = False
         client.register_state(f"ps.huggingface.{self.name}", self._get, self._set, moves_behind=True, replicated=True)
         clock = client.clock
         self.continues = bool(self._saved) or (clock > 0 and len(calls) == 1 and not client.has_ticked)
-        if self._saved:
-            self._history = json.loads(self._saved)
-            self.position: Position = Position(**self._history.pop("position"))
-        else:
-            self.position = Position(clock=0 if self.continues else clock)
+        self.position = Position(clock=0 if self.continues else clock)
         is_unrecorded = self.continues and not self._saved and not client._worker.joins_late
         self.unrecorded_steps = clock if is_unrecorded else 0
-        self.is_current = bool(self._saved) and self.position.clock == clock
-        if not self.position.is_superseded:
-            self.skip_to(clock)
+        self._read_saved(clock)
         if client._restorer is not None:
             client._restorer.knows_clock = True
 
-    def skip_to(self, clock: int) -> None:
-        """Count the clocks that have passed without this worker as steps."""
+    def _read_saved(self, clock: int) -> None:
+        """Adopt the saved state, and count the clocks that have passed since then as steps."""
+        if self._saved:
+            self._history = json.loads(self._saved)
+            self.position = Position(**self._history.pop("position"))
         position, missed = self.position, clock - self.position.clock
-        position.step, position.logged_step, position.clock = (
-            position.step + missed,
-            position.logged_step + missed,
-            clock,
-        )
+        self.missed_steps, self.known_evaluations = missed, position.evaluated_step if missed < 0 else -1
+        self.has_stopped = self._is_from_peer and missed >= 0 and self._history.get("has_stopped", False)
+        if not (position.is_superseded or self.has_stopped):
+            position.step += missed
+            position.logged_step += missed
+        position.clock = clock
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the saved state describes the clock at which this process begins to train."""
+        return bool(self._saved) and not self.missed_steps
+
+    def is_in_epoch(self, epoch: int) -> bool:
+        """Return whether the saved state has begun an epoch and lacks the work at its end."""
+        position = self.position
+        is_over = position.epoch_ended or position.is_superseded or self.has_stopped
+        return bool(self._saved) and position.epoch == epoch and not is_over
+
+    def catch_up(self) -> None:
+        """Load the job's state as of this clock into the Trainer, its callbacks, its scheduler and its model.
+
+        A worker that has waited for its share of the data asks a peer again, because the others have trained and
+        evaluated meanwhile.
+        """
+        client, layout = self._client(), self.position.layout
+        assert client is not None
+        if not self.position.is_superseded:
+            if client._restorer is not None:
+                client._restorer.is_released, client._last_setup_point = False, None
+                client._restorer.rewind()
+            client.end_setup()
+        self._read_saved(client.clock)
+        self.continues, self.position.layout = True, layout
+        self._load_state()
+        self._load_loop()
 
     def attach(self, trainer: Any) -> None:
         """Load the saved state into a Trainer's new `TrainerState` and its callbacks, and save theirs from now on."""
-        self._trainer, callbacks = trainer, _stateful_callbacks(trainer)
-        self._configured = [callback.state().get("args", {}) for callback in callbacks]
+        self._trainer = trainer
+        self._configured = [callback.state().get("args", {}) for callback in _stateful_callbacks(trainer)]
+        self._load_state()
+
+    def _load_state(self) -> None:
+        trainer = self._trainer
         trainer.state.global_step = self.position.step
         vars(trainer.state).update(self._history.get("state", {}))
         saved = list(self._history.get("callbacks", ()))
-        for callback in callbacks:
+        for callback in _stateful_callbacks(trainer):
             if (entry := next((x for x in saved if x["kind"] == type(callback).__name__), None)) is not None:
                 saved.remove(entry)
                 for name, value in entry["attributes"].items():
                     setattr(callback, name, value)
 
-    def restore_loop(self) -> None:
+    def _load_loop(self) -> None:
         """Restore the running loss, and what was still due after the last step. The Trainer resets both at start-up."""
         trainer, position = self._trainer, self.position
-        trainer._tr_loss += position.loss
-        trainer._total_loss_scalar -= float(position.loss)  # `train_loss` covers this process's steps
+        trainer._total_loss_scalar += float(trainer._tr_loss - position.loss)  # `train_loss` covers only this process
+        trainer._tr_loss.fill_(position.loss)
         trainer._globalstep_last_logged = position.logged_step
         if self.is_current:
             vars(trainer.control).update(self._history["due"])
+        elif self._is_from_peer and self.missed_steps > 0 and not (position.is_superseded or self.has_stopped):
+            # the peer was still in the step that ends at this clock, so its state lacks that step's evaluation
+            due = DefaultFlowCallback().on_step_end(trainer.args, trainer.state, TrainerControl())
+            trainer.control.should_evaluate = due.should_evaluate or self._history["due"]["should_evaluate"]
 
     def mark(self, clock: int, epoch: int) -> None:
         """Record the end of a step."""
@@ -129,7 +171,7 @@ class TrainerProgress:
             self._history, self._trainer = json.loads(_encode(self._capture())), None
 
     def _capture(self) -> dict[str, Any]:
-        trainer = self._trainer
+        trainer, control = self._trainer, self._trainer.control
         state = {name: getattr(trainer.state, name) for name in HISTORY_FIELDS}
         state["total_flos"] += trainer.current_flos
         callbacks = []
@@ -137,14 +179,18 @@ class TrainerProgress:
             exported = callback.state()
             changed = {k: v for k, v in exported.get("args", {}).items() if repr(v) != repr(configured.get(k))}
             callbacks.append({"kind": type(callback).__name__, "attributes": changed | exported.get("attributes", {})})
-        return {"state": state, "callbacks": callbacks, "due": {x: getattr(trainer.control, x) for x in DUE_FLAGS}}
+        is_early = trainer.state.global_step < trainer.state.max_steps and not trainer.client.should_stop
+        due, has_stopped = {x: getattr(control, x) for x in DUE_FLAGS}, control.should_training_stop and is_early
+        return {"state": state, "callbacks": callbacks, "due": due, "has_stopped": has_stopped}
 
     def _get(self) -> str:
         history = self._history if self._trainer is None else self._capture()
         return _encode(history | {"position": vars(self.position)})
 
     def _set(self, value: str) -> None:
-        self._saved = value
+        client = self._client()
+        source = None if client is None else client._restoring
+        self._saved, self._is_from_peer = value, source is not None and not source.is_file
 
 
 _CALLS: WeakKeyDictionary[Client, list[TrainerProgress]] = WeakKeyDictionary()

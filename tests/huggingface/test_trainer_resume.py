@@ -11,6 +11,7 @@ import torch
 import transformers
 from torch import nn
 
+from ps.client import replicated_state_upload
 from ps.errors import ConfigError
 from ps.huggingface import Trainer
 from ps.torch import trainer_progress
@@ -50,7 +51,19 @@ def noisy_collator(rows):
 class Job(jobs.Job):
     """A simulated job. `steps` holds the learning rate and examples of each (clock, rank), as last trained."""
 
-    def __init__(self, folder, *, iterable=False, patience=0, calls=1, resume=None, **options):
+    def __init__(
+        self,
+        folder,
+        *,
+        iterable=False,
+        patience=0,
+        calls=1,
+        resume=None,
+        model="bsp",
+        loss="drop",
+        noisy=True,
+        **options,
+    ):
         self.steps, self.trainers, self.output = {}, {}, folder / "out"
         self.arguments = dict(
             learning_rate=0.02, save_strategy="no", logging_steps=3, report_to="none", disable_tqdm=True, use_cpu=True
@@ -64,7 +77,7 @@ class Job(jobs.Job):
                     steps[client.clock, client.rank], model.seen = (optimizer.param_groups[0]["lr"], model.seen), []
 
             args = transformers.TrainingArguments(self.output, per_device_train_batch_size=batch, **self.arguments)
-            collator = None if args.dataloader_num_workers else noisy_collator
+            collator = noisy_collator if noisy and not args.dataloader_num_workers else None
             callbacks = [Record(), *[transformers.EarlyStoppingCallback(patience, 1e9)] * bool(patience)]
             data = Stream(client) if iterable else DATA
             trainer = Trainer(Net(), args, collator, data, DATA[:8], callbacks=callbacks, client=client)
@@ -72,7 +85,7 @@ class Job(jobs.Job):
             for _ in range(calls):
                 trainer.train(resume)
 
-        super().__init__(Script(train), jobs.MODELS["bsp"], 0, str(folder / "ps"), "drop")
+        super().__init__(Script(train), jobs.MODELS[model], 0, str(folder / "ps"), loss)
         del self._options["parameters"]
 
     def run(self, *disturbances):
@@ -179,3 +192,45 @@ def test_iterable_dataset_warns_when_workers_change(tmp_path, caplog):
 def test_new_chief_saves(tmp_path):
     Job(tmp_path, max_steps=8, save_strategy="steps", save_steps=4).run((5, lambda job, _: job.sim.kill_worker(0)))
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["checkpoint-4", "checkpoint-8"]
+
+
+def evaluation_state(trainer):
+    """Return the counts that evaluations advance, which are equal on all workers."""
+    state, scheduler = trainer.state, trainer.lr_scheduler
+    stopper = next(x for x in trainer.callback_handler.callbacks if isinstance(x, transformers.EarlyStoppingCallback))
+    return {
+        "steps": [state.global_step, *(log["step"] for log in state.log_history if "eval_loss" in log)],
+        "patience": stopper.early_stopping_patience_counter,
+        "plateau": (scheduler.last_epoch, scheduler.num_bad_epochs, trainer.optimizer.param_groups[0]["lr"]),
+    }
+
+
+PLATEAU = dict(
+    noisy=False, metric_for_best_model="loss", lr_scheduler_type="reduce_lr_on_plateau",
+    lr_scheduler_kwargs=dict(patience=1, threshold=0.9, factor=0.5),
+)  # fmt: skip
+EVERY_STEP = PLATEAU | dict(max_steps=16, eval_strategy="steps", eval_steps=1, patience=8)
+EVERY_EPOCH = PLATEAU | EPOCHS | dict(patience=2)
+
+
+@pytest.mark.parametrize(
+    ("options", "model", "clock"),
+    [
+        pytest.param(EVERY_STEP | dict(patience=6), "diloco", 5, id="stopped-meanwhile"),
+        pytest.param(EVERY_STEP | dict(patience=13), "diloco", 5, id="steps", marks=soak),
+        pytest.param(EVERY_EPOCH, "diloco", 7, id="epochs"),
+        pytest.param(EVERY_STEP, "bsp", 3, id="bsp", marks=soak),
+    ],
+)
+def test_joiner_misses_no_evaluation(options, model, clock, tmp_path):
+    job = Job(tmp_path, model=model, **options).run((clock, jobs.add))
+    first, _, joiner = map(evaluation_state, job.trainers.values())
+    assert joiner == first
+    assert model != "bsp" or len({trainer.state.best_metric for trainer in job.trainers.values()}) == 1
+
+
+def test_restarted_worker_repeats_no_evaluation_of_a_peer_that_is_ahead(tmp_path, monkeypatch):
+    monkeypatch.setattr(replicated_state_upload, "HISTORY_LENGTH_MAX", 0)
+    job = Job(tmp_path, model="diloco", loss="wait", **EVERY_STEP).run((6, jobs.restart))
+    restarted, peer = map(evaluation_state, job.trainers.values())
+    assert restarted == peer
