@@ -179,7 +179,9 @@ class TrainerProgress:
             exported = callback.state()
             changed = {k: v for k, v in exported.get("args", {}).items() if repr(v) != repr(configured.get(k))}
             callbacks.append({"kind": type(callback).__name__, "attributes": changed | exported.get("attributes", {})})
-        is_early = trainer.state.global_step < trainer.state.max_steps and not trainer.client.should_stop
+        worker = trainer.client._worker  # `should_stop` would handle messages, and raise in a failed job
+        is_interrupted = worker.stopped is not None or worker.is_leaving
+        is_early = trainer.state.global_step < trainer.state.max_steps and not is_interrupted
         due, has_stopped = {x: getattr(control, x) for x in DUE_FLAGS}, control.should_training_stop and is_early
         return {"state": state, "callbacks": callbacks, "due": due, "has_stopped": has_stopped}
 
