@@ -73,7 +73,7 @@ class TrainerProgress:
         client.register_state(f"ps.huggingface.{self.name}", self._get, self._set, moves_behind=True, replicated=True)
         clock = client.clock
         self.continues = bool(self._saved) or (clock > 0 and len(calls) == 1 and not client.has_ticked)
-        self.position = Position(clock=0 if self.continues else clock)
+        self.position: Position = Position(clock=0 if self.continues else clock)
         is_unrecorded = self.continues and not self._saved and not client._worker.joins_late
         self.unrecorded_steps = clock if is_unrecorded else 0
         self._read_saved(clock)
