@@ -40,7 +40,7 @@ from rich.progress import BarColumn, Progress, TextColumn
 from rich.table import Table
 
 import ps
-from ps.metrics import Histogram, Snapshot, merge, series
+from ps.metrics import Histogram, MetricsSnapshot, merge, series
 
 MODELS = ("bsp", "ssp:staleness=3", "async")
 LR = 1.0  # shared by all three models: it applies to the mean gradient over all workers per clock
@@ -60,7 +60,7 @@ class SimulatedRun:
     curve: list[tuple[float, float]] = field(default_factory=list)  # virtual seconds, test accuracy
     virtual_s: float = 0.0
     wall_s: float = 0.0
-    metrics: list[tuple[str, Snapshot]] = field(default_factory=list)
+    metrics: list[tuple[str, MetricsSnapshot]] = field(default_factory=list)
     checksum: str = ""
 
     @property

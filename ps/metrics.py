@@ -1,7 +1,7 @@
 """Counters, gauges, histograms and spans for the dashboard, reports, exporters and traces.
 
 Each process or peer owns a `Metrics` object. There is no global state, and callers supply all timestamps, real or
-virtual. A `Snapshot` is a plain-data copy that can be serialized and merged.
+virtual. A `MetricsSnapshot` is a plain-data copy that can be serialized and merged.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class Span:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class MetricsSnapshot:
     """An immutable copy of one peer's metrics, or the merged metrics of several peers."""
 
     counters: Mapping[Series, int] = field(default_factory=dict)
@@ -167,7 +167,7 @@ class Snapshot:
         }
 
     @classmethod
-    def from_dict(cls, plain: Mapping[str, Any]) -> Snapshot:
+    def from_dict(cls, plain: Mapping[str, Any]) -> MetricsSnapshot:
         """Parse the output of `to_dict`. Unknown metric names, which other versions may send, are accepted.
 
         Raises:
@@ -190,20 +190,20 @@ class Snapshot:
             raise FrameError(f"metrics: Received a malformed snapshot: {error!r}") from error
 
 
-def moved_bytes(worker: Snapshot) -> tuple[int, int]:
+def moved_bytes(worker: MetricsSnapshot) -> tuple[int, int]:
     """Return the payload bytes that a worker has (sent, received), including traffic with other workers."""
     p2p = [worker.total("factor_bytes", direction=direction) for direction in ("sent", "received")]
     pushed, pulled = worker.total("push_bytes", direction="sent"), worker.total("pull_bytes", direction="received")
     return pushed + p2p[0], pulled + p2p[1]
 
 
-def merge(snapshots: Iterable[Snapshot]) -> Snapshot:
+def merge(snapshots: Iterable[MetricsSnapshot]) -> MetricsSnapshot:
     """Merge the snapshots of several peers: add counters and histograms, and keep the largest gauge (NaN wins).
 
     The operation is commutative and associative, except for rounding in `Histogram.sum`.
     """
     sources = list(snapshots)
-    return Snapshot(
+    return MetricsSnapshot(
         counters=_merge_series([source.counters for source in sources], lambda left, right: left + right),
         gauges=_merge_series([source.gauges for source in sources], _larger),
         histograms=_merge_series([source.histograms for source in sources], _merge_histograms),
@@ -271,11 +271,11 @@ class Metrics:
             self._spans.append((float(start), float(end), name, labels))
             self._spans_recorded += 1
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> MetricsSnapshot:
         """Return the cumulative metrics without resetting them."""
         with self._lock:
             spans = list(self._spans)
-            return Snapshot(
+            return MetricsSnapshot(
                 counters={key: row.n for key, row in self._counters.rows.copy().items() if row.n},
                 gauges={key: row.value for key, row in self._gauges.rows.copy().items()},
                 histograms={key: row.freeze() for key, row in self._histograms.rows.copy().items() if row.has_any},

@@ -475,7 +475,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "named": "named_leaves",
         "trainable": "trainable_leaves",
     },
-    "ps.kernels": {"IN_USE": "ACTIVE_BACKEND", "bits_of_levels": "bits_per_code"},
+    "ps.kernels": {"IN_USE": "ACTIVE_BACKEND", "Rows": "RowStore", "bits_of_levels": "bits_per_code"},
     "ps.kernels.dispatch": {"IN_USE": "ACTIVE_BACKEND", "TWIN": "NUMPY_BACKEND"},
     "ps.kernels.factors": {"PIECE": "TILE_ELEMENTS"},
     "ps.kernels.quantization_groups": {
@@ -488,7 +488,7 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "ps.kernels.lowrank": {"DROP": "DEPENDENCE_TOLERANCE", "orthonormalise": "orthonormalize"},
     "ps.kernels.quantize": {"bits_of_levels": "bits_per_code"},
-    "ps.kernels.embedding_rows": {"STEP": "SPLITMIX_INCREMENT"},
+    "ps.kernels.embedding_rows": {"Rows": "RowStore", "STEP": "SPLITMIX_INCREMENT"},
     "ps.kernels.threshold": {"CLIP_PIECE": "CLIP_TILE_ELEMENTS"},
     "ps.kernels.optimizers": {"blend_square": "update_mean_square"},
     "ps.keyspace": {
@@ -850,7 +850,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Withheld": "LeaseDeferred",
         "Written": "CheckpointFileWritten",
     },
-    "ps.metrics": {"FRESH_MAX": "PENDING_VALUES_MAX"},
+    "ps.metrics": {"FRESH_MAX": "PENDING_VALUES_MAX", "Snapshot": "MetricsSnapshot"},
     "ps.optim": {"own_class": "import_class", "refuse_sum": "check_wrappable"},
     "ps.optim.wrapper": {"refuse_sum": "check_wrappable"},
     "ps.plugins": {"describe": "format_validation_error", "own_class": "import_class", "validated": "instantiate"},

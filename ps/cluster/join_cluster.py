@@ -32,7 +32,7 @@ from ps.control.controller_connection import ControlLink
 from ps.control.handshake import HELLO_S, ControlWelcome, Hello, LinkEnd
 from ps.errors import ConfigError, OutboxFull
 from ps.messages import Stop
-from ps.metrics import Metrics, Snapshot
+from ps.metrics import Metrics, MetricsSnapshot
 from ps.transport.base import Message, Transport, Unreachable
 from ps.transport.emulated_nics import EmulatedNics
 from ps.transport.key import Key, key_of_environment
@@ -155,7 +155,7 @@ class ClusterDriver(TransportDriver):
         metrics.gauge("cpu", time.process_time())
         metrics.gauge("neighbours", self.transport.zero_copy_readers)
 
-    def send_metrics(self, snapshot: Snapshot) -> None:
+    def send_metrics(self, snapshot: MetricsSnapshot) -> None:
         """Send a metrics snapshot to the controller, dropping it if the connection is down or full."""
         with suppress(Unreachable, OutboxFull):
             self.link.send_metrics(json.dumps(snapshot.to_dict()))

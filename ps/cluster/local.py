@@ -22,7 +22,7 @@ from ps.cluster.colocated_server_counts import resolve_counts
 from ps.config import ALIASES, FLAG_OPTIONS, RunConfig
 from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, DeadlineError, StoppedError
-from ps.metrics import Snapshot as MetricsSnapshot
+from ps.metrics import MetricsSnapshot
 from ps.server.replay_log.format import create_recording_dir
 from ps.server.storage.values import checksum
 from ps.types import Array, Float32, Int64

@@ -19,7 +19,7 @@ from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.in_process import ControllerRuntime
 from ps.controller.status import status
 from ps.messages import Stop
-from ps.metrics import Snapshot
+from ps.metrics import MetricsSnapshot
 from ps.server.build import build_server
 from ps.server.runtime import Server
 from ps.transport.base import Message, Unreachable
@@ -164,7 +164,7 @@ class ThreadBackend:
         with self._lock:
             return status(self.controller.core, self._servers)
 
-    def metrics(self) -> list[tuple[str, Snapshot]]:
+    def metrics(self) -> list[tuple[str, MetricsSnapshot]]:
         servers = [(server_peer(shard), server.snapshot_metrics()) for shard, server in self._live_servers()]
         clients = sorted(dict(self._clients).items())
         return [*servers, *((worker_peer(rank), client.metrics.snapshot()) for rank, client in clients)]

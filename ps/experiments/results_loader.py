@@ -20,7 +20,7 @@ from ps.experiments.dependency_check import require_packages
 from ps.experiments.metrics_parquet import Axis, time_axis, wrap_parquet_errors
 from ps.experiments.statistics import Floats
 from ps.experiments.sweep_scheduler import TUNED_SETTINGS_FILE, is_valid_result, read_json_object
-from ps.metrics import Snapshot
+from ps.metrics import MetricsSnapshot
 from ps.plugins import format_validation_error
 
 FLOAT_COLUMNS = ("seconds", "commits", "pushed_mb", "pulled_mb", "value")
@@ -48,7 +48,7 @@ class CellOutcome(BaseModel):
     clocks: list[int]  # completed clocks by rank
     restarts: dict[int, int] = {}  # by rank
     links: str
-    peers: dict[str, dict[str, Any]] = {}  # `Snapshot.to_dict()` by peer id, such as "worker:0"
+    peers: dict[str, dict[str, Any]] = {}  # `MetricsSnapshot.to_dict()` by peer id, such as "worker:0"
     processes: dict[str, ResourceUsage] = {}  # by process name, such as "worker 0"
 
 
@@ -102,10 +102,10 @@ class CellRun:
         return {labels["metric"] for name, labels, value in gauges if name == "nonfinite_log" and value == 1}
 
     @cached_property
-    def peers(self) -> dict[str, Snapshot]:
+    def peers(self) -> dict[str, MetricsSnapshot]:
         """The metrics snapshot of each worker and server. Raises ConfigError if one is malformed."""
         try:
-            return {peer: Snapshot.from_dict(data) for peer, data in self.outcome.peers.items()}
+            return {peer: MetricsSnapshot.from_dict(data) for peer, data in self.outcome.peers.items()}
         except FrameError as error:
             raise ConfigError(f"cells/{self.cell.id}/outcome.json: peers: {error}") from None
 

@@ -13,7 +13,7 @@ from ps.experiments.results_loader import CellRun, Points
 from ps.experiments.statistics import Curve, Floats
 from ps.launch.job.system_metrics import MB
 from ps.launch.stop_rules import EPOCH_METRIC
-from ps.metrics import Histogram, Snapshot, merge, moved_bytes, series
+from ps.metrics import Histogram, MetricsSnapshot, merge, moved_bytes, series
 
 COSTS = ("seconds", "mb", "commits")
 
@@ -192,7 +192,7 @@ def pull_wait_times(run: CellRun) -> dict[int, dict[int, float]]:
     return {worker: dict(others) for worker, others in waits.items()}
 
 
-def _gate_s(server: Snapshot) -> dict[int, dict[int, float]]:
+def _gate_s(server: MetricsSnapshot) -> dict[int, dict[int, float]]:
     waits: dict[int, dict[int, float]] = defaultdict(dict)
     for (name, labels), histogram in server.histograms.items():
         label_values = dict(labels)
@@ -202,12 +202,12 @@ def _gate_s(server: Snapshot) -> dict[int, dict[int, float]]:
     return waits
 
 
-def count_steps(worker: Snapshot) -> int:
+def count_steps(worker: MetricsSnapshot) -> int:
     """Return the number of tick-to-tick steps that a worker has timed."""
     return sum(histogram.n for (name, _), histogram in worker.histograms.items() if name == "loop")
 
 
-def total_s(snapshot: Snapshot, name: str) -> float:
+def total_s(snapshot: MetricsSnapshot, name: str) -> float:
     """Return the sum of the named histogram over all label values."""
     return sum(histogram.sum for (other, _), histogram in snapshot.histograms.items() if other == name)
 
@@ -218,7 +218,7 @@ def staleness(runs: Iterable[CellRun]) -> Histogram | None:
     return servers.histograms.get(series("staleness"))
 
 
-def network_mb(snapshot: Snapshot, direction: str) -> float:
+def network_mb(snapshot: MetricsSnapshot, direction: str) -> float:
     """Return the MB that a process "sent" or "received", including headers."""
     names = ("push_bytes", "pull_bytes", "factor_bytes", "header_bytes")
     return sum(snapshot.total(name, direction=direction) for name in names) / MB

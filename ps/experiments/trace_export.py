@@ -13,7 +13,7 @@ import numpy as np
 from ps.errors import ConfigError, FrameError
 from ps.experiments.tables import ReportTable
 from ps.launch.job.metrics_polling import PEERS_FILE
-from ps.metrics import Snapshot, Span
+from ps.metrics import MetricsSnapshot, Span
 
 FILES = ("outcome.json", PEERS_FILE)  # written by a sweep cell and by the launcher, respectively
 LOOP_SPANS = ("step", "blocked", "push", "encode")  # always sequential or nested, so they share one track
@@ -21,13 +21,13 @@ SIZE_BUCKETS = ((4 << 10, "under 4 KiB"), (64 << 10, "under 64 KiB"), (1 << 20, 
 LATENCY_BUCKETS_S = (1e-4, 1e-3, 1e-2, 1e-1)  # histogram bucket boundaries in seconds
 
 
-def read_peers(folder: Path) -> dict[str, Snapshot]:
+def read_peers(folder: Path) -> dict[str, MetricsSnapshot]:
     """Load every worker's and server's metrics from a run or cell folder. Raise ConfigError if there is no trace."""
     path = next((folder / name for name in FILES if (folder / name).is_file()), None)
     if path is None:
         raise ConfigError(f"{folder}: No {' or '.join(FILES)} found. Pass the folder of a traced run or sweep cell.")
     try:
-        peers = {peer: Snapshot.from_dict(data) for peer, data in json.loads(path.read_text())["peers"].items()}
+        peers = {peer: MetricsSnapshot.from_dict(data) for peer, data in json.loads(path.read_text())["peers"].items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, FrameError) as error:
         raise ConfigError(f"{path}: Cannot read the recorded metrics: {error!r}") from None
     if not any(snapshot.spans for snapshot in peers.values()):
@@ -35,7 +35,7 @@ def read_peers(folder: Path) -> dict[str, Snapshot]:
     return peers
 
 
-def chrome_trace(peers: Mapping[str, Snapshot]) -> dict[str, Any]:
+def chrome_trace(peers: Mapping[str, MetricsSnapshot]) -> dict[str, Any]:
     """Convert spans to Chrome's trace event format, in microseconds since the earliest span.
 
     Each peer is a process with one track per kind of span, plus extra tracks for concurrent spans of one kind.
@@ -71,7 +71,7 @@ def _track_name(name: str, number: int) -> str:
     return name if number == 1 else f"{name} {number}"
 
 
-def latency_table(peers: Mapping[str, Snapshot]) -> ReportTable:
+def latency_table(peers: Mapping[str, MetricsSnapshot]) -> ReportTable:
     """Build a table of latency percentiles and histograms by operation and message size."""
     latencies: dict[tuple[str, int], list[float]] = defaultdict(list)
     for snapshot in peers.values():

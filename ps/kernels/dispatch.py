@@ -46,15 +46,16 @@ def _choose() -> str:
 ACTIVE_BACKEND = _choose()
 
 
-def kernel(reference: F) -> F:
-    """Return the selected implementation of a kernel: the native one with the same name, or `reference` itself."""
+def kernel(reference: F, native_name: str = "") -> F:
+    """Return the selected implementation of a kernel: the native one, by default of that name, or `reference`."""
     if ACTIVE_BACKEND == NUMPY_BACKEND:
         return reference
+    name = native_name or reference.__name__
     try:
-        native: F = getattr(_native, reference.__name__)
+        native: F = getattr(_native, name)
     except AttributeError:
         raise ImportError(
-            f"ps.kernels._native is out of date: it has no {reference.__name__}. Rebuild it with `make native`, "
+            f"ps.kernels._native is out of date: it has no {name}. Rebuild it with `make native`, "
             "or set PS_KERNELS=numpy."
         ) from None
     return native

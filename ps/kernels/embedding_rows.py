@@ -31,7 +31,7 @@ def mix(x: UInt64) -> UInt64:
     return x ^ (x >> np.uint64(31))
 
 
-class Rows:
+class RowStore:
     """Storage for embedding rows and their optimizer state, indexed by a sorted array of keys.
 
     Each float32 array holds one row per admitted key. Row numbers are assigned in insertion order and reused after

@@ -24,7 +24,7 @@ from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter
 from ps.launch.options import RunOptions, add_script_dir_to_path, check_script
 from ps.launch.run import run_cluster
-from ps.metrics import Snapshot, Span, series
+from ps.metrics import MetricsSnapshot, Span, series
 from ps.predict.profile import CompressionOptions, Cost, Costs, Measured, ProfiledParameter, ValidationRun
 from ps.sim.network import Network
 from ps.sim.scale import Profile, simulate
@@ -244,10 +244,12 @@ def observe(script: str, args: Sequence[str], options: Mapping[str, Any], worker
         raise ConfigError(f"{script}: The profiling run failed with exit code {code}.")
     history, server = (
         controllers[0].told,
-        [Snapshot.from_dict(data) for data in controllers[0].told.get("server:0", [])],
+        [MetricsSnapshot.from_dict(data) for data in controllers[0].told.get("server:0", [])],
     )
     spans = [
-        Snapshot.from_dict(snapshots[-1]).spans for peer, snapshots in history.items() if peer.startswith("worker:")
+        MetricsSnapshot.from_dict(snapshots[-1]).spans
+        for peer, snapshots in history.items()
+        if peer.startswith("worker:")
     ]
     steps = [step for worker_spans in spans for step in list(steps_from_spans(worker_spans))[WARM_UP:]]
     if len(steps) < STEPS_MIN:
@@ -296,7 +298,7 @@ def _union_length(spans: Sequence[tuple[float, float]]) -> float:
     return total
 
 
-def server_seconds(told: Sequence[Snapshot]) -> Iterator[float]:
+def server_seconds(told: Sequence[MetricsSnapshot]) -> Iterator[float]:
     """Yield a server's CPU seconds per clock between successive snapshots. One clock updates every slice once."""
     cpu, slices = series("cpu"), series("slices")
     for before, after in pairwise(told[1:]):

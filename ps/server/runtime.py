@@ -28,7 +28,7 @@ from ps.messages import (
     SyncRequest,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS, WRITTEN_VALUES
-from ps.metrics import Metrics, Snapshot
+from ps.metrics import Metrics, MetricsSnapshot
 from ps.server.checkpoint.restore import CheckpointReader
 from ps.server.checkpoint.save import CheckpointSaver
 from ps.server.core.actions import (
@@ -533,7 +533,7 @@ class Server:
             frames, releases = [Frame(RAW, buffer.array) for buffer in buffers], [buffer.release for buffer in buffers]
         recorder.add(record, self._now, frames, releases)
 
-    def snapshot_metrics(self) -> Snapshot:
+    def snapshot_metrics(self) -> MetricsSnapshot:
         """Refresh the table size gauges and return all of this server's metrics. Safe to call from any thread."""
         sizes: dict[str, list[tuple[int, int, int]]] = {}
         for bucket in self.values.tables.copy().values():  # the server thread may be adding buckets

@@ -16,7 +16,7 @@ from ps.client.run_worker import run_client
 from ps.config import RunConfig
 from ps.controller.status import status
 from ps.errors import ConfigError, DeadlineError
-from ps.metrics import Snapshot
+from ps.metrics import MetricsSnapshot
 from ps.sim.network import Network
 from ps.sim.script_threads import Script, ScriptKilled
 from ps.sim.simulator import JOB, Simulator
@@ -94,8 +94,8 @@ class VirtualBackend:
         sim = self.simulator
         return self._call_in_loop(lambda: {**status(sim.controller.core, sim.servers), "virtual_seconds": sim.now})
 
-    def metrics(self) -> list[tuple[str, Snapshot]]:
-        def metrics() -> list[tuple[str, Snapshot]]:
+    def metrics(self) -> list[tuple[str, MetricsSnapshot]]:
+        def metrics() -> list[tuple[str, MetricsSnapshot]]:
             servers = sorted(self.simulator.servers.items())
             clients = sorted(self._clients.items())
             snapshots = [(server_peer(shard), server.snapshot_metrics()) for shard, server in servers]

@@ -50,7 +50,7 @@ class TableBucket:
         self._initializer, self.salt = build_initializer(table.first), make_salt(table.name, seed)
         self._has_placeholders = has_placeholders(table)
         self._widths = row_widths(table, states)
-        self._rows = kernels.Rows(self._widths, table.buckets.bit_length() - 1)
+        self._rows = kernels.RowStore(self._widths, table.buckets.bit_length() - 1)
         keys = 2**64 // table.buckets
         self._key_range = item.bucket * keys, (item.bucket + 1) * keys - 1  # inclusive range
         self.undo, self._snapshots = UndoLog(), list[BucketSnapshot]()

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from ps.kernels.embedding_rows import WAITING, Rows, UInt32, UInt64
+from ps.kernels.embedding_rows import WAITING, RowStore, UInt32, UInt64
 from ps.keyspace import Parameter
 
 Bools: TypeAlias = NDArray[np.bool_]
@@ -41,7 +41,7 @@ class IndexEntries(NamedTuple):
         return IndexEntries(self.key_E[selection], self.number_E[selection], self.stamp_E[selection])
 
 
-def entries(rows: Rows, first: int, last: int, capacity: int = 0) -> IndexEntries:
+def entries(rows: RowStore, first: int, last: int, capacity: int = 0) -> IndexEntries:
     """Return the index entries with keys from `first` to `last`, inclusive. `capacity` is an optional size hint."""
     while True:
         buffers = IndexEntries(
@@ -78,7 +78,7 @@ class Evictor:
     """
 
     def __init__(
-        self, table: Parameter, first: int, last: int, rows: Rows, before_evict: Callable[[UInt64], None]
+        self, table: Parameter, first: int, last: int, rows: RowStore, before_evict: Callable[[UInt64], None]
     ) -> None:
         """Manage the keys from `first` to `last`. `before_evict` is called with the sorted keys about to be evicted."""
         self._ttl, self._rows, self._before_evict = table.ttl, rows, before_evict

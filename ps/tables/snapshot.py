@@ -7,7 +7,7 @@ from threading import RLock
 
 import numpy as np
 
-from ps.kernels.embedding_rows import NONE, WAITING, Rows, UInt64
+from ps.kernels.embedding_rows import NONE, WAITING, RowStore, UInt64
 from ps.tables.eviction import Evictor, IndexEntries, entries, key_subrange
 from ps.types import Array
 
@@ -19,7 +19,7 @@ def array_name(array: int) -> str:
     return f"state/{array - 1}" if array else "values"
 
 
-def array_specs(rows: Rows, widths: Sequence[int]) -> dict[str, tuple[str, tuple[int, ...]]]:
+def array_specs(rows: RowStore, widths: Sequence[int]) -> dict[str, tuple[str, tuple[int, ...]]]:
     """Return the dtype and shape of each array in a bucket snapshot, including keys that await admission."""
     count, waiting = len(rows), rows.waiting
     specs: dict[str, tuple[str, tuple[int, ...]]] = {"keys": ("uint64", (count,)), "stamps": ("uint32", (count,))}
@@ -37,7 +37,9 @@ class BucketSnapshot:
     The bucket reports each row before changing it, and the snapshot saves the row unless it has already been copied.
     """
 
-    def __init__(self, rows: Rows, widths: Sequence[int], keys: tuple[int, int], evictor: Evictor, lock: RLock) -> None:
+    def __init__(
+        self, rows: RowStore, widths: Sequence[int], keys: tuple[int, int], evictor: Evictor, lock: RLock
+    ) -> None:
         """Start a snapshot of the inclusive key range `keys`. Writers to the bucket must hold `lock`."""
         self.shapes = array_specs(rows, widths)
         self._rows, self._widths, self._keys, self._evictor, self._lock = rows, widths, keys, evictor, lock

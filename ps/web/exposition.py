@@ -15,7 +15,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from ps.metrics import METRICS, Histogram, Series, Snapshot, value_of
+from ps.metrics import METRICS, Histogram, MetricsSnapshot, Series, value_of
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 PROCESS = "process"
@@ -47,7 +47,7 @@ def prometheus_name(name: str) -> str:
     return f"ps_{name}_{unit}" if unit in UNITS and METRICS[name].kind != "counter" else f"ps_{name}"
 
 
-def metric_families(by_process: Mapping[str, Snapshot]) -> Iterator[Metric]:
+def metric_families(by_process: Mapping[str, MetricsSnapshot]) -> Iterator[Metric]:
     """Convert snapshots, keyed by process name, to Prometheus metric families. Trace spans are not exported."""
     counters = _group_by_name({process: snapshot.counters for process, snapshot in by_process.items()})
     gauges = _group_by_name({process: snapshot.gauges for process, snapshot in by_process.items()})

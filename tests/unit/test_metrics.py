@@ -21,7 +21,7 @@ from ps.metrics import (
     Histogram,
     Label,
     Metrics,
-    Snapshot,
+    MetricsSnapshot,
     Span,
     bucket_of,
     merge,
@@ -35,7 +35,7 @@ DYADIC = st.integers(0, 1 << 20).map(lambda n: n / 1024)  # their sums are exact
 
 
 @st.composite
-def snapshots(draw: st.DrawFn) -> Snapshot:
+def snapshots(draw: st.DrawFn) -> MetricsSnapshot:
     metrics = Metrics(series_max=3, spans_max=2)
     for _ in range(draw(st.integers(0, 12))):
         match draw(st.sampled_from(["counter", "gauge", "histogram", "span"])):
@@ -236,27 +236,27 @@ def test_concurrent_updates_are_not_lost() -> None:
 
 
 @given(snapshots())
-def test_snapshot_round_trips_through_json_and_msgpack(snapshot: Snapshot) -> None:
+def test_snapshot_round_trips_through_json_and_msgpack(snapshot: MetricsSnapshot) -> None:
     plain = snapshot.to_dict()
-    assert Snapshot.from_dict(json.loads(json.dumps(plain))) == snapshot
-    assert Snapshot.from_dict(msgpack.unpackb(msgpack.packb(plain))) == snapshot
+    assert MetricsSnapshot.from_dict(json.loads(json.dumps(plain))) == snapshot
+    assert MetricsSnapshot.from_dict(msgpack.unpackb(msgpack.packb(plain))) == snapshot
 
 
 @given(snapshots(), snapshots(), snapshots())
-def test_merge_is_associative_and_commutative(a: Snapshot, b: Snapshot, c: Snapshot) -> None:
+def test_merge_is_associative_and_commutative(a: MetricsSnapshot, b: MetricsSnapshot, c: MetricsSnapshot) -> None:
     assert merge([merge([a, b]), c]) == merge([a, merge([b, c])]) == merge([a, b, c]) == merge([c, a, b])
-    assert merge([a, Snapshot()]) == merge([a])
+    assert merge([a, MetricsSnapshot()]) == merge([a])
 
 
 @given(st.lists(st.lists(DYADIC, min_size=1), min_size=1, max_size=4))
 def test_merged_histogram_equals_histogram_of_all_values(sources: list[list[float]]) -> None:
-    separate = [Snapshot(histograms={series("staleness"): histogram_of(source)}) for source in sources]
+    separate = [MetricsSnapshot(histograms={series("staleness"): histogram_of(source)}) for source in sources]
     together = histogram_of([value for source in sources for value in source])
     assert merge(separate).histograms[series("staleness")] == together
 
 
 @given(st.lists(snapshots(), max_size=4))
-def test_merge_adds_counters_keeps_the_largest_gauge_and_all_spans(sources: list[Snapshot]) -> None:
+def test_merge_adds_counters_keeps_the_largest_gauge_and_all_spans(sources: list[MetricsSnapshot]) -> None:
     merged = merge(sources)
     assert merged.counters == dict(sum((Counter(source.counters) for source in sources), Counter())) | {
         key: 0 for key, n in merged.counters.items() if n == 0
@@ -272,7 +272,7 @@ def test_merge_adds_counters_keeps_the_largest_gauge_and_all_spans(sources: list
 
 
 def test_merge_propagates_nan_gauge() -> None:
-    sources = [Snapshot(gauges={series("clock"): value}) for value in (1.0, math.nan, 2.0)]
+    sources = [MetricsSnapshot(gauges={series("clock"): value}) for value in (1.0, math.nan, 2.0)]
     for order in (sources, sources[::-1]):
         assert math.isnan(merge(order).gauges[series("clock")])
 
@@ -298,7 +298,7 @@ def test_merge_propagates_nan_gauge() -> None:
 )
 def test_malformed_snapshot_raises_frame_error(change: dict[str, object]) -> None:
     with pytest.raises(FrameError, match="metrics: Received a malformed snapshot"):
-        Snapshot.from_dict(Snapshot().to_dict() | change)
+        MetricsSnapshot.from_dict(MetricsSnapshot().to_dict() | change)
 
 
 def test_every_metric_has_unit_and_help() -> None:

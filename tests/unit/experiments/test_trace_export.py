@@ -13,7 +13,7 @@ import pytest
 import ps
 from ps.cli.main import main
 from ps.experiments.trace_export import chrome_trace, latency_table
-from ps.metrics import Metrics, Snapshot
+from ps.metrics import Metrics, MetricsSnapshot
 
 CLOCKS, COMPUTE_S = 5, 0.25
 SLICES = {"a": np.zeros(2048, np.float32), "b": np.zeros(4096, np.float32)}  # one slice each
@@ -28,7 +28,7 @@ def train(client: ps.Client) -> None:
         client.tick()
 
 
-def collect_metrics(trace: bool) -> dict[str, Snapshot]:
+def collect_metrics(trace: bool) -> dict[str, MetricsSnapshot]:
     with ps.LocalCluster(servers=2, workers=2, optimizer="sgd:lr=0.1", seed=3, trace=trace) as cluster:
         cluster.run(train)
         return dict(cluster.metrics())

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from ps.kernels import dispatch, embedding_rows
-from ps.kernels.embedding_rows import NONE, WAITING, mix
+from ps.kernels.embedding_rows import NONE, WAITING, RowStore, mix
 
 native = dispatch._native
+STORE_CLASSES = [RowStore] if native is None else [RowStore, native.Rows]
 EXTREME_KEYS = np.array([0, 2**64 - 1, 2**64 - 2, 1], np.uint64)
 
 
@@ -18,7 +19,7 @@ def random_keys(rng: np.random.Generator, id_limit: int) -> embedding_rows.UInt6
     return np.unique(np.concatenate((mix(ids), EXTREME_KEYS)))
 
 
-def export_entries(store: embedding_rows.Rows, first: int = 0, last: int = 2**64 - 1) -> dict[int, tuple[object, ...]]:
+def export_entries(store: RowStore, first: int = 0, last: int = 2**64 - 1) -> dict[int, tuple[object, ...]]:
     """Return key -> (row number or WAITING + count, stamp) for all keys in [first, last]."""
     count = store.entries(first, last, np.empty(0, np.uint64), *np.empty((2, 0), np.uint32))
     key_E, (number_E, stamp_E) = np.empty(count, np.uint64), np.empty((2, count), np.uint32)
@@ -34,7 +35,7 @@ def export_entries(store: embedding_rows.Rows, first: int = 0, last: int = 2**64
 def test_native_store_matches_reference_under_random_operations(widths: list[int], admit: int) -> None:
     """Inserts and evicts about 100,000 keys, enough to split the native index several times."""
     rng = np.random.default_rng(sum(widths))
-    stores = native.Rows(widths, 0), embedding_rows.Rows(widths, 0)
+    stores = native.Rows(widths, 0), RowStore(widths, 0)
     peak_keys = 0
     for step in range(80):
         key_U = random_keys(rng, 1 << (6 + step % 18))
@@ -81,9 +82,9 @@ def test_key_validation_checks_order_and_range(backend: object) -> None:
     assert [fault(keys) for keys in ([4, 5], [5, 2**64 - 1])] == [2] * 2
 
 
-@pytest.mark.parametrize("backend", [embedding_rows, native] if native is not None else [embedding_rows])
-def test_restore_rebuilds_exported_entries(backend: object) -> None:
-    first, second = (backend.Rows([2], 0) for _ in range(2))  # type: ignore[attr-defined]
+@pytest.mark.parametrize("store_class", STORE_CLASSES)
+def test_restore_rebuilds_exported_entries(store_class: type[RowStore]) -> None:
+    first, second = (store_class([2], 0) for _ in range(2))
     for step, key_U in enumerate((EXTREME_KEYS, EXTREME_KEYS[:2], EXTREME_KEYS[1:3]), 5):
         first.open(np.sort(key_U), step, 2, *np.empty((2, len(key_U)), np.uint32))
     exported = export_entries(first)
@@ -97,9 +98,9 @@ def test_restore_rebuilds_exported_entries(backend: object) -> None:
     assert (len(second), second.waiting) == (3, 1) and export_entries(second)[1] == (WAITING + 1, 5)
 
 
-@pytest.mark.parametrize("backend", [embedding_rows, native] if native is not None else [embedding_rows])
-def test_invalid_row_number_is_rejected_and_none_is_skipped(backend: object) -> None:
-    store = backend.Rows([2], 0)  # type: ignore[attr-defined]
+@pytest.mark.parametrize("store_class", STORE_CLASSES)
+def test_invalid_row_number_is_rejected_and_none_is_skipped(store_class: type[RowStore]) -> None:
+    store = store_class([2], 0)
     store.open(np.sort(EXTREME_KEYS), 0, 1, *np.empty((2, 4), np.uint32))
     out = np.full(4, 7, np.float32)
     store.gather(0, np.array([0, NONE], np.uint32), out)

@@ -14,7 +14,7 @@ import pytest
 from ps.config import RunConfig
 from ps.errors import ConfigError
 from ps.keyspace import Parameter
-from ps.metrics import Metrics, Snapshot, Span
+from ps.metrics import Metrics, MetricsSnapshot, Span
 from ps.predict.fit_cost_model import (
     MeasuredStep,
     Sample,
@@ -119,7 +119,7 @@ def test_spans_are_attributed_to_steps() -> None:
 def test_server_cpu_time_is_per_clock() -> None:
     """A clock updates two slices. The first interval is skipped because it includes startup."""
 
-    def snapshot(applies: int, cpu_s: float) -> Snapshot:
+    def snapshot(applies: int, cpu_s: float) -> MetricsSnapshot:
         metrics = Metrics()
         metrics.count("applies", applies)
         metrics.gauge("cpu", cpu_s)
