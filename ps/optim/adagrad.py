@@ -9,7 +9,7 @@ from typing import Annotated
 from pydantic import Field
 
 from ps import kernels
-from ps.kernels.embedding_rows import Rows, UInt32
+from ps.kernels.embedding_rows import RowStore, UInt32
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Float32
 
@@ -36,5 +36,5 @@ class Adagrad(Optimizer):
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
         kernels.adagrad(w_N, grad_N, state[0], out_N, step.lr, step.weight_decay, self.eps)
 
-    def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
+    def update_rows(self, rows: RowStore, number_U: UInt32, grad: Float32, step: Step) -> None:
         rows.adagrad(number_U, grad, step.lr, self.eps)

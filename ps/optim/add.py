@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from ps import kernels
-from ps.kernels.embedding_rows import Rows, UInt32
+from ps.kernels.embedding_rows import RowStore, UInt32
 from ps.optim.base import Optimizer, Step
 from ps.types import Float, Float32
 
@@ -28,5 +28,5 @@ class Add(Optimizer):
     def update(self, w_N: Float, grad_N: Float, state: Sequence[Float], out_N: Float, step: Step) -> None:
         kernels.add(w_N, grad_N, out_N)
 
-    def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
+    def update_rows(self, rows: RowStore, number_U: UInt32, grad: Float32, step: Step) -> None:
         rows.add(number_U, grad)

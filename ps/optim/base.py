@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
-from ps.kernels.embedding_rows import Rows, UInt32
+from ps.kernels.embedding_rows import RowStore, UInt32
 from ps.types import Float, Float32
 
 
@@ -93,7 +93,7 @@ class Optimizer(ABC):
         definers = [next(base for base in cls.__mro__ if name in vars(base)) for name in ("update_rows", "update")]
         return definers[0] is not Optimizer and issubclass(*definers)
 
-    def update_rows(self, rows: Rows, number_U: UInt32, grad: Float32, step: Step) -> None:
+    def update_rows(self, rows: RowStore, number_U: UInt32, grad: Float32, step: Step) -> None:
         """Apply the equivalent of `update` to selected rows of an embedding table.
 
         Rows without a gradient are skipped, so implement this only if a zero gradient changes neither values nor state.

@@ -14,7 +14,7 @@ from ps.launch.dashboard.series import TimeSeries
 from ps.launch.job.terminal import RunView
 from ps.launch.sinks import Sink, Started
 from ps.launch.stop_rules import MetricReport
-from ps.metrics import Snapshot, moved_bytes, series
+from ps.metrics import MetricsSnapshot, moved_bytes, series
 from ps.types import server_peer, worker_peer
 
 BROWSER_TIMEOUT_S = 2.0  # a browser that polled this recently counts as connected; it polls every second
@@ -51,7 +51,7 @@ class DashboardState(Sink):
         self._previous: dict[tuple[str, int], tuple[float, float]] = {}  # (name, rank) -> (seconds, total)
         self._browser_polled_at = float("-inf")
         self._outcome_fetched = threading.Event()
-        self._snapshots: dict[str, Snapshot] = {}
+        self._snapshots: dict[str, MetricsSnapshot] = {}
         self._snapshots_expire_at = float("-inf")
         self._checkpoint: tuple[int, float] | None = None  # latest checkpoint: (number, time first seen)
 
@@ -147,7 +147,7 @@ class DashboardState(Sink):
         """Seconds since the latest checkpoint, or None if there is none."""
         return None if self._checkpoint is None else time.monotonic() - self._checkpoint[1]
 
-    def peer_metrics(self) -> dict[str, Snapshot]:
+    def peer_metrics(self) -> dict[str, MetricsSnapshot]:
         """Return the parsed metrics of each worker and server, skipping malformed reports.
 
         The result is cached briefly, because parsing takes about 0.1 s for 1,000 peers.
@@ -156,7 +156,7 @@ class DashboardState(Sink):
             self._snapshots = {}
             for peer, raw in self._status.get("metrics", {}).items():
                 with suppress(FrameError):
-                    self._snapshots[peer] = Snapshot.from_dict(raw)
+                    self._snapshots[peer] = MetricsSnapshot.from_dict(raw)
             self._snapshots_expire_at = time.monotonic() + CACHE_TTL_S
         return self._snapshots
 
@@ -197,12 +197,12 @@ class DashboardState(Sink):
         }  # fmt: skip
 
 
-def _worker_stats(snapshot: Snapshot | None) -> dict[str, Any]:
+def _worker_stats(snapshot: MetricsSnapshot | None) -> dict[str, Any]:
     sent, received = (0, 0) if snapshot is None else moved_bytes(snapshot)
     return {"pushed": sent, "pulled": received}
 
 
-def _server_stats(snapshot: Snapshot | None) -> dict[str, Any]:
+def _server_stats(snapshot: MetricsSnapshot | None) -> dict[str, Any]:
     if snapshot is None:
         return {"received": 0, "sent": 0, "commits": 0, "staleness": None}
     staleness = snapshot.histograms.get(series("staleness"))
@@ -214,7 +214,7 @@ def _server_stats(snapshot: Snapshot | None) -> dict[str, Any]:
     }
 
 
-def _wait_edges(snapshots: Mapping[str, Snapshot]) -> Iterator[list[float]]:
+def _wait_edges(snapshots: Mapping[str, MetricsSnapshot]) -> Iterator[list[float]]:
     """Yield [waiting rank, blocking rank, total seconds] for each pair of workers.
 
     A worker waits on all servers concurrently, so the maximum over servers is used instead of the sum.

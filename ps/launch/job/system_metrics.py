@@ -8,7 +8,7 @@ from typing import Any
 
 from ps.errors import FrameError
 from ps.launch.stop_rules import RUN_RANK, MetricReport
-from ps.metrics import Snapshot, merge, moved_bytes, series
+from ps.metrics import MetricsSnapshot, merge, moved_bytes, series
 from ps.types import server_peer, worker_peer
 
 METRICS_INTERVAL_S = 5.0  # default reporting interval
@@ -74,7 +74,7 @@ def find_nonfinite(status: Mapping[str, Any]) -> dict[str, list[int]]:
     return ranks_by_name
 
 
-def _worker_metrics(snapshot: Snapshot) -> dict[str, float]:
+def _worker_metrics(snapshot: MetricsSnapshot) -> dict[str, float]:
     if not snapshot.counters:
         return {}
     waits = snapshot.histograms.get(series("wait"))
@@ -88,7 +88,7 @@ def _worker_metrics(snapshot: Snapshot) -> dict[str, float]:
     return metrics if lr is None else {**metrics, "lr": lr}
 
 
-def _server_metrics(servers: list[Snapshot]) -> dict[str, float]:
+def _server_metrics(servers: list[MetricsSnapshot]) -> dict[str, float]:
     snapshot, slices = merge(servers), sum(server.gauges.get(series("slices"), 0.0) for server in servers)
     staleness = snapshot.histograms.get(series("staleness"))
     if staleness is None:
@@ -98,9 +98,9 @@ def _server_metrics(servers: list[Snapshot]) -> dict[str, float]:
     return {**commits, "staleness_mean": mean, "staleness_p95": p95, "staleness_max": staleness.max}
 
 
-def _snapshot(status: Mapping[str, Any], peer: str) -> Snapshot:
+def _snapshot(status: Mapping[str, Any], peer: str) -> MetricsSnapshot:
     """Return a peer's latest metrics. Malformed data yields an empty snapshot, so that it cannot crash the run."""
     try:
-        return Snapshot.from_dict(status["metrics"].get(peer, Snapshot().to_dict()))
+        return MetricsSnapshot.from_dict(status["metrics"].get(peer, MetricsSnapshot().to_dict()))
     except FrameError:
-        return Snapshot()
+        return MetricsSnapshot()

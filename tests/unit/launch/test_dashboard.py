@@ -21,7 +21,7 @@ from ps.launch.dashboard.state import CHARTS_MAX, DashboardState, DashboardView
 from ps.launch.job.terminal import PlainView
 from ps.launch.sinks import Started
 from ps.launch.stop_rules import RUN_RANK, MetricReport
-from ps.metrics import Metrics, Snapshot
+from ps.metrics import Metrics, MetricsSnapshot
 from ps.web.auth import HttpAuthenticator
 from ps.web.exposition import render_metrics
 from ps.web.http import Request
@@ -104,8 +104,8 @@ def test_wait_time_is_maximum_over_servers() -> None:
 
 def test_peer_metrics_are_parsed_once_for_all_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise ten viewers of a 1,000-worker run would starve the launcher."""
-    dashboard, read = DashboardState(), Mock(wraps=Snapshot.from_dict)
-    monkeypatch.setattr(Snapshot, "from_dict", read)
+    dashboard, read = DashboardState(), Mock(wraps=MetricsSnapshot.from_dict)
+    monkeypatch.setattr(MetricsSnapshot, "from_dict", read)
     dashboard.update(status({"worker:0": Metrics()}), 9.0, None)
     assert dashboard.snapshot()["workers"] == dashboard.snapshot()["workers"]
     assert list(collect_metrics(dashboard)) and read.call_count == 1
