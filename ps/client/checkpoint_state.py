@@ -51,12 +51,11 @@ class CheckpointStateMixin(ClientBase):
         bandwidth, *cluster_size = self._resumed.pop(BANDWIDTH, (0.0,))
         worker.saved_bandwidth = bandwidth if cluster_size == [worker.config.workers, worker.config.servers] else 0.0
         self._trains_after_barriers = False  # some step has started from a barrier's exact values
-        transfer = StateTransfer(worker)
-        self._sharing = StateSharing(worker, transfer, self._states)
+        self._transfer = StateTransfer(worker)
+        self._sharing = StateSharing(worker, self._transfer, self._states)
         self._restoring: SavedState | None = None  # the saved state of the entry that is being restored
         if worker.start_clock:
-            sources = StateSources(worker, transfer, self._resumed)
-            self._restorer = StateRestorer(worker, sources, self._states, self._restore)
+            self._start_restoring()
         self._step_point: StepPoint | None = None  # the point at which state is being captured or restored
         self._in_setup, self._is_idle = True, False
         self._padding_clock = -1  # the last clock whose batches were only padding, so that its update is dropped
@@ -68,6 +67,11 @@ class CheckpointStateMixin(ClientBase):
         self._resumed.pop(LOCAL_STEPS, None)  # the worker restores it at registration
         if worker.resumed_job is not None:
             self._resumed[RESIDUALS] = worker.resumed_job.merge_residuals(RESIDUALS, self._resumed.get(RESIDUALS, {}))
+
+    def _start_restoring(self) -> StateRestorer:
+        sources = StateSources(self._worker, self._transfer, self._resumed)
+        self._restorer = StateRestorer(self._worker, sources, self._states, self._restore)
+        return self._restorer
 
     def register_state(
         self,

@@ -54,6 +54,11 @@ class DatasetsMixin(TrainingMixin):
             assert data.assignment is not None
             while self.clock < data.assignment.begin_clock and not self.should_stop:
                 self._run_idle_clock(math.inf)
+            if self._in_setup and self._restorer is None and self._worker.joins_late and self.clock:  # joined at 0
+                restorer = self._start_restoring()
+                restorer.uses_data = True
+                for state_name in self._states:
+                    restorer.on_register(state_name)
             return data
 
     def _first_epoch(self, name: str) -> int:

@@ -47,6 +47,7 @@ class StateRestorer:
         self._overridden: set[str] = set()
         self._digests: dict[str, int] = {}  # of the script's own entries, right after they were restored
         self._applied_at: StepPoint | None = None
+        self._applied_clock = worker.session.clock  # it advances while a joiner falls in step with the others
 
     def on_register(self, name: str) -> None:
         """Restore a newly registered entry."""
@@ -72,6 +73,7 @@ class StateRestorer:
 
     def on_point(self, point: StepPoint) -> bool:
         """Apply the saved state again if this point of the first step calls for it. Return whether it did."""
+        self._applied_clock = self._worker.session.clock
         if self.is_released:
             return False
         if self._sources.can_improve(point):
@@ -107,7 +109,7 @@ class StateRestorer:
 
     def finish(self) -> None:
         """Name the script's state that is lost or outdated, and warn if its data seems to start over."""
-        rank, clock = self._worker.rank, self._worker.start_clock
+        rank, clock = self._worker.rank, self._applied_clock
         own = [name for name in self._states if not name.startswith(BUILT_IN_PREFIX) and name not in self._overridden]
         if lost := [name for name in own if name not in self._restored]:
             log.warning(

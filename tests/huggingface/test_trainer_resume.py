@@ -219,6 +219,7 @@ EVERY_EPOCH = PLATEAU | EPOCHS | dict(patience=2)
         pytest.param(EVERY_STEP | dict(patience=6), "diloco", 5, id="stopped-meanwhile"),
         pytest.param(EVERY_STEP | dict(patience=13), "diloco", 5, id="steps", marks=soak),
         pytest.param(EVERY_EPOCH, "diloco", 7, id="epochs"),
+        pytest.param(EVERY_EPOCH, "diloco", 3, id="first-round"),
         pytest.param(EVERY_STEP, "bsp", 3, id="bsp", marks=soak),
     ],
 )
