@@ -255,6 +255,8 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
         if self._closed:
             return
         self._closed = True
+        if error:
+            self._explain_failure()
         worker = self._worker
         if worker.pid != os.getpid():
             return  # the client belongs to the parent process

@@ -28,6 +28,7 @@ class DatasetsMixin(TrainingMixin):
         self._skips_barriers = False  # the script is passing through epochs that the other workers have finished
         self._epoch: int | None = None  # of a sampler's latest iteration, if the script uses one
         self._job_epoch = 0  # of the last batch that this rank had trained when that iteration began
+        self._is_epoch_empty = False
 
     def _dataset_name(self, kind: str, identity: Any) -> str:
         """Return the name of an unnamed dataset: `kind` for the script's first, then `kind2` and so on."""
@@ -67,11 +68,11 @@ class DatasetsMixin(TrainingMixin):
         with self.lock:
             return self._worker.datasets[name].query_epoch() if self._worker.start_clock else 0
 
-    def _begin_epoch(self, epoch: int, job_epoch: int, has_barriers: bool, follows_peek: bool) -> None:
+    def _begin_epoch(self, epoch: int, job_epoch: int, has_barriers: bool, follows_peek: bool, is_empty: bool) -> None:
         """Handle a sampler's new iteration. `follows_peek` means that the script abandoned the previous one."""
         with self.lock:
             self._epoch, self._job_epoch, self._worker.barriers_to_skip = epoch, job_epoch, 0
-            self._skips_barriers = self._in_setup and not has_barriers
+            self._skips_barriers, self._is_epoch_empty = self._in_setup and not has_barriers, is_empty
             if self._restorer is not None and follows_peek:
                 self._restorer.rewind()
             if self._in_setup:
@@ -85,6 +86,15 @@ class DatasetsMixin(TrainingMixin):
                 "as early stopping has acted on a finished epoch, which is empty. Loop over "
                 "range(sampler.start_epoch, epochs) to skip those epochs."
             )
+
+    def _explain_failure(self) -> None:
+        """Point out that a script has failed in an epoch that had no batches."""
+        if self._in_setup and self._is_epoch_empty:
+            log.warning(
+                "worker %d: The script failed in epoch %s, which had no batches because the job had already trained "
+                "them. Make the code after the batches, such as a mean of their losses, accept an empty epoch.",
+                self.rank, self._epoch,
+            )  # fmt: skip
 
     def _reach_from_loop(self, point: StepPoint) -> None:
         """Restore or capture state when a loop asks for a batch, unless a prefetching thread is asking."""

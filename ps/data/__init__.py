@@ -17,7 +17,7 @@ from ps.client.state_entry import StepPoint
 from ps.client.state_restore import StateRestorer
 from ps.config.conflict_features import DATA_LEASES
 from ps.config.conflicts import check_conflicts
-from ps.data.builtin_enumerate import waiting_enumerates
+from ps.data.builtin_iterators import waiting_iterators
 from ps.data.example_order import EpochOrders, fingerprint, shuffled
 from ps.data.row_indexing import RowGetter, rows_of
 from ps.data.trained_batch_tracking import LoopPattern, StreamPass
@@ -104,7 +104,7 @@ def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: Datas
 
 def _warn_if_index_restarts(client: Client, restorer: StateRestorer) -> None:
     """Name the index from `enumerate` as lost state. Existing scripts may rely on its start in each process."""
-    if not restorer.knows_clock and waiting_enumerates():
+    if not restorer.knows_clock and enumerate in map(type, waiting_iterators()):
         log.warning(
             "worker %d: Training continues at clock %d, but enumerate counts the batches from the start again. If the "
             "loop depends on that index, use client.clock instead.", client.rank, client.clock

@@ -10,6 +10,11 @@ from weakref import ref
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 
+def is_loader_iterator(value: object) -> bool:
+    """Return whether `value` is the iterator of a `DataLoader`."""
+    return isinstance(value, _BaseDataLoaderIter)
+
+
 class LoaderProgress:
     """One iteration of a `DataLoader`. It holds no strong reference to it, which would keep its processes alive.
 
@@ -31,7 +36,7 @@ class LoaderProgress:
         while frame is not None:
             if frame.f_code.co_name in ("_next_index", "__next__", "__init__"):
                 caller = frame.f_locals.get("self")
-                if isinstance(caller, _BaseDataLoaderIter):
+                if is_loader_iterator(caller):
                     return cls(caller)
             frame = frame.f_back
         return None

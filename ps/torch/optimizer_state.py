@@ -53,7 +53,7 @@ class OptimizerState:
         self._schedulers: list[TrackedScheduler] = []
         self._last_seen: tuple[list[int], float] | None = None  # the schedulers' steps and the learning rate
         self._unexplained_changes = 0
-        self._has_restored = False
+        self._has_restored = self._holds_final_rate = False
         self._saved: dict[str, tuple[Any, SavedState]] = {}  # restored entries by kind, until setup has ended
         self._restored_rates: list[float] | None = None
         self._first_rates: list[float] | None = None  # of the job's first step
@@ -112,6 +112,17 @@ class OptimizerState:
             self.track(scheduler)
 
     def on_step(self) -> None:
+        """Prepare the learning rates of a step. A change of membership can make the job outlast its schedule."""
+        held = [tracked for tracked in self._schedulers if tracked.hold_final_rate()]
+        if held and not self._holds_final_rate:
+            self._holds_final_rate = True
+            log.warning(
+                "worker %d: OneCycleLR has reached its total_steps at clock %d, so the remaining steps use its final "
+                "learning rate.", self._client.rank, self._client._worker.session.clock,
+            )  # fmt: skip
+        self._observe()
+
+    def _observe(self) -> None:
         """Note the schedulers' progress, and look for a new one if the learning rate has changed without them."""
         steps = [tracked.steps for tracked in self._schedulers]
         rate = group_lr(self.optimizer.param_groups[0])
@@ -135,7 +146,7 @@ class OptimizerState:
             return group_options(self.optimizer)
         if not self._client._sharing.is_routine:
             self._search()
-        self.on_step()
+        self._observe()
         schedulers = [tracked.state() for tracked in self._schedulers]
         groups = {"names": self._group_names(), "configured": self._configured.copy(), "first": self._first_rates}
         return groups | {"schedulers": schedulers, "epoch": self._client._epoch}

@@ -14,14 +14,15 @@ import numpy as np
 import torch
 
 from ps.client.client import Client
-from ps.client.state_entry import StateEntry, StepPoint
+from ps.client.state_entry import StepPoint
 from ps.data.example_order import EpochOrders
 from ps.data.trained_batch_tracking import LoopPattern, StreamPass
 from ps.errors import ConfigError
 from ps.messages.data_progress import UNSHUFFLED
 from ps.static_data_sharding import Batch, Layout, Split
-from ps.torch.batch_numbering import BatchNumbering
 from ps.torch.loader_progress import LoaderProgress
+from ps.torch.loop_position import SEARCHES_MAX, ResumedPass
+from ps.torch.loop_shape import SamplerRole, loop_shape
 from ps.types import Array
 from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 
@@ -78,7 +79,8 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self._pattern = LoopPattern()
         self._data: DatasetStream | None = None
         self._first_batch = 0  # the number in its epoch of the latest iteration's first batch
-        self._numbering = BatchNumbering() if client._in_setup and client._worker.start_clock else None
+        self._loop = loop_shape(client)
+        self._restores_position = True  # false if the caller numbers the batches by their position itself
         self._derived_cursor = 0  # batches trained so far, for a checkpoint that records no data position
 
     def set_epoch(self, epoch: int) -> None:
@@ -95,7 +97,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
 
     def enumerate(self, batches: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Number batches by their position in the epoch. The built-in does too, unless a thread prefetches them."""
-        self._numbering = None
+        self._restores_position = False
         for index, batch in zip(itertools.count(start), batches):
             yield self._first_batch + index, batch
 
@@ -161,10 +163,17 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         if epoch < upcoming and not self._has_set_epoch and client._worker.start_clock:
             yield from self._peek_batches(data, upcoming)
             return
-        is_cut_short = self._track_early_end(data, epoch)
-        has_barriers = not is_cut_short and (epoch >= upcoming or self._is_barrier_due(data, epoch))
-        current = self._begin_pass(data, epoch, has_barriers, loader)
-        self._continue_numbering(data, current, epoch, is_cut_short or epoch < upcoming, loader)
+        role, is_first = self._loop.role(client, self._name), self._last is None
+        is_cut_short = self._track_early_end(data, role, epoch)
+        if not role.is_secondary:
+            has_barriers = not is_cut_short and (epoch >= upcoming or self._is_barrier_due(data, epoch))
+            job_epoch = data.stream.batch_at(data.cursor - 1).epoch if data.cursor else 0
+            client._begin_epoch(epoch, job_epoch, has_barriers, self._follows_peek, is_cut_short or epoch < upcoming)
+        current = self._begin_pass(data, epoch, loader)
+        if client._restorer is not None and self._restores_position:
+            # A heap search in each finished epoch would be slow. Iterators that span them all are found in the first.
+            searches = SEARCHES_MAX if is_first or epoch + 1 >= upcoming else 0
+            self._restore_position(data, current, epoch, is_cut_short or epoch < upcoming, searches, loader)
         if is_cut_short:
             current.reach(StepPoint.EPOCH_END)
             return
@@ -179,60 +188,63 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                     return
                 if loader is not None:
                     _check_order(loader, current.index - current.first)
+                if not client._in_setup:
+                    self._loop.on_batch(self._name, client._worker.session.clock)
                 current.hand_out(is_padding=not upcoming_batch.spans)
             yield upcoming_batch
 
-    def _begin_pass(
-        self, data: DatasetStream, epoch: int, has_barriers: bool, loader: LoaderProgress | None
-    ) -> StreamPass:
-        previous = None if self._last is None else self._last[1]
-        follows_peek = previous is not None and not previous.is_complete
-        job_epoch = data.stream.batch_at(data.cursor - 1).epoch if data.cursor else 0
-        self._client._begin_epoch(epoch, job_epoch, has_barriers, follows_peek)
-        handled = data.cursor if previous is None or follows_peek else previous.index
+    @property
+    def _follows_peek(self) -> bool:
+        """Whether the script has abandoned its previous iteration."""
+        return self._last is not None and not self._last[1].is_complete
+
+    def _begin_pass(self, data: DatasetStream, epoch: int, loader: LoaderProgress | None) -> StreamPass:
+        handled = data.cursor if self._last is None or self._follows_peek else self._last[1].index
         first, fetched = max(data.stream.first_index(epoch), handled), loader and loader.count_delivered
         self._last = epoch, StreamPass(self._client, data, self._pattern, handled, first, fetched)
         self._first_batch = data.stream.number_at(first)
         return self._last[1]
 
-    def _track_early_end(self, data: DatasetStream, epoch: int) -> bool:
+    def _track_early_end(self, data: DatasetStream, role: SamplerRole, epoch: int) -> bool:
         """Record where the script broke out of the previous epoch. Return whether the job has left `epoch` that way.
 
         The cursor moves past the rest of such an epoch only with the next update.
         """
-        client, key = self._client, f"ps.torch.early_end.{self._name}"
-        if key not in client._states:
-            value: dict[str, int] = {}
-            client._register_entry(key, StateEntry(value.copy, value.update, moves_behind=True, replicated=True))
-        position = {"epoch": data.stream.batch_at(data.cursor).epoch, "batch": data.stream.number_at(data.cursor)}
-        if self._last is not None and self._last[1].has_trained and not self._last[1].is_complete:
-            client._states[key].set(position)
-        return client._in_setup and epoch == position["epoch"] and bool(client._states[key].get() == position)
+        position = [data.stream.batch_at(data.cursor).epoch, data.stream.number_at(data.cursor)]
+        if self._last is not None and self._last[1].has_trained and self._follows_peek:
+            role.early_end = position
+        return self._client._in_setup and epoch == position[0] and role.early_end == position
 
-    def _continue_numbering(
-        self, data: DatasetStream, current: StreamPass, epoch: int, is_finished: bool, loader: LoaderProgress | None
+    def _restore_position(
+        self,
+        data: DatasetStream,
+        current: StreamPass,
+        epoch: int,
+        is_finished: bool,
+        searches: int,
+        loader: LoaderProgress | None,
     ) -> None:
-        """Advance the script's `enumerate` past the batches that were trained before this process began."""
-        if not self._client._in_setup:
-            self._numbering = None
-        if (numbering := self._numbering) is None:
-            return
+        """Advance the loop's iterators past the batches that were trained before this process began."""
         assert data.spec is not None
-        first_batch = None if is_finished else self._first_batch
-        numbering.begin(epoch, self._planned_batches(data.spec), first_batch, current.count_fetched)
-        if numbering.on_fetch() and loader is not None:
-            loader.call_on_fetch(numbering.on_fetch)
-        current.check = partial(self._verify_numbering, numbering, current)
+        position, whole = self._loop.position, self._planned_batches(data.spec)
+        omitted = whole if is_finished else self._first_batch
+        resumed = ResumedPass(epoch, whole, omitted, is_finished, current.count_fetched, searches)
+        if position.on_fetch(resumed) and loader is not None:
+            loader.call_on_fetch(partial(position.on_fetch, resumed))
+        if not is_finished:
+            current.check = partial(self._verify_position, resumed, current)
 
-    def _verify_numbering(self, numbering: BatchNumbering, current: StreamPass) -> bool:
-        if numbering.is_behind_thread and self._numbering is not None:
+    def _verify_position(self, resumed: ResumedPass, current: StreamPass) -> bool:
+        client = self._client
+        is_reporter = client._worker.joins_late or client.rank == client._worker.chief
+        if resumed.omitted and resumed.leads is None and is_reporter:
             log.warning(
-                "worker %d: The epoch continues at batch %d, but a thread prefetches the batches, so enumerate counts "
-                "from 0. If the loop depends on that index, use sampler.enumerate instead.",
-                self._client.rank, self._first_batch,
+                "worker %d: Epoch %d of dataset %r continues at batch %d. %s Counters of the script's own start over "
+                "unless it derives them from that index or registers them.",
+                client.rank, resumed.epoch, self._name, resumed.omitted,
+                "enumerate counts from there." if resumed.counters else "sampler.enumerate gives that index.",
             )  # fmt: skip
-        self._numbering = None
-        return numbering.verify(current.is_complete)
+        return self._loop.position.on_update(resumed, current.is_complete)
 
     def _next_epoch(self) -> int:
         """Return the job's epoch for a new iteration. Only a peek at the first batches may repeat an epoch."""

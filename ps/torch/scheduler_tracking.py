@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from ps.errors import ConfigError
 from ps.torch.checkpoint_state import Plain, from_plain, to_plain
@@ -100,6 +100,15 @@ class TrackedScheduler:
             self._progress = SchedulerProgress(steps, clock, (clock - before.clock) // max(steps - before.steps, 1))
         return self._progress.period != before.period
 
+    def hold_final_rate(self) -> bool:
+        """Keep a `OneCycleLR` at its last step, past which it would raise an error. Return whether it was past it."""
+        scheduler = self.scheduler
+        if not isinstance(scheduler, OneCycleLR) or scheduler.last_epoch < scheduler.total_steps:
+            return False
+        scheduler.last_epoch, scheduler._step_count = scheduler.total_steps - 2, scheduler._step_count - 1
+        scheduler.step()
+        return True
+
     def state(self) -> dict[str, Any]:
         """Return everything that `restore` needs, as plain data."""
         return {"kind": self.kind, "state": self._state(), "initial": self.initial, "progress": list(self._progress)}
@@ -134,9 +143,10 @@ class TrackedScheduler:
         self.scheduler.load_state_dict(self.scheduler.state_dict() | from_plain(state))
 
     def _replay(self) -> None:
-        with warnings.catch_warnings(), suppress(ValueError):  # OneCycleLR refuses to step past its end
+        with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about stepping before the optimizer
             for _ in range(self._progress.steps - self.steps):
+                self.hold_final_rate()
                 self.scheduler.step()
 
 

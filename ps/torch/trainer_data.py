@@ -71,7 +71,7 @@ class ShardedStepBatches(StepBatches):
         self._sampler, self._client = sampler, sampler._client
         epochs, steps = divmod(unrecorded_steps, max(self._steps(self._length), 1))
         sampler._derived_cursor = epochs * self._length + steps * accumulation
-        sampler._pattern.stride = accumulation
+        sampler._pattern.stride, sampler._restores_position = accumulation, False
 
     def open(self, epoch: int) -> None:
         self._sampler.set_epoch(epoch)

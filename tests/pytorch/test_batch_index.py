@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 import torch
 from torch import nn
+from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import BatchSampler, DataLoader
 from tqdm import tqdm
 
@@ -212,10 +213,103 @@ def break_after(job, limit=5):
                 break
 
 
-@pytest.mark.parametrize("loop", [break_before, break_after])
+def limit_with_islice(job, limit):
+    for _ in job.epochs():
+        for _ in itertools.islice(job.loader, limit):
+            job.train()
+
+
+@pytest.mark.parametrize("loop", [break_before, break_after, limit_with_islice])
 @pytest.mark.parametrize("limit", [4, 5])  # clock 10 is within an epoch, or its last
 def test_epoch_ends_at_the_same_index(tmp_path, loop, limit):
     assert resume(tmp_path, partial(loop, limit=limit)) == EPOCHS * limit
+
+
+def second_loader(job, examples=8):
+    sampler = DistributedSampler(range(examples), client=job.client)
+    return sampler, DataLoader(range(examples), sampler=sampler)
+
+
+def endless(sampler, loader):
+    for epoch in itertools.count(sampler.start_epoch):
+        sampler.set_epoch(epoch)
+        yield from loader
+
+
+def chain_loaders(job):
+    sampler, loader = second_loader(job)
+    for epoch in job.epochs():
+        sampler.set_epoch(epoch)
+        for i, _ in enumerate(itertools.chain(job.loader, loader)):
+            job.train(i)
+
+
+def zip_loaders(job):
+    sampler, loader = second_loader(job, 2 * BATCHES)
+    for epoch in job.epochs():
+        sampler.set_epoch(epoch)
+        for i, _ in enumerate(zip(job.loader, loader, strict=True)):
+            job.train(i)
+
+
+def zip_with_endless_loader(job):
+    batches = endless(*second_loader(job))
+    for _ in job.epochs():
+        for i, _ in enumerate(zip(batches, job.loader, strict=False)):
+            job.train(i)
+
+
+def fetch_after_setting_the_rate(job):
+    batches = endless(*second_loader(job))
+    for _ in job.epochs():
+        for i, _ in enumerate(job.loader):
+            job.optimizer.param_groups[0]["lr"] = i
+            next(batches)
+            job.train()
+
+
+@pytest.mark.parametrize("loop", [chain_loaders, zip_loaders, zip_with_endless_loader, fetch_after_setting_the_rate])
+def test_index_continues_with_two_loaders(tmp_path, loop):
+    batches = BATCHES + 4 * (loop is chain_loaders)
+    assert resume(tmp_path, loop) == EPOCHS * sum(range(batches))
+
+
+@pytest.mark.parametrize(
+    ("numbering", "message"),
+    [
+        (lambda loader: zip(range(BATCHES), loader, strict=False), "range that is zipped with the loader starts over"),
+        (lambda loader: itertools.islice(enumerate(itertools.cycle(loader)), BATCHES), "itertools.cycle repeats only"),
+    ],
+)
+def test_iterator_that_cannot_be_restored_is_refused(tmp_path, numbering, message):
+    with pytest.raises(ps.ConfigError, match=message):
+        resume(tmp_path, partial(scale_by_index, numbering=numbering))
+
+
+def test_failure_in_an_empty_epoch_is_explained(tmp_path, caplog):
+    def loop(job):
+        for _ in job.epochs():
+            job.mean = 1 / len([job.train() for _ in job.loader])
+
+    with pytest.raises(ZeroDivisionError):
+        resume(tmp_path, loop)
+    assert "failed in epoch 0, which had no batches" in caplog.text
+
+
+def test_one_cycle_schedule_holds_its_final_rate_when_the_job_outlasts_it(tmp_path, caplog):
+    rates = []
+
+    def loop(job):
+        schedule = OneCycleLR(job.optimizer, 1.0, total_steps=12, anneal_strategy="linear", cycle_momentum=False)
+        for _ in job.epochs():
+            for _ in job.loader:
+                job.train()
+                rates.append(job.optimizer.param_groups[0]["lr"])
+                schedule.step()
+
+    resume(tmp_path, loop)
+    assert rates[-2 * 10 :] == pytest.approx([1 / 25 / 1e4] * 2 * 10)  # steps 12 to 21 of two workers
+    assert "OneCycleLR has reached its total_steps at clock 12" in caplog.text
 
 
 def test_restarted_worker_leaves_the_epoch_where_its_peer_did():
@@ -250,7 +344,7 @@ def test_index_behind_a_thread_is_reported_unless_the_sampler_counts(tmp_path, c
     assert "sampler.enumerate" not in caplog.text
     launch_threads(tmp_path / "b", by_sampler, until=13)
     launch_threads(tmp_path / "b", lambda loader: enumerate(in_thread(loader)))
-    assert "a thread prefetches the batches, so enumerate counts from 0" in caplog.text
+    assert "continues at batch 3. sampler.enumerate gives that index." in caplog.text
 
 
 def test_script_that_ends_in_a_finished_epoch_is_refused_and_can_still_resume(tmp_path):
