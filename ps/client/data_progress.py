@@ -55,7 +55,8 @@ class DatasetsMixin(TrainingMixin):
             assert data.assignment is not None
             while self.clock < data.assignment.begin_clock and not self.should_stop:
                 self._run_idle_clock(math.inf)
-            if self._in_setup and self._restorer is None and self._worker.joins_late and self.clock:  # joined at 0
+            # A worker that joined at clock 0 has no restorer, but needs a peer's state if it has idled since.
+            if self._in_setup and self._restorer is None and self._worker.joins_late and self.clock:
                 restorer = self._start_restoring()
                 restorer.uses_data = True
                 for state_name in self._states:

@@ -61,13 +61,22 @@ def sources_of(iterator: object) -> list[Any]:
 def counter_of(iterator: enumerate[Any] | islice[Any]) -> ctypes.c_ssize_t:
     """Return a writable view of an `enumerate` object's next index, or of an `islice` object's stop (-1 for None).
 
-    Python has no call to change either, and a waiting iterator cannot be drained. The field is located by its value in
-    a probe object, which avoids any assumption about the interpreter's memory layout. Keep `iterator` alive.
+    Python has no call to change either, and a waiting iterator cannot be drained. Keep `iterator` alive.
+    """
+    return _field(iterator, enumerate((), PROBE) if type(iterator) is enumerate else islice((), PROBE))
+
+
+def start_of(iterator: islice[Any]) -> int:
+    """Return the start of an `islice` object that has not yielded yet."""
+    return _field(iterator, islice((), PROBE, None)).value
+
+
+def _field(iterator: object, probe: object) -> ctypes.c_ssize_t:
+    """Return the machine word of `iterator` that holds `PROBE` in `probe`, without assuming a memory layout.
 
     Raises:
         ConfigError: The interpreter does not store the value as a machine word.
     """
-    probe = enumerate((), PROBE) if type(iterator) is enumerate else islice((), PROBE)
     assert type(probe) is type(iterator)
     word = ctypes.sizeof(ctypes.c_ssize_t)
     offsets = range(0, type(probe).__basicsize__, word) if sys.implementation.name == "cpython" else ()

@@ -141,7 +141,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             check_conflicts(features, prefix=f"table {next(iter(self._tables))!r}")
             assert client is not None  # only ranks of a process group have no client
             self._tables = name_registry(client).register_tables(client, self._tables)
-        # Quorum refuses a gradient unless its parameters were pulled in the same clock, by whichever optimizer.
+        # Under quorum, refresh the other optimizers' parameters too, so that their gradients match the current version.
         by_version = client is not None and client._worker.session.by_version
         self._refreshes_others = by_version and not (self._is_group or self._can_write)
         self._gradients = GradientCollector(self._trained, clip_norm, scaler)

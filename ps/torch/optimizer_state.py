@@ -270,15 +270,17 @@ class OptimizerState:
             return
         rates, first = self._rates, self._first_rates
         is_recomputed = self._restored_rates is not None and rates[: len(self._restored_rates)] != self._restored_rates
-        is_own = is_recomputed and not self._schedulers and not restorer.knows_clock
-        starts_over = is_own and first is not None and rates[: len(first)] == first
+        is_set_by_script = is_recomputed and not self._schedulers and not restorer.knows_clock
+        starts_over = is_set_by_script and first is not None and rates[: len(first)] == first
         if starts_over and not client._worker.joins_late:
             raise ConfigError(
                 f"The job continues at clock {client.clock}, but the script's learning rate schedule starts over at "
                 f"{rates[0]:g}. Derive the rate from client.clock, or use a PyTorch scheduler. To restart the schedule "
                 "on purpose, call client.end_setup() first."
             )
-        if not (is_lost or starts_over or (is_own and client._epoch is None)):  # a sampler restores epoch and index
+        if not (
+            is_lost or starts_over or (is_set_by_script and client._epoch is None)
+        ):  # a sampler restores epoch and index
             return
         self.sets_rates = not client._worker.joins_late
         log.warning(

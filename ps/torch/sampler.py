@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import math
 import sys
@@ -22,7 +21,7 @@ from ps.messages.data_progress import UNSHUFFLED
 from ps.static_data_sharding import Batch, Layout, Split
 from ps.torch.loader_progress import LoaderProgress
 from ps.torch.loop_position import SEARCHES_MAX, ResumedPass
-from ps.torch.loop_shape import SamplerRole, loop_shape
+from ps.torch.sampler_group import SamplerRole, sampler_group
 from ps.types import Array
 from ps.worker.ops.dataset_cursor import DatasetSpec, DatasetStream
 
@@ -79,8 +78,8 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         self._pattern = LoopPattern()
         self._data: DatasetStream | None = None
         self._first_batch = 0  # the number in its epoch of the latest iteration's first batch
-        self._loop = loop_shape(client)
-        self._restores_position = True  # false if the caller numbers the batches by their position itself
+        self._group = sampler_group(client)
+        self._restores_position = True  # false under the Trainer, which tracks its position itself
         self._derived_cursor = 0  # batches trained so far, for a checkpoint that records no data position
 
     def set_epoch(self, epoch: int) -> None:
@@ -97,9 +96,10 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
 
     def enumerate(self, batches: Iterable[T], start: int = 0) -> Iterator[tuple[int, T]]:
         """Number batches by their position in the epoch. The built-in does too, unless a thread prefetches them."""
-        self._restores_position = False
-        for index, batch in zip(itertools.count(start), batches):
+        index = start
+        for batch in batches:
             yield self._first_batch + index, batch
+            index += 1  # the built-in would be advanced too
 
     def __len__(self) -> int:
         """Return this worker's number of examples in the selected epoch, including those trained before a resume.
@@ -163,7 +163,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         if epoch < upcoming and not self._has_set_epoch and client._worker.start_clock:
             yield from self._peek_batches(data, upcoming)
             return
-        role, is_first = self._loop.role(client, self._name), self._last is None
+        role, is_first = self._group.role(client, self._name), self._last is None
         is_cut_short = self._track_early_end(data, role, epoch)
         if not role.is_secondary:
             has_barriers = not is_cut_short and (epoch >= upcoming or self._is_barrier_due(data, epoch))
@@ -189,7 +189,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
                 if loader is not None:
                     _check_order(loader, current.index - current.first)
                 if not client._in_setup:
-                    self._loop.on_batch(self._name, client._worker.session.clock)
+                    self._group.on_batch(self._name, client._worker.session.clock)
                 current.hand_out(is_padding=not upcoming_batch.spans)
             yield upcoming_batch
 
@@ -225,10 +225,11 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         loader: LoaderProgress | None,
     ) -> None:
         """Advance the loop's iterators past the batches that were trained before this process began."""
-        assert data.spec is not None
-        position, whole = self._loop.position, self._planned_batches(data.spec)
+        client, position = self._client, self._group.position
+        assert data.spec is not None and client._restorer is not None
+        whole, known_clock = self._planned_batches(data.spec), client.clock if client._restorer.knows_clock else None
         omitted = whole if is_finished else self._first_batch
-        resumed = ResumedPass(epoch, whole, omitted, is_finished, current.count_fetched, searches)
+        resumed = ResumedPass(epoch, whole, omitted, is_finished, current.count_fetched, known_clock, searches)
         if position.on_fetch(resumed) and loader is not None:
             loader.call_on_fetch(partial(position.on_fetch, resumed))
         if not is_finished:
@@ -237,14 +238,15 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
     def _verify_position(self, resumed: ResumedPass, current: StreamPass) -> bool:
         client = self._client
         is_reporter = client._worker.joins_late or client.rank == client._worker.chief
-        if resumed.omitted and resumed.leads is None and is_reporter:
+        if resumed.omitted and resumed.index_offsets is None and is_reporter:
             log.warning(
-                "worker %d: Epoch %d of dataset %r continues at batch %d. %s Counters of the script's own start over "
-                "unless it derives them from that index or registers them.",
+                "worker %d: Epoch %d of dataset %r continues at batch %d. The script's own counters start over unless "
+                "it registers them or derives them from the index of %s.",
                 client.rank, resumed.epoch, self._name, resumed.omitted,
-                "enumerate counts from there." if resumed.counters else "sampler.enumerate gives that index.",
+                "enumerate" if resumed.counters else "sampler.enumerate(loader)",
             )  # fmt: skip
-        return self._loop.position.on_update(resumed, current.is_complete)
+        self._group.position.on_update()
+        return resumed.on_update(current.is_complete)
 
     def _next_epoch(self) -> int:
         """Return the job's epoch for a new iteration. Only a peek at the first batches may repeat an epoch."""

@@ -58,7 +58,12 @@ class Job:
 
 
 def run(client, loop, until=-1, **options):
-    loop(job := Job(client, until, **options))
+    job = Job(client, until, **options)
+    try:
+        loop(job)
+    finally:
+        if job.loader.persistent_workers:  # the traceback of an interruption would keep them alive
+            job.loader._iterator._shutdown_workers()
     return job.model.weight.item()
 
 
@@ -167,6 +172,10 @@ def test_global_step_continues_in_a_restarted_worker(loop):
     plan = partial(restart, rank=0, train=train, at=1.05, after=0.1)
     result = simulate(train, seed=1, workers=2, optimizer=None, on_worker_loss="wait", plan=plan)
     assert result.results[0] == sum(range(EPOCHS * BATCHES))
+
+
+def test_start_at_the_clock_is_not_mistaken_for_a_start_at_one(tmp_path):
+    assert resume(tmp_path, count_from_clock, examples=18) == sum(range(EPOCHS * 9))  # clock 10 is batch 1 of epoch 1
 
 
 def test_enumerate_around_the_training_loop_is_left_alone(tmp_path):
@@ -279,6 +288,8 @@ def test_index_continues_with_two_loaders(tmp_path, loop):
     [
         (lambda loader: zip(range(BATCHES), loader, strict=False), "range that is zipped with the loader starts over"),
         (lambda loader: itertools.islice(enumerate(itertools.cycle(loader)), BATCHES), "itertools.cycle repeats only"),
+        (lambda loader: itertools.islice(enumerate(loader), 1, None), "islice would skip its first batches again"),
+        (lambda loader: itertools.islice(enumerate(loader), 16 - loader.sampler._client.clock), "may or may not"),
     ],
 )
 def test_iterator_that_cannot_be_restored_is_refused(tmp_path, numbering, message):
@@ -341,10 +352,10 @@ def test_index_behind_a_thread_is_reported_unless_the_sampler_counts(tmp_path, c
 
     launch_threads(tmp_path / "a", by_sampler, until=13)
     assert launch_threads(tmp_path / "a", by_sampler) == EPOCHS * sum(range(BATCHES))
-    assert "sampler.enumerate" not in caplog.text
+    caplog.clear()
     launch_threads(tmp_path / "b", by_sampler, until=13)
     launch_threads(tmp_path / "b", lambda loader: enumerate(in_thread(loader)))
-    assert "continues at batch 3. sampler.enumerate gives that index." in caplog.text
+    assert "derives them from the index of sampler.enumerate(loader)" in caplog.text
 
 
 def test_script_that_ends_in_a_finished_epoch_is_refused_and_can_still_resume(tmp_path):

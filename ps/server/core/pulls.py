@@ -121,9 +121,10 @@ class PullQueue:
     def _answer_versions(self, parked: ParkedPull, index_E: list[int]) -> list[int]:
         """Answer for those readable slices whose values the worker does not want. Return the other slices."""
         ledger, pull, marks = self.context.ledger, parked.pull, parked.view_versions
-        if unread := [index for index in index_E if marks[index] == VERSION_ONLY]:
-            ids, version_E = [ledger.ids_S[index] for index in unread], [ledger.version_S[index] for index in unread]
-            self.context.send(pull.worker, PullVersions(pull.id, ids, version_E))
+        if not (unread := [index for index in index_E if marks[index] == VERSION_ONLY]):
+            return index_E
+        ids, version_E = [ledger.ids_S[index] for index in unread], [ledger.version_S[index] for index in unread]
+        self.context.send(pull.worker, PullVersions(pull.id, ids, version_E))
         return [index for index in index_E if marks[index] != VERSION_ONLY]
 
     def _answer(

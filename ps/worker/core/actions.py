@@ -72,6 +72,7 @@ class PullEntry:
     missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
     status: Waiting | None = None  # the latest reason that a shard gave for the delay
     version_only: frozenset[int] = frozenset()  # slices whose values are not wanted
+    superseded: frozenset[int] = frozenset()  # slices whose version comes with the values of a later pull
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)

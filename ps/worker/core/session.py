@@ -212,10 +212,8 @@ class Session(WorkerProgress):
         if self.exact_slices:
             self._exact_pulls[entry.id] = self.exact_slices
             self.pulled_exact |= self.exact_slices.intersection(slice_ids)
-        if self._needs_versions:
-            self._needs_versions = False
-            entry.version_only = frozenset(range(len(self.shard_S))).difference(slice_ids)
-            slice_ids = slice_ids + sorted(entry.version_only)
+        if self.by_version:
+            slice_ids = slice_ids + self._request_versions(entry, slice_ids)
         self.pulls[entry.id] = entry
         seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
         sends: list[Action] = []
@@ -493,6 +491,15 @@ class Session(WorkerProgress):
                     self.resends.cancel(("push", shard, entry.id))
         return actions
 
+    def _request_versions(self, entry: PullEntry, slice_ids: list[int]) -> list[int]:
+        """Return the slices of which a new pull fetches only the versions."""
+        for earlier in self.pulls.values():
+            earlier.superseded = earlier.superseded.union(slice_ids)
+        if self._needs_versions and len(slice_ids) < len(self.shard_S):
+            entry.version_only = frozenset(range(len(self.shard_S))).difference(slice_ids)
+        self._needs_versions = False
+        return sorted(entry.version_only)
+
     def _accept_reply(self, shard: int, pull: int, ids: list[int], now: float) -> PullEntry | None:
         """Record that a shard has answered a pull for these slices. Return the pull, or None to ignore the reply."""
         entry = self.pulls.get(pull)
@@ -514,9 +521,10 @@ class Session(WorkerProgress):
         return entry
 
     def _on_versions(self, shard: int, message: PullVersions, now: float) -> None:
-        if self._accept_reply(shard, message.id, message.slice_E, now) is not None:
+        if (entry := self._accept_reply(shard, message.id, message.slice_E, now)) is not None:
             for slice_id, version in zip(message.slice_E, message.version_E, strict=True):
-                self.base_S[slice_id] = version
+                if slice_id not in entry.superseded:
+                    self.base_S[slice_id] = version
 
     def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
         ids = message.slice_E

@@ -23,7 +23,7 @@ class SamplerRole:
     is_secondary: bool = False
 
 
-class LoopShape:
+class SamplerGroup:
     """The state that all samplers of one worker share."""
 
     def __init__(self) -> None:
@@ -46,9 +46,9 @@ class LoopShape:
         self._roles[name].is_secondary = self._leader[1] != name
 
 
-_SHAPES: WeakKeyDictionary[Client, LoopShape] = WeakKeyDictionary()
+_GROUPS: WeakKeyDictionary[Client, SamplerGroup] = WeakKeyDictionary()
 
 
-def loop_shape(client: Client) -> LoopShape:
-    """Return the loop shape of the worker that owns `client`."""
-    return _SHAPES.setdefault(client, LoopShape())
+def sampler_group(client: Client) -> SamplerGroup:
+    """Return the sampler group of the worker that owns `client`."""
+    return _GROUPS.setdefault(client, SamplerGroup())
