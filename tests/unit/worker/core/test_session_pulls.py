@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ps.messages import PullReply, Waiting
+from ps.messages.version_pulls import PullVersions
 from ps.types import WorkerId
 from ps.worker.core.actions import SendToShard
 from ps.worker.core.session import Session
@@ -94,6 +95,15 @@ def test_late_tick_resends_pending_pulls_with_late_flag() -> None:
         "server:1 <- pull 1 at 1 late: 1#0",
     ]
     assert worker.handle(1, tick_ack(0, late=True), 0.2) == [], "the shards were already notified"
+
+
+def test_delayed_versions_do_not_relabel_the_values_of_a_later_pull() -> None:
+    worker = session("quorum:n=2", slices=3)
+    worker.pull(ids(0), 0.0)
+    worker.pull(ids(1), 0.0)
+    worker.handle(0, values(2, [1], version=4), 0.1)
+    worker.handle(0, PullVersions(1, ids(1, 2), [5, 5]), 0.2)
+    assert worker.base_S[1:] == [4, 5]
 
 
 def test_late_flag_applies_to_one_clock_only() -> None:
