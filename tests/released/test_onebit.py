@@ -30,7 +30,7 @@ def options(spec: str) -> dict[str, dict[str, Any]]:
         "parameter": {"parameters": ({"match": "*", "push_compression": spec, "pull_compression": spec},)},
         "auto": {"compression": spec if spec == UNROTATED else "auto"},
         "implied": {
-            "optimizer": "onebit_adam:lr=0.01,warmup=1",
+            "optimizer": "onebit_adam:lr=0.01,warmup=1" + (",bounded=false" if spec == UNROTATED else ""),
             "compression": f"{spec},warmup=1" if spec == UNROTATED else None,
         },
     }
@@ -76,3 +76,7 @@ def test_checkpoint_resumes_bitwise_without_rotation(case: str, tmp_path: Path) 
 def test_checkpoint_resumes_with_rotation_under_unchanged_options(case: str, tmp_path: Path) -> None:
     rotated = resume("run", tmp_path / "run", compression="onebit")
     assert resume(case, tmp_path / case, **options("onebit")[case]) == rotated != released_checksum(case)
+
+
+def test_onebit_adam_checkpoint_resumes_under_unchanged_options(tmp_path: Path) -> None:
+    assert resume("implied", tmp_path / "implied", **options("onebit")["implied"]) != released_checksum("implied")

@@ -83,6 +83,17 @@ def ftrl(w: F64, g: F64, s: dict[str, F64], lr: float, wd: float, t: int) -> F64
 
 
 def onebit_adam(w: F64, g: F64, s: dict[str, F64], lr: float, wd: float, t: int) -> F64:
+    """Apply Adam for two commits. Afterwards the second moment only grows where the step would exceed lr."""
+    if t <= 2:
+        return adam(w, g, s, lr, wd, t)
+    s["mean"] = 0.7 * s["mean"] + 0.3 * (g + wd * w)
+    mean = s["mean"] / (1 - 0.7**t)
+    root = np.maximum(np.sqrt(s["mean_square"] / (1 - 0.95**2)), np.abs(mean))
+    s["mean_square"] = root**2 * (1 - 0.95**2)
+    return w - lr * mean / (root + 1e-3)
+
+
+def unbounded_onebit_adam(w: F64, g: F64, s: dict[str, F64], lr: float, wd: float, t: int) -> F64:
     """Apply Adam for two commits, and then freeze the second moment."""
     if t <= 2:
         return adam(w, g, s, lr, wd, t)
@@ -101,6 +112,7 @@ ORACLES: dict[str, Oracle] = {
     "adam:lr=0.05,beta1=0.7,beta2=0.95,eps=1e-3": adam,
     "adamw:lr=0.05,beta1=0.7,beta2=0.95,eps=1e-3": adamw,
     "onebit_adam:lr=0.05,beta1=0.7,beta2=0.95,eps=1e-3,warmup=2": onebit_adam,
+    "onebit_adam:lr=0.05,beta1=0.7,beta2=0.95,eps=1e-3,warmup=2,bounded=false": unbounded_onebit_adam,
     "ftrl:lr=0.05,beta=0.5,l1=0.2,l2=0.1": ftrl,
 }
 
@@ -159,6 +171,16 @@ def test_onebit_adam_freezes_second_moment_and_skips_unused_elements(wd: float) 
         opt.update(w_N, np.full(4, 0.5, np.float32), state, w_N, Step(0.1, wd, t))
     assert state[1].tobytes() == frozen
     assert w_N[[1, 3]].tobytes() == unused and np.isfinite(w_N).all()
+
+
+def test_onebit_adam_limits_the_step_of_an_element_that_wakes_after_the_warmup() -> None:
+    opt = optimizer("onebit_adam:lr=0.1,warmup=1")
+    w_N, state = np.zeros(2, np.float32), [np.zeros(2, np.float32), np.zeros(2, np.float32)]
+    opt.update(w_N, np.array([1e-6, 1], np.float32), state, w_N, Step(0.1))
+    for t in range(2, 6):
+        before_N = w_N.copy()
+        opt.update(w_N, np.ones(2, np.float32), state, w_N, Step(0.1, 0.0, t))
+        np.testing.assert_allclose(before_N - w_N, 0.1, rtol=1e-5)  # Adam's step for a constant gradient
 
 
 def test_nesterov_without_momentum_equals_sgd_bitwise() -> None:
