@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
@@ -36,7 +37,7 @@ class OneBit(Codec):
 
     ID: ClassVar[int] = 1
 
-    @property
+    @cached_property
     def is_rotated(self) -> bool:
         """Whether these options select the rotated format."""
         return self.rotate and self.group == DEFAULT_GROUP and self.threshold == "zero"

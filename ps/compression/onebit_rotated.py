@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import struct
 import zlib
+from functools import cache
 
 from ps import kernels
 from ps.compression.base import Codec, Memory
-from ps.compression.frame import HEADER, VERSION, check_header, check_prefix, refuse
+from ps.compression.frame import HEADER, VERSION, check_prefix, expect, refuse
 from ps.types import Float32, UInt8
 
 ROTATED, SCALED = 2, 4
@@ -26,6 +27,7 @@ ROWS_MIN, COLUMNS_MIN, VECTOR_WIDTH = 8, 16, 1024
 _PREFIX = struct.Struct(HEADER.format + "I")
 
 
+@cache
 def frame_bytes(rows: int, columns: int, has_residual: bool) -> int:
     """Return the exact length in bytes of a frame for a slice of this shape."""
     return _PREFIX.size + kernels.hadamard_bytes(rows * columns, *_layout(rows, columns, has_residual))
@@ -49,9 +51,11 @@ def move(codec: Codec, w_N: Float32, view_N: Float32, memory: Memory, frame: UIn
 
 def check(codec: Codec, frame: UInt8, rows: int, columns: int) -> None:
     """Raise FrameError unless the frame's header, length and block scales are valid for a slice of this shape."""
-    flags, _ = check_prefix(codec, frame, rows * columns)
+    flags, option = check_prefix(codec, frame, rows * columns)
     width, scaled = _layout(rows, columns, bool(flags & SCALED))
-    check_header(codec, frame, rows * columns, frame_bytes(rows, columns, scaled), ROTATED | SCALED * scaled, width)
+    expect(codec, "flags", ROTATED | SCALED * scaled, flags)
+    expect(codec, "option", width, option)
+    expect(codec, "length", frame_bytes(rows, columns, scaled), frame.size)
     if not kernels.hadamard_valid(frame[_PREFIX.size :], rows * columns, width, scaled):
         refuse(codec, "block scale", "finite and in range", "a negative, oversized or non-finite one")
 
@@ -75,8 +79,9 @@ def _layout(rows: int, columns: int, has_residual: bool) -> tuple[int, bool]:
 
 def _start_frame(codec: Codec, memory: Memory, frame: UInt8) -> tuple[UInt8, int, bool, int]:
     """Write the header with a fresh seed, and return the same tuple as `unpack`."""
-    width, scaled = _layout(memory.rows, memory.columns, memory.residual_N is not None)
+    rows, columns, has_residual = memory.rows, memory.columns, memory.residual_N is not None
+    width, scaled = _layout(rows, columns, has_residual)
     seed = zlib.crc32(b"%d %d" % (memory.seed, memory.encoded))
     memory.encoded += 1
-    _PREFIX.pack_into(frame.data, 0, codec.ID, VERSION, ROTATED | SCALED * scaled, width, memory.size, seed)
-    return frame[_PREFIX.size :][: kernels.hadamard_bytes(memory.size, width, scaled)], width, scaled, seed
+    _PREFIX.pack_into(frame.data, 0, codec.ID, VERSION, ROTATED | SCALED * scaled, width, rows * columns, seed)
+    return frame[_PREFIX.size : frame_bytes(rows, columns, has_residual)], width, scaled, seed
