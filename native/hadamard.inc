@@ -7,7 +7,7 @@ namespace hadamard {
 #define UNROLLED(k, n) _Pragma("GCC unroll 8") for (size_t k = 0; k < (n); ++k)
 
 constexpr size_t BLOCK = 64;
-constexpr float GAIN = 1.5625f, FEEDBACK = 0.25f, HEADROOM = 0x1p-12f;
+constexpr float GAIN = 1.5625f, FEEDBACK = 0.0625f, HEADROOM = 0x1p-12f;
 constexpr uint32_t EXPONENT_MIN = 27, DITHER_PERIOD = 8;
 constexpr float SCALE_MIN[] = {0x1p-100f, 0x1p-30f}, SCALE_MAX[] = {0x1p120f, 0x1p56f};
 
@@ -188,7 +188,8 @@ void column_factors(const ps::HadamardLayout& layout, const uint8_t* body, uint3
 
 // Encodes the row that `input(block, k)` yields register by register.
 template <typename Input>
-INLINE void encode_row(size_t columns, bool scaled, const float* inverse, Cursor<uint8_t>& to, Input input) {
+INLINE void encode_row(size_t columns, bool scaled, float gain, const float* inverse, Cursor<uint8_t>& to,
+                       Input input) {
     const float smallest = SCALE_MIN[scaled], largest = SCALE_MAX[scaled];
     each_block(columns, BODY(auto block) {
         constexpr size_t COUNT = decltype(block)::COUNT, LENGTH = COUNT * WIDTH;
@@ -200,7 +201,7 @@ INLINE void encode_row(size_t columns, bool scaled, const float* inverse, Cursor
         UNROLLED(k, LENGTH / SIGN_LANES) signs[k] = sign_bits(y + k * SIGN_LANES / WIDTH);
         UNROLLED(k, COUNT) y[k] = absolute(y[k]);
         const float sum = sum_by_halves<COUNT>(y);
-        uint32_t scale = bits_of(sum * (GAIN / HEADROOM / float(LENGTH * LENGTH)));
+        uint32_t scale = bits_of(sum * (gain / HEADROOM / float(LENGTH * LENGTH)));
         if (scale > bits_of(largest)) [[unlikely]] scale = is_finite(sum) ? bits_of(largest) : 0x7f800000u;
         *reinterpret_cast<FrameU16*>(to.scale) = scale < bits_of(smallest) ? 0 : uint16_t((scale + 0x8000u) >> 16);
         to.scale += 2;
@@ -284,9 +285,9 @@ void encode(const ps::HadamardLayout& layout, const float* grad, float* residual
     each_row(layout, BODY(size_t start, size_t columns) {
         const float* g = grad + start;
         const auto gradient = BODY(auto block, size_t k) { return block.load(g, k); };
-        if (!residual) return encode_row(columns, layout.scaled, inverse, to, gradient);
+        if (!residual) return encode_row(columns, layout.scaled, GAIN, inverse, to, gradient);
         float* e = residual + start;
-        encode_row(columns, layout.scaled, inverse, to, BODY(auto block, size_t k) {
+        encode_row(columns, layout.scaled, 1.0f, inverse, to, BODY(auto block, size_t k) {
             if (k == 0) block.prefetch(g + PREFETCH), block.prefetch(e + PREFETCH);
             return block.load(g, k) + FEEDBACK * block.load(e, k);
         });
@@ -304,7 +305,7 @@ void move(const ps::HadamardLayout& layout, const float* w, float* view, uint32_
     Cursor<const uint8_t> from(layout, body);
     each_row(layout, BODY(size_t start, size_t columns) {
         float* v = view + start;
-        encode_row(columns, false, inverse, to, BODY(auto block, size_t k) {
+        encode_row(columns, false, GAIN, inverse, to, BODY(auto block, size_t k) {
             if (k == 0) block.prefetch(w + start + PREFETCH), block.prefetch(v + PREFETCH);
             return block.load(w + start, k) - block.load(v, k);
         });

@@ -1,9 +1,9 @@
 """The default frame format of `onebit`: the signs of randomly rotated blocks.
 
 Plain sign quantization delivers large elements late, and momentum amplifies the delay. After a random rotation all
-coefficients are nearly Gaussian, so one scale makes the estimate nearly unbiased and nothing is systematically late
-(DRIVE: Vargaftik et al., NeurIPS 2021). Two measures keep the remaining noise out of Adam's second moment: gradient
-columns are normalized before the rotation, and each frame feeds back only a quarter of the residual.
+coefficients are nearly Gaussian, so a frame delivers the same fraction of every element (DRIVE: Vargaftik et al.,
+NeurIPS 2021). Three measures keep the noise out of Adam's second moment: gradient columns are normalized before the
+rotation, a push uses the least-squares scale, and it feeds back only a sixteenth of the residual.
 
 Frame: the common header (flags `ROTATED` and `SCALED`, option = row width), a u32 seed, and the body that
 `ps.kernels.hadamard` describes.

@@ -19,10 +19,12 @@ import numpy as np
 from ps.types import Array, Float32, UInt8
 
 BLOCK = 64
-# The mean magnitude is the least-squares scale, but it shrinks a Gaussian block to about 2/pi of its length. This
-# factor undoes that. It is below 2, so the error of a block is always smaller than the block itself.
+# The mean magnitude is the least-squares scale, but it shrinks a Gaussian block to about 2/pi of its length. Without a
+# residual, this factor undoes that. It is below 2, so the error of a block is always smaller than the block itself.
+# With a residual, later frames deliver the rest instead: the factor would amplify the noise in Adam's second moment.
 GAIN = 1.5625
-FEEDBACK = np.float32(0.25)  # fraction of the residual that each frame tries to deliver
+# Fraction of the residual that each frame tries to deliver. With more, the late part makes momentum oscillate.
+FEEDBACK = np.float32(0.0625)
 HEADROOM = np.float32(2.0**-12)  # keeps the sum of 64 coefficients of any finite block finite
 EXPONENT_MIN = 27  # a column whose sum of squares is below 2^-100 decodes to zero
 # In a very sparse block, only the largest element is sent. A column's scale grows with its residual, so the same
@@ -61,7 +63,7 @@ def hadamard_encode(
     With `scaled`, each column is first divided by its approximate norm, which requires whole rows. A block with a
     non-finite element gets an infinite scale, which `hadamard_valid` rejects.
     """
-    c_N = grad_N if residual_N is None else grad_N + FEEDBACK * residual_N
+    c_N, gain = (grad_N, GAIN) if residual_N is None else (grad_N + FEEDBACK * residual_N, 1.0)
     if scaled:
         energy_W = np.cumsum(np.square(c_N).reshape(-1, width), axis=0)[-1]  # cumsum fixes the order of addition
         exponent_W = (energy_W.view(np.uint32) >> 23) & 0xFF
@@ -73,7 +75,7 @@ def hadamard_encode(
         x_RW = blocks.select(c_N) * inverse_W[blocks.columns]
         y_BL = _transform(np.pad(x_RW, ((0, 0), (0, -x_RW.shape[1] % blocks.length))).reshape(-1, blocks.length))
         blocks.bits_RB[:] = np.packbits(np.signbit(y_BL), bitorder="little").reshape(blocks.bits_RB.shape)
-        blocks.scale_RB[:] = _block_scales(y_BL, scaled).reshape(blocks.scale_RB.shape)
+        blocks.scale_RB[:] = _block_scales(y_BL, scaled, gain).reshape(blocks.scale_RB.shape)
     if residual_N is not None:
         residual_N += grad_N
         hadamard_decode_add(body, width, scaled, seed, residual_N, -1.0)
@@ -173,13 +175,13 @@ def _transform(x_BL: Array) -> Array:
     return x_LB.T
 
 
-def _block_scales(y_BL: Float32, scaled: bool) -> Array:
+def _block_scales(y_BL: Float32, scaled: bool, gain: float) -> Array:
     """Return the bfloat16 bits of each block's scale. Magnitudes are summed by adding the two halves repeatedly."""
     sum_BL = np.abs(y_BL)
     while half := sum_BL.shape[1] // 2:
         sum_BL = sum_BL[:, :half] + sum_BL[:, half:]
     smallest, largest = map(np.float32, SCALE_RANGE[scaled])
-    scale_B = np.minimum(sum_BL[:, 0] * np.float32(GAIN / HEADROOM / y_BL.shape[1] ** 2), largest)
+    scale_B = np.minimum(sum_BL[:, 0] * np.float32(gain / HEADROOM / y_BL.shape[1] ** 2), largest)
     scale_B[scale_B < smallest] = 0
     scale_B[~np.isfinite(sum_BL[:, 0])] = np.inf
     bits_B: Array = (scale_B.view(np.uint32) + np.uint32(0x8000)) >> 16

@@ -47,22 +47,22 @@ def test_encoder_matches_float64_matrix_formula(shape: tuple[int, int]) -> None:
     residual(memory)[:] = before_N
     frame = encode(CODEC, grad_N, memory)
     seed, actual_N = int.from_bytes(frame[16:20].tobytes(), "little"), decoded(CODEC, frame, memory.size)
-    c_N = grad_N + before_N / 4
+    c_N = grad_N + before_N / 16
     energy_W = np.square(c_N).reshape(shape).sum(axis=0) if scaled else np.ones(width)
     factor_W = [oracle.column_factor(i, seed, int(127 + np.log2(energy))) for i, energy in enumerate(energy_W)]
     factor_N = np.resize(factor_W, memory.size)
     for block, length in oracle.rotated_blocks(memory.size, width):
         rotation = oracle.hadamard_matrix(length)[:, : len(block)] / np.sqrt(length)
         y_L = rotation @ (c_N[block] / factor_N[block])
-        expected = rotation.T @ np.sign(y_L) * 25 / 16 * np.abs(y_L).mean() * factor_N[block]
+        expected = rotation.T @ np.sign(y_L) * np.abs(y_L).mean() * factor_N[block]
         np.testing.assert_allclose(actual_N[block], expected, rtol=2**-8, atol=1e-12)  # the scale is a bfloat16
     np.testing.assert_allclose(residual(memory), grad_N + before_N - actual_N, rtol=1e-6, atol=1e-5)
 
 
 @pytest.mark.parametrize("shape", [(16, 128), (1, 2048)])
-def test_mean_over_rotations_is_nearly_unbiased(shape: tuple[int, int]) -> None:
+def test_mean_over_rotations_is_nearly_unbiased_without_a_residual(shape: tuple[int, int]) -> None:
     grad_N = gradient("normal", shape)
-    frames = [encode(CODEC, grad_N, CODEC.memory(*shape, seed)) for seed in range(1000)]
+    frames = [encode(CODEC, grad_N, Memory(*shape, None, seed)) for seed in range(1000)]
     mean_N = np.mean([decoded(CODEC, frame, grad_N.size) for frame in frames], axis=0)
     assert mean_N @ grad_N / (grad_N @ grad_N) == pytest.approx(1, abs=0.02)
     assert norm(mean_N - grad_N) < 0.05 * norm(grad_N)  # sampling noise is 0.024; plain signs give 0.6
@@ -83,7 +83,7 @@ def test_every_pull_frame_shrinks_view_error(kind: str, shape: tuple[int, int]) 
 
 
 @each_shape
-@each_kind
+@pytest.mark.parametrize("kind", ["normal", "heavy-tailed", "sparse", "uneven columns"])
 def test_residual_stays_bounded(kind: str, shape: tuple[int, int]) -> None:
     memory, largest = CODEC.memory(*shape), 0.0
     for step in range(200):
@@ -93,17 +93,28 @@ def test_residual_stays_bounded(kind: str, shape: tuple[int, int]) -> None:
         assert norm(residual(memory)) < 3 * largest
 
 
+@each_shape
+@pytest.mark.parametrize("kind", ["normal", "constant"])
+def test_residual_of_a_repeated_gradient_settles_at_the_fixed_point(kind: str, shape: tuple[int, int]) -> None:
+    """A frame delivers 2/pi of g + r/16 on average. That equals g at r = 16 (pi/2 - 1) g."""
+    memory, grad_N, multiples = CODEC.memory(*shape), gradient(kind, shape), []
+    for _ in range(400):
+        encode(CODEC, grad_N, memory)
+        multiples.append(norm(residual(memory)) / norm(grad_N))
+    assert np.mean(multiples[200:]) == pytest.approx(16 * (np.pi / 2 - 1), rel=0.1)
+
+
 @pytest.mark.parametrize("kind", ["heavy-tailed", "uneven columns", "sparse"])
 def test_residual_stays_bounded_for_a_repeated_gradient(kind: str) -> None:
     memory, grad_N = CODEC.memory(16, 129), gradient(kind, (16, 129))
     for _ in range(2000):
         encode(CODEC, grad_N, memory)
-        assert norm(residual(memory)) < (30 if kind == "sparse" else 10) * norm(grad_N)  # 124 without dither
+        assert norm(residual(memory)) < (60 if kind == "sparse" else 10) * norm(grad_N)  # 351 without dither
 
 
 def test_residual_drains_without_reaching_subnormal_numbers() -> None:
     _, memory = encode_first(CODEC, normal(16 * 80), 16)
-    for _ in range(400):
+    for _ in range(1600):
         encode(CODEC, np.zeros(memory.size, np.float32), memory)
     magnitudes = np.abs(residual(memory))
     assert magnitudes.max() < 1e-12 and magnitudes[magnitudes > 0].min() >= np.finfo(np.float32).tiny
