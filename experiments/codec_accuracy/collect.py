@@ -109,12 +109,14 @@ def grid_table(runs: Runs) -> Iterator[list[str]]:
 
 
 def models_table(runs: Runs) -> Iterator[list[str]]:
-    yield ["Model", "Steps", "Optimizer", "Consistency", "Seeds", *codecs_of(runs), "Saving of onebit"]
+    """Yield one row per setting. Each result is followed by its number of seeds."""
+    yield ["Model", "Steps", "Optimizer", "Consistency", *codecs_of(runs), "Saving of onebit"]
     for setting in sorted(runs, key=lambda s: (list(MODELS).index(s.task), s.steps)):
         items, field = runs[setting], "loss" if setting.task == "transformer" else "accuracy"
         labels = MODELS[setting.task], str(setting.steps), OPTIMIZERS[setting.optimizer], setting.consistency
-        cells = (quality_cell(items, codec, field) for codec in codecs_of(runs))
-        yield [*labels, seeds_cell(items, "onebit"), *cells, saving_cell(items, "onebit")]
+        qualities = {codec: quality_cell(items, codec, field) for codec in codecs_of(runs)}
+        cells = (quality and f"{quality} ({seeds_cell(items, codec)})" for codec, quality in qualities.items())
+        yield [*labels, *cells, saving_cell(items, "onebit")]
 
 
 def write(name: str, rows: Iterable[Sequence[object]]) -> None:

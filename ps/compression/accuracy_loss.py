@@ -22,25 +22,36 @@ from ps.optim.nesterov import Nesterov
 from ps.optim.rmsprop import Rmsprop
 from ps.optim.sgd import Sgd
 
-# Points of test accuracy lost against uncompressed training, by codec, consistency model and optimizer. Losses of up
-# to 2 points are within the benchmark's noise and are left out. A test derives this table from the stored results.
-POINTS_LOST: dict[tuple[str, str], dict[str, float]] = {
-    ("onebit:rotate=false", "DiLoCo"): {"sgd": 2.7, "momentum": 3.0, "adamw": 3.6},
-    ("onebit:rotate=false", "async"): {"momentum": 24.7},
-    ("onebit:rotate=false", "bsp"): {"momentum": 23.3, "adamw": 4.9},
-    ("onebit:rotate=false", "ssp"): {"momentum": 21.6, "adamw": 4.6},
-    ("powersgd", "async"): {"momentum": 6.7, "adamw": 2.2},
-    ("powersgd", "ssp"): {"adamw": 3.9},
-    ("sign", "DiLoCo"): {"sgd": 5.8, "momentum": 7.9, "adamw": 3.8},
-    ("sign", "async"): {"momentum": 20.9, "adamw": 5.1},
-    ("sign", "bsp"): {"momentum": 35.0, "adamw": 4.7},
-    ("sign", "ssp"): {"momentum": 26.2, "adamw": 9.6},
-    ("threshold", "async"): {"momentum": 9.7},
-    ("threshold", "bsp"): {"momentum": 16.8, "adamw": 9.2},
-    ("threshold", "ssp"): {"momentum": 9.2, "adamw": 4.1},
-    ("topk", "async"): {"sgd": 4.7, "momentum": 20.9, "adamw": 5.0},
-    ("topk", "bsp"): {"sgd": 3.4, "momentum": 38.1, "adamw": 20.0},
-    ("topk", "ssp"): {"momentum": 35.3, "adamw": 7.6},
+# How a warning states the cost on each task of the benchmark.
+COST_PHRASES = {
+    "grid": "{} points of accuracy in a short run of an MLP",
+    "cnn": "{} points of accuracy on a CNN",
+    "transformer": "{}% more validation loss on a transformer",
+}
+# The cost against uncompressed training, by codec, consistency model, optimizer and task. Costs of up to 2 points or 2%
+# are within the benchmark's noise and are left out. A test derives this table from the stored results.
+COSTS: dict[tuple[str, str], dict[str, dict[str, float]]] = {
+    ("onebit:rotate=false", "DiLoCo"): {"sgd": {"grid": 2.7}, "momentum": {"grid": 3.0}, "adamw": {"grid": 3.6}},
+    ("onebit:rotate=false", "async"): {"momentum": {"grid": 24.7}},
+    ("onebit:rotate=false", "bsp"): {"momentum": {"grid": 23.3}, "adamw": {"grid": 4.9}},
+    ("onebit:rotate=false", "ssp"): {"momentum": {"grid": 21.6}, "adamw": {"grid": 4.6}},
+    ("powersgd", "async"): {"momentum": {"grid": 6.7}, "adamw": {"grid": 2.2}},
+    ("powersgd", "bsp"): {"adamw": {"transformer": 6.3}},
+    ("powersgd", "ssp"): {"adamw": {"grid": 3.9}},
+    ("sign", "DiLoCo"): {"sgd": {"grid": 5.8}, "momentum": {"grid": 7.9}, "adamw": {"grid": 3.8}},
+    ("sign", "async"): {"momentum": {"grid": 20.9}, "adamw": {"grid": 5.1}},
+    ("sign", "bsp"): {"momentum": {"grid": 35.0}, "adamw": {"grid": 4.7}},
+    ("sign", "ssp"): {"momentum": {"grid": 26.2}, "adamw": {"grid": 9.6}},
+    ("threshold", "async"): {"momentum": {"grid": 9.7}},
+    ("threshold", "bsp"): {"momentum": {"grid": 16.8}, "adamw": {"grid": 9.2}},
+    ("threshold", "ssp"): {"momentum": {"grid": 9.2}, "adamw": {"grid": 4.1}},
+    ("topk", "async"): {"sgd": {"grid": 4.7}, "momentum": {"grid": 20.9}, "adamw": {"grid": 5.0}},
+    ("topk", "bsp"): {
+        "sgd": {"grid": 3.4},
+        "momentum": {"grid": 38.1, "cnn": 7.1},
+        "adamw": {"grid": 20.0, "transformer": 22.0},
+    },
+    ("topk", "ssp"): {"momentum": {"grid": 35.3}, "adamw": {"grid": 7.6}},
 }
 
 
@@ -55,13 +66,13 @@ def accuracy_warnings(codecs: Iterable[Codec | None], optimizer: Optimizer, mode
         return set()
     consistency, warnings = "DiLoCo" if is_local else _consistency_family(model), set()
     for name in set(map(_codec_name, codecs)):
-        measured = POINTS_LOST.get((name, consistency), {})
-        if losses := [(points, rule) for rule, points in measured.items() if is_local or rule == family]:
-            points, rule = max(losses)
+        measured = COSTS.get((name, consistency), {})
+        if rules := [rule for rule in measured if is_local or rule == family]:
+            _, rule = max((max(measured[rule].values()), rule) for rule in rules)
+            costs = " and ".join(COST_PHRASES[task].format(cost) for task, cost in measured[rule].items())
             warnings.add(
-                f"warning: {name} can reduce accuracy. With its default options, {rule} and {consistency}, it lost "
-                f"{points} points in a short Fashion-MNIST benchmark. Use onebit with its default options instead, or "
-                "compare with an uncompressed run."
+                f"warning: {name} can reduce accuracy. With its default options, {rule} and {consistency}, it cost "
+                f"{costs}. Use onebit with its default options instead, or compare with an uncompressed run."
             )
     return warnings
 

@@ -12,14 +12,14 @@ import pytest
 
 import ps
 from ps.compression import compressor
-from ps.compression.accuracy_loss import POINTS_LOST, accuracy_warnings
+from ps.compression.accuracy_loss import COSTS, accuracy_warnings
 from ps.config.auto_compression import CANDIDATE
 from ps.consistency import consistency
 from ps.optim import optimizer
 from ps.predict.recommend import COMPRESSIONS
 
 RUNS = Path(__file__).parents[3] / "docs" / "benchmarks" / "data" / "codec_runs.csv"
-NOISE_POINTS = 2
+NOISE = 2  # points of accuracy, or percent of loss
 MOMENTUM, OUTER = "momentum:lr=0.1,decay=0.9", "nesterov:lr=0.7,decay=0.9"
 
 
@@ -27,21 +27,28 @@ def warnings_for(codec, rule, model):
     return accuracy_warnings([compressor(codec)], optimizer(rule), consistency(model))
 
 
-def test_table_matches_stored_results():
-    accuracies = defaultdict(dict)
+def stored_costs():
+    """Return the costs above the noise of all stored runs of ps, each against the baseline of the same seeds."""
+    results, costs = defaultdict(dict), {}
     for row in csv.DictReader(RUNS.read_text("utf-8").splitlines()):
-        if row["task"] == "grid":
-            accuracies[row["codec"], row["consistency"], row["optimizer"]][row["seed"]] = float(row["accuracy"])
-    expected = defaultdict(dict)
-    for (codec, model, rule), by_seed in accuracies.items():
-        points = round(mean(accuracies["none", model, rule][seed] - value for seed, value in by_seed.items()), 1)
-        if points > NOISE_POINTS:
-            expected[codec, model][rule] = points
-    assert dict(expected) == POINTS_LOST
+        if row["codec"] != "DDP PowerSGD":
+            results[row["codec"], row["consistency"], row["optimizer"], row["task"], row["steps"]][row["seed"]] = row
+    for (codec, model, rule, task, steps), rows in results.items():
+        field = "loss" if task == "transformer" else "accuracy"
+        value = mean(float(row[field]) for row in rows.values())
+        baseline = mean(float(results["none", model, rule, task, steps][seed][field]) for seed in rows)
+        cost = round(100 * (value / baseline - 1) if field == "loss" else baseline - value, 1)
+        if cost > NOISE:
+            costs.setdefault((codec, model), {}).setdefault(rule, {})[task] = cost
+    return costs
+
+
+def test_table_matches_stored_results():
+    assert stored_costs() == COSTS
 
 
 def test_auto_and_recommend_offer_only_codecs_without_a_warning():
-    assert {CANDIDATE, *COMPRESSIONS}.isdisjoint(codec for codec, _ in POINTS_LOST)
+    assert {CANDIDATE, *COMPRESSIONS}.isdisjoint(codec for codec, _ in COSTS)
 
 
 @pytest.mark.parametrize(
@@ -56,12 +63,27 @@ def test_warning_quotes_most_similar_measurement(codec, rule, model, measured):
     name, model_family, rule_family = measured
     [warning] = warnings_for(codec, rule, model)
     assert warning.startswith(f"warning: {name} ") and "Use onebit" in warning
-    assert f"{rule_family} and {model_family}, it lost {POINTS_LOST[name, model_family][rule_family]} points" in warning
+    points = COSTS[name, model_family][rule_family]["grid"]
+    assert f"{rule_family} and {model_family}, it cost {points} points" in warning
+
+
+@pytest.mark.parametrize(
+    ("codec", "rule", "task", "phrase"),
+    [
+        ("powersgd", "adamw:lr=0.1", "transformer", "% more validation loss on a transformer"),
+        ("topk", "adamw:lr=0.1", "transformer", "% more validation loss on a transformer"),
+        ("topk", MOMENTUM, "cnn", " points of accuracy on a CNN"),
+    ],
+)
+def test_warning_quotes_the_cost_on_other_models(codec, rule, task, phrase):
+    [warning] = warnings_for(codec, rule, "bsp")
+    assert f"{COSTS[codec, 'bsp'][rule.partition(':')[0]][task]}{phrase}" in warning
 
 
 def test_diloco_warning_quotes_worst_inner_optimizer():
     [warning] = warnings_for("sign", OUTER, "local:every=10")
-    assert f"DiLoCo, it lost {max(POINTS_LOST['sign', 'DiLoCo'].values())} points" in warning
+    worst = max(costs["grid"] for costs in COSTS["sign", "DiLoCo"].values())
+    assert f"DiLoCo, it cost {worst} points" in warning
 
 
 @pytest.mark.parametrize(

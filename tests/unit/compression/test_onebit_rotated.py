@@ -112,6 +112,13 @@ def test_residual_stays_bounded_for_a_repeated_gradient(kind: str) -> None:
         assert norm(residual(memory)) < (60 if kind == "sparse" else 10) * norm(grad_N)  # 351 without dither
 
 
+def test_pushes_do_not_inflate_the_second_moment() -> None:
+    """Adam divides by the root of this moment, so extra noise would act as a lower learning rate."""
+    memory = CODEC.memory(16, 128)
+    sent = [decoded(CODEC, encode(CODEC, normal(memory.size, step), memory), memory.size) for step in range(100)]
+    assert 0.6 < np.mean(np.square(sent)) < 1
+
+
 def test_residual_drains_without_reaching_subnormal_numbers() -> None:
     _, memory = encode_first(CODEC, normal(16 * 80), 16)
     for _ in range(1600):
