@@ -200,7 +200,10 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
 
     def _begin_pass(self, data: DatasetStream, epoch: int, loader: LoaderProgress | None) -> StreamPass:
         handled = data.cursor if self._last is None or self._follows_peek else self._last[1].index
-        first, fetched = max(data.stream.first_index(epoch), handled), loader and loader.count_delivered
+        first, fetched = (
+            max(data.stream.first_index(epoch), handled),
+            None if loader is None else loader.count_delivered,
+        )
         self._last = epoch, StreamPass(self._client, data, self._pattern, handled, first, fetched)
         self._first_batch = data.stream.number_at(first)
         return self._last[1]
