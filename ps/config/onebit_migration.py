@@ -1,4 +1,4 @@
-"""Selecting `onebit:rotate=false` for stored runs in which plain `onebit` names that format."""
+"""Selecting `onebit:rotate=false` and `onebit_adam:bounded=false` for stored runs that predate those options."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ps.config import RunConfig
 from ps.config.codec_selection import AUTO
 from ps.keyspace import Options
 from ps.messages import RecordedSpec
-from ps.plugins import parse_spec
+from ps.plugins import parse_spec, split_chain
 
 DIRECTIONS = ("push_compression", "pull_compression")
 S = TypeVar("S", bound=RecordedSpec)
@@ -25,13 +25,20 @@ def unrotated(spec: str | None) -> str | None:
     return spec if "rotate" in options else f"{spec.rstrip()}{',' if options else ':'}rotate=false"
 
 
+def unbounded(spec: str) -> str:
+    """Add `bounded=false` to an optimizer spec that ends with `onebit_adam`. Return any other spec unchanged."""
+    name, options = parse_spec(split_chain(spec)[-1])
+    return f"{spec.rstrip()},bounded=false" if name == "onebit_adam" and "bounded" not in options else spec
+
+
 def unrotated_config(config: RunConfig) -> RunConfig:
-    """Apply `unrotated` to a run's default codecs, including one that its optimizer implies."""
+    """Apply `unbounded` to a run's optimizer, and `unrotated` to its default codecs, including an implied one."""
     specs = {name: unrotated(getattr(config, name)) for name in ("compression", *DIRECTIONS)}
     rule = config.rule()
     implied = rule.IMPLIES.format(**vars(rule))
     if config.compression is None and unrotated(implied) != implied:
         specs["compression"] = unrotated(implied)
+    specs["optimizer"] = config.optimizer and unbounded(config.optimizer)
     return config.model_copy(update=specs)
 
 

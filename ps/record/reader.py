@@ -9,8 +9,9 @@ from pathlib import Path
 import numpy as np
 
 from ps.compression.slice_codecs import Frame
-from ps.config.onebit_migration import unrotated_parameter
+from ps.config.onebit_migration import unbounded, unrotated_parameter
 from ps.errors import ConfigError, FrameError
+from ps.server.core.log_records import OptimizerAdopted
 from ps.server.replay_log.format import (
     CRC,
     HEADER_LINE_MAX,
@@ -69,6 +70,8 @@ class Recording:
                     raise self._corruption_error(number, offset, str(error)) from None
                 if isinstance(entry, ParametersRegistered) and self.header.version == UNROTATED_VERSION:
                     entry = ParametersRegistered(tuple(map(unrotated_parameter, entry.specs)))
+                if isinstance(entry, OptimizerAdopted) and self.header.version == UNROTATED_VERSION:
+                    entry = OptimizerAdopted(unbounded(entry.optimizer))
                 progress(offset)
                 yield entry, seconds, frames
 
