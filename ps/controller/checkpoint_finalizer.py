@@ -129,8 +129,8 @@ def _build_manifest(config: RunConfig, controller: Controller, attempt: Checkpoi
             "batches": [_describe_registration(registration) for registration in registry.registrations],
             "leased": attempt.leased,
             "data": attempt.data,
-            "chief": controller.chief,
-            "epoch_ended": controller.epoch_ended,
+            "chief": controller.chief.rank,
+            "epoch_ended": controller.epochs.ended,
         },
     )
 

@@ -95,7 +95,7 @@ def restore_controller(controller: Controller, config: RunConfig, manifest: Mani
             f"resume: These codecs change which parameters share a slice in checkpoint {manifest.number}. Add "
             "rotate=false to every use of onebit, or to none."
         )
-    controller.epoch_ended = manifest.job["epoch_ended"]
+    controller.epochs.ended = manifest.job["epoch_ended"]
     min_clock = min(manifest.clocks.values(), default=manifest.clock)
     for rank, member in controller.members.items():
         member.clock = manifest.clocks.get(rank, min_clock)

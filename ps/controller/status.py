@@ -23,8 +23,8 @@ def job_status(core: Controller) -> dict[str, Any]:
     ]
     stopped = None if core.stopped is None else core.stopped.reason
     data: dict[str, Any] = {"data": core.data.summary(), "data_warnings": list(core.data.warnings)}
-    data["skipped_examples"] = dict(core.skipped)
-    return {"workers": workers, "chief": core.chief, "stopped": stopped, **data, **_checkpoint_status(core)}
+    data["skipped_examples"] = dict(core.epochs.skipped)
+    return {"workers": workers, "chief": core.chief.rank, "stopped": stopped, **data, **_checkpoint_status(core)}
 
 
 def _checkpoint_status(core: Controller) -> dict[str, Any]:

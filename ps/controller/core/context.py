@@ -21,7 +21,9 @@ class ShardCommand(NamedTuple):
 
 
 class ControllerContext:
-    """The job's membership, stop state and outgoing messages.
+    """The job's membership, stop state, message handlers and outgoing messages.
+
+    Each component adds its handlers, by message type, when it is created.
 
     Args:
         reports_idle: Tell shards when a worker is blocked on other workers. Shards that commit by quorum need this so
@@ -35,6 +37,8 @@ class ControllerContext:
         self.stopped: Stop | None = None
         self.culprit: PeerId | None = None  # the worker or server whose failure stopped the job
         self.outgoing: list[ControlSend] = []
+        self.worker_handlers: dict[type, Callable[[Any], None]] = {}  # for messages of a rank's current process
+        self.peer_handlers: dict[type, Callable[[PeerId, Any], None]] = {}  # for all others, with their sender
         self._last_command = 0
         self._unconfirmed: dict[int, ShardCommand] = {}  # by command number
         self._idle_notices: dict[int, WorkerIdle] = {}  # the latest one per rank

@@ -6,7 +6,6 @@ control connections (in-process queues or gRPC).
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from sys import maxsize
 from typing import Any, Literal
@@ -16,10 +15,14 @@ import numpy as np
 from ps.consistency import Consistency
 from ps.consistency.bsp import BulkSynchronous
 from ps.controller.core.actions import ControlSend
+from ps.controller.core.barriers import Barriers
 from ps.controller.core.checkpoint import CheckpointCoordinator
+from ps.controller.core.chief import ChiefSelector
 from ps.controller.core.context import ControllerContext
+from ps.controller.core.data_epochs import DataEpochs
 from ps.controller.core.data_leases import LeaseManager
 from ps.controller.core.data_progress import DataProgress
+from ps.controller.core.data_requests import DataRequests
 from ps.controller.core.deadlock import DeadlockDetector
 from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
 from ps.controller.core.members import Members, WorkerRecord
@@ -30,8 +33,6 @@ from ps.controller.core.state_relay import StateRelay
 from ps.intervals import Spans
 from ps.messages import (
     AssignFollower,
-    Barrier,
-    BarrierOpen,
     Blocked,
     BlockedOnReceive,
     CheckpointFileWritten,
@@ -41,16 +42,10 @@ from ps.messages import (
     CutMissed,
     CutTaken,
     Done,
-    DotProducts,
     Enroll,
     EnrollReply,
-    EpochDone,
-    EpochEnd,
-    ExamplesSkipped,
     FollowerStatus,
     Holding,
-    LeaseDeferred,
-    LeaseRequest,
     LogMetrics,
     LrChange,
     LrSet,
@@ -58,30 +53,12 @@ from ps.messages import (
     PrimaryChanged,
     ProgressReport,
     Register,
-    RegistrationPoll,
-    RegistrationReady,
     Rejected,
     SetLr,
-    SlicesPlaced,
     StateCaptured,
     Stop,
-    Waiting,
     WorkerLost,
-    WorkRequest,
-    WorkResult,
 )
-from ps.messages.data_progress import (
-    STEP_CLOCKS_MAX,
-    AssignmentPoll,
-    DataRevoked,
-    DataSkipped,
-    DataTrained,
-    EpochQuery,
-    LastCursors,
-    OpenDataset,
-    StepPeriod,
-)
-from ps.messages.state_transfer import ChiefChanged, StateAvailable, StateRequest, StateUpload
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
 FINALIZE_POLL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
@@ -89,9 +66,10 @@ SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the con
 
 
 class Controller:
-    """The coordinator of a job's membership, parameter registration, barriers, data epochs and shutdown.
+    """The coordinator of a job's membership, which tells its components when workers and servers come and go.
 
-    Each event method takes the current time and returns the messages for the runtime to send.
+    Each event method takes the current time and returns the messages for the runtime to send. The components register
+    their own message handlers with the context.
 
     Args:
         workers: Initial number of workers.
@@ -127,7 +105,7 @@ class Controller:
         model: Consistency = BulkSynchronous(),
     ) -> None:
         self.size, self.config = workers, config
-        self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
+        self.on_worker_loss = on_worker_loss
         self.workers_max = workers_max or maxsize
         min_workers = workers if workers_max else 0
         self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", min_workers)
@@ -139,19 +117,20 @@ class Controller:
         self.committed_by_all = 0
         self.leases = LeaseManager()
         self.data = DataProgress(self.context, self.leases, model, stages, self._on_cursor_known, self._on_resplit)
-        self.state_relay = StateRelay(self.context, stages)
-        self.chief = 0  # the rank that saves results; it moves only when that worker is dropped
+        self.data_requests = DataRequests(
+            self.context, self.leases, self.data, self._on_worker_waiting, self._on_step_period
+        )
+        self.epochs = DataEpochs(self.context, epoch_share)
+        self.barriers = Barriers(self.context, self._on_worker_waiting, self._on_barrier_open)
+        self.state_relay = StateRelay(self.context, stages, self._newest_checkpoint)
+        self.chief = ChiefSelector(self.context)
         self.lbfgs = LbfgsCoordinator(self.context)
-        self.idle: set[int] = set()  # ranks that push nothing until they get a data lease
         self.deadlocks = DeadlockDetector()
-        self.barrier_opened = 0
-        self._awaited = 0  # the rank last found missing at the next barrier
-        self.epoch_ended = -1
-        self.skipped: dict[int, int] = {}  # data epoch -> number of skipped examples
         self.first_clock_at: float | None = None  # when the first worker completed a clock
         self.checkpoints: CheckpointCoordinator | None = None
         self.primary_addresses: dict[int, str] = {}  # shard -> address of its current primary, after a failover
         self.replicas = ReplicaRoles()
+        self._add_handlers()
 
     # Events
 
@@ -160,15 +139,15 @@ class Controller:
         self.context.now = now
         rank = getattr(message, "worker", None) if hasattr(message, "incarnation") else None
         if rank is None:
-            self._handle_peer_message(sender, message)
+            self.context.peer_handlers.get(type(message), self._on_unexpected)(sender, message)
         elif rank in self.members and message.incarnation == self.members[rank].incarnation:
             self.members[rank].last_seen = now
             if self.members[rank].is_reserved:
                 self.members.set_state(rank, "running")  # it was slow, not dead
                 self.data.on_revived(rank)
                 self._restart_checkpoint()
-            if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # ignore a dropped worker
-                self._handle_worker_message(self.members[rank], message)
+            if (handler := self.context.worker_handlers.get(type(message))) is not None:
+                handler(message)
         else:
             reason = f"worker {rank}: This process (incarnation {message.incarnation}) was replaced by a restart."
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
@@ -278,136 +257,106 @@ class Controller:
 
     # Message handlers
 
-    def _handle_peer_message(self, sender: PeerId, message: Any) -> None:
-        match message:
-            case Enroll():
-                self._enroll(sender, message)
-            case SlicesPlaced(shard, epoch):
-                self.registry.on_placed(shard, epoch)
-            case CheckpointFileWritten():
-                if self.checkpoints is not None:  # None during write-ahead log replay
-                    self.checkpoints.on_file_written(message, self.context.now)
-                    self._stop_if_done()
-            case CutMissed(_, cut):
-                if self.checkpoints is not None:
-                    self.checkpoints.on_cut_missed(cut, self.context.now)
-            case CutTaken(shard, cut):
-                if self.checkpoints is not None:
-                    self.checkpoints.on_cut_taken(shard, cut)
-            case Committed(shard, clock):
-                self._on_committed(shard, clock)
-            case LastCursors():
-                self.data.on_last_cursors(message)
-            case StateRequest():
-                self.state_relay.checkpoint = self._newest_checkpoint
-                self.state_relay.on_request(sender, message)
-            case DotProducts():
-                self.lbfgs.on_shard_result(message)
-            case FollowerStatus(shard, replica_id, in_sync=True):
-                self.replicas.mark_synced(shard, replica_id)
-            case FollowerStatus(shard, replica_id):
-                if self.replicas.followers.get(shard) == replica_id:
-                    self.context.outgoing += self.follower_lost(shard, self.context.now)
-            case CommandAck(shard, command_id):
-                self.context.on_confirmed(shard, command_id)
-                self.registry.on_command_confirmed()
-            case Rejected():
-                pass  # replying to a rejection could start an endless exchange
-            case Stop(reason, failed):
-                self.context.stop(reason, failed)
-            case _:
-                self.post(
-                    sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False)
-                )
+    def _add_handlers(self) -> None:
+        self.context.peer_handlers |= {
+            Enroll: self._enroll,
+            Stop: lambda _, stop: self.context.stop(stop.reason, stop.failed),
+            Committed: self._on_committed,
+            FollowerStatus: self._on_follower_status,
+            CommandAck: self._on_command_ack,
+            Rejected: lambda *_: None,  # replying to a rejection could start an endless exchange
+            **dict.fromkeys((CheckpointFileWritten, CutMissed, CutTaken), lambda _, body: self._on_checkpoint(body)),
+        }
+        self.context.worker_handlers |= {
+            Register: self._on_register,
+            ProgressReport: self._on_progress,
+            LogMetrics: self._on_metrics,
+            SetLr: self._on_set_lr,
+            PeerStatusRequest: self._on_peer_status_request,
+            Done: self._on_done,
+            Blocked: self._on_blocked,
+            BlockedOnReceive: self._on_blocked,
+            StateCaptured: self._on_checkpoint,
+            Holding: self._on_checkpoint,
+        }
 
-    def _handle_worker_message(self, member: WorkerRecord, message: Any) -> None:
+    def _on_unexpected(self, sender: PeerId, message: Any) -> None:
+        self.post(sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False))
+
+    def _on_checkpoint(self, message: Any) -> None:
+        if self.checkpoints is None:  # as during write-ahead log replay
+            return
         match message:
-            case Register():
-                known = len(self.registry.registrations)
-                self.registry.register(message)
-                if len(self.registry.registrations) > known:
-                    self._restart_checkpoint()
-            case RegistrationReady(rank, _, number):
-                self.registry.on_initialized(number, int(rank))
-            case RegistrationPoll(rank, _, number):
-                self.registry.on_wait_query(number, int(rank))
-            case ProgressReport(_, _, clock):
-                member.clock = clock
-                if clock and self.first_clock_at is None:
-                    self.first_clock_at = self.context.now
-                    if self.checkpoints is not None:
-                        self.checkpoints.start_interval(self.context.now)
-                if self.checkpoints is not None:
-                    self.checkpoints.on_clock(self.context.now)
-            case StateCaptured(rank, _, cut, clock) if self.checkpoints is not None:
+            case CheckpointFileWritten():
+                self.checkpoints.on_file_written(message, self.context.now)
+                self._stop_if_done()
+            case CutMissed(_, cut):
+                self.checkpoints.on_cut_missed(cut, self.context.now)
+            case CutTaken(shard, cut):
+                self.checkpoints.on_cut_taken(shard, cut)
+            case StateCaptured(rank, _, cut, clock):
                 self.checkpoints.on_state_saved(int(rank), cut, int(clock), self.context.now)
-            case Holding() if self.checkpoints is not None:
+            case Holding():
                 self.checkpoints.on_holding(message, self.context.now)
-            case LogMetrics():
-                member.logged.update(zip(message.names, message.values, strict=False))
-                member.logged_clock = message.clock
-            case Barrier(rank, _, number, has_ticked):
-                is_repeat, member.barrier = number == member.barrier, number
-                if not has_ticked and member.incarnation == 1:
-                    member.startup_barriers = number - member.first_barrier
-                if number <= self.barrier_opened:  # a new or restarted worker reached a past barrier
-                    self.post(worker_peer(rank), BarrierOpen(number))
-                elif is_repeat:
-                    self.post(worker_peer(rank), self._barrier_wait_notice(number))
-                else:
-                    self.context.set_idle([rank], True)
-                    self._on_worker_waiting(int(rank))
-                self._open_barriers()
-            case EpochDone(rank, _, epoch):
-                self.members.finish_epoch(int(rank), epoch)
-                self._end_epochs()
-            case SetLr(rank, _, number, lr, at_clock):
-                self.context.command_shards(
-                    lambda command_id: LrChange(command_id, lr, at_clock),
-                    [ControlSend(worker_peer(rank), LrSet(number))],
-                )
-            case ExamplesSkipped(_, _, epoch, examples):
-                self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
-            case LeaseRequest():
-                self._on_lease_request(member, message)
-            case OpenDataset():
-                self.data.on_open(message)
-            case DataRevoked() | DataTrained() | DataSkipped():
-                self.data.on_message(message)
-            case AssignmentPoll() | EpochQuery():
-                self.data.on_query(message)
-            case StepPeriod(_, _, _, clocks, clock) if 0 < clocks <= STEP_CLOCKS_MAX:
-                self.data.on_message(message)
-                if self.checkpoints is not None:
-                    self.checkpoints.align(clocks, clock)
-            case StateAvailable(rank):
-                self.state_relay.on_available(int(rank))
-            case StateUpload():
-                self.state_relay.on_upload(message)
-            case WorkRequest():
-                self.lbfgs.on_work_request(message)
-            case WorkResult():
-                self.lbfgs.on_item_done(message)
-            case Blocked(rank, _, blocked_on, reason) | BlockedOnReceive(rank, _, blocked_on, reason):
-                if blocked_on < 0:
-                    self.deadlocks.clear_wait(int(rank), self.context.now)
-                else:
-                    self.deadlocks.record_wait(
-                        int(rank), int(blocked_on), reason, self.context.now, isinstance(message, BlockedOnReceive)
-                    )
-                    self._check_deadlock()
-                    self._on_worker_waiting(int(rank), int(blocked_on))
-            case PeerStatusRequest(rank, _, blocked_on):
-                awaited = self.pipelines.awaited_rank(int(rank), int(blocked_on))
-                self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
-            case Done(rank, _, _, leaves=True):
-                if len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
-                    self._on_worker_done(int(rank), member, "")
-                else:
-                    reason = self.pipelines.shutdown_reasons.get(int(rank), "it was asked to leave")
-                    self._mark_lost(int(rank), reason, has_left=True)
-            case Done(rank, _, error):
-                self._on_worker_done(int(rank), member, error)
+
+    def _on_follower_status(self, _: PeerId, status: FollowerStatus) -> None:
+        if status.in_sync:
+            self.replicas.mark_synced(status.shard, status.replica_id)
+        elif self.replicas.followers.get(status.shard) == status.replica_id:
+            self.context.outgoing += self.follower_lost(status.shard, self.context.now)
+
+    def _on_command_ack(self, _: PeerId, ack: CommandAck) -> None:
+        self.context.on_confirmed(ack.shard, ack.order)
+        self.registry.on_command_confirmed()
+
+    def _on_register(self, message: Register) -> None:
+        known = len(self.registry.registrations)
+        self.registry.register(message)
+        if len(self.registry.registrations) > known:
+            self._restart_checkpoint()
+
+    def _on_progress(self, report: ProgressReport) -> None:
+        self.members[report.worker].clock = report.clock
+        if report.clock and self.first_clock_at is None:
+            self.first_clock_at = self.context.now
+            if self.checkpoints is not None:
+                self.checkpoints.start_interval(self.context.now)
+        if self.checkpoints is not None:
+            self.checkpoints.on_clock(self.context.now)
+
+    def _on_metrics(self, message: LogMetrics) -> None:
+        member = self.members[message.worker]
+        member.logged.update(zip(message.names, message.values, strict=False))
+        member.logged_clock = message.clock
+
+    def _on_set_lr(self, message: SetLr) -> None:
+        reply = ControlSend(worker_peer(message.worker), LrSet(message.id))
+        self.context.command_shards(lambda command_id: LrChange(command_id, message.lr, message.at_clock), [reply])
+
+    def _on_blocked(self, message: Blocked | BlockedOnReceive) -> None:
+        rank, blocked_on, now = int(message.worker), int(message.blocked_on), self.context.now
+        if blocked_on < 0:
+            self.deadlocks.clear_wait(rank, now)
+        else:
+            self.deadlocks.record_wait(rank, blocked_on, message.reason, now, isinstance(message, BlockedOnReceive))
+            self._check_deadlock()
+            self._on_worker_waiting(rank, blocked_on)
+
+    def _on_peer_status_request(self, request: PeerStatusRequest) -> None:
+        awaited = self.pipelines.awaited_rank(int(request.worker), int(request.blocked_on))
+        self.post(worker_peer(request.worker), self.context.waiting_for(awaited, awaited))
+
+    def _on_done(self, done: Done) -> None:
+        rank = int(done.worker)
+        member = self.members[rank]
+        if member.state == "lost":  # it has been dropped
+            return
+        if not done.leaves:
+            self._on_worker_done(rank, member, done.error)
+        elif len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
+            self._on_worker_done(rank, member, "")
+        else:
+            self._mark_lost(rank, self.pipelines.shutdown_reasons.get(rank, "it was asked to leave"), has_left=True)
 
     def _enroll(self, sender: PeerId, enroll: Enroll) -> None:
         if enroll.reader:  # readers may also join after the job has stopped
@@ -437,19 +386,16 @@ class Controller:
             self._fence_previous_process(rank, sender)
             member = members.set_state(rank, "running")
             member.incarnation += 1
-            member.peer, member.last_seen, member.barrier = sender, self.context.now, 0
-            if member.incarnation == 1:
-                member.first_barrier = self.barrier_opened
-            passed = min(member.startup_barriers, self.barrier_opened - member.first_barrier)
+            member.peer, member.last_seen = sender, self.context.now
+            passed = self.barriers.on_join(rank)
             size = max(self.size, len(members) - members.states["done"])
             identity = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
-            self.post(worker_peer(rank), EnrollReply(*identity, self.barrier_opened, self.epoch_ended + 1, passed))
+            self.post(worker_peer(rank), EnrollReply(*identity, self.barriers.opened, self.epochs.ended + 1, passed))
             self._send_failovers(worker_peer(rank))
             self.context.outgoing += self.pipelines.on_join(rank, enroll.address)
             self.registry.remove_worker(rank)
             self.state_relay.remove_worker(rank)
-            if self.chief:
-                self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
+            self.chief.on_join(rank)
             self._reclaim_work(rank)
             self._restart_checkpoint()
 
@@ -481,8 +427,8 @@ class Controller:
             if self.data.awaits_cursor(rank):
                 self.context.announce_loss(rank, wait=True, report_cursors=True)
 
-    def _on_committed(self, shard: int, clock: int) -> None:
-        self.committed[shard] = max(clock, self.committed.get(shard, 0))
+    def _on_committed(self, _: PeerId, report: Committed) -> None:
+        self.committed[report.shard] = max(report.clock, self.committed.get(report.shard, 0))
         shards = {int(s) for s in np.unique(self.registry.map.shard_S)}
         min_clock = min((self.committed.get(s, 0) for s in shards), default=0)
         if min_clock > self.committed_by_all:
@@ -490,65 +436,14 @@ class Controller:
             for s in sorted(shards):
                 self.post(server_peer(s), CommittedByAll(min_clock))
 
-    def _open_barriers(self) -> None:
-        self._awaited = self.members.find_lagging(self._awaited, lambda member: member.barrier <= self.barrier_opened)
-        if self._awaited < 0 and self.live:
-            live = list(self.live)
-            self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
-            self.data.on_barrier()
-            if self.checkpoints is not None:  # first, so that workers have the request before they continue
-                self.checkpoints.on_barrier()
-            self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
+    def _on_barrier_open(self) -> None:
+        self.data.on_barrier()
+        if self.checkpoints is not None:
+            self.checkpoints.on_barrier()
 
-    def _barrier_wait_notice(self, barrier: int) -> Waiting:
-        return self.context.waiting_for(
-            self.members.find_lagging(self._awaited, lambda member: member.barrier < barrier), barrier
-        )
-
-    def _end_epochs(self) -> None:
-        """End a data epoch once `epoch_share` of the live workers have finished it (Project Adam, OSDI 2014)."""
-        needed = max(math.ceil(self.epoch_share * len(self.live)), 1)
-        if (epoch := self.members.epoch_finished_by(needed)) > self.epoch_ended:
-            self.epoch_ended = epoch
-            for rank in self.live:
-                self.post(worker_peer(rank), EpochEnd(self.epoch_ended))
-
-    def _on_lease_request(self, member: WorkerRecord, message: LeaseRequest) -> None:
-        rank, prefix = int(message.worker), f"dataset {message.data!r}: "
-        if member.state != "running":  # a lease granted to a dropped worker would never be reclaimed
-            reason = f"worker {rank}: {prefix}This worker was declared lost at clock {member.clock} and dropped."
-            self.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=True))
-        elif error := self.leases.validate(message, member.clock):
-            self.post(worker_peer(rank), Rejected(message.incarnation, f"worker {rank}: {prefix}{error}", fenced=False))
-        else:
-            self.leases.on_request(message)
-            self._grant_leases()
-            if rank in self.leases.datasets[message.data].pending:
-                self._defer_lease(rank, message)
-
-    def _defer_lease(self, rank: int, message: LeaseRequest) -> None:
-        """Tell a worker that others hold all remaining data, and mark it idle if it blocks until some is free."""
-        if not message.waits:
-            self.idle.discard(rank)
-            self.leases.datasets[message.data].allow_clock(rank, message.clock + 1)
-        elif rank not in self.idle:
-            self.idle.add(rank)
-            self._on_worker_waiting(rank)
-            self.context.set_idle([rank], True)
-        holder = WorkerId(self.leases.holder(message.data))
-        notice = self.context.waiting_for(holder, message.id)
-        self.post(
-            worker_peer(rank),
-            LeaseDeferred(message.data, message.id, message.clock, holder, notice.clock, notice.silent_s),
-        )
-
-    def _grant_leases(self) -> None:
-        for rank, grant in self.leases.grant_pending():
-            if rank in self.idle:
-                self.idle.discard(rank)
-                self.context.set_idle([rank], False, [ControlSend(worker_peer(rank), grant)])
-            else:
-                self.post(worker_peer(rank), grant)
+    def _on_step_period(self, clocks: int, clock: int) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.align(clocks, clock)
 
     def _check_deadlock(self) -> None:
         """If the workers are deadlocked, fail each one's pending call with a description of the deadlock."""
@@ -557,18 +452,13 @@ class Controller:
                 self.post(worker_peer(rank), Rejected(self.members[rank].incarnation, deadlock, fenced=False))
 
     def _reclaim_work(self, rank: int) -> None:
-        self.idle.discard(rank)
         self.deadlocks.clear_wait(rank, self.context.now)
-        if self.data.awaits_cursor(rank):  # its leases are freed once the shards have said which ones it completed
-            self.leases.withdraw(rank)
-        else:
-            self.leases.release(rank)
-        self._grant_leases()
+        self.data_requests.reclaim(rank)
         self.lbfgs.release(rank)
 
     def _on_cursor_known(self, rank: int) -> None:
         self.leases.release(rank)
-        self._grant_leases()
+        self.data_requests.grant_leases()
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
 
@@ -576,19 +466,10 @@ class Controller:
         if self.checkpoints is not None:
             self.checkpoints.on_data_changed()
 
-    @property
     def _newest_checkpoint(self) -> int:
         if self.checkpoints is None:
             return 0
         return self.checkpoints.resumed_from if self.checkpoints.last is None else self.checkpoints.last.number
-
-    def _replace_chief(self) -> None:
-        """Make the lowest live rank the chief if the current one has been dropped."""
-        if self.members[self.chief].state == "lost" and not self.members[self.chief].is_reserved and self.live:
-            self.chief = self.live[0]
-            for rank in self.live:
-                if self.members[rank].state == "running":
-                    self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
 
     # Worker exit and job completion
 
@@ -624,7 +505,7 @@ class Controller:
         member.last_seen = self.context.now
         self.members.set_state(rank, "lost")
         self.data.on_process_lost(rank, member.is_reserved, has_left)
-        self._replace_chief()
+        self.chief.on_loss()
         self.context.announce_loss(rank, member.is_reserved, self.data.awaits_cursor(rank))
         if not member.is_reserved:
             self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
@@ -639,8 +520,8 @@ class Controller:
         self.state_relay.remove_worker(rank)
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
-        self._open_barriers()
-        self._end_epochs()
+        self.barriers.open_if_reached()
+        self.epochs.end_if_finished()
         self._reclaim_work(rank)
 
     def post(self, to: PeerId, body: Any) -> None:
@@ -658,8 +539,8 @@ class Controller:
 
     def waiting_rank(self) -> int:
         """Return a running worker that waits at a barrier or for a data lease, or -1."""
-        running = (rank for rank in self.live if self.members[rank].state == "running")
-        return next((r for r in running if r in self.idle or self.members[r].barrier > self.barrier_opened), -1)
+        idle = self.data_requests.idle
+        return next((rank for rank in self.members.running() if rank in idle or self.barriers.is_waiting(rank)), -1)
 
     def nonempty_shards(self) -> list[int]:
         """Return the shards that hold slices, or an empty list until all parameters are initialized."""

@@ -87,6 +87,10 @@ class Members(dict[int, WorkerRecord]):
             self._remove_from_live(rank, self[rank])
             self[rank].is_reserved = False
 
+    def running(self) -> list[int]:
+        """Return the ranks that have a process, in ascending order."""
+        return [rank for rank in self.live if self[rank].state == "running"]
+
     def next_free_rank(self) -> int:
         """Choose a rank for a joining worker: a reserved one, one that has not joined, a vacated one, or a new one."""
         if self.states["lost"] and (reserved := next((rank for rank in self.live if self[rank].is_reserved), -1)) >= 0:

@@ -12,7 +12,17 @@ from ps.controller.core.optimizer_change_on_resume import ResumedOptimizer
 from ps.controller.core.registration_conflicts import RegistrationVotes, RequestedParameters
 from ps.errors import ConfigError
 from ps.keyspace import Keyspace, Parameter, empty_map, place_slices
-from ps.messages import OptimizerChange, PlaceSlices, Register, RegisterReply, Rejected, Spec
+from ps.messages import (
+    OptimizerChange,
+    PlaceSlices,
+    Register,
+    RegisterReply,
+    RegistrationPoll,
+    RegistrationReady,
+    Rejected,
+    SlicesPlaced,
+    Spec,
+)
 from ps.tables.initializers import build_initializer
 from ps.types import server_peer, worker_peer
 
@@ -67,6 +77,11 @@ class ParameterRegistry:
         self._absent = 0  # the rank last found not to have made the first registration
         self._resumed_optimizer: ResumedOptimizer | None = None  # until a resumed script has requested its optimizer
         self._is_switching = False  # shards have yet to confirm that optimizer
+        context.worker_handlers |= {
+            RegistrationReady: lambda message: self.on_initialized(message.batch, int(message.worker)),
+            RegistrationPoll: lambda message: self.on_wait_query(message.batch, int(message.worker)),
+        }
+        context.peer_handlers[SlicesPlaced] = lambda _, message: self.on_placed(message.shard, message.epoch)
 
     def resume(
         self,

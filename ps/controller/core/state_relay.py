@@ -5,9 +5,12 @@ Snapshots are opaque bytes here.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ps.controller.core.context import ControllerContext
 from ps.messages.state_transfer import (
     STATE_CHUNK_BYTES,
+    StateAvailable,
     StateDownload,
     StateRequest,
     StateUpload,
@@ -18,20 +21,25 @@ from ps.types import PeerId, WorkerId, worker_peer
 
 
 class StateRelay:
-    """The store of each pipeline stage's published snapshot, and of the snapshots in transit."""
+    """The store of each pipeline stage's published snapshot, and of the snapshots in transit.
 
-    def __init__(self, context: ControllerContext, stages: int) -> None:
-        self._context, self._stages = context, stages
-        self.checkpoint = 0  # the number of the newest checkpoint, which replies mention
+    Args:
+        newest_checkpoint: Returns the number of the newest checkpoint, which replies mention.
+    """
+
+    def __init__(self, context: ControllerContext, stages: int, newest_checkpoint: Callable[[], int]) -> None:
+        self._context, self._stages, self._newest_checkpoint = context, stages, newest_checkpoint
         self._donors: set[int] = set()  # ranks that have finished their setup
         self._published: dict[int, bytes] = {}  # by stage
         self._uploads: dict[int, bytearray] = {}  # incomplete snapshots, by the uploader's rank
         self._waiting: dict[int, tuple[int, StateRequest]] = {}  # joiner -> (donor, request)
         self._downloads: dict[PeerId, bytes] = {}  # the snapshot that each peer is reading
+        context.worker_handlers |= {StateAvailable: self.on_available, StateUpload: self.on_upload}
+        context.peer_handlers[StateRequest] = self.on_request
 
-    def on_available(self, rank: int) -> None:
+    def on_available(self, message: StateAvailable) -> None:
         """Record that a worker can serve joiners."""
-        self._donors.add(rank)
+        self._donors.add(int(message.worker))
 
     def on_request(self, sender: PeerId, request: StateRequest) -> None:
         """Send the next chunk of a download, or start one, if necessary by asking a live peer."""
@@ -84,4 +92,4 @@ class StateRelay:
             self._downloads[to] = snapshot
         else:
             self._downloads.pop(to, None)
-        self._context.post(to, StateDownload(self.checkpoint, len(snapshot), offset, snapshot[offset:stop]))
+        self._context.post(to, StateDownload(self._newest_checkpoint(), len(snapshot), offset, snapshot[offset:stop]))

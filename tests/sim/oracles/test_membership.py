@@ -491,7 +491,7 @@ def test_epoch_ends_when_enough_workers_finish(share: float, last: int) -> None:
             )
             assert (done == batches) == (rank < last), run.describe(f"worker {rank}, epoch {epoch}: {done} batches")
     skipped = [3 * batches - sum(done for _, done in ends) for ends in run.results]
-    assert sum(run.sim.controller.core.skipped.values()) == sum(skipped), run.describe(f"left out {skipped}")
+    assert sum(run.sim.controller.core.epochs.skipped.values()) == sum(skipped), run.describe(f"left out {skipped}")
 
 
 def test_barrier_does_not_wait_for_dropped_worker() -> None:

@@ -43,6 +43,8 @@ class LbfgsCoordinator:
         self._pending: dict[int, WorkRequest] = {}  # unanswered work requests, by rank
         self._answered: dict[int, int] = {}  # id of each rank's last answered request
         self._is_finished = False
+        context.worker_handlers |= {WorkRequest: self.on_work_request, WorkResult: self.on_item_done}
+        context.peer_handlers[DotProducts] = lambda _, message: self.on_shard_result(message)
 
     # Workers
 

@@ -348,7 +348,7 @@ def test_skipped_examples_are_counted_per_epoch() -> None:
     from_worker(control, 0, ExamplesSkipped, 0, 100)
     from_worker(control, 1, ExamplesSkipped, 0, 20)
     from_worker(control, 1, ExamplesSkipped, 3, 1)
-    assert control.skipped == {0: 120, 3: 1}
+    assert control.epochs.skipped == {0: 120, 3: 1}
 
 
 def test_job_may_start_at_any_epoch() -> None:
