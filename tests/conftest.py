@@ -82,3 +82,10 @@ def check_for_leaked_threads() -> Iterator[None]:
         ]
         names = ", ".join(thread.name for thread in leaked)
         pytest.fail(f"threads left running by this file's tests: {names}\n" + "\n".join(stacks), pytrace=False)
+
+
+@pytest.fixture
+def killed_at_end(monkeypatch):
+    """End in-process jobs without a final checkpoint, as SIGKILL would, so that they resume from a periodic one."""
+    monkeypatch.setattr("ps.controller.core.exit_checkpoint.ExitCheckpoint.is_needed", lambda *_: False)
+    monkeypatch.setattr("ps.client.exit_state.ExitStateMixin._capture_exit_state", lambda *_: None)

@@ -21,12 +21,13 @@ from ps.cli.flags import (
 )
 from ps.cli.help_sections import SectionedCommand
 from ps.cli.run import config_options, stop_rule_options
+from ps.config import RunConfig
 from ps.control.addresses import check_exposure
 from ps.controller.resume import resolve_resume
 from ps.controller.rpc.wal import WriteAheadLog
 from ps.errors import ConfigError
 from ps.launch.config_file import ControllerFile
-from ps.launch.controller import ControllerOptions, run_controller
+from ps.launch.controller import ControllerOptions, JobAbandoned, run_controller
 from ps.launch.options import LOG_DIR, locate_errors, parse_stop_rules, validate_config
 from ps.launch.save import check_output_path
 from ps.launch.sinks import DEFAULT_SINKS, create_sinks
@@ -95,6 +96,19 @@ def controller(**flags: Any) -> int:
         if output_paths.get("save") is not None:
             check_output_path(output_paths["save"])
     check_exposure("--host", flags["host"], flags.pop("insecure"), key)
+    while True:
+        resolved, log = _open_job(config, state)
+        try:
+            return run_controller(
+                resolved, rules, sinks, ControllerOptions(**flags, **output_paths, key=key, http=http, state=log)
+            )
+        except JobAbandoned as error:
+            print(f"psctl controller: {error} Starting the job again.", file=sys.stderr)
+            sinks, rules = create_sinks(log_to), parse_stop_rules(*stop_specs)
+
+
+def _open_job(config: RunConfig, state: str | None) -> tuple[RunConfig, WriteAheadLog | None]:
+    """Select the job to continue, from the state file or else a checkpoint, and print the choice."""
     log = None if state is None else WriteAheadLog(Path(state), config)
     if log is None or log.is_new:
         try:
@@ -108,9 +122,7 @@ def controller(**flags: Any) -> int:
         )
     for line in notices:
         print(f"psctl controller: {line}", file=sys.stderr)
-    return run_controller(
-        config, rules, sinks, ControllerOptions(**flags, **output_paths, key=key, http=http, state=log)
-    )
+    return config, log
 
 
 def add_to(app: typer.Typer) -> None:

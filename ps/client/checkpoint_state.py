@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
+from ps.checkpoint.exit_files import EXACT_SLICES, RESIDUALS
 from ps.checkpoint.worker_state_keys import DATA_CURSORS
 from ps.client.base import ClientBase
 from ps.client.replicated_state_upload import StateSharing
@@ -23,9 +24,7 @@ from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
 
-RESIDUALS = "ps.compression"
 BANDWIDTH = "ps.bandwidth"  # it decides between factored and dense gradients, which round differently
-EXACT_SLICES = "ps.exact_slices"  # slices that bypassed pull compression after a barrier at the checkpoint's clock
 
 
 @dataclass
@@ -59,6 +58,8 @@ class CheckpointStateMixin(ClientBase):
             self._restorer = StateRestorer(worker, sources, self._states, self._restore)
         self._step_point: StepPoint | None = None  # the point at which state is being captured or restored
         self._in_setup, self._is_idle = True, False
+        self._epoch_end_clock = -1  # the last clock in which a sampler reached the end of an epoch
+        self._updated_clock = self._final_clock = -1  # of the last update, and of the capture at which the job stops
         self._padding_clock = -1  # the last clock whose batches were only padding, so that its update is dropped
         self._training_thread: int | None = None  # the thread of the latest update
         self._last_setup_point: StepPoint | None = None
@@ -138,6 +139,8 @@ class CheckpointStateMixin(ClientBase):
 
     def _reach(self, point: StepPoint) -> None:
         """Restore, capture and share the state that belongs to this point of a step."""
+        if point is StepPoint.EPOCH_END:
+            self._epoch_end_clock = self._worker.session.clock
         if self._in_setup or self._captured is not None:
             self._step_point = point
             try:
@@ -183,6 +186,7 @@ class CheckpointStateMixin(ClientBase):
     def _begin_update(self) -> None:
         """Handle the start of the script's push, local step or tick."""
         self._reach(StepPoint.EPOCH_END if self._is_idle and self._in_setup else StepPoint.UPDATE)
+        self._updated_clock = self._worker.session.clock
         if self._worker.datasets and not self._is_idle:
             self._training_thread = threading.get_ident()
             for dataset in self._worker.datasets.values():
@@ -220,6 +224,7 @@ class CheckpointStateMixin(ClientBase):
         if checkpointer.is_due and not self._can_finish_batch() and checkpointer.begin():
             self._captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
             self._captured_at = None
+            self._final_clock = self._worker.session.clock if checkpointer.is_final else -1
             if replica := capture_replica(self._worker):
                 self._captured[LOCAL_STEPS] = replica
             is_deferred = self._worker.datasets or self._worker.session.by_version
@@ -252,6 +257,11 @@ class CheckpointStateMixin(ClientBase):
         state, self._captured, worker = self._captured, None, self._worker
         if worker.session.by_version:  # a late push returns to the residual only after the tick
             state[RESIDUALS] = self._states[RESIDUALS].get()
+        worker.checkpointer.write(self._with_position(state, self._captured_at, is_final))
+
+    def _with_position(self, state: dict[str, Any], point: StepPoint, is_final: bool) -> dict[str, Any]:
+        """Return a captured state with the entries that locate it in the run."""
+        worker = self._worker
         # A longer run would have passed a periodic barrier here too, but not one that follows the training loop.
         if (
             worker.session.pulled_exact
@@ -261,8 +271,8 @@ class CheckpointStateMixin(ClientBase):
             state[EXACT_SLICES] = sorted(worker.session.pulled_exact)
         if worker.bandwidth:
             state[BANDWIDTH] = [worker.bandwidth, worker.config.workers, worker.config.servers]
-        state[MOMENT] = [int(worker.session.clock), int(self._captured_at), self.rank]
-        worker.checkpointer.write(state | {DATA_POSITION_KEY: list(astuple(self.data_place))})
+        state[MOMENT] = [int(worker.session.clock), int(point), self.rank]
+        return state | {DATA_POSITION_KEY: list(astuple(self.data_place))}
 
     def state(self) -> dict[str, Any]:
         """Return the current value of all registered worker state, by name."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any, SupportsFloat
 
 from ps.client.base import synchronized
-from ps.client.data_progress import DatasetsMixin
+from ps.client.exit_state import ExitStateMixin
 from ps.client.lbfgs import LbfgsMixin
 from ps.client.model_refresh import RefreshMixin
 from ps.client.pipeline_p2p import P2PMixin
@@ -32,7 +32,7 @@ ALL_BARRIERS = 1 << 32  # more barriers than any script reaches
     "step_by", "write", "minimize", "minimise", "log", "barrier", "set_lr", "epoch_ended", "send", "receive",
     "close",
 )  # fmt: skip
-class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
+class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
     """A worker's connection to the parameter servers. Get one from `ps.connect()` or `LocalCluster.run`.
 
     Calls from several threads, such as an evaluation thread, run one at a time. Blocking calls accept a `timeout` in
@@ -242,10 +242,12 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
     def close(self, error: str = "", *, timeout: float | None = None) -> None:
         """Leave the job after the servers have received this worker's pushes.
 
-        The models of `ps.torch` and `ps.jax` receive the servers' exact values first.
+        The models of `ps.torch` and `ps.jax` receive the servers' exact values first. If the job takes
+        checkpoints, this worker writes its state for the final one.
 
         Args:
-            error: If not empty, report that training failed for this reason and leave without waiting.
+            error: If not empty, report that training failed for this reason and leave without waiting
+                for other workers.
             timeout: Seconds for each wait.
 
         Raises:
@@ -258,6 +260,7 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
         worker = self._worker
         if worker.pid != os.getpid():
             return  # the client belongs to the parent process
+        trained_clock, has_saved = worker.session.clock, False
         try:
             if not error:
                 seconds = self._timeout(timeout)
@@ -265,6 +268,7 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
                 self._restore_early()
                 was_mid_round = self._end_training(seconds)
                 worker.settle("close", seconds)
+                state = self._capture_exit_state(trained_clock)
                 worker.linger_for_peers(seconds)
                 for leases in self._leases.values():
                     leases.report()
@@ -281,20 +285,29 @@ class Client(LbfgsMixin, RefreshMixin, DatasetsMixin, P2PMixin):
                         seconds,
                         lambda: "close: a server has not confirmed that this worker left",
                     )
-                worker.checkpointer.drain(seconds)
+                has_saved = True
+                self._save_exit_state(state, trained_clock, seconds)
         except BaseException as failure:  # includes interrupts, which also leave the shutdown incomplete
             error = f"{type(failure).__name__}: {failure}"  # reported so that the other workers stop waiting
             raise
         finally:
-            self._watch_forward(False)
-            if self._pending is not None:
-                self._pending.end()
-            text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")
-            worker.reports.report(worker.driver.now(), force=True)
-            self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving and not text))
-            worker.driver.close()
-            worker.checkpointer.close()
-            self.on_close()
+            try:
+                if not has_saved:
+                    self._save_after_error()
+            finally:
+                self._disconnect(error)
+
+    def _disconnect(self, error: str) -> None:
+        worker = self._worker
+        self._watch_forward(False)
+        if self._pending is not None:
+            self._pending.end()
+        text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")
+        worker.reports.report(worker.driver.now(), force=True)
+        self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving and not text))
+        worker.driver.close()
+        worker.checkpointer.close()
+        self.on_close()
 
     def __enter__(self) -> Client:
         return self

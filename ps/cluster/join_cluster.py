@@ -8,18 +8,16 @@ import json
 import logging
 import os
 import secrets
-import signal
 import socket
 import sys
-import threading
 import time
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-from types import FrameType
 from typing import Any
 
 import numpy as np
@@ -27,6 +25,7 @@ import numpy as np
 from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
+from ps.cluster.worker_sigterm import SigtermHandler
 from ps.control.addresses import find_listening_address, is_loopback, join_address, split_address
 from ps.control.controller_connection import ControlLink
 from ps.control.handshake import HELLO_S, ControlWelcome, Hello, LinkEnd
@@ -48,7 +47,7 @@ from ps.worker.runtime import Worker
 log = logging.getLogger("ps")
 
 JOIN_S = HELLO_S + 15.0  # exceeds the controller's timeout, whose error names the missing peer
-LEAVES_VARIABLE = "PS_LEAVES"  # set by `psctl worker`: leave gracefully on SIGTERM; a value above 1 is the exit code
+LEAVES_VARIABLE = "PS_LEAVES"  # set by `psctl`: leave gracefully on SIGTERM; a value above 1 is the exit code
 LINKS_VARIABLE = "PS_LINKS"  # set by experiments to emulate slow links
 TCP = "tcp://"
 RESOLVER_THREADS = 8  # concurrent server address lookups
@@ -244,31 +243,13 @@ def join_worker(key: str | None = None) -> Client:
         driver.close()
         raise
     probes.mark_joined(worker_peer(client.rank), client._worker.metrics)
+    sigterm = SigtermHandler(client._worker, driver.transport.wake)
     if (code := int_from_env(LEAVES_VARIABLE, 0)) > 1:
-        atexit.register(_set_exit_code, code, client, os.getpid())
+        atexit.register(_set_exit_code, code, lambda: client._worker.is_leaving or sigterm.has_fired, os.getpid())
     atexit.register(_close_at_exit, client, os.getpid())
-    if os.environ.get(LEAVES_VARIABLE) and threading.current_thread() is threading.main_thread():
-        _leave_on_sigterm(client)
+    if os.environ.get(LEAVES_VARIABLE):
+        sigterm.install()
     return client
-
-
-def _leave_on_sigterm(client: Client) -> None:
-    """Make SIGTERM request a graceful exit, unless the script has its own handler.
-
-    Schedulers and preemptible machines send SIGTERM shortly before they kill a process.
-    """
-
-    def handle(signum: int, _: FrameType | None) -> None:
-        signal.signal(signum, signal.SIG_DFL)
-        client._worker.is_leaving = True
-        message = (
-            f"ps: worker {client.rank}: SIGTERM: client.should_stop is true, and the other workers continue. "
-            "Send SIGTERM again to exit immediately."
-        )
-        os.write(2, f"{message}\n".encode())  # the signal may have interrupted `print`
-
-    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, handle)
 
 
 def join_reader(key: str | None = None) -> Reader:
@@ -306,10 +287,10 @@ class _ExitOnFinalize:
 _exit_on_finalize: _ExitOnFinalize | None = None
 
 
-def _set_exit_code(code: int, client: Client, pid: int) -> None:
+def _set_exit_code(code: int, was_asked_to_leave: Callable[[], bool], pid: int) -> None:
     """Exit with `code` if the worker was asked to leave, because a scheduler would take 0 to mean finished."""
     global _exit_on_finalize
-    if client._worker.is_leaving and os.getpid() == pid and getattr(sys, "last_value", None) is None:
+    if was_asked_to_leave() and os.getpid() == pid and getattr(sys, "last_value", None) is None:
         _exit_on_finalize = _ExitOnFinalize(code)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import sys
 import threading
@@ -34,6 +35,7 @@ IDLE_S = 0.5  # maximum time between timer checks
 SWITCH_INTERVAL_S = 0.0005
 # add one interval per this many workers, because every waiting thread wakes once per interval
 WORKERS_PER_SWITCH_INTERVAL = 16
+CHECKPOINT_POLL_S = 0.01
 CLOSE_S = 5.0  # time that `close` waits for threads before abandoning them
 
 
@@ -121,7 +123,23 @@ class ThreadBackend:
             return False
         remaining_s = CLOSE_S if timeout is None else started + timeout - time.monotonic()
         self._all_reported.wait(max(0.0, min(remaining_s, CLOSE_S)))
+        self.await_final_checkpoint(math.inf if timeout is None else started + timeout)
         return True
+
+    def await_final_checkpoint(self, deadline: float = math.inf) -> None:
+        """Wait while the final checkpoint is being written. The controller gives it up if it makes no progress."""
+        while self._services[0].is_alive() and time.monotonic() < deadline:
+            with self._lock:
+                if self.controller.core.shutdown.final_checkpoint != "pending":
+                    return
+            time.sleep(CHECKPOINT_POLL_S)
+
+    def finish(self) -> None:
+        """Close the cluster once the controller has heard from its workers and any final checkpoint is written."""
+        if self.config.checkpoint_dir is not None:
+            self._all_reported.wait(CLOSE_S)
+            self.await_final_checkpoint()
+        self.close()
 
     def running(self) -> dict[int, int]:
         ranks = sorted(set(self._drivers) - self._ended)
@@ -272,5 +290,5 @@ def start_embedded_cluster(config: RunConfig) -> Client:
     except BaseException:
         cluster.close()
         raise
-    client.on_close = cluster.close
+    client.on_close = cluster.finish
     return client

@@ -36,6 +36,7 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
         stages=config.parts,
         all_to_all=config.factors == "workers",
         model=config.model(),
+        timeout_s=config.timeout_s,
     )
     enable_checkpoints(controller, config, finalizer)
     return controller

@@ -9,6 +9,7 @@ from threading import Thread
 from typing import Any
 
 from ps.checkpoint.divergence_marks import read_health
+from ps.checkpoint.exit_files import LEASE_STATE_PREFIX
 from ps.checkpoint.manifest import VERSION, Manifest, SliceLocation
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries, shard_file, worker_file
 from ps.checkpoint.process_files import CheckpointFile
@@ -22,12 +23,12 @@ from ps.consistency import Gather
 from ps.controller.core.checkpoint import CheckpointAttempt, CheckpointCoordinator
 from ps.controller.core.controller import Controller
 from ps.controller.core.registration import RegistrationState
+from ps.controller.exit_states import add_worker_states, delete_exit_files
 from ps.controller.resume import restore_controller
 from ps.errors import ConfigError
 from ps.intervals import Spans, union
 
 UNSAVED_OPTIONS = {"checkpoint_keep", "max_skipped_steps"}  # irrelevant to a resume, and unknown to older releases
-LEASE_STATE_PREFIX = "ps.data."  # prefix of the worker state entries that record progress on leased datasets
 
 
 class BackgroundFinalizer:
@@ -65,7 +66,7 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
     def finish(attempt: CheckpointAttempt) -> None:
         manifest = None if attempt.error else _build_manifest(config, controller, attempt)
         trainable = {i for i, item in enumerate(controller.registry.keyspace.slices) if item.trainable}
-        commit = partial(_commit, checkpoints, series, manifest, attempt, trainable, config.checkpoint_keep)
+        commit = partial(_commit, checkpoints, series, manifest, attempt, trainable, config.checkpoint_keep, first)
         finalize = partial(_finalize, checkpoints, series, commit, attempt)
         if finalizer is None:
             finalize()
@@ -74,13 +75,15 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
     interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
-    controller.checkpoints = checkpoints = CheckpointCoordinator(
-        controller, interval, exact, exchange_period, series.reserve_number(), finish, config.parts, config.model()
+    first = series.reserve_number()
+    controller.shutdown.checkpoints = checkpoints = CheckpointCoordinator(
+        controller, interval, exact, exchange_period, first, finish, config.parts, config.model()
     )
     if config.resume.isdecimal():
         checkpoints.resumed_from = int(config.resume)
         manifest = series.open(checkpoints.resumed_from)
         restore_controller(controller, config, manifest)
+        checkpoints.resumed_clocks = manifest.clocks
         checkpoints.schedule_after(manifest.clock)
         controller.leases.done = _completed_ranges(series.store, manifest)
         controller.data.restore(manifest.job.get("data", {}), _data_positions(series.store, manifest))
@@ -98,6 +101,8 @@ def _completed_ranges(store: CheckpointStore, manifest: Manifest) -> dict[str, S
 
 def _data_positions(store: CheckpointStore, manifest: Manifest) -> dict[tuple[str, int], Any]:
     """Return each saved worker's position in each statically sharded dataset, by (dataset, rank)."""
+    if "ending" in manifest.job:  # its records are complete, and its workers' states may be older
+        return {}
     return {
         (data, rank): position
         for rank, name in manifest.workers.items()
@@ -168,16 +173,38 @@ def _commit(
     attempt: CheckpointAttempt,
     trainable: set[int],
     keep: int,
+    first: int,
 ) -> str:
-    """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error."""
+    """Write the manifest and prune old checkpoints, or delete a failed checkpoint's files. Return any error.
+
+    Args:
+        first: The number of this launch's first checkpoint.
+    """
     failure = attempt.error
     try:
+        if manifest is not None:
+            earlier = _earlier_numbers(series, first, checkpoints.resumed_from) if attempt.is_final else []
+            if attempt.ending is not None:
+                manifest = add_worker_states(series, manifest, attempt.ending, earlier)
+            manifest = manifest.model_copy(update={"health": read_health(series.store, manifest, trainable)})
+            if not manifest.health.finite and earlier and series.open(earlier[0]).health.finite:
+                failure = f"checkpoint {attempt.number}: Discarded, because it has NaN or Inf, unlike the one before"
+                manifest, attempt.is_hopeless = None, True
         if manifest is None:
             series.discard(attempt.number)
         else:
-            series.finish(manifest.model_copy(update={"health": read_health(series.store, manifest, trainable)}))
+            series.finish(manifest)
             checkpoints.last = attempt
             series.prune(keep, checkpoints.resumed_from)
+            if attempt.ending is not None:
+                delete_exit_files(series)
     except (OSError, ConfigError) as error:
         failure = failure or f"checkpoint {attempt.number}: {error}"
-    return failure and f"{failure}; training continues and checkpointing will be retried"
+    return (
+        failure if attempt.is_final else failure and f"{failure}; training continues and checkpointing will be retried"
+    )
+
+
+def _earlier_numbers(series: CheckpointSeries, first: int, resumed_from: int) -> list[int]:
+    """Return the numbers of this job's checkpoints, from the newest to the oldest."""
+    return [number for number in reversed(series.numbers()) if number >= first or number == resumed_from]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
@@ -47,6 +48,12 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
             )
     else:
         manifest, notices = series.newest()
+        if manifest is not None and (exact := _exact_alternative(series, manifest)) is not None:
+            notices.append(
+                f"Skipping checkpoint {manifest.number} (clock {manifest.clock}), which a script error may have left "
+                f"in the middle of a step. To continue from it anyway, use --resume {manifest.number}."
+            )
+            manifest = exact
     if manifest is None:
         if config.resume == "must" or notices:  # never silently start over when checkpoints exist
             problem = notices[0] if notices else f"none found in {config.checkpoint_dir}"
@@ -59,7 +66,54 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
             "--resume never to start over."
         )
     notices.append(f"Resuming from checkpoint {manifest.number} in {config.checkpoint_dir} (clock {manifest.clock}).")
-    return config.model_copy(update={"resume": str(manifest.number)}), notices + describe_changes(config, manifest)
+    notices += _describe_ending(manifest) + describe_changes(config, manifest)
+    return config.model_copy(update={"resume": str(manifest.number)}), notices
+
+
+def afresh_if_finished(options: dict[str, Any]) -> dict[str, Any]:
+    """Return run options that start over if their job has finished, unless they choose a checkpoint themselves."""
+    if options.get("checkpoint_dir") is None or "resume" in options:
+        return options
+    manifest, _ = CheckpointSeries(CheckpointStore(options["checkpoint_dir"])).newest()
+    return options | {"resume": "never"} if manifest is not None and _has_finished(manifest) else options
+
+
+def _has_finished(manifest: Manifest) -> bool:
+    """Return whether a checkpoint was written because all workers of its job had finished."""
+    return bool(manifest.job.get("ending", {}).get("cause") == "finished")
+
+
+def _exact_alternative(series: CheckpointSeries, manifest: Manifest) -> Manifest | None:
+    """Return the checkpoint before one that a script error has left inexact, if that is intact and exact."""
+    ending = manifest.job.get("ending")
+    if ending is None or ending["cause"] != "error" or ending["is_exact"]:
+        return None
+    try:
+        previous = series.open(ending["previous"])
+    except ConfigError:
+        return None
+    is_exact = previous.job.get("ending", {}).get("is_exact", True)
+    return previous if is_exact and not series.verify(previous) else None
+
+
+def _describe_ending(manifest: Manifest) -> list[str]:
+    """Return the notices about a checkpoint that was written without live workers."""
+    notices = []
+    if _has_finished(manifest):
+        notices.append(
+            "This job has finished. It trains further only if the script asks for more, such as more epochs."
+        )
+    states = manifest.job.get("ending", {}).get("inexact_states", {})
+    if missing := [rank for rank, clock in states.items() if clock is None]:
+        notices.append(f"The checkpoint has no state of worker {', '.join(missing)}, which ended without saving any.")
+    for rank, clock in states.items():
+        if clock is not None and clock < manifest.clocks[int(rank)]:
+            notices.append(f"The state of worker {rank} is from clock {clock}, the newest at which it was saved.")
+        elif clock is not None:
+            notices.append(
+                f"The state of worker {rank} was saved when the job failed, possibly in the middle of a step."
+            )
+    return notices
 
 
 def _restore_registration(

@@ -24,6 +24,7 @@ def job_status(core: Controller) -> dict[str, Any]:
     stopped = None if core.stopped is None else core.stopped.reason
     data: dict[str, Any] = {"data": core.data.summary(), "data_warnings": list(core.data.warnings)}
     data["skipped_examples"] = dict(core.epochs.skipped)
+    data |= {"stopping": core.shutdown.is_ending, "final_checkpoint": core.shutdown.final_checkpoint}
     return {"workers": workers, "chief": core.chief.rank, "stopped": stopped, **data, **_checkpoint_status(core)}
 
 

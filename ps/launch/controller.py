@@ -18,12 +18,14 @@ from pathlib import Path
 from ps.config import RunConfig
 from ps.control.addresses import is_wildcard
 from ps.controller.rpc.job_submission import AgentWorkerExit
+from ps.controller.rpc.server_failover import SIGNAL_SKEW_S
 from ps.controller.rpc.service import ControlServer
 from ps.controller.rpc.wal import WriteAheadLog
+from ps.errors import Error
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, JobOutcome
-from ps.launch.job.metrics_polling import POLL_S, FinalCheckpoint, JobMonitor
+from ps.launch.job.metrics_polling import POLL_S, JobMonitor
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.stop_rule_history import open_history
 from ps.launch.job.submitter_messages import MissingPeerReporter, SubmitterView
@@ -35,6 +37,10 @@ from ps.launch.save import FINISH_CLOCK_S, describe_missing_peers, partial_file,
 from ps.launch.sinks import Sink, Started
 from ps.launch.stop_rules import StopRule
 from ps.transport.key import Key
+
+
+class JobAbandoned(Error):
+    """The job in the state file died with its controller, and new servers are waiting to resume it."""
 
 
 @dataclass(frozen=True)
@@ -61,6 +67,7 @@ def run_controller(
 
     Raises:
         ConfigError: The port is unavailable, or the state file belongs to another run.
+        JobAbandoned: The state file has been deleted. Run the controller again with a new one.
     """
     with serve_dashboard(options.http, options.key) as dashboard:
         return _run(config, rules, sinks, options, dashboard)
@@ -150,7 +157,7 @@ class StandaloneController:
     save_pid: int = 0  # 0 until the save process starts
     save_at: float = float("inf")  # time at which saving starts even if workers are still running
     interrupted: bool = False
-    final_checkpoint: FinalCheckpoint | None = None  # in progress after a signal
+    detach_at: float = float("inf")  # after SIGTERM with --state, when to leave the job to the next controller
     refused_code: int = 0  # nonzero if an agent rejected the script
 
     def __post_init__(self) -> None:
@@ -163,23 +170,34 @@ class StandaloneController:
         while not self.is_finished():
             for exit in self.supervisor.wait(POLL_S):
                 self.on_saved(exit)
-            if self.options.state is not None and signal.SIGTERM in self.supervisor.signals:
-                self.view.note("SIGTERM: Exiting while the job continues. Rerun this command to resume control.")
-                self.control.detach()
-                return 128 + signal.SIGTERM
             outcome, now = self.monitor.poll(), time.monotonic()
-            if self.supervisor.signals and not self.interrupted:
+            if self.monitor.status["abandoned"]:
+                reason = "None of the job's servers has returned, but new ones have started."
+                self.monitor.end(reason=reason, exit_code=1, restarts={})
+                raise JobAbandoned(reason)
+            if self.is_signaled_alone():
+                skew_s = 0.0 if self.config.checkpoint_dir is None else 2 * SIGNAL_SKEW_S
+                self.detach_at = min(self.detach_at, now + skew_s)
+                if now >= self.detach_at:
+                    self.view.note("SIGTERM: Exiting while the job continues. Rerun this command to resume control.")
+                    self.control.detach()
+                    return 128 + signal.SIGTERM
+            elif self.supervisor.signals and not self.interrupted:
                 self.interrupt()
-            if self.final_checkpoint is not None and (
-                self.final_checkpoint.is_finished() or len(self.supervisor.signals) > 1
-            ):
-                self.view.note(self.final_checkpoint.describe())
-                self.end_job(signal.Signals(self.supervisor.signals[0]).name)
+                continue
             self.poll_job(now)
             self.missing.report(self.monitor.status, now, self.view)
-            if outcome is not None:
+            if not self.monitor.final_checkpoint.is_finished():
+                self.stopped_waiting = len(self.supervisor.signals) > 1
+            elif outcome is not None:
                 self.on_stopped(outcome, now)
         return self.report()
+
+    def is_signaled_alone(self) -> bool:
+        """Return whether SIGTERM has reached a controller with `--state`, as far as is known without its servers."""
+        if self.options.state is None or self.interrupted or signal.SIGTERM not in self.supervisor.signals:
+            return False
+        return self.config.checkpoint_dir is None or not self.monitor.status["servers_leaving"]
 
     def is_finished(self) -> bool:
         """Return whether all peers have disconnected, or the controller has stopped waiting for them."""
@@ -258,17 +276,7 @@ class StandaloneController:
         name = signal.Signals(self.supervisor.signals[0]).name
         if self.config.checkpoint_dir is not None and self.monitor.has_progress:
             self.view.note(f"{name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
-            self.final_checkpoint = FinalCheckpoint(self.monitor)
-            self.monitor.has_checkpoint = True  # suppresses the first-checkpoint notice
-            self.control.request_checkpoint()
-            return
-        self.end_job(name)
-
-    def end_job(self, name: str) -> None:
-        """Stop the job because of signal `name`, and schedule `--save` promptly, since SIGKILL may follow."""
-        self.final_checkpoint = None
         if self.options.save is not None:
-            self.save_at = time.monotonic() + FINISH_CLOCK_S
             self.view.note(f"{name}: Saving parameters to {self.options.save}. Press Ctrl-C to exit without saving.")
         self.control.interrupt(f"interrupted by {name} to the controller")
 
@@ -276,7 +284,9 @@ class StandaloneController:
         """Advance the shutdown: wait up to `timeout_s` for workers, save the parameters, then release the servers."""
         if self.exit_deadline == float("inf"):
             self.exit_deadline = now + self.config.timeout_s
-            self.save_at = min(self.save_at, self.exit_deadline)
+            self.save_at = self.exit_deadline
+        if self.interrupted:  # SIGKILL may follow
+            self.save_at = min(self.save_at, now + FINISH_CLOCK_S)
         running = [f"worker {worker['rank']}" for worker in self.monitor.workers if worker["state"] == "running"]
         overdue = now >= self.exit_deadline and not self.control.wait(0)
         stop_waiting = overdue or len(self.supervisor.signals) > 1

@@ -15,13 +15,12 @@ from typing import Protocol
 
 from ps.cluster.colocated_server_counts import endpoint
 from ps.config import RunConfig
-from ps.controller.core.checkpoint import FINAL_CHECKPOINT_TIMEOUT_S
 from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, Error
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView
 from ps.launch.job.exit_status import Failure, describe_missed_faults, evaluator_failed, exited_cleanly
-from ps.launch.job.metrics_polling import POLL_S, FinalCheckpoint, JobMonitor, MonitoredController
+from ps.launch.job.metrics_polling import POLL_S, JobMonitor, MonitoredController
 from ps.launch.job.sink_fanout import SinkFanout, make_log_dir, run_name
 from ps.launch.job.stop_rule_history import open_history
 from ps.launch.job.system_metrics import SystemMetrics
@@ -60,7 +59,6 @@ class LauncherController(MonitoredController, Protocol):
     def job(self) -> bytes: ...
     def start(self) -> str: ...
     def interrupt(self, reason: str) -> None: ...
-    def request_checkpoint(self) -> None: ...
     def release(self) -> None: ...
     def worker_lost(self, rank: int, reason: str, /) -> None: ...
     def server_lost(self, shard: int, reason: str, /) -> None: ...
@@ -122,15 +120,10 @@ class RunAttempt:
         """Start all processes, supervise them until the last one exits, and return the exit code."""
         try:
             self.start()
-            # After the last worker exits, the controller may still be writing a checkpoint.
-            settle_s = SETTLE_S + (0 if self.config.checkpoint_dir is None else FINAL_CHECKPOINT_TIMEOUT_S)
-            if self.run_until(lambda: not self.has_pending_workers) and self.run_until(self.has_outcome, settle_s):
+            if self.run_until(lambda: not self.has_pending_workers) and self.await_outcome():
                 self.finish_normally()
-            elif self.failure is None and self.supervisor.signals:
-                if self.config.checkpoint_dir is not None and self.monitor.has_progress:
-                    self.write_final_checkpoint()
-                if self.options.save is not None:
-                    self.save_after_signal()
+            else:
+                self.end_early()
         except OSError as error:
             self.failure = self.failure or Failure(f"{type(error).__name__}: {error}")
         self.terminate_all()
@@ -139,6 +132,11 @@ class RunAttempt:
     def start(self) -> None:
         """Start the controller, servers, workers and evaluator, in that order."""
         address = self.control.start()
+        if self.options.on is None or self.options.key is not None:  # a key generated for --on is not the user's
+            key_flags = [] if self.key is None else ["--key", self.key.path]
+            self.view.info(f"To see the job's status, run: {shlex.join(['psctl', 'status', address, *key_flags])}")
+        else:
+            self.view.info(f"The controller is at {address}. To use psctl status, start the job with --key.")
         # a key generated for --on does not protect the dashboard
         if self.dashboard is not None and self.dashboard.key is not None:
             status_command = shlex.join(["psctl", "status", address, "--dashboard", "--key", self.dashboard.key.path])
@@ -171,6 +169,8 @@ class RunAttempt:
         placement = self.options.place(f"worker {rank}")
         argv = [*placement.command, *self.options.command]
         env = {**worker_environment(self.env, rank, self.config.workers), **placement.env}
+        if self.config.checkpoint_dir is not None:  # SIGTERM must leave it time to save its state
+            env["PS_LEAVES"] = str(128 + signal.SIGTERM)
         self.supervisor.start(f"worker {rank}", argv, env)
 
     def restart(self, rank: int, reason: str) -> bool:
@@ -196,7 +196,7 @@ class RunAttempt:
         return self.failure is None and not self.supervisor.signals
 
     def wait_after_signal(self, done: Callable[[], bool], seconds: float = float("inf")) -> bool:
-        """Wait for `done()` during an interrupted run, ignoring failures.
+        """Wait for `done()` during an interrupted or failed run, ignoring failures.
 
         Return False on timeout or a second signal.
         """
@@ -210,9 +210,14 @@ class RunAttempt:
             self.monitor.poll()
         return True
 
-    def has_outcome(self) -> bool:
-        """Return whether the controller has recorded the end of the job."""
-        return self.monitor.outcome is not None
+    def await_outcome(self) -> bool:
+        """After the last worker has exited, wait for the final checkpoint and the end of the job. See `run_until`."""
+        monitor = self.monitor
+        return (
+            self.run_until(lambda: monitor.outcome is not None or not monitor.final_checkpoint.is_finished(), SETTLE_S)
+            and self.run_until(monitor.final_checkpoint.is_finished)
+            and self.run_until(lambda: monitor.outcome is not None, SETTLE_S)
+        )
 
     def is_save_finished(self) -> bool:
         """Return whether the save process has exited, successfully or not."""
@@ -283,7 +288,8 @@ class RunAttempt:
         for name in lost:
             self.workers.report_loss(int(name.partition(" ")[2]))
         self.supervisor.kill(lost)
-        if running and now >= self.exit_deadline and not self.terminated_overdue:
+        is_overdue = now >= self.exit_deadline and self.monitor.final_checkpoint.is_finished()
+        if running and is_overdue and not self.terminated_overdue:
             self.terminated_overdue = True
             self.supervisor.terminate(running)
             self.view.note(
@@ -319,14 +325,19 @@ class RunAttempt:
         timeout_s = self.options.grace_s if self.options.record is None else self.config.timeout_s
         self.run_until(lambda: not self.supervisor.running, timeout_s)
 
-    def write_final_checkpoint(self) -> None:
-        """Request a checkpoint at the earliest possible clock and wait for it, before any process is stopped."""
-        checkpoint = FinalCheckpoint(self.monitor)
-        self.monitor.has_checkpoint = True  # suppresses the first-checkpoint notice
-        self.view.note(f"{self.signal_name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
-        self.control.request_checkpoint()
-        self.wait_after_signal(checkpoint.is_finished)
-        self.view.note(checkpoint.describe())
+    def end_early(self) -> None:
+        """After a signal or a failure, stop the job and keep its processes until the final checkpoint is written."""
+        is_interrupted = self.failure is None and bool(self.supervisor.signals)
+        if self.config.checkpoint_dir is not None and self.monitor.has_progress:
+            if is_interrupted:
+                self.view.note(f"{self.signal_name}: Writing a final checkpoint. Press Ctrl-C to skip it and exit.")
+                self.control.interrupt(f"interrupted by {self.signal_name}")
+            elif self.failure is not None:
+                self.control.stop(self.failure.reason, failed=True)
+            self.monitor.poll()
+            self.wait_after_signal(self.monitor.final_checkpoint.is_finished)
+        if is_interrupted and self.options.save is not None:
+            self.save_after_signal()
 
     @property
     def signal_name(self) -> str:

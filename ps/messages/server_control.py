@@ -187,7 +187,7 @@ class CheckpointCut:
     """Controller -> shard: checkpoint each slice once every worker has reached its clock in `clock_W` on that slice.
 
     Without a common clock, an entry of 0 marks a worker that is not part of the checkpoint. The reply is
-    `CheckpointFileWritten` or `CutMissed`.
+    `CheckpointFileWritten` or `CutMissed`. For an empty `clock_W`, see `ps.messages.final_checkpoint`.
     """
 
     cut: Number  # id of this checkpoint attempt

@@ -319,12 +319,14 @@ class CaptureState:
         cut: Unique id of this checkpoint attempt.
         clock: Capture after this many clocks have finished, or after the next clock if 0.
         expiries: Number of earlier attempts whose hold timed out. Each one doubles the deadline.
+        stops_job: The job stops at this checkpoint, so `should_stop` waits for the controller after the capture.
     """
 
     cut: Number
     number: Number
     clock: ClockField
     expiries: Number = 0
+    stops_job: Flag = False
 
 
 @message(71)

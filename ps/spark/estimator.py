@@ -33,6 +33,7 @@ from pyspark.sql.functions import pandas_udf
 from pyspark.sql.types import DoubleType, StructField
 from safetensors.numpy import load, save
 
+from ps.controller.resume import afresh_if_finished
 from ps.errors import PeerError
 from ps.launch.engines.base import BackendRequest
 from ps.launch.engines.spark import Spark
@@ -105,7 +106,7 @@ class Estimator(_SharedParams, BaseEstimator[Any], DefaultParamsReadable[Any], D
             options = RunOptions(
                 "ps.spark.worker",
                 (self.getOrDefault(self.train),),
-                {**json.loads(self.getOrDefault(self.options)), "workers": workers},
+                {**afresh_if_finished(json.loads(self.getOrDefault(self.options))), "workers": workers},
                 save=str(saved),
                 log_dir=str(Path(folder, "logs")),
                 module=True,

@@ -64,7 +64,7 @@ def test_resume_at_barrier_is_exact(consistency: str, stop: int, every: int, pul
         assert client.clock == 8
         return script(client)
 
-    assert len({run(resumed, **options), run(script, consistency=consistency)}) == 1
+    assert len({run(resumed, **options, resume="1" if stop > 8 else "auto"), run(script, consistency=consistency)}) == 1
 
 
 @pytest.mark.parametrize("consistency", ["bsp", LOCAL])

@@ -124,6 +124,7 @@ def test_close_refreshes_pipeline_stages() -> None:
 
 
 @pytest.mark.parametrize("consistency", ["bsp", LOCAL])
+@pytest.mark.usefixtures("killed_at_end")
 def test_resume_at_barrier_is_exact(consistency: str, tmp_path: Path) -> None:
     def result(start: int, stop: int, **options: Any) -> torch.Tensor:
         def script(client: ps.Client) -> Any:

@@ -23,6 +23,7 @@ SCHEDULERS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize(("name", "model"), [*((name, "bsp") for name in SCHEDULERS), ("steps", "local:every=4")])
+@pytest.mark.usefixtures("killed_at_end")
 def test_resume_restores_learning_rates_and_random_state(name: str, model: str, tmp_path: Path) -> None:
     def run(clocks: int, **options: Any) -> list[Any]:
         def train(client: ps.Client) -> list[Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -42,6 +43,7 @@ def test_streaming_diloco_resumes_bitwise(tmp_path):
     np.testing.assert_equal(run(tmp_path, 14, resume="must", **options), expected)
 
 
+@pytest.mark.usefixtures("killed_at_end")
 def test_diloco_follows_warm_up(tmp_path):
     """One round of the outer optimizer at half the rate moves the warmed-up parameters half as far."""
     start = run(tmp_path, 6, checkpoint_every="6clocks")

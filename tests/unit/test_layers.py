@@ -43,7 +43,7 @@ LAYERS = {
     ],
     "ps.controller": [
         "core memory_estimate",
-        "resume_changes",
+        "resume_changes exit_states",
         "resume",
         "checkpoint_finalizer in_process status",
         "build",

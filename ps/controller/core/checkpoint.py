@@ -7,6 +7,7 @@ see `ps.messages.checkpoint_hold`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -18,11 +19,31 @@ from ps.config.every import CheckpointInterval
 from ps.consistency import Consistency, Gather
 from ps.controller.core.checkpoint_hold import CheckpointHold
 from ps.intervals import Spans
-from ps.messages import CaptureState, CheckpointCut, CheckpointFileWritten, Holding, HoldReleased
+from ps.messages import (
+    CaptureState,
+    CheckpointCut,
+    CheckpointFileWritten,
+    CutMissed,
+    CutTaken,
+    Holding,
+    HoldReleased,
+    StateCaptured,
+)
 from ps.types import Clock, PeerId, server_peer, worker_peer
 
-FINAL_CHECKPOINT_TIMEOUT_S = 300.0  # maximum time that a finished job waits for its final checkpoint
+FINAL_CHECKPOINT_TIMEOUT_S = 300.0  # maximum time that the writing of a checkpoint may make no progress
 RETRY_S = 1.0  # retry delay if a checkpoint cannot start yet
+FINAL_RETRY_S = 0.05  # the same, if the job is waiting to stop
+
+
+@dataclass
+class JobEnding:
+    """What a checkpoint without live workers knows about their states. See `ps.controller.core.exit_checkpoint`."""
+
+    cause: str
+    is_exact: bool = False  # it is as good as a checkpoint that the workers took part in
+    files: dict[int, tuple[str, int]] = field(default_factory=dict)  # rank -> (file, clock) of its exit state
+    exact_ranks: set[int] = field(default_factory=set)  # those whose exit state matches the servers' cut
 
 
 @dataclass
@@ -39,6 +60,9 @@ class CheckpointAttempt:
     files: dict[str, CheckpointFileWritten] = field(default_factory=dict)
     seconds: float = 0.0
     error: str = ""  # empty unless the checkpoint failed
+    is_final: bool = False  # the job ends with it
+    is_hopeless: bool = False  # it failed in a way that another attempt would too
+    ending: JobEnding | None = None  # set if it is written without live workers
 
     @property
     def nbytes(self) -> int:
@@ -49,7 +73,7 @@ class CheckpointAttempt:
 class CheckpointedJob(Protocol):
     """The job state and messaging that checkpoint coordination needs from the controller."""
 
-    def clocks(self) -> dict[int, int]: ...  # by rank of the running workers; empty once the job stops
+    def clocks(self) -> dict[int, int]: ...  # by rank of the running workers
     def nonempty_shards(self) -> list[int]: ...  # shards that hold slices; empty until they are initialized
     def completed_ranges(self) -> Mapping[str, Spans]: ...  # completed ranges per leased dataset
     def data_records(self) -> Mapping[str, Any]: ...
@@ -86,7 +110,7 @@ class CheckpointCoordinator:
         stages: int = 1,
         model: Consistency | None = None,
     ) -> None:
-        self._job, self._interval, self._exact, self._exchange_period, self._stages = (
+        self._job, self._interval, self.exact, self._exchange_period, self._stages = (
             job,
             every,
             exact,
@@ -113,8 +137,25 @@ class CheckpointCoordinator:
         self.last: CheckpointAttempt | None = None  # the latest complete checkpoint
         self.error = ""  # why the latest attempt failed, if it did
         self._step_period = (1, 0)  # clocks per batch, and a clock at which a batch began
-        self._is_finalizing = False
-        self._workers_done_at = float("inf")
+        self.is_finalizing = False
+        self.resumed_clocks: dict[int, int] = {}  # the workers' clocks in the checkpoint that the job resumed from
+        self.is_suspended = False  # the write-ahead log is being replayed, so no attempt may start
+        self._stops_job = self._is_closed = False
+        self._progress_at = 0.0  # when the attempt last advanced
+        self._awaits_finalizer = False  # an attempt is due as soon as the previous checkpoint is finalized
+        self._stalls = 0  # attempts in a row whose writes made no progress; each doubles the deadline
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether no further checkpoint can start yet."""
+        return self._attempt is not None or self.is_finalizing or self.is_suspended
+
+    @property
+    def is_capturing(self) -> bool:
+        """Whether the checkpoint that stops the job still needs the workers to train or to hold."""
+        if self._attempt is None:
+            return not self._is_closed and self._awaits_finalizer
+        return bool(self._awaited) or (self._hold is not None and not self._hold.is_released)
 
     # Scheduling
 
@@ -125,7 +166,7 @@ class CheckpointCoordinator:
 
     def restart_interval(self, now: float) -> None:
         """Restart the interval after controller recovery, with attempt ids that no server or worker has seen."""
-        self._cut = int(now * 1e6)
+        self._cut, self.is_suspended = int(now * 1e6), False
         self.start_interval(now)
 
     def schedule_after(self, clock: int) -> None:
@@ -135,12 +176,29 @@ class CheckpointCoordinator:
 
     def next_timer(self) -> float:
         """Return the time at which `on_timer` should next be called."""
-        return self._due_at
+        return min(self._due_at, self._stalls_at)
+
+    @property
+    def _stalls_at(self) -> float:
+        if self._attempt is None or self._awaited:  # the workers may be far from the cut
+            return math.inf
+        return self._progress_at + FINAL_CHECKPOINT_TIMEOUT_S * (1 if self._attempt.is_final else 1 << self._stalls)
+
+    def is_finalizer_stalled(self, now: float) -> bool:
+        """Return whether the `finish` callback is overdue, and if so, report that as the error."""
+        is_stalled = self.is_finalizing and now >= self._progress_at + FINAL_CHECKPOINT_TIMEOUT_S
+        if is_stalled:
+            self.error = f"The checkpoint storage has not responded for {FINAL_CHECKPOINT_TIMEOUT_S:g} s"
+        return is_stalled
 
     def on_timer(self, now: float) -> None:
-        """Start a checkpoint if one is due."""
-        self._now = now
-        if now >= self._due_at:
+        """Start a checkpoint if one is due, or fail one that makes no progress."""
+        self._now, attempt = now, self._attempt
+        if attempt is not None and now >= self._stalls_at:
+            missing, seconds = min(self._missing_files), now - self._progress_at
+            self._stalls, attempt.is_hopeless = self._stalls + 1, True
+            self._end_attempt(attempt, f"checkpoint {attempt.number}: {missing}: no progress for {seconds:.0f} s")
+        elif now >= self._due_at:
             self.start()
 
     def on_clock(self, now: float) -> None:
@@ -154,39 +212,67 @@ class CheckpointCoordinator:
             if self._job.clocks().get(rank) != clock:
                 self.start()
             return
+        if self._stops_job and self._awaited:  # a worker beyond the cut may be blocked by those that wait at it
+            for rank, clock in self._job.clocks().items():
+                if self._attempt is not None and rank in self._awaited and clock > self._requested_clocks[rank] > 0:
+                    self.on_state_saved(rank, self._attempt.cut, clock, now)
         if not self._interval.clocks or self._attempt is not None:
             return
-        if self._exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
+        if self.exact or min(self._job.clocks().values(), default=0) >= self._due_clock:
             self.start()
 
-    def request_final(self, now: float) -> None:
-        """Take a final checkpoint at the earliest possible clock, because the job is about to end."""
-        self._now, self._interval, self._lead_clocks = now, CheckpointInterval(seconds=float("inf")), 1
-        if self._attempt is None or not self._attempt.files:  # a checkpoint that is being written finishes sooner
+    def request_final(self, now: float, stops_job: bool = False) -> None:
+        """Take a last checkpoint at the earliest possible clock. With `stops_job`, the workers stop at that clock."""
+        self._now, self._interval, self._lead_clocks = now, CheckpointInterval(seconds=math.inf), 1
+        self._stops_job |= stops_job
+        if stops_job or self._attempt is None or not self._attempt.files:
             self.start()
+
+    def close(self, abandon: bool = False) -> None:
+        """Start no further attempt with workers. One in progress continues if all have captured, unless `abandon`."""
+        self._is_closed, self._due_at, self._postponed_for = True, math.inf, None
+        if self._awaited or abandon:
+            self._abandon()
+
+    def start_without_workers(self, now: float) -> tuple[CheckpointAttempt | None, list[int]]:
+        """Have the shards write what they hold. Return the attempt, if one is possible, and those shards."""
+        self._now, shards = now, self._job.nonempty_shards()
+        if not shards or not self.number:
+            return None, []
+        attempt = self._begin_attempt(0, [], shards)
+        attempt.is_final = True
+        self._announce_cut([])
+        return attempt, shards
+
+    def _begin_attempt(self, clock: int, ranks: list[int], shards: list[int]) -> CheckpointAttempt:
+        self._cut, self._progress_at = self._cut + 1, self._now
+        progress = self._job.completed_ranges(), self._job.data_records()
+        self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, *progress, is_final=self._stops_job)
+        self._missing_files = {worker_file(self.number, rank) for rank in ranks}
+        self._missing_files |= {shard_file(self.number, shard) for shard in shards}
+        return self._attempt
 
     def start(self, min_clock: int = 0) -> None:
         """Start a checkpoint at `min_clock` or later, abandoning any attempt in progress."""
         clocks, shards = self._job.clocks(), self._job.nonempty_shards()
         self._abandon()
-        if not clocks or not shards or not self.number:
-            self._due_at = self._now + RETRY_S
+        if self._is_closed:
             return
-        if not self._exact and (rank := self._unready_rank(clocks)) >= 0:
+        self._awaits_finalizer = self.is_finalizing or self.is_suspended
+        if not clocks or not shards or not self.number or self._awaits_finalizer:
+            self._due_at = self._now + (FINAL_RETRY_S if self._stops_job and self._awaits_finalizer else RETRY_S)
+            return
+        if not self.exact and (rank := self._unready_rank(clocks)) >= 0:
             self._postpone(rank)
             return
         min_clock = max(min_clock, self._job.departed_clock())  # until then, its last pushes wait in open rounds
-        clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self._exact else 0
-        self._cut += 1
-        self._attempt = CheckpointAttempt(self._cut, self.number, clock, self._now, self._job.completed_ranges())
-        self._attempt.data = self._job.data_records()
+        clock = self._next_cut(max(min_clock, max(clocks.values()) + self._lead_clocks)) if self.exact else 0
+        self._begin_attempt(clock, list(clocks), shards)
         self._awaited, self._requested_clocks = set(clocks), self._choose_worker_clocks(clocks, clock)
-        self._missing_files = {worker_file(self.number, rank) for rank in clocks}
-        self._missing_files |= {shard_file(self.number, shard) for shard in shards}
-        for rank in sorted(clocks):
-            request = CaptureState(self._cut, self.number, Clock(self._requested_clocks[rank]), self._expiries)
+        for rank, requested in sorted(self._requested_clocks.items()):
+            request = CaptureState(self._cut, self.number, Clock(requested), self._expiries, self._stops_job)
             self._job.post(worker_peer(rank), request)
-        if self._exact:
+        if self.exact:
             self._announce_cut([clock])
         else:
             self._hold = CheckpointHold(self._job.post, self._cut, clocks, shards, self._has_quorum)
@@ -234,9 +320,27 @@ class CheckpointCoordinator:
 
     def _announce_cut(self, clock_W: list[int]) -> None:
         for shard in self._job.nonempty_shards():
-            self._job.post(server_peer(shard), CheckpointCut(self._cut, self.number, np.array(clock_W)))
+            self._job.post(server_peer(shard), CheckpointCut(self._cut, self.number, np.array(clock_W, np.int64)))
 
     # Events
+
+    def handle(self, message: object, now: float) -> None:
+        """Process a worker's or shard's message about a checkpoint."""
+        match message:
+            case CheckpointFileWritten():
+                self.on_file_written(message, now)
+            case CutMissed(_, cut):
+                self.on_cut_missed(cut, now)
+            case CutTaken(shard, cut):
+                self.on_cut_taken(shard, cut)
+            case StateCaptured(rank, _, cut, clock):
+                self.on_state_saved(int(rank), cut, int(clock), now)
+            case Holding():
+                self.on_holding(message, now)
+
+    def on_write_progress(self, now: float) -> None:
+        """Extend the deadline of the attempt in progress."""
+        self._progress_at = now
 
     def on_state_saved(self, rank: int, cut: int, clock: int, now: float) -> None:
         """Record the clock at which a worker saved its state. Retry further ahead if it missed the requested clock."""
@@ -247,18 +351,18 @@ class CheckpointCoordinator:
             self._lead_clocks = 2 * self._lead_clocks + clock - requested
             self.start(clock + self._lead_clocks)
             return
-        attempt.clocks[rank] = clock
+        attempt.clocks[rank], self._progress_at = clock, now
         self._awaited.discard(rank)
         if self._hold is not None:
             self._hold.on_worker_captured(rank, clock)
-        if not self._awaited and not self._exact:  # all worker clocks are known, so shards can cut
+        if not self._awaited and not self.exact:  # all worker clocks are known, so shards can cut
             self._announce_cut([attempt.clocks.get(other, 0) for other in range(max(attempt.clocks) + 1)])
 
     def on_cut_missed(self, cut: int, now: float) -> None:
         """Retry the checkpoint at a later clock, because a shard has passed the requested one or has new slices."""
         self._now = now
         if self._attempt is not None and cut == self._attempt.cut:
-            self._lead_clocks *= 2 if self._exact else 1
+            self._lead_clocks *= 2 if self.exact else 1
             self.start()
 
     def on_cut_taken(self, shard: int, cut: int) -> None:
@@ -288,7 +392,7 @@ class CheckpointCoordinator:
             blocked_on: The worker that it waits for, or -1 if that may be any, as at a barrier.
         """
         attempt = self._attempt
-        if attempt is None or self._exact or rank not in self._awaited:
+        if attempt is None or self.exact or rank not in self._awaited:
             return
         if blocked_on < 0 or blocked_on in attempt.clocks:
             self._postpone(rank)
@@ -302,7 +406,7 @@ class CheckpointCoordinator:
         """Place cuts between two batches, given that each takes `period` clocks and that one began at `clock`."""
         if self._step_period != (period, clock % period):
             self._step_period = period, clock % period
-            if self._attempt is not None and self._exact and (self._attempt.clock - clock) % period:
+            if self._attempt is not None and self.exact and (self._attempt.clock - clock) % period:
                 self.on_data_changed()
 
     def on_data_changed(self) -> None:
@@ -312,19 +416,16 @@ class CheckpointCoordinator:
 
     def on_barrier(self) -> None:
         """Start a postponed attempt, or restart one that would mix worker states from before and after a barrier."""
-        if not self._exact and (self._awaited or self._postponed_for is not None):
+        if not self.exact and (self._awaited or self._postponed_for is not None):
             self.restart()
-
-    def delays_shutdown(self, now: float) -> bool:
-        """Return whether a job whose workers have all finished should still wait for a checkpoint to complete."""
-        self._workers_done_at = min(self._workers_done_at, now)
-        in_progress = self._attempt is not None or self._is_finalizing
-        return in_progress and now < self._workers_done_at + FINAL_CHECKPOINT_TIMEOUT_S
 
     def on_worker_exit(self, rank: int) -> None:
         """Restart the checkpoint without a finished or lost worker, unless its file has already been written."""
-        if self._attempt is None or worker_file(self._attempt.number, rank) not in self._attempt.files:
+        self._is_closed |= self._stops_job  # a final checkpoint must not lack its state
+        if self._attempt is None or worker_file(self._attempt.number, rank) in self._missing_files:
             self.restart()
+        elif not self._is_closed and worker_file(self._attempt.number, rank) not in self._attempt.files:
+            self.restart()  # it joined after the attempt began
 
     def on_file_written(self, file: CheckpointFileWritten, now: float) -> None:
         """Record that a checkpoint file was written or failed, and end the attempt after the last file or a failure."""
@@ -334,7 +435,7 @@ class CheckpointCoordinator:
         if file.error:
             self._end_attempt(attempt, f"checkpoint {attempt.number}: {file.name}: {file.error}")
             return
-        attempt.files[file.name] = file
+        attempt.files[file.name], self._progress_at = file, now
         self._missing_files.discard(file.name)
         if not self._missing_files:
             attempt.seconds = self._now - attempt.started_at
@@ -347,16 +448,20 @@ class CheckpointCoordinator:
             next_number: Number of the next checkpoint, or 0 if no more can be written.
             error: What went wrong, or empty on success.
         """
-        self.error, self._is_finalizing = error, False
-        self.number = next_number  # set last, because it allows the next checkpoint to start
+        self.error, self.number = error, next_number
+        self.is_finalizing = False  # set last, because the shutdown then reads the result
 
     def _end_attempt(self, attempt: CheckpointAttempt, error: str = "") -> None:
         """Hand a complete or failed checkpoint to the `finish` callback and schedule the next one."""
         self._abandon()
         self.number, self._expiries, attempt.error = 0, 0, error
         self._lead_clocks = max(self._lead_clocks // 2, 1)  # steps may take longer now
-        self._is_finalizing = True
+        self.is_finalizing, self._progress_at = True, self._now
+        self._stalls *= bool(error)
+        self._is_closed |= attempt.is_final
         self._finish(attempt)
+        if self._is_closed:
+            return
         if self._interval.clocks:
             self.schedule_after(attempt.clock or min(attempt.clocks.values(), default=0))
         else:

@@ -100,8 +100,12 @@ class ControllerContext:
         for shard in range(self.shards):
             self.post(server_peer(shard), notice)
 
-    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
-        """Stop the job and notify its workers and readers. Only the first call has an effect."""
+    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None, drops_lost: bool = True) -> None:
+        """Stop the job and notify its workers and readers. Only the first call has an effect.
+
+        Args:
+            drops_lost: Let the servers commit their open rounds without the workers that were to be replaced.
+        """
         if self.stopped is not None:
             return
         self.culprit = culprit
@@ -109,7 +113,7 @@ class ControllerContext:
         for rank, member in sorted(self.members.items()):
             if member.state == "running":
                 self.post(worker_peer(rank), self.stopped)
-            elif member.state == "lost":
+            elif member.state == "lost" and drops_lost:
                 self.announce_loss(rank, wait=False)  # it will not be restarted now
         self.members.release_reserved()
         for reader in self.readers:

@@ -6,6 +6,7 @@ control connections (in-process queues or gRPC).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from sys import maxsize
 from typing import Any, Literal
@@ -29,6 +30,8 @@ from ps.controller.core.members import Members, WorkerRecord
 from ps.controller.core.peer_discovery import PipelineGroups
 from ps.controller.core.registration import CodecChooser, ParameterRegistry
 from ps.controller.core.replica_roles import ReplicaRoles
+from ps.controller.core.shutdown import FINALIZE_POLL_S as FINALIZE_POLL_S
+from ps.controller.core.shutdown import Shutdown, StopRequest
 from ps.controller.core.state_relay import StateRelay
 from ps.intervals import Spans
 from ps.messages import (
@@ -61,7 +64,6 @@ from ps.messages import (
 )
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
-FINALIZE_POLL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
 SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the controller was suspended
 
 
@@ -85,6 +87,7 @@ class Controller:
         stages: Number of pipeline stages.
         all_to_all: Every worker connects to all others, to broadcast factored gradients.
         model: The consistency model, which determines how data is split anew when workers come or go.
+        timeout_s: Seconds that the final checkpoint waits for workers to exit after a graceful stop.
     """
 
     def __init__(
@@ -103,6 +106,7 @@ class Controller:
         stages: int = 1,
         all_to_all: bool = False,
         model: Consistency = BulkSynchronous(),
+        timeout_s: float = 60.0,
     ) -> None:
         self.size, self.config = workers, config
         self.on_worker_loss = on_worker_loss
@@ -127,7 +131,7 @@ class Controller:
         self.lbfgs = LbfgsCoordinator(self.context)
         self.deadlocks = DeadlockDetector()
         self.first_clock_at: float | None = None  # when the first worker completed a clock
-        self.checkpoints: CheckpointCoordinator | None = None
+        self.shutdown = Shutdown(self.context, self.data, timeout_s)
         self.primary_addresses: dict[int, str] = {}  # shard -> address of its current primary, after a failover
         self.replicas = ReplicaRoles()
         self._add_handlers()
@@ -151,14 +155,15 @@ class Controller:
         else:
             reason = f"worker {rank}: This process (incarnation {message.incarnation}) was replaced by a restart."
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
-        return self.context.take_outgoing()
+        return self._finish_event()
 
     def on_timer(self, now: float) -> list[ControlSend]:
         """Start due checkpoints, expire worker leases, and fail the job if a lost worker was not replaced in time."""
         self.context.now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
-        if self.checkpoints is not None and self.stopped is None:
+        if self.checkpoints is not None:
             self.checkpoints.on_timer(now)
-            self._stop_if_done()
+        if self.stopped is not None and self.stopped.failed:
+            return self._finish_event()
         # this host was suspended, and perhaps the workers too
         if now - self.members.next_deadline() > SUSPEND_THRESHOLD_S:
             self.members.reset_deadlines(now)
@@ -167,39 +172,37 @@ class Controller:
                 self._mark_lost(rank, f"no progress for {now - member.last_seen:.1f} s, last at clock {member.clock}")
             elif member.is_reserved and now - member.last_seen > restart_s:
                 reason = f"worker {rank} was lost at clock {member.clock} and was not replaced within {restart_s:g} s"
-                self.context.stop(reason, True, worker_peer(rank))
-        return self.context.take_outgoing()
+                self.shutdown.fail(reason, worker_peer(rank))
+        return self._finish_event()
 
     def next_timer(self) -> float:
         """Return the time at which `on_timer` should next be called."""
         failed = self.stopped is not None and self.stopped.failed  # a graceful stop still needs worker leases
-        if failed:
-            return float("inf")
-        if self.checkpoints is None or self.stopped is not None:
-            return self.members.next_deadline()
-        # Checkpoints are finalized in the background, so a finished job polls for completion.
-        poll_at = self.context.now + FINALIZE_POLL_S if self._all_workers_done else float("inf")
-        return min(self.members.next_deadline(), self.checkpoints.next_timer(), poll_at)
+        due = min(math.inf if failed else self.members.next_deadline(), self.shutdown.next_timer())
+        return due if self.checkpoints is None or self.shutdown.is_ending else min(due, self.checkpoints.next_timer())
 
     def worker_lost(self, rank: int, reason: str, now: float) -> list[ControlSend]:
         """Handle a worker whose process, thread or connection ended unexpectedly."""
         self.context.now = now
         self._mark_lost(rank, reason)
-        return self.context.take_outgoing()
+        return self._finish_event()
 
     def add_follower(self, shard: int, now: float) -> tuple[int, list[ControlSend]]:
         """Add a follower to a shard. Return its replica id and the messages to send."""
         self.context.now = now
         replica_id = self.replicas.add_follower(shard)
         self.post(server_peer(shard), AssignFollower(shard, replica_id))
-        return replica_id, self.context.take_outgoing()
+        return replica_id, self._finish_event()
 
     def follower_lost(self, shard: int, now: float) -> list[ControlSend]:
         """Make a shard's follower ineligible for promotion, then tell the primary to stop waiting for it."""
         self.context.now = now
+        self._remove_follower(shard)
+        return self._finish_event()
+
+    def _remove_follower(self, shard: int) -> None:
         self.replicas.remove_follower(shard)
         self.post(server_peer(shard), AssignFollower(shard, 0))
-        return self.context.take_outgoing()
 
     def promote_follower(self, shard: int, now: float, address: str = "") -> tuple[list[Any], list[ControlSend]]:
         """Promote a shard's follower to primary.
@@ -223,27 +226,50 @@ class Controller:
             self.post(peer, PrimaryChanged(shard, replica_id, address))
         self.primary_addresses[shard] = address
         self._restart_checkpoint()
-        return catch_up, self.context.take_outgoing()
+        return catch_up, self._finish_event()
 
     def server_lost(self, shard: int, reason: str, now: float) -> list[ControlSend]:
         """Fail the job, because a server was lost with the only copy of its slices."""
         self.context.now = now
+        self.shutdown.on_server_lost()
+        self.context.stop(self._describe_server_loss(shard, reason), True, server_peer(shard))
+        return self._finish_event()
+
+    def server_leaving(self, shard: int, reason: str, now: float) -> list[ControlSend]:
+        """Fail the job after a final checkpoint, because a server that cannot be replaced is about to exit."""
+        self.context.now = now
+        self._stop_at_cut(StopRequest(self._describe_server_loss(shard, reason), True, server_peer(shard)))
+        return self._finish_event()
+
+    def _describe_server_loss(self, shard: int, reason: str) -> str:
         ids = self.registry.map.slices_on(shard)
         names = ", ".join(self.registry.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
         consequence = f"with the only copy of {names}{more}" if names else "before it held any parameters"
-        self.context.stop(
-            f"server {shard} was lost ({reason}) {consequence}; restart the job", True, server_peer(shard)
-        )
-        return self.context.take_outgoing()
+        return f"server {shard} was lost ({reason}) {consequence}; restart the job"
+
+    def peer_returned(self, now: float) -> list[ControlSend]:
+        """Repeat the checkpoint in progress, whose requests did not reach a peer while it was disconnected."""
+        self.context.now = now
+        self._restart_checkpoint()
+        return self._finish_event()
 
     def request_checkpoint(self, now: float) -> list[ControlSend]:
-        """Request a final checkpoint, if checkpointing is enabled, because the job is about to end."""
+        """Request a last checkpoint, if checkpointing is enabled, without stopping the job."""
         self.context.now = now
         self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
         if self.checkpoints is not None:
             self.checkpoints.request_final(now)
+        return self._finish_event()
+
+    def _finish_event(self) -> list[ControlSend]:
+        self.shutdown.advance()
         return self.context.take_outgoing()
+
+    @property
+    def checkpoints(self) -> CheckpointCoordinator | None:
+        """The checkpoint coordinator, if the job takes checkpoints."""
+        return self.shutdown.checkpoints
 
     @property
     def stopped(self) -> Stop | None:
@@ -260,7 +286,7 @@ class Controller:
     def _add_handlers(self) -> None:
         self.context.peer_handlers |= {
             Enroll: self._enroll,
-            Stop: lambda _, stop: self.context.stop(stop.reason, stop.failed),
+            Stop: self._on_stop,
             Committed: self._on_committed,
             FollowerStatus: self._on_follower_status,
             CommandAck: self._on_command_ack,
@@ -284,26 +310,27 @@ class Controller:
         self.post(sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False))
 
     def _on_checkpoint(self, message: Any) -> None:
-        if self.checkpoints is None:  # as during write-ahead log replay
-            return
-        match message:
-            case CheckpointFileWritten():
-                self.checkpoints.on_file_written(message, self.context.now)
-                self._stop_if_done()
-            case CutMissed(_, cut):
-                self.checkpoints.on_cut_missed(cut, self.context.now)
-            case CutTaken(shard, cut):
-                self.checkpoints.on_cut_taken(shard, cut)
-            case StateCaptured(rank, _, cut, clock):
-                self.checkpoints.on_state_saved(int(rank), cut, int(clock), self.context.now)
-            case Holding():
-                self.checkpoints.on_holding(message, self.context.now)
+        if self.checkpoints is not None:
+            self.checkpoints.handle(message, self.context.now)
+
+    def _on_stop(self, _: PeerId, stop: Stop) -> None:
+        if stop.failed:
+            self.shutdown.fail(stop.reason)
+        else:
+            self._stop_at_cut(StopRequest(stop.reason, False))
+
+    def _stop_at_cut(self, request: StopRequest) -> None:
+        if self.checkpoints is not None:
+            self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
+        if self.first_clock_at is None and self.checkpoints is not None and not self.lbfgs.has_run:
+            self.context.stop(*request)  # there is nothing to save yet
+        self.shutdown.stop_at_cut(request)
 
     def _on_follower_status(self, _: PeerId, status: FollowerStatus) -> None:
         if status.in_sync:
             self.replicas.mark_synced(status.shard, status.replica_id)
         elif self.replicas.followers.get(status.shard) == status.replica_id:
-            self.context.outgoing += self.follower_lost(status.shard, self.context.now)
+            self._remove_follower(status.shard)
 
     def _on_command_ack(self, _: PeerId, ack: CommandAck) -> None:
         self.context.on_confirmed(ack.shard, ack.order)
@@ -475,28 +502,18 @@ class Controller:
 
     def _on_worker_done(self, rank: int, member: WorkerRecord, error: str) -> None:
         self.members.set_state(rank, "done")
-        self.data.on_worker_done(rank)
+        if error and self.checkpoints is not None:  # the final checkpoint needs to know how far it got
+            self.data.on_process_lost(rank, is_replaced=True)
+        else:
+            self.data.on_worker_done(rank)
         self.context.outgoing += self.pipelines.on_exit(
             rank, f"it finished training at clock {member.clock}", is_lost=False
         )
         if error:
-            self.context.announce_loss(rank, wait=False)
-            self.context.stop(
-                f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank)
-            )
+            self.context.announce_loss(rank, self.shutdown.keeps_open_rounds, self.data.awaits_cursor(rank))
+            reason = f"worker {rank} failed at clock {member.clock}:\n{error}"
+            self.shutdown.fail(reason, worker_peer(rank), is_script_error=self.stopped is None)
         self._on_worker_exit(rank)
-        self._stop_if_done()
-
-    def _stop_if_done(self) -> None:
-        """Stop the job once all workers are done and any checkpoint in progress is complete."""
-        if not self._all_workers_done or self.stopped is not None:
-            return
-        if self.checkpoints is None or not self.checkpoints.delays_shutdown(self.context.now):
-            self.context.stop("all workers are done", failed=False)
-
-    @property
-    def _all_workers_done(self) -> bool:
-        return not self.live and bool(self.members.states["done"])
 
     def _mark_lost(self, rank: int, reason: str, has_left: bool = False) -> None:
         member = self.members.get(rank)
@@ -510,14 +527,13 @@ class Controller:
         if not member.is_reserved:
             self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
         if not self.live:
-            self.context.stop(
-                f"worker {rank} was lost ({reason}), and no workers remain", failed=True, culprit=worker_peer(rank)
-            )
+            self.shutdown.fail(f"worker {rank} was lost ({reason}), and no workers remain", worker_peer(rank))
         self._on_worker_exit(rank)
 
     def _on_worker_exit(self, rank: int) -> None:
         self.registry.remove_worker(rank)
         self.state_relay.remove_worker(rank)
+        self.shutdown.on_worker_exit()
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
         self.barriers.open_if_reached()
@@ -529,9 +545,8 @@ class Controller:
         self.context.post(to, body)
 
     def clocks(self) -> dict[int, int]:
-        """Return the last reported clock of each running worker, or nothing once the job has stopped."""
-        running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
-        return {rank: member.clock for rank, member in running} if self.stopped is None else {}
+        """Return the last reported clock of each running worker."""
+        return {rank: self.members[rank].clock for rank in self.members.running()}
 
     def departed_clock(self) -> int:
         """Return the highest clock that a finished or lost worker has reported, or 0."""

@@ -43,6 +43,12 @@ class Reconnect:
             else:  # it was never admitted, so it will repeat its handshake
                 self._on_closed(connection)
 
+    @property
+    def awaits_all_servers(self) -> bool:
+        """Whether the job has servers, none of which has reconnected since the controller restarted."""
+        servers = [connection for connection in self._connections.all() if connection.shard >= 0]
+        return bool(servers) and all(connection.awaits_reconnect for connection in servers)
+
     def shorten_deadlines(self) -> None:
         """After the job has ended, wait only briefly for disconnected peers to reconnect and learn the outcome."""
         for connection in self._connections.all():

@@ -89,6 +89,8 @@ class Router:
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
         self._failover = Failover(self, self.connections, self._servers, self._recovery)
         self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.on_closed)
+        self._newcomers: list[tuple[ControlConnection, Hello]] = []  # not admitted until a recovered server returns
+        self._is_abandoned = False
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._shutdown_timer: asyncio.TimerHandle | None = None
@@ -184,6 +186,11 @@ class Router:
         with self._recovery.event("server_lost", shard, reason):
             self.dispatch(lambda now: self.core.server_lost(shard, reason, now))
 
+    def server_leaving(self, shard: int, reason: str) -> None:
+        """Fail the job after a final checkpoint, because a server is about to exit."""
+        with self._recovery.event("server_leaving", shard, reason):
+            self.dispatch(lambda now: self.core.server_leaving(shard, reason, now))
+
     def interrupt(self, reason: str) -> None:
         """Stop the job gracefully after a signal to the launcher, even if the same signal has killed all workers."""
         with self._recovery.event("interrupt", reason):
@@ -195,7 +202,7 @@ class Router:
             self.stop(reason, False)
 
     def request_checkpoint(self) -> None:
-        """Request a final checkpoint. Its completion shows in `status`."""
+        """Request a last checkpoint without stopping the job. Its completion shows in `status`."""
         with self._recovery.event("hurry"):
             self.dispatch(self.core.request_checkpoint)
 
@@ -242,6 +249,8 @@ class Router:
             ],
             "given_up_names": [connection.hello.process for connection in self._servers.evicted if connection.hello],
             "events": [*self._failover.events, *filter(None, [self._recovery.error])],
+            "servers_leaving": self._failover.are_all_leaving(),
+            "abandoned": self._is_abandoned,
             "failovers": len(self._failover.events),
             "failed": core.stopped is not None and core.stopped.failed,
             "culprit": core.context.culprit,  # "worker:RANK" or "server:SHARD" if that peer's failure stopped the job
@@ -262,13 +271,20 @@ class Router:
     def _on_hello(self, connection: ControlConnection, hello: Hello) -> None:
         if not self.core.registry.registrations and not self._recovery.replaying:
             hello = self._reconnect.match_repeated_hello(hello)
-        if not hello.line:
+        if not hello.line and self._may_start_over and check_hello(hello, self.job, self._numerics_id) is None:
+            connection.set_deadline(None)
+            self._newcomers.append((connection, hello))
+        elif not hello.line:
             with self._recovery.event("hello", connection.number, encode_peer_frame(hello)):
                 self._admit(connection, hello)
         elif self._reconnect.resume(connection, hello, self.outcome):
             self.connections.send(connection, self._build_welcome(connection))
             for raw in connection.resend_buffer.unacknowledged():
                 connection.outbox.put(raw)
+            self.dispatch(self.core.peer_returned)
+            while self._newcomers and not self._may_start_over:
+                if (newcomer := self._newcomers.pop(0))[0].state == "new":
+                    self._on_hello(*newcomer)
 
     def _admit(self, connection: ControlConnection, hello: Hello) -> None:
         connection.hello = hello
@@ -420,10 +436,11 @@ class Router:
             self._start_shutdown_timer()
         if self._timer is not None:
             self._timer.cancel()
-        wait = float("inf") if self._is_held else self.core.next_timer() - self._recovery.now()
+        is_writing = self.core.shutdown.final_checkpoint == "pending"
+        wait = float("inf") if self._is_held and not is_writing else self.core.next_timer() - self._recovery.now()
         self._timer = None if wait == float("inf") else self._recovery.call_later(max(wait, 0.001), self._on_timer)
         self._failover.check_followers()
-        if self.core.stopped is not None:
+        if self.core.stopped is not None and not is_writing:
             if self._is_held:
                 self._dismiss_workers()
             elif not self._has_running_workers and not self._may_be_interrupted:
@@ -475,9 +492,11 @@ class Router:
 
     def recover(self) -> None:
         """Rebuild the job's state from the write-ahead log, then wait for its peers to reconnect."""
-        checkpoints, self.core.checkpoints = self.core.checkpoints, None  # an interrupted checkpoint starts over
+        if (checkpoints := self.core.checkpoints) is not None:
+            checkpoints.is_suspended = True  # an interrupted checkpoint starts over
         self._recovery.replay(self._replay_event)
         self._failover.events.clear()
+        self._recovery.call_later(self.config.timeout_s, self._abandon_if_replaced)  # before the peers expire
         self._reconnect.await_peers()
         for connection in self.connections.all():
             if connection.drain_deadline:
@@ -486,15 +505,37 @@ class Router:
         self.core.members.reset_deadlines(now)
         if checkpoints is not None:
             checkpoints.restart_interval(now)
-            self.core.checkpoints = checkpoints
         if self._servers.followers:
             self._failover.monitor_heartbeats()
-        self.dispatch(lambda now: [])
+        with self._recovery.event("recovered"):
+            self._repeat_stop()
+
+    def _repeat_stop(self) -> None:
+        """Send the stop again. When it was first sent may have depended on checkpoint I/O, which is not replayed."""
+        stop = self.core.stopped
+        running = self.core.members.running() if stop is not None else []
+        self.dispatch(
+            lambda now: [*(ControlSend(worker_peer(rank), stop) for rank in running), *self.core.peer_returned(now)]
+        )
+
+    @property
+    def _may_start_over(self) -> bool:
+        """Whether the recovered job may have died with its controller, so that new peers are meant to resume it."""
+        is_recovered = self.outcome is None and self._recovery.log is not None and not self._recovery.replaying
+        return is_recovered and self.config.checkpoint_dir is not None and self._reconnect.awaits_all_servers
+
+    def _abandon_if_replaced(self) -> None:
+        """Give the recovered job up if only new servers have come. They repeat their handshake with the next job."""
+        if self._may_start_over and any(hello.role == "server" for _, hello in self._newcomers):
+            assert self._recovery.log is not None
+            self._recovery.log.remove()
+            self.detach()
+            self._is_abandoned = True
 
     def detach(self) -> None:
         """Stop handling events but keep the write-ahead log, so that the next controller can take over the job."""
-        assert self._recovery.log is not None
-        self._recovery.log.close()
+        if self._recovery.log is not None:
+            self._recovery.log.close()
         self._recovery.log, self.outcome = None, ("the controller exited while the job continues", False)
 
     def _replay_event(self, name: str, *args: Any) -> None:
@@ -505,6 +546,8 @@ class Router:
             "stop": self.stop,
             "worker_lost": self.worker_lost,
             "server_lost": self.server_lost,
+            "server_leaving": self.server_leaving,
+            "recovered": self._repeat_stop,
             "interrupt": self.interrupt,
             "hurry": self.request_checkpoint,
         }

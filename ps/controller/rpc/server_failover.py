@@ -29,6 +29,7 @@ class JobControl(Protocol):
 
     def dispatch(self, event: Callable[[float], list[ControlSend]]) -> None: ...
     def server_lost(self, shard: int, reason: str) -> None: ...
+    def server_leaving(self, shard: int, reason: str) -> None: ...
 
 
 class Failover:
@@ -74,7 +75,7 @@ class Failover:
     def on_leaving(self, connection: ControlConnection, hold: bool) -> None:
         """Start draining a server that was asked to stop. `hold` is true if the launcher wants to save the weights."""
         connection.drain_deadline = time.monotonic() + self._config.timeout_s
-        if hold or self._config.replicas > 1 or self._config.server_machines:
+        if hold or self._config.replicas > 1 or self._config.server_machines or self._config.checkpoint_dir:
             self._recovery.call_later(SIGNAL_SKEW_S, self.drain, connection)
         else:
             self.drain(connection)
@@ -86,13 +87,22 @@ class Failover:
         """
         if connection.state != "joined" or not (self._core.stopped is None or self._core.stopped.failed):
             return
+        if self._core.shutdown.is_ending and self._core.checkpoints is not None:
+            return  # the final checkpoint needs it
         may_move = self._config.server_machines or connection.shard in self._servers.followers
         if connection.is_follower or connection.shard in self._core.replicas.synced:
             self.evict(connection, connection.loss_reason)
         elif may_move and time.monotonic() < connection.drain_deadline:
             self._recovery.call_later(SIGNAL_SKEW_S, self.drain, connection)
+        elif self._core.checkpoints is not None:
+            self._job.server_leaving(connection.shard, connection.loss_reason)
         else:
             self._job.server_lost(connection.shard, connection.loss_reason)
+
+    def are_all_leaving(self) -> bool:
+        """Return whether every shard's primary has been asked to stop."""
+        primaries = map(self._servers.primary, range(self._config.servers))
+        return all(primary is not None and primary.drain_deadline for primary in primaries)
 
     def on_server_lost(self, connection: ControlConnection) -> None:
         """Remove a lost follower, or fail over from a lost primary. Without a synced follower, the job fails."""

@@ -120,6 +120,10 @@ class ControlServer:
             failovers: Number of lost primaries that this controller process has replaced with their followers.
             given_up, given_up_names: The (host, pid) and process names of servers evicted as unresponsive.
             stopped, failed: The stop reason or None, and whether the job failed.
+            stopping: Whether the job is ending. It may still be training toward its final checkpoint.
+            final_checkpoint: None until a job with checkpoints ends, then pending, written, unchanged or failed.
+            servers_leaving: Whether all servers have been asked to stop.
+            abandoned: Whether a recovered job was given up, because new servers came and none of its own returned.
             culprit: The worker or server whose failure stopped the job, or None.
             skipped_examples: Number of skipped examples by data epoch.
             data: For each dataset, its `name` and the examples `trained`, `skipped`, `repeated` and `remaining`.
@@ -150,7 +154,7 @@ class ControlServer:
         return self._in_loop(lambda: self._router.core.registry.optimizer)
 
     def stop(self, reason: str, failed: bool = False) -> None:
-        """Stop the job: workers finish their current clock, then all peers disconnect. Repeated calls do nothing."""
+        """Stop the job after any final checkpoint, and disconnect all peers. Repeated calls do nothing."""
         self._in_loop(lambda: self._router.stop(reason, failed))
 
     def interrupt(self, reason: str) -> None:
@@ -161,7 +165,7 @@ class ControlServer:
         self._in_loop(lambda: self._router.interrupt(reason))
 
     def request_checkpoint(self) -> None:
-        """Request a final checkpoint before the job ends. Its completion shows in `status`."""
+        """Request a last checkpoint without stopping the job. Its completion shows in `status`."""
         self._in_loop(self._router.request_checkpoint)
 
     def release(self) -> None:

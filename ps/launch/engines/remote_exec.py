@@ -57,11 +57,16 @@ def run(request: dict[str, Any]) -> int:
     with Supervisor(lambda _, line: print(line, flush=True), lambda text: None, None, drain_s=DRAIN_S) as supervisor:
         supervisor.start(CHILD_NAME, command, env)
         threading.Thread(target=_forward_signals, args=(supervisor,), daemon=True).start()
+        has_forwarded = False
         while True:
             for exit in supervisor.wait(POLL_S):
                 print(EXIT_MARKER, file=sys.stderr, flush=True)
                 return exit.shell_code
-            if supervisor.signals:  # from a scheduler, or a hangup
+            if supervisor.signals == [signal.SIGTERM]:  # a scheduler grants its own grace time, then sends SIGKILL
+                if not has_forwarded:
+                    supervisor.signal(CHILD_NAME, signal.SIGTERM)
+                has_forwarded = True
+            elif supervisor.signals:
                 supervisor.terminate()
 
 

@@ -9,6 +9,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Protocol
 
+from ps.controller.core.checkpoint import FINAL_CHECKPOINT_TIMEOUT_S
 from ps.controller.rpc.metric_queue import LoggedMetrics
 from ps.launch.job.exit_status import JobOutcome
 from ps.launch.job.sink_fanout import SinkFanout
@@ -49,7 +50,7 @@ class MonitoredController(Protocol):
     def stop(self, reason: str, failed: bool = False) -> None: ...
 
 
-FINAL_CHECKPOINT_S = 20.0  # time limit for the final checkpoint; schedulers often send SIGKILL 30 s after SIGTERM
+FINAL_CHECKPOINT_S = FINAL_CHECKPOINT_TIMEOUT_S  # released name; the controller enforces this limit
 
 
 @dataclass
@@ -106,6 +107,11 @@ class JobMonitor:
         """Whether there is progress worth checkpointing: a completed clock or a running `client.minimize`."""
         return self.status["began_at"] is not None or self.status["minimises"]
 
+    @property
+    def final_checkpoint(self) -> FinalCheckpoint:
+        """The state of the job's final checkpoint."""
+        return FinalCheckpoint(self)
+
     def poll(self) -> JobOutcome | None:
         """Poll the controller, distribute new metrics, apply the stop rules and return `outcome`."""
         # Fetch the status first, so that the logs include everything from workers that it shows as done.
@@ -137,6 +143,8 @@ class JobMonitor:
         self.sinks.logged(self.system_metrics.collect(self.status, self.seconds, force=True))
         if self.history is not None:
             self.history.flush(self.status["checkpoint"])
+        if message := self.final_checkpoint.describe():
+            self.view.note(message)
         self._warn_unlogged_metrics()
         for line in describe_data(self.status):
             self.view.note(line)
@@ -192,20 +200,23 @@ class JobMonitor:
     def _report_checkpoints(self) -> None:
         """Announce the first checkpoint and any new checkpoint error."""
         checkpoint, error = self.status.get("checkpoint"), self.status.get("checkpoint_error", "")
-        if checkpoint is not None and not self.has_checkpoint:
+        is_ending = self.status.get("stopping", False)
+        if checkpoint is not None and not (self.has_checkpoint or is_ending):
             self.view.note(format_checkpoint(checkpoint))
         if error and error != self.checkpoint_error:
-            self.view.note(f"{error.rstrip('.')}. Training continues.")
+            self.view.note(f"{error.rstrip('.')}.{'' if is_ending else ' Training continues.'}")
         self.has_checkpoint, self.checkpoint_error = self.has_checkpoint or checkpoint is not None, error
 
     def _apply_stop_rules(self, run_progress: RunProgress, new_reports: list[MetricReport]) -> None:
         for rule in self.rules:
             reason = rule.reason(run_progress, new_reports)
             self._warn_missing_epochs(rule, min(run_progress.clocks, default=0))
-            if reason is not None and self.outcome is None:
+            if reason is not None and self.outcome is None and not self.status.get("stopping"):
                 self.view.info(reason)
                 self.control.stop(reason)
-                self.status["stopped"], self.status["failed"] = reason, False
+                self.status["stopping"] = True
+                if self.status.get("checkpoint_every_s") is None:  # otherwise it first trains to its final checkpoint
+                    self.status["stopped"], self.status["failed"] = reason, False
 
     def _warn_unlogged_metrics(self) -> None:
         """Warn about stop rules that could never fire because no worker logged their metric."""
@@ -242,25 +253,21 @@ class JobMonitor:
 
 
 class FinalCheckpoint:
-    """Tracker for the final checkpoint of an interrupted run. Create it just before requesting the checkpoint."""
+    """A view of a job's final checkpoint at the monitor's last poll. The controller decides how long it may take."""
 
     def __init__(self, monitor: JobMonitor) -> None:
-        self._monitor, self._previous = monitor, monitor.status["checkpoint"]
-        self._deadline = monitor.now() + FINAL_CHECKPOINT_S
+        self._monitor = monitor
 
     def is_finished(self) -> bool:
-        """Return whether to stop waiting: the checkpoint is written, the job has ended or the time limit has passed."""
-        is_written = self._monitor.status["checkpoint"] != self._previous
-        return is_written or self._monitor.outcome is not None or self._monitor.now() >= self._deadline
+        """Return False while the job is ending and its final checkpoint is neither written nor given up."""
+        return bool(self._monitor.status.get("final_checkpoint") != "pending")
 
     def describe(self) -> str:
-        """Return a message that states whether the final checkpoint was written."""
-        checkpoint = self._monitor.status["checkpoint"]
-        return (
-            format_checkpoint(checkpoint)
-            if checkpoint != self._previous
-            else "No final checkpoint was written. Earlier checkpoints are unaffected."
-        )
+        """Return a message that states whether the final checkpoint was written, or "" if none was needed."""
+        state, checkpoint = self._monitor.status.get("final_checkpoint"), self._monitor.status.get("checkpoint")
+        if state in ("pending", "failed"):
+            return "No final checkpoint was written. Earlier checkpoints are unaffected."
+        return "" if state is None or checkpoint is None else format_checkpoint(checkpoint)
 
 
 def format_checkpoint(checkpoint: Mapping[str, Any]) -> str:

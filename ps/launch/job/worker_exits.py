@@ -111,6 +111,8 @@ class WorkerTracker:
         """Classify an exited worker and fail the job or handle the loss as needed."""
         exit = self.exits[rank]
         state = next(worker["state"] for worker in self.monitor.workers if worker["rank"] == rank)
+        if state == "done" and not self.monitor.final_checkpoint.is_finished():
+            return  # the job is ending anyway, and its outcome may explain the exit code
         kind, reason = classify_exit(exit, state, self.monitor.outcome, now >= self.pending_exits[rank])
         if kind is ExitKind.UNDECIDED or self.failure is not None:
             return

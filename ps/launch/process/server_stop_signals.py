@@ -19,7 +19,8 @@ class SignalWatcher:
 
     Enter it in the main thread before other threads start. A signal calls `wake`, possibly from another thread. The
     process exits immediately instead if `wake` is not set yet, or if the sender is `launcher_pid`, because the launcher
-    already knows the reason. After `restore_handlers`, a second signal has its usual effect.
+    already knows the reason, unless `outlasts_launcher` is set. After `restore_handlers`, a second signal has its usual
+    effect.
     """
 
     def __init__(self, launcher_pid: int = -1) -> None:
@@ -27,6 +28,7 @@ class SignalWatcher:
         self.received = ""  # such as "SIGTERM from pid 7 (bash) on host4"; empty until a signal arrives
         self.number = 0
         self.is_failing = False  # if true, ignore signals to preserve the failure's exit code
+        self.outlasts_launcher = False  # the parent may only be passing on a scheduler's signal
         self.wake: Callable[[], None] | None = None
         self._exited = threading.Event()
         self._previous_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
@@ -47,6 +49,8 @@ class SignalWatcher:
 
     def restore_handlers(self) -> None:
         """Restore the previous signal handlers and unblock the signals."""
+        if self.received and self.outlasts_launcher:
+            signal.sigtimedwait(SIGNALS, 0)  # a copy of the first signal that came by another route
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         self._previous_handlers = {}
@@ -59,7 +63,7 @@ class SignalWatcher:
         while not self._exited.is_set() and not self.received:
             info = signal.sigtimedwait(SIGNALS, POLL_S)
             if info is not None and info.si_signo in SIGNALS:  # attaching a debugger can yield a garbage result
-                if info.si_pid == self._launcher_pid and not self.is_failing:
+                if info.si_pid == self._launcher_pid and not (self.is_failing or self.outlasts_launcher):
                     os._exit(128 + info.si_signo)
                 self._record_signal(info.si_signo, f" from {describe_sender(info.si_pid)}")
 

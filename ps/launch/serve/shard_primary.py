@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from ps import wire
 from ps.cluster.join_cluster import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
+from ps.cluster.worker_sigterm import REPEAT_S
 from ps.config import RunConfig
 from ps.control.controller_connection import JobEndedError, ServerNotNeededError
 from ps.control.handshake import Hello, LinkEnd
@@ -83,7 +84,7 @@ def _serve_once(
     config = welcome.config
     try:
         if signals is not None:
-            signals.wake = driver.transport.wake
+            signals.wake, signals.outlasts_launcher = driver.transport.wake, config.checkpoint_dir is not None
         if welcome.servers.get(welcome.shard, endpoint) != endpoint:  # the shard already has a primary
             server = run_follower(driver, welcome, signals, probes)
         else:
@@ -115,12 +116,18 @@ def _not_ready_reason(server: Server, config: RunConfig) -> str:
 def _serve_loop(driver: ClusterDriver, server: Server, config: RunConfig, signals: SignalWatcher | None) -> None:
     metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
     active_at = time.monotonic()  # silence matters only after the controller is lost
-    leave_at = float("inf")
+    leave_at = restore_at = float("inf")
     while not _should_exit(driver.end, server, time.monotonic() - active_at > config.timeout_s):
         if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
+            restore_at = time.monotonic() + (REPEAT_S if signals.outlasts_launcher else 0.0)
             _announce_shutdown(driver, signals)
-        if time.monotonic() >= leave_at or (leave_at < float("inf") and driver.end is not None):
+        if signals is not None and time.monotonic() >= restore_at:
+            restore_at = float("inf")
+            signals.restore_handlers()  # a second signal terminates the process immediately
+        # A job with checkpoints ends within the controller's deadlines, which allow for a slow final checkpoint.
+        is_overdue = time.monotonic() >= leave_at and config.checkpoint_dir is None
+        if is_overdue or (leave_at < float("inf") and driver.end is not None):
             return
         item = driver.transport.recv(RETRY_S if server.has_unsent else min(IDLE_S, metrics_s))
         now = time.monotonic()
@@ -171,7 +178,6 @@ def _announce_shutdown(driver: ClusterDriver, signals: SignalWatcher) -> None:
 
     The controller fails over or ends the job. If it was signaled too, it saves the parameters first.
     """
-    signals.restore_handlers()  # a second signal terminates the process immediately
     with suppress(Unreachable, OutboxFull):
         driver.link.announce_leaving(f"it was asked to stop by {signals.received}")
 

@@ -37,13 +37,42 @@ class CheckpointReader:
         self._metadata: dict[int, str] = {}
         self._final_clocks: dict[int, int] | None = None  # under quorum: by rank of the finished workers
         self.resume_state = ResumeState(resume_clocks(manifest, workers), len(manifest.job["batches"]))
+        self._saved_clocks: dict[int, list[int]] = {}  # by slice, for the workers of the saved run
         for name in sorted({location.part for location in manifest.slices}):
             self._read(CheckpointFileReader(store, name), workers)
+        if "ending" in manifest.job:
+            self._readmit_workers(manifest, config is not None and config.keep_versions)
         for rank in set(range(workers)) - manifest.clocks.keys():
             self.resume_state.clock_W[rank] = max(self.resume_state.clock_W[rank], self._recorded_clock(rank))
         self._keeps_optimizer = True
         if config is not None:
             self._adapt(manifest, config)
+
+    def _readmit_workers(self, manifest: Manifest, keeps_versions: bool) -> None:
+        """Set the clocks of a checkpoint that was written after its workers had gone, perhaps in the middle of a step.
+
+        Workers that repeat the same step skip the slices that have it, as after a restart. If they may get other
+        batches instead, or would pull a version that is gone, the slices start anew at the workers' clocks.
+        """
+        state, model = self.resume_state, consistency(manifest.config["consistency"])
+        ranks, datasets = range(len(state.clock_W)), manifest.job["data"].values()
+        keeps_batches = not is_lockstep(model) and set(ranks) == manifest.clocks.keys()
+        repeats_step = all(keeps_batches and "shares" in data and not data["is_stale"] for data in datasets)
+        self._final_clocks = None if self._final_clocks is None else {}
+        state.ahead = [push for push in state.ahead if repeats_step and push[1] in manifest.clocks]
+        if is_lockstep(model) and (keeps_versions or not repeats_step):
+            _renumber_rounds(state, manifest.clock, model)
+            return
+        for slice_id, saved_W in self._saved_clocks.items():
+            if isinstance(model.commit(1), Gather):
+                state.slice_clocks[slice_id] = [max(saved_W)] * len(ranks)
+            else:
+                state.slice_clocks[slice_id] = [
+                    saved_W[rank]
+                    if repeats_step and rank in manifest.clocks and rank < len(saved_W)
+                    else state.clock_W[rank]
+                    for rank in ranks
+                ]
 
     def _adapt(self, manifest: Manifest, config: RunConfig) -> None:
         """Convert the saved bookkeeping to the consistency model and learning rate of the resumed run."""
@@ -67,7 +96,7 @@ class CheckpointReader:
         state = self.resume_state
         clock_EW, (live_W, done_W) = reader.read_array("clocks"), reader.read_array("workers")
         for (slice_id, version, steps), clock_W in zip(reader.read_array("slices").tolist(), clock_EW, strict=True):
-            self._reader_of[slice_id] = reader
+            self._reader_of[slice_id], self._saved_clocks[slice_id] = reader, clock_W.tolist()
             state.version_and_steps[slice_id] = version, steps
             state.slice_clocks[slice_id] = _resize_clocks(clock_W, live_W > 0, done_W > 0, workers).tolist()
         if "ticks" in reader.names:
@@ -108,13 +137,20 @@ def _convert_rounds(state: ResumeState, manifest: Manifest, old: Consistency, ne
         )
     if is_lockstep(new):
         state.clock_W = [manifest.clock] * len(state.clock_W)
+    _renumber_rounds(state, manifest.clock, new)
+
+
+def _renumber_rounds(state: ResumeState, clock: int, model: Consistency) -> None:
+    """Put every slice at the version that a synchronous model has at `clock`."""
+    decision = model.commit(1)
+    assert isinstance(decision, Gather)
     state.ahead, ids = [], list(state.version_and_steps)
-    for slice_id, shift in zip(ids, new.cadence.shift_E(np.array(ids, np.int64)).tolist(), strict=True):
+    for slice_id, shift in zip(ids, model.cadence.shift_E(np.array(ids, np.int64)).tolist(), strict=True):
         state.version_and_steps[slice_id] = (
-            (manifest.clock + shift) // decision.clocks,
+            (clock + shift) // decision.clocks,
             state.version_and_steps[slice_id][1],
         )
-        state.slice_clocks[slice_id] = [manifest.clock] * len(state.clock_W)
+        state.slice_clocks[slice_id] = [clock] * len(state.clock_W)
 
 
 def _is_beyond_workers(state: ResumeState, manifest: Manifest) -> bool:

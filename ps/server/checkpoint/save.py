@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -14,14 +14,34 @@ from ps.checkpoint.divergence_marks import with_finite_flags
 from ps.checkpoint.numbered_checkpoints import shard_file
 from ps.checkpoint.process_files import CheckpointFile, write_checkpoint_file
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec
-from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.store import BLOCK_BYTES, CheckpointStore
 from ps.messages import CheckpointFileWritten
+from ps.messages.final_checkpoint import WriteProgress
 from ps.server.core.actions import CaptureSlices
 from ps.server.core.ledger import Ledger
 from ps.server.storage.slice_state import SliceState, export_for_checkpoint
 from ps.server.storage.values import ParameterStore
 from ps.tables.snapshot import BucketSnapshot
 from ps.types import Array, Int64
+
+PROGRESS_BYTES = 16 << 20  # a write reports its progress at most once per this many bytes
+
+
+class CountingStore(CheckpointStore):
+    """A view of a store that reports the size of each block as the storage backend takes it."""
+
+    def __init__(self, store: CheckpointStore, on_block: Callable[[int], None]) -> None:
+        vars(self).update(vars(store))
+        self._store, self._on_block = store, on_block
+
+    def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, int]:
+        return self._store.put(name, self._blocks(chunks))
+
+    def _blocks(self, chunks: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
+        for chunk in chunks:
+            for start in range(0, len(chunk), BLOCK_BYTES):
+                yield (block := memoryview(chunk)[start : start + BLOCK_BYTES])
+                self._on_block(len(block))
 
 
 @dataclass
@@ -48,6 +68,10 @@ class CheckpointSaver:
         self._captured = CapturedSlices(0)
         self._pending: dict[int, int] = {}  # local index -> id of slices whose arrays are not captured yet
         self._write: Callable[[], None] | None = None  # starts the write once all arrays are captured
+        self._written_bytes = self._reported_bytes = 0  # over all files; the writer's thread counts the former
+
+    def _count(self, nbytes: int) -> None:
+        self._written_bytes += nbytes
 
     def add_slices(self, action: CaptureSlices) -> None:
         """Add the current state of the action's slices to its checkpoint."""
@@ -68,7 +92,9 @@ class CheckpointSaver:
             states = np.array([ledger.live_W, ledger.done_W], np.int64)
             name = shard_file(action.number, self._shard)
             self._write = lambda: self._writer.write(
-                action.cut, name, lambda store, name: _write(store, name, captured, states, lr_changes)
+                action.cut,
+                name,
+                lambda store, name: _write(CountingStore(store, self._count), name, captured, states, lr_changes),
             )
         while self._writer.is_synchronous and self._pending:
             self.capture_next()
@@ -107,9 +133,12 @@ class CheckpointSaver:
         self.abandon()
         self._writer.close()
 
-    def take_done(self) -> list[CheckpointFileWritten]:
-        """Return the file writes that have finished since the last call, for reporting to the controller."""
-        return self._writer.take_finished()
+    def take_done(self) -> list[CheckpointFileWritten | WriteProgress]:
+        """Return the messages for the controller about writes that have advanced or finished since the last call."""
+        if self._written_bytes < self._reported_bytes + PROGRESS_BYTES:
+            return [*self._writer.take_finished()]
+        self._reported_bytes = self._written_bytes
+        return [WriteProgress(), *self._writer.take_finished()]
 
 
 def _write(

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from itertools import compress
 
 from ps.messages import CheckpointCut, CutMissed, CutTaken, HoldReleased, WorkerHeld
+from ps.messages.final_checkpoint import FinalCutTaken
 from ps.server.core.actions import CaptureSlices, ShardSend
 from ps.server.core.context import ShardContext
 from ps.server.core.sync_commit import SyncCommitter
@@ -55,6 +56,9 @@ class CheckpointTracker:
             self._quorum.held = {worker for worker, clock in self.held.items() if self._is_at(worker, clock)}
         if self.cut is None:
             return
+        if not len(self.cut.clock_W):
+            self._capture_if_idle(self.cut)
+            return
         context, cut, index_E = self._context, self.cut, sorted(self._dirty)
         self._dirty.clear()
         ready_E, overshot = self._ready_E(index_E, cut.clock_W.tolist())
@@ -71,6 +75,33 @@ class CheckpointTracker:
             if not self._is_lockstep:
                 context.actions.append(ShardSend(CONTROLLER, CutTaken(context.shard, cut.cut)))
             self._end()
+
+    def _capture_if_idle(self, cut: CheckpointCut) -> None:
+        """Capture all slices as they are, once no commit is running or due. The workers have gone."""
+        context, committer, slices = self._context, self._context.committer, list(range(self._slice_count))
+        clock_W, committed = [member.clock for member in context.members], 0
+        if any(map(committer.uncommitted_pushes, range(len(clock_W)))) and not isinstance(committer, SyncCommitter):
+            return
+        if isinstance(committer, SyncCommitter):
+            if committer.in_flight or self._has_complete_round(committer):
+                return
+            committed = committer.committed if self._is_lockstep else 0
+        ready_S, overshot = committer.checkpoint_ready_E(slices, [committed] if self._is_lockstep else clock_W)
+        report = FinalCutTaken(context.shard, cut.cut, committed, clock_W, all(ready_S) and not overshot)
+        ticks_W = () if self._quorum is None else tuple(clock_W)
+        context.actions += [ShardSend(CONTROLLER, report), CaptureSlices(cut.cut, cut.number, slices, True, ticks_W)]
+        self._end()
+
+    def _has_complete_round(self, committer: SyncCommitter) -> bool:
+        ledger, quorum = self._context.ledger, committer.gather.quorum
+        rows = [
+            done_S
+            for done_S, is_live in zip(committer.done_WS, ledger.live_W, strict=True)
+            if is_live or not ledger.live
+        ]
+        return any(
+            sum(done_S[index] > open_ for done_S in rows) >= quorum for index, open_ in enumerate(committer.open_S)
+        )
 
     def _ready_E(self, index_E: list[int], clock_W: list[int]) -> tuple[list[bool], bool]:
         """Return which slices are exactly at the cut, and whether it can no longer be reached."""

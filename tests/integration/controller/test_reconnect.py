@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -185,3 +187,30 @@ def test_peer_that_does_not_reconnect_is_lost(job: RestartableJob, monkeypatch: 
     job.start_controller()
     assert job.server.wait(WAIT_S) and job.server.outcome is not None
     assert "it did not reconnect after the controller restarted" in job.server.outcome[0]
+
+
+def test_job_whose_servers_died_too_gives_way_to_new_ones(job: RestartableJob, tmp_path: Path) -> None:
+    job.config = RunConfig(timeout_s=2, checkpoint_dir=str(tmp_path / "checkpoints"))
+    job.path = job.path.with_name("other")
+    job.server.close()
+    job.start_controller()
+    job.join("server", data_address="tcp://127.0.0.1:1001")
+    job.join("worker").enroll()
+    job.drop_controller()
+    for peer in job.peers:
+        peer.link._task.cancel()  # simulate a crash
+    job.start_controller()
+    port = int(job.server.address.rpartition(":")[2])
+    with ThreadPoolExecutor(1) as pool:
+        hello = Hello("server", data_address="tcp://127.0.0.1:1002")
+        new = pool.submit(ScriptedPeer, job.server.address, b"", hello)
+        deadline = time.monotonic() + WAIT_S
+        while not job.server.status()["abandoned"]:
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
+        job.server.detach()
+        assert not job.path.exists()
+        job.server = ControlServer(job.config, port=port)
+        job.server.start()
+        job.peers.append(new.result())
+    assert job.server.status()["servers"][0]["address"] == hello.data_address

@@ -1,9 +1,10 @@
-"""Tests for resuming from checkpoints after SIGKILL, Ctrl-C or a server crash."""
+"""Tests for resuming from checkpoints after SIGKILL, SIGTERM to all processes or a server crash."""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 
 import numpy as np
 import pytest
@@ -35,11 +36,13 @@ def test_rerunning_command_resumes_from_checkpoint(harness: ProcessHarness, cons
     for rank in range(WORKERS):
         assert harness.wait_for_event(f"begins {rank} {resume_point.clocks[rank]}", second) == []
     wait_until("there is a newer checkpoint", lambda: max(series.numbers()) > resume_point.number, 60.0)
-    os.kill(second.pid, signal.SIGINT)
+    for pid in [*descendants(second.pid), second.pid]:  # as a scheduler does
+        os.kill(pid, signal.SIGTERM)
     code, _, err = second.wait(60.0)
-    assert code == 130 and f"Resuming from checkpoint {resume_point.number} in {folder}" in err, err
+    assert code == 143 and f"Resuming from checkpoint {resume_point.number} in {folder}" in err, err
     last, _ = series.newest()
     assert last is not None and f"Wrote checkpoint {last.number}: clock {last.clock}" in err, err
+    assert last.clock > resume_point.clock and "psctl status 127.0.0.1:" in err, err
 
     until = max(last.clocks.values()) + 10
     (harness.folder / "until").write_text(str(until))
@@ -64,3 +67,15 @@ def test_server_crash_restarts_run_from_checkpoint(harness: ProcessHarness) -> N
     ), err
     for rank in range(WORKERS):
         np.testing.assert_array_equal(harness.result(f"values-{rank}")["w"], WORKERS * 400 * 401 / 2)
+
+
+def test_script_that_never_closes_its_client_saves_its_state_at_exit(harness: ProcessHarness) -> None:
+    folder, script = harness.folder / "checkpoints", harness.folder / "unclosed.py"
+    script.write_text(
+        "import numpy as np, ps\nclient = ps.connect()\nclient.register({'w': np.zeros(3)})\n"
+        "client.push_pull({'w': np.ones(3)})\n"
+    )
+    command = [sys.executable, "-m", "ps.cli.main", "run", "--workers", 1, "--checkpoint-dir", folder, script]
+    code, _, err = harness.start("run", command).wait(60.0)
+    manifest, _ = CheckpointSeries(CheckpointStore(str(folder))).newest()
+    assert code == 0 and manifest is not None and (manifest.clock, list(manifest.workers)) == (1, [0]), err

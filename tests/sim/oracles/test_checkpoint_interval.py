@@ -13,6 +13,8 @@ import ps
 from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 
+pytestmark = pytest.mark.usefixtures("killed_at_end")
+
 
 @pytest.fixture
 def checkpoint_clocks(monkeypatch: pytest.MonkeyPatch) -> list[int]:

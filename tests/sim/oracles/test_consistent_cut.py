@@ -107,6 +107,7 @@ def test_cut_is_exact_with_pipeline_stages(model, tmp_path):
 
 
 @pytest.mark.parametrize("model", [STREAMING, "quorum:n=4"])
+@pytest.mark.usefixtures("killed_at_end")
 def test_worker_that_finished_early_loses_and_repeats_nothing(model, tmp_path):
     def train(client):
         count(client, until=9 if client.rank == 3 else CLOCKS)

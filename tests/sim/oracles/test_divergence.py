@@ -117,6 +117,7 @@ def test_count_continues_after_resume(tmp_path):
         run(partial(train, clocks=12, bad=range(5, 11)), **options)
 
 
+@pytest.mark.usefixtures("killed_at_end")
 def test_checkpoint_with_infinite_moments_is_not_healthy(tmp_path, capsys):
     """The square of the gradient overflows in Adam's second moment. The frozen mask's -Inf does not count."""
 
@@ -135,6 +136,7 @@ def test_checkpoint_with_infinite_moments_is_not_healthy(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(("keep", "clocks"), [(1, [20, 24]), (2, [20, 24]), (5, [8, 12, 16, 20, 24])])
+@pytest.mark.usefixtures("killed_at_end")
 def test_checkpoint_keep(keep, clocks, tmp_path):
     run(partial(train, clocks=26), checkpoint_dir=str(tmp_path), checkpoint_every="4clocks", checkpoint_keep=keep)
     assert saved_clocks(tmp_path) == clocks

@@ -18,6 +18,8 @@ from ps.checkpoint.store import CheckpointStore
 from tests.cases import sampled_product
 from tests.sim.helpers import restart, simulate
 
+pytestmark = pytest.mark.usefixtures("killed_at_end")
+
 SHAPES = {"w": (40, 30), "b": (7,), "x": (2500,)}  # a matrix, a bundle member and a multi-slice vector
 Train = Callable[[ps.Client], Any]
 

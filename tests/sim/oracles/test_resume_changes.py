@@ -13,6 +13,8 @@ from tests.cases import sampled_product
 from tests.sim.helpers import restart, simulate
 from tests.sim.oracles.test_consistent_cut import CLOCKS, SIZE, manifests, run
 
+pytestmark = pytest.mark.usefixtures("killed_at_end")
+
 LOCAL = "local:every=5,local_lr=1"
 STREAMING = "local:every=8,local_lr=1,fragments=4"
 LOCKSTEP = ["bsp", LOCAL, "local:every=9,local_lr=1,fragments=3"]

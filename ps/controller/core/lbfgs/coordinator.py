@@ -120,6 +120,11 @@ class LbfgsCoordinator:
         """Whether a `client.minimize` call is in progress."""
         return self._call is not None and not self._is_finished
 
+    @property
+    def has_run(self) -> bool:
+        """Whether the job has begun a `client.minimize` call."""
+        return self._call is not None
+
     def release(self, rank: int) -> None:
         """Reassign the unfinished work items of a worker that has left or restarted."""
         self._pending.pop(rank, None)

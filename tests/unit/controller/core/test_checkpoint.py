@@ -145,7 +145,7 @@ def test_write_failure_is_reported_and_next_checkpoint_starts() -> None:
     job.take_posted()
     job.checkpoints.on_clock(2.0)
     assert job.take_posted() == [], "its files are still being deleted"
-    job.checkpoints.number = 8
+    job.checkpoints.on_finalized(8, "")
     job.checkpoints.on_clock(2.0)
     assert [body.number for _, body in job.take_posted()] == [8, 8, 8]
 
@@ -204,9 +204,23 @@ def test_job_end_waits_until_checkpoint_is_finalized() -> None:
     job = FakeJob()
     job.checkpoints.on_clock(1.0)
     job.write(1, *ALL_FILES)
-    assert job.checkpoints.delays_shutdown(2.0)
+    assert job.checkpoints.is_busy
     job.checkpoints.on_finalized(8, "")
-    assert not job.checkpoints.delays_shutdown(2.0)
+    assert not job.checkpoints.is_busy
+
+
+def test_checkpoint_fails_only_when_its_writes_make_no_progress() -> None:
+    job = FakeJob()
+    job.checkpoints.on_clock(1.0)
+    assert job.checkpoints.next_timer() == float("inf"), "the workers may be far from the cut"
+    for rank in (0, 1):
+        job.checkpoints.on_state_saved(rank, 1, 10, 2.0)
+    job.write(1, *ALL_FILES[:2])
+    job.checkpoints.on_write_progress(200.0)
+    job.checkpoints.on_timer(400.0)
+    assert not job.finished
+    job.checkpoints.on_timer(job.checkpoints.next_timer())
+    assert [attempt.error for attempt in job.finished] == [f"checkpoint 7: {ALL_FILES[2]}: no progress for 300 s"]
 
 
 def _cut(cut: int, *clocks: int) -> Any:
