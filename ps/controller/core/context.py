@@ -21,7 +21,9 @@ class ShardCommand(NamedTuple):
 
 
 class ControllerContext:
-    """The job's membership, stop state and outgoing messages.
+    """The job's membership, stop state, message handlers and outgoing messages.
+
+    Each component adds its handlers, by message type, when it is created.
 
     Args:
         reports_idle: Tell shards when a worker is blocked on other workers. Shards that commit by quorum need this so
@@ -35,6 +37,8 @@ class ControllerContext:
         self.stopped: Stop | None = None
         self.culprit: PeerId | None = None  # the worker or server whose failure stopped the job
         self.outgoing: list[ControlSend] = []
+        self.worker_handlers: dict[type, Callable[[Any], None]] = {}  # for messages of a rank's current process
+        self.peer_handlers: dict[type, Callable[[PeerId, Any], None]] = {}  # for all others, with their sender
         self._last_command = 0
         self._unconfirmed: dict[int, ShardCommand] = {}  # by command number
         self._idle_notices: dict[int, WorkerIdle] = {}  # the latest one per rank
@@ -96,8 +100,12 @@ class ControllerContext:
         for shard in range(self.shards):
             self.post(server_peer(shard), notice)
 
-    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None) -> None:
-        """Stop the job and notify its workers and readers. Only the first call has an effect."""
+    def stop(self, reason: str, failed: bool, culprit: PeerId | None = None, drops_lost: bool = True) -> None:
+        """Stop the job and notify its workers and readers. Only the first call has an effect.
+
+        Args:
+            drops_lost: Let the servers commit their open rounds without the workers that were to be replaced.
+        """
         if self.stopped is not None:
             return
         self.culprit = culprit
@@ -105,7 +113,7 @@ class ControllerContext:
         for rank, member in sorted(self.members.items()):
             if member.state == "running":
                 self.post(worker_peer(rank), self.stopped)
-            elif member.state == "lost":
+            elif member.state == "lost" and drops_lost:
                 self.announce_loss(rank, wait=False)  # it will not be restarted now
         self.members.release_reserved()
         for reader in self.readers:

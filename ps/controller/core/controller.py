@@ -16,22 +16,26 @@ import numpy as np
 from ps.consistency import Consistency
 from ps.consistency.bsp import BulkSynchronous
 from ps.controller.core.actions import ControlSend
+from ps.controller.core.barriers import Barriers
 from ps.controller.core.checkpoint import CheckpointCoordinator
+from ps.controller.core.chief import ChiefSelector
 from ps.controller.core.context import ControllerContext
+from ps.controller.core.data_epochs import DataEpochs
 from ps.controller.core.data_leases import LeaseManager
 from ps.controller.core.data_progress import DataProgress
+from ps.controller.core.data_requests import DataRequests
 from ps.controller.core.deadlock import DeadlockDetector
 from ps.controller.core.lbfgs.coordinator import LbfgsCoordinator
 from ps.controller.core.members import Members, WorkerRecord
 from ps.controller.core.peer_discovery import PipelineGroups
 from ps.controller.core.registration import CodecChooser, ParameterRegistry
 from ps.controller.core.replica_roles import ReplicaRoles
+from ps.controller.core.shutdown import FINALIZE_POLL_S as FINALIZE_POLL_S
+from ps.controller.core.shutdown import Shutdown, StopRequest
 from ps.controller.core.state_relay import StateRelay
 from ps.intervals import Spans
 from ps.messages import (
     AssignFollower,
-    Barrier,
-    BarrierOpen,
     Blocked,
     BlockedOnReceive,
     CheckpointFileWritten,
@@ -41,16 +45,10 @@ from ps.messages import (
     CutMissed,
     CutTaken,
     Done,
-    DotProducts,
     Enroll,
     EnrollReply,
-    EpochDone,
-    EpochEnd,
-    ExamplesSkipped,
     FollowerStatus,
     Holding,
-    LeaseDeferred,
-    LeaseRequest,
     LogMetrics,
     LrChange,
     LrSet,
@@ -58,40 +56,22 @@ from ps.messages import (
     PrimaryChanged,
     ProgressReport,
     Register,
-    RegistrationPoll,
-    RegistrationReady,
     Rejected,
     SetLr,
-    SlicesPlaced,
     StateCaptured,
     Stop,
-    Waiting,
     WorkerLost,
-    WorkRequest,
-    WorkResult,
 )
-from ps.messages.data_progress import (
-    STEP_CLOCKS_MAX,
-    AssignmentPoll,
-    DataRevoked,
-    DataSkipped,
-    DataTrained,
-    EpochQuery,
-    LastCursors,
-    OpenDataset,
-    StepPeriod,
-)
-from ps.messages.state_transfer import ChiefChanged, StateAvailable, StateRequest, StateUpload
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
-FINALIZE_POLL_S = 0.05  # polling interval while a finished job waits for its final checkpoint
 SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the controller was suspended
 
 
 class Controller:
-    """The coordinator of a job's membership, parameter registration, barriers, data epochs and shutdown.
+    """The coordinator of a job's membership, which tells its components when workers and servers come and go.
 
-    Each event method takes the current time and returns the messages for the runtime to send.
+    Each event method takes the current time and returns the messages for the runtime to send. The components register
+    their own message handlers with the context.
 
     Args:
         workers: Initial number of workers.
@@ -107,6 +87,7 @@ class Controller:
         stages: Number of pipeline stages.
         all_to_all: Every worker connects to all others, to broadcast factored gradients.
         model: The consistency model, which determines how data is split anew when workers come or go.
+        timeout_s: Seconds that the final checkpoint waits for workers to exit after a graceful stop.
     """
 
     def __init__(
@@ -125,9 +106,10 @@ class Controller:
         stages: int = 1,
         all_to_all: bool = False,
         model: Consistency = BulkSynchronous(),
+        timeout_s: float = 60.0,
     ) -> None:
         self.size, self.config = workers, config
-        self.on_worker_loss, self.epoch_share = on_worker_loss, epoch_share
+        self.on_worker_loss = on_worker_loss
         self.workers_max = workers_max or maxsize
         min_workers = workers if workers_max else 0
         self.members = Members(workers, lease_s, restart_s, on_worker_loss == "wait", min_workers)
@@ -139,19 +121,20 @@ class Controller:
         self.committed_by_all = 0
         self.leases = LeaseManager()
         self.data = DataProgress(self.context, self.leases, model, stages, self._on_cursor_known, self._on_resplit)
-        self.state_relay = StateRelay(self.context, stages)
-        self.chief = 0  # the rank that saves results; it moves only when that worker is dropped
+        self.data_requests = DataRequests(
+            self.context, self.leases, self.data, self._on_worker_waiting, self._on_step_period
+        )
+        self.epochs = DataEpochs(self.context, epoch_share)
+        self.barriers = Barriers(self.context, self._on_worker_waiting, self._on_barrier_open)
+        self.state_relay = StateRelay(self.context, stages, self._newest_checkpoint)
+        self.chief = ChiefSelector(self.context)
         self.lbfgs = LbfgsCoordinator(self.context)
-        self.idle: set[int] = set()  # ranks that push nothing until they get a data lease
         self.deadlocks = DeadlockDetector()
-        self.barrier_opened = 0
-        self._awaited = 0  # the rank last found missing at the next barrier
-        self.epoch_ended = -1
-        self.skipped: dict[int, int] = {}  # data epoch -> number of skipped examples
         self.first_clock_at: float | None = None  # when the first worker completed a clock
-        self.checkpoints: CheckpointCoordinator | None = None
+        self.shutdown = Shutdown(self.context, self.data, timeout_s)
         self.primary_addresses: dict[int, str] = {}  # shard -> address of its current primary, after a failover
         self.replicas = ReplicaRoles()
+        self._add_handlers()
 
     # Events
 
@@ -160,26 +143,27 @@ class Controller:
         self.context.now = now
         rank = getattr(message, "worker", None) if hasattr(message, "incarnation") else None
         if rank is None:
-            self._handle_peer_message(sender, message)
+            self.context.peer_handlers.get(type(message), self._on_unexpected)(sender, message)
         elif rank in self.members and message.incarnation == self.members[rank].incarnation:
             self.members[rank].last_seen = now
             if self.members[rank].is_reserved:
                 self.members.set_state(rank, "running")  # it was slow, not dead
                 self.data.on_revived(rank)
                 self._restart_checkpoint()
-            if not (self.members[rank].state == "lost" and isinstance(message, Done)):  # ignore a dropped worker
-                self._handle_worker_message(self.members[rank], message)
+            if (handler := self.context.worker_handlers.get(type(message))) is not None:
+                handler(message)
         else:
             reason = f"worker {rank}: This process (incarnation {message.incarnation}) was replaced by a restart."
             self.post(sender, Rejected(message.incarnation, reason, fenced=True))
-        return self.context.take_outgoing()
+        return self._finish_event()
 
     def on_timer(self, now: float) -> list[ControlSend]:
         """Start due checkpoints, expire worker leases, and fail the job if a lost worker was not replaced in time."""
         self.context.now, lease_s, restart_s = now, self.members.lease_s, self.members.restart_s
-        if self.checkpoints is not None and self.stopped is None:
+        if self.checkpoints is not None:
             self.checkpoints.on_timer(now)
-            self._stop_if_done()
+        if self.stopped is not None and self.stopped.failed:
+            return self._finish_event()
         # this host was suspended, and perhaps the workers too
         if now - self.members.next_deadline() > SUSPEND_THRESHOLD_S:
             self.members.reset_deadlines(now)
@@ -188,39 +172,37 @@ class Controller:
                 self._mark_lost(rank, f"no progress for {now - member.last_seen:.1f} s, last at clock {member.clock}")
             elif member.is_reserved and now - member.last_seen > restart_s:
                 reason = f"worker {rank} was lost at clock {member.clock} and was not replaced within {restart_s:g} s"
-                self.context.stop(reason, True, worker_peer(rank))
-        return self.context.take_outgoing()
+                self.shutdown.fail(reason, worker_peer(rank))
+        return self._finish_event()
 
     def next_timer(self) -> float:
         """Return the time at which `on_timer` should next be called."""
         failed = self.stopped is not None and self.stopped.failed  # a graceful stop still needs worker leases
-        if failed:
-            return float("inf")
-        if self.checkpoints is None or self.stopped is not None:
-            return self.members.next_deadline()
-        # Checkpoints are finalized in the background, so a finished job polls for completion.
-        poll_at = self.context.now + FINALIZE_POLL_S if self._all_workers_done else float("inf")
-        return min(self.members.next_deadline(), self.checkpoints.next_timer(), poll_at)
+        due = min(math.inf if failed else self.members.next_deadline(), self.shutdown.next_timer())
+        return due if self.checkpoints is None or self.shutdown.is_ending else min(due, self.checkpoints.next_timer())
 
     def worker_lost(self, rank: int, reason: str, now: float) -> list[ControlSend]:
         """Handle a worker whose process, thread or connection ended unexpectedly."""
         self.context.now = now
         self._mark_lost(rank, reason)
-        return self.context.take_outgoing()
+        return self._finish_event()
 
     def add_follower(self, shard: int, now: float) -> tuple[int, list[ControlSend]]:
         """Add a follower to a shard. Return its replica id and the messages to send."""
         self.context.now = now
         replica_id = self.replicas.add_follower(shard)
         self.post(server_peer(shard), AssignFollower(shard, replica_id))
-        return replica_id, self.context.take_outgoing()
+        return replica_id, self._finish_event()
 
     def follower_lost(self, shard: int, now: float) -> list[ControlSend]:
         """Make a shard's follower ineligible for promotion, then tell the primary to stop waiting for it."""
         self.context.now = now
+        self._remove_follower(shard)
+        return self._finish_event()
+
+    def _remove_follower(self, shard: int) -> None:
         self.replicas.remove_follower(shard)
         self.post(server_peer(shard), AssignFollower(shard, 0))
-        return self.context.take_outgoing()
 
     def promote_follower(self, shard: int, now: float, address: str = "") -> tuple[list[Any], list[ControlSend]]:
         """Promote a shard's follower to primary.
@@ -244,27 +226,50 @@ class Controller:
             self.post(peer, PrimaryChanged(shard, replica_id, address))
         self.primary_addresses[shard] = address
         self._restart_checkpoint()
-        return catch_up, self.context.take_outgoing()
+        return catch_up, self._finish_event()
 
     def server_lost(self, shard: int, reason: str, now: float) -> list[ControlSend]:
         """Fail the job, because a server was lost with the only copy of its slices."""
         self.context.now = now
+        self.shutdown.on_server_lost()
+        self.context.stop(self._describe_server_loss(shard, reason), True, server_peer(shard))
+        return self._finish_event()
+
+    def server_leaving(self, shard: int, reason: str, now: float) -> list[ControlSend]:
+        """Fail the job after a final checkpoint, because a server that cannot be replaced is about to exit."""
+        self.context.now = now
+        self._stop_at_cut(StopRequest(self._describe_server_loss(shard, reason), True, server_peer(shard)))
+        return self._finish_event()
+
+    def _describe_server_loss(self, shard: int, reason: str) -> str:
         ids = self.registry.map.slices_on(shard)
         names = ", ".join(self.registry.keyspace.describe(int(i)) for i in ids[:3])
         more = f" and {len(ids) - 3} more" if len(ids) > 3 else ""
         consequence = f"with the only copy of {names}{more}" if names else "before it held any parameters"
-        self.context.stop(
-            f"server {shard} was lost ({reason}) {consequence}; restart the job", True, server_peer(shard)
-        )
-        return self.context.take_outgoing()
+        return f"server {shard} was lost ({reason}) {consequence}; restart the job"
+
+    def peer_returned(self, now: float) -> list[ControlSend]:
+        """Repeat the checkpoint in progress, whose requests did not reach a peer while it was disconnected."""
+        self.context.now = now
+        self._restart_checkpoint()
+        return self._finish_event()
 
     def request_checkpoint(self, now: float) -> list[ControlSend]:
-        """Request a final checkpoint, if checkpointing is enabled, because the job is about to end."""
+        """Request a last checkpoint, if checkpointing is enabled, without stopping the job."""
         self.context.now = now
         self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
         if self.checkpoints is not None:
             self.checkpoints.request_final(now)
+        return self._finish_event()
+
+    def _finish_event(self) -> list[ControlSend]:
+        self.shutdown.advance()
         return self.context.take_outgoing()
+
+    @property
+    def checkpoints(self) -> CheckpointCoordinator | None:
+        """The checkpoint coordinator, if the job takes checkpoints."""
+        return self.shutdown.checkpoints
 
     @property
     def stopped(self) -> Stop | None:
@@ -278,136 +283,107 @@ class Controller:
 
     # Message handlers
 
-    def _handle_peer_message(self, sender: PeerId, message: Any) -> None:
-        match message:
-            case Enroll():
-                self._enroll(sender, message)
-            case SlicesPlaced(shard, epoch):
-                self.registry.on_placed(shard, epoch)
-            case CheckpointFileWritten():
-                if self.checkpoints is not None:  # None during write-ahead log replay
-                    self.checkpoints.on_file_written(message, self.context.now)
-                    self._stop_if_done()
-            case CutMissed(_, cut):
-                if self.checkpoints is not None:
-                    self.checkpoints.on_cut_missed(cut, self.context.now)
-            case CutTaken(shard, cut):
-                if self.checkpoints is not None:
-                    self.checkpoints.on_cut_taken(shard, cut)
-            case Committed(shard, clock):
-                self._on_committed(shard, clock)
-            case LastCursors():
-                self.data.on_last_cursors(message)
-            case StateRequest():
-                self.state_relay.checkpoint = self._newest_checkpoint
-                self.state_relay.on_request(sender, message)
-            case DotProducts():
-                self.lbfgs.on_shard_result(message)
-            case FollowerStatus(shard, replica_id, in_sync=True):
-                self.replicas.mark_synced(shard, replica_id)
-            case FollowerStatus(shard, replica_id):
-                if self.replicas.followers.get(shard) == replica_id:
-                    self.context.outgoing += self.follower_lost(shard, self.context.now)
-            case CommandAck(shard, command_id):
-                self.context.on_confirmed(shard, command_id)
-                self.registry.on_command_confirmed()
-            case Rejected():
-                pass  # replying to a rejection could start an endless exchange
-            case Stop(reason, failed):
-                self.context.stop(reason, failed)
-            case _:
-                self.post(
-                    sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False)
-                )
+    def _add_handlers(self) -> None:
+        self.context.peer_handlers |= {
+            Enroll: self._enroll,
+            Stop: self._on_stop,
+            Committed: self._on_committed,
+            FollowerStatus: self._on_follower_status,
+            CommandAck: self._on_command_ack,
+            Rejected: lambda *_: None,  # replying to a rejection could start an endless exchange
+            **dict.fromkeys((CheckpointFileWritten, CutMissed, CutTaken), lambda _, body: self._on_checkpoint(body)),
+        }
+        self.context.worker_handlers |= {
+            Register: self._on_register,
+            ProgressReport: self._on_progress,
+            LogMetrics: self._on_metrics,
+            SetLr: self._on_set_lr,
+            PeerStatusRequest: self._on_peer_status_request,
+            Done: self._on_done,
+            Blocked: self._on_blocked,
+            BlockedOnReceive: self._on_blocked,
+            StateCaptured: self._on_checkpoint,
+            Holding: self._on_checkpoint,
+        }
 
-    def _handle_worker_message(self, member: WorkerRecord, message: Any) -> None:
-        match message:
-            case Register():
-                known = len(self.registry.registrations)
-                self.registry.register(message)
-                if len(self.registry.registrations) > known:
-                    self._restart_checkpoint()
-            case RegistrationReady(rank, _, number):
-                self.registry.on_initialized(number, int(rank))
-            case RegistrationPoll(rank, _, number):
-                self.registry.on_wait_query(number, int(rank))
-            case ProgressReport(_, _, clock):
-                member.clock = clock
-                if clock and self.first_clock_at is None:
-                    self.first_clock_at = self.context.now
-                    if self.checkpoints is not None:
-                        self.checkpoints.start_interval(self.context.now)
-                if self.checkpoints is not None:
-                    self.checkpoints.on_clock(self.context.now)
-            case StateCaptured(rank, _, cut, clock) if self.checkpoints is not None:
-                self.checkpoints.on_state_saved(int(rank), cut, int(clock), self.context.now)
-            case Holding() if self.checkpoints is not None:
-                self.checkpoints.on_holding(message, self.context.now)
-            case LogMetrics():
-                member.logged.update(zip(message.names, message.values, strict=False))
-                member.logged_clock = message.clock
-            case Barrier(rank, _, number, has_ticked):
-                is_repeat, member.barrier = number == member.barrier, number
-                if not has_ticked and member.incarnation == 1:
-                    member.startup_barriers = number - member.first_barrier
-                if number <= self.barrier_opened:  # a new or restarted worker reached a past barrier
-                    self.post(worker_peer(rank), BarrierOpen(number))
-                elif is_repeat:
-                    self.post(worker_peer(rank), self._barrier_wait_notice(number))
-                else:
-                    self.context.set_idle([rank], True)
-                    self._on_worker_waiting(int(rank))
-                self._open_barriers()
-            case EpochDone(rank, _, epoch):
-                self.members.finish_epoch(int(rank), epoch)
-                self._end_epochs()
-            case SetLr(rank, _, number, lr, at_clock):
-                self.context.command_shards(
-                    lambda command_id: LrChange(command_id, lr, at_clock),
-                    [ControlSend(worker_peer(rank), LrSet(number))],
-                )
-            case ExamplesSkipped(_, _, epoch, examples):
-                self.skipped[epoch] = self.skipped.get(epoch, 0) + examples
-            case LeaseRequest():
-                self._on_lease_request(member, message)
-            case OpenDataset():
-                self.data.on_open(message)
-            case DataRevoked() | DataTrained() | DataSkipped():
-                self.data.on_message(message)
-            case AssignmentPoll() | EpochQuery():
-                self.data.on_query(message)
-            case StepPeriod(_, _, _, clocks, clock) if 0 < clocks <= STEP_CLOCKS_MAX:
-                self.data.on_message(message)
-                if self.checkpoints is not None:
-                    self.checkpoints.align(clocks, clock)
-            case StateAvailable(rank):
-                self.state_relay.on_available(int(rank))
-            case StateUpload():
-                self.state_relay.on_upload(message)
-            case WorkRequest():
-                self.lbfgs.on_work_request(message)
-            case WorkResult():
-                self.lbfgs.on_item_done(message)
-            case Blocked(rank, _, blocked_on, reason) | BlockedOnReceive(rank, _, blocked_on, reason):
-                if blocked_on < 0:
-                    self.deadlocks.clear_wait(int(rank), self.context.now)
-                else:
-                    self.deadlocks.record_wait(
-                        int(rank), int(blocked_on), reason, self.context.now, isinstance(message, BlockedOnReceive)
-                    )
-                    self._check_deadlock()
-                    self._on_worker_waiting(int(rank), int(blocked_on))
-            case PeerStatusRequest(rank, _, blocked_on):
-                awaited = self.pipelines.awaited_rank(int(rank), int(blocked_on))
-                self.post(worker_peer(rank), self.context.waiting_for(awaited, awaited))
-            case Done(rank, _, _, leaves=True):
-                if len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
-                    self._on_worker_done(int(rank), member, "")
-                else:
-                    reason = self.pipelines.shutdown_reasons.get(int(rank), "it was asked to leave")
-                    self._mark_lost(int(rank), reason, has_left=True)
-            case Done(rank, _, error):
-                self._on_worker_done(int(rank), member, error)
+    def _on_unexpected(self, sender: PeerId, message: Any) -> None:
+        self.post(sender, Rejected(0, f"controller: Unexpected message type {type(message).__name__}.", fenced=False))
+
+    def _on_checkpoint(self, message: Any) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.handle(message, self.context.now)
+
+    def _on_stop(self, _: PeerId, stop: Stop) -> None:
+        if stop.failed:
+            self.shutdown.fail(stop.reason)
+        else:
+            self._stop_at_cut(StopRequest(stop.reason, False))
+
+    def _stop_at_cut(self, request: StopRequest) -> None:
+        if self.checkpoints is not None:
+            self.lbfgs.stop_early()  # an L-BFGS call is a single clock that may take hours
+        if self.first_clock_at is None and self.checkpoints is not None and not self.lbfgs.has_run:
+            self.context.stop(*request)  # there is nothing to save yet
+        self.shutdown.stop_at_cut(request)
+
+    def _on_follower_status(self, _: PeerId, status: FollowerStatus) -> None:
+        if status.in_sync:
+            self.replicas.mark_synced(status.shard, status.replica_id)
+        elif self.replicas.followers.get(status.shard) == status.replica_id:
+            self._remove_follower(status.shard)
+
+    def _on_command_ack(self, _: PeerId, ack: CommandAck) -> None:
+        self.context.on_confirmed(ack.shard, ack.order)
+        self.registry.on_command_confirmed()
+
+    def _on_register(self, message: Register) -> None:
+        known = len(self.registry.registrations)
+        self.registry.register(message)
+        if len(self.registry.registrations) > known:
+            self._restart_checkpoint()
+
+    def _on_progress(self, report: ProgressReport) -> None:
+        self.members[report.worker].clock = report.clock
+        if report.clock and self.first_clock_at is None:
+            self.first_clock_at = self.context.now
+            if self.checkpoints is not None:
+                self.checkpoints.start_interval(self.context.now)
+        if self.checkpoints is not None:
+            self.checkpoints.on_clock(self.context.now)
+
+    def _on_metrics(self, message: LogMetrics) -> None:
+        member = self.members[message.worker]
+        member.logged.update(zip(message.names, message.values, strict=False))
+        member.logged_clock = message.clock
+
+    def _on_set_lr(self, message: SetLr) -> None:
+        reply = ControlSend(worker_peer(message.worker), LrSet(message.id))
+        self.context.command_shards(lambda command_id: LrChange(command_id, message.lr, message.at_clock), [reply])
+
+    def _on_blocked(self, message: Blocked | BlockedOnReceive) -> None:
+        rank, blocked_on, now = int(message.worker), int(message.blocked_on), self.context.now
+        if blocked_on < 0:
+            self.deadlocks.clear_wait(rank, now)
+        else:
+            self.deadlocks.record_wait(rank, blocked_on, message.reason, now, isinstance(message, BlockedOnReceive))
+            self._check_deadlock()
+            self._on_worker_waiting(rank, blocked_on)
+
+    def _on_peer_status_request(self, request: PeerStatusRequest) -> None:
+        awaited = self.pipelines.awaited_rank(int(request.worker), int(request.blocked_on))
+        self.post(worker_peer(request.worker), self.context.waiting_for(awaited, awaited))
+
+    def _on_done(self, done: Done) -> None:
+        rank = int(done.worker)
+        member = self.members[rank]
+        if member.state == "lost":  # it has been dropped
+            return
+        if not done.leaves:
+            self._on_worker_done(rank, member, done.error)
+        elif len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
+            self._on_worker_done(rank, member, "")
+        else:
+            self._mark_lost(rank, self.pipelines.shutdown_reasons.get(rank, "it was asked to leave"), has_left=True)
 
     def _enroll(self, sender: PeerId, enroll: Enroll) -> None:
         if enroll.reader:  # readers may also join after the job has stopped
@@ -437,19 +413,16 @@ class Controller:
             self._fence_previous_process(rank, sender)
             member = members.set_state(rank, "running")
             member.incarnation += 1
-            member.peer, member.last_seen, member.barrier = sender, self.context.now, 0
-            if member.incarnation == 1:
-                member.first_barrier = self.barrier_opened
-            passed = min(member.startup_barriers, self.barrier_opened - member.first_barrier)
+            member.peer, member.last_seen = sender, self.context.now
+            passed = self.barriers.on_join(rank)
             size = max(self.size, len(members) - members.states["done"])
             identity = (WorkerId(rank), member.incarnation, enroll.nonce, size, self.config)
-            self.post(worker_peer(rank), EnrollReply(*identity, self.barrier_opened, self.epoch_ended + 1, passed))
+            self.post(worker_peer(rank), EnrollReply(*identity, self.barriers.opened, self.epochs.ended + 1, passed))
             self._send_failovers(worker_peer(rank))
             self.context.outgoing += self.pipelines.on_join(rank, enroll.address)
             self.registry.remove_worker(rank)
             self.state_relay.remove_worker(rank)
-            if self.chief:
-                self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
+            self.chief.on_join(rank)
             self._reclaim_work(rank)
             self._restart_checkpoint()
 
@@ -481,8 +454,8 @@ class Controller:
             if self.data.awaits_cursor(rank):
                 self.context.announce_loss(rank, wait=True, report_cursors=True)
 
-    def _on_committed(self, shard: int, clock: int) -> None:
-        self.committed[shard] = max(clock, self.committed.get(shard, 0))
+    def _on_committed(self, _: PeerId, report: Committed) -> None:
+        self.committed[report.shard] = max(report.clock, self.committed.get(report.shard, 0))
         shards = {int(s) for s in np.unique(self.registry.map.shard_S)}
         min_clock = min((self.committed.get(s, 0) for s in shards), default=0)
         if min_clock > self.committed_by_all:
@@ -490,65 +463,14 @@ class Controller:
             for s in sorted(shards):
                 self.post(server_peer(s), CommittedByAll(min_clock))
 
-    def _open_barriers(self) -> None:
-        self._awaited = self.members.find_lagging(self._awaited, lambda member: member.barrier <= self.barrier_opened)
-        if self._awaited < 0 and self.live:
-            live = list(self.live)
-            self.barrier_opened = reached = min(self.members[rank].barrier for rank in live)
-            self.data.on_barrier()
-            if self.checkpoints is not None:  # first, so that workers have the request before they continue
-                self.checkpoints.on_barrier()
-            self.context.set_idle(live, False, [ControlSend(worker_peer(rank), BarrierOpen(reached)) for rank in live])
+    def _on_barrier_open(self) -> None:
+        self.data.on_barrier()
+        if self.checkpoints is not None:
+            self.checkpoints.on_barrier()
 
-    def _barrier_wait_notice(self, barrier: int) -> Waiting:
-        return self.context.waiting_for(
-            self.members.find_lagging(self._awaited, lambda member: member.barrier < barrier), barrier
-        )
-
-    def _end_epochs(self) -> None:
-        """End a data epoch once `epoch_share` of the live workers have finished it (Project Adam, OSDI 2014)."""
-        needed = max(math.ceil(self.epoch_share * len(self.live)), 1)
-        if (epoch := self.members.epoch_finished_by(needed)) > self.epoch_ended:
-            self.epoch_ended = epoch
-            for rank in self.live:
-                self.post(worker_peer(rank), EpochEnd(self.epoch_ended))
-
-    def _on_lease_request(self, member: WorkerRecord, message: LeaseRequest) -> None:
-        rank, prefix = int(message.worker), f"dataset {message.data!r}: "
-        if member.state != "running":  # a lease granted to a dropped worker would never be reclaimed
-            reason = f"worker {rank}: {prefix}This worker was declared lost at clock {member.clock} and dropped."
-            self.post(worker_peer(rank), Rejected(message.incarnation, reason, fenced=True))
-        elif error := self.leases.validate(message, member.clock):
-            self.post(worker_peer(rank), Rejected(message.incarnation, f"worker {rank}: {prefix}{error}", fenced=False))
-        else:
-            self.leases.on_request(message)
-            self._grant_leases()
-            if rank in self.leases.datasets[message.data].pending:
-                self._defer_lease(rank, message)
-
-    def _defer_lease(self, rank: int, message: LeaseRequest) -> None:
-        """Tell a worker that others hold all remaining data, and mark it idle if it blocks until some is free."""
-        if not message.waits:
-            self.idle.discard(rank)
-            self.leases.datasets[message.data].allow_clock(rank, message.clock + 1)
-        elif rank not in self.idle:
-            self.idle.add(rank)
-            self._on_worker_waiting(rank)
-            self.context.set_idle([rank], True)
-        holder = WorkerId(self.leases.holder(message.data))
-        notice = self.context.waiting_for(holder, message.id)
-        self.post(
-            worker_peer(rank),
-            LeaseDeferred(message.data, message.id, message.clock, holder, notice.clock, notice.silent_s),
-        )
-
-    def _grant_leases(self) -> None:
-        for rank, grant in self.leases.grant_pending():
-            if rank in self.idle:
-                self.idle.discard(rank)
-                self.context.set_idle([rank], False, [ControlSend(worker_peer(rank), grant)])
-            else:
-                self.post(worker_peer(rank), grant)
+    def _on_step_period(self, clocks: int, clock: int) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.align(clocks, clock)
 
     def _check_deadlock(self) -> None:
         """If the workers are deadlocked, fail each one's pending call with a description of the deadlock."""
@@ -557,18 +479,13 @@ class Controller:
                 self.post(worker_peer(rank), Rejected(self.members[rank].incarnation, deadlock, fenced=False))
 
     def _reclaim_work(self, rank: int) -> None:
-        self.idle.discard(rank)
         self.deadlocks.clear_wait(rank, self.context.now)
-        if self.data.awaits_cursor(rank):  # its leases are freed once the shards have said which ones it completed
-            self.leases.withdraw(rank)
-        else:
-            self.leases.release(rank)
-        self._grant_leases()
+        self.data_requests.reclaim(rank)
         self.lbfgs.release(rank)
 
     def _on_cursor_known(self, rank: int) -> None:
         self.leases.release(rank)
-        self._grant_leases()
+        self.data_requests.grant_leases()
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
 
@@ -576,46 +493,27 @@ class Controller:
         if self.checkpoints is not None:
             self.checkpoints.on_data_changed()
 
-    @property
     def _newest_checkpoint(self) -> int:
         if self.checkpoints is None:
             return 0
         return self.checkpoints.resumed_from if self.checkpoints.last is None else self.checkpoints.last.number
 
-    def _replace_chief(self) -> None:
-        """Make the lowest live rank the chief if the current one has been dropped."""
-        if self.members[self.chief].state == "lost" and not self.members[self.chief].is_reserved and self.live:
-            self.chief = self.live[0]
-            for rank in self.live:
-                if self.members[rank].state == "running":
-                    self.post(worker_peer(rank), ChiefChanged(WorkerId(self.chief)))
-
     # Worker exit and job completion
 
     def _on_worker_done(self, rank: int, member: WorkerRecord, error: str) -> None:
         self.members.set_state(rank, "done")
-        self.data.on_worker_done(rank)
+        if error and self.checkpoints is not None:  # the final checkpoint needs to know how far it got
+            self.data.on_process_lost(rank, is_replaced=True)
+        else:
+            self.data.on_worker_done(rank)
         self.context.outgoing += self.pipelines.on_exit(
             rank, f"it finished training at clock {member.clock}", is_lost=False
         )
         if error:
-            self.context.announce_loss(rank, wait=False)
-            self.context.stop(
-                f"worker {rank} failed at clock {member.clock}:\n{error}", failed=True, culprit=worker_peer(rank)
-            )
+            self.context.announce_loss(rank, self.shutdown.keeps_open_rounds, self.data.awaits_cursor(rank))
+            reason = f"worker {rank} failed at clock {member.clock}:\n{error}"
+            self.shutdown.fail(reason, worker_peer(rank), is_script_error=self.stopped is None)
         self._on_worker_exit(rank)
-        self._stop_if_done()
-
-    def _stop_if_done(self) -> None:
-        """Stop the job once all workers are done and any checkpoint in progress is complete."""
-        if not self._all_workers_done or self.stopped is not None:
-            return
-        if self.checkpoints is None or not self.checkpoints.delays_shutdown(self.context.now):
-            self.context.stop("all workers are done", failed=False)
-
-    @property
-    def _all_workers_done(self) -> bool:
-        return not self.live and bool(self.members.states["done"])
 
     def _mark_lost(self, rank: int, reason: str, has_left: bool = False) -> None:
         member = self.members.get(rank)
@@ -624,23 +522,22 @@ class Controller:
         member.last_seen = self.context.now
         self.members.set_state(rank, "lost")
         self.data.on_process_lost(rank, member.is_reserved, has_left)
-        self._replace_chief()
+        self.chief.on_loss()
         self.context.announce_loss(rank, member.is_reserved, self.data.awaits_cursor(rank))
         if not member.is_reserved:
             self.context.outgoing += self.pipelines.on_exit(rank, reason, is_lost=True)
         if not self.live:
-            self.context.stop(
-                f"worker {rank} was lost ({reason}), and no workers remain", failed=True, culprit=worker_peer(rank)
-            )
+            self.shutdown.fail(f"worker {rank} was lost ({reason}), and no workers remain", worker_peer(rank))
         self._on_worker_exit(rank)
 
     def _on_worker_exit(self, rank: int) -> None:
         self.registry.remove_worker(rank)
         self.state_relay.remove_worker(rank)
+        self.shutdown.on_worker_exit()
         if self.checkpoints is not None:
             self.checkpoints.on_worker_exit(rank)
-        self._open_barriers()
-        self._end_epochs()
+        self.barriers.open_if_reached()
+        self.epochs.end_if_finished()
         self._reclaim_work(rank)
 
     def post(self, to: PeerId, body: Any) -> None:
@@ -648,9 +545,8 @@ class Controller:
         self.context.post(to, body)
 
     def clocks(self) -> dict[int, int]:
-        """Return the last reported clock of each running worker, or nothing once the job has stopped."""
-        running = ((rank, member) for rank, member in self.members.items() if member.state == "running")
-        return {rank: member.clock for rank, member in running} if self.stopped is None else {}
+        """Return the last reported clock of each running worker."""
+        return {rank: self.members[rank].clock for rank in self.members.running()}
 
     def departed_clock(self) -> int:
         """Return the highest clock that a finished or lost worker has reported, or 0."""
@@ -658,8 +554,8 @@ class Controller:
 
     def waiting_rank(self) -> int:
         """Return a running worker that waits at a barrier or for a data lease, or -1."""
-        running = (rank for rank in self.live if self.members[rank].state == "running")
-        return next((r for r in running if r in self.idle or self.members[r].barrier > self.barrier_opened), -1)
+        idle = self.data_requests.idle
+        return next((rank for rank in self.members.running() if rank in idle or self.barriers.is_waiting(rank)), -1)
 
     def nonempty_shards(self) -> list[int]:
         """Return the shards that hold slices, or an empty list until all parameters are initialized."""

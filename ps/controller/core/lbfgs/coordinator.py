@@ -43,6 +43,8 @@ class LbfgsCoordinator:
         self._pending: dict[int, WorkRequest] = {}  # unanswered work requests, by rank
         self._answered: dict[int, int] = {}  # id of each rank's last answered request
         self._is_finished = False
+        context.worker_handlers |= {WorkRequest: self.on_work_request, WorkResult: self.on_item_done}
+        context.peer_handlers[DotProducts] = lambda _, message: self.on_shard_result(message)
 
     # Workers
 
@@ -117,6 +119,11 @@ class LbfgsCoordinator:
     def is_running(self) -> bool:
         """Whether a `client.minimize` call is in progress."""
         return self._call is not None and not self._is_finished
+
+    @property
+    def has_run(self) -> bool:
+        """Whether the job has begun a `client.minimize` call."""
+        return self._call is not None
 
     def release(self, rank: int) -> None:
         """Reassign the unfinished work items of a worker that has left or restarted."""
