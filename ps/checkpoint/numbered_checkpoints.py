@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from ps.checkpoint.manifest import Manifest, parse_manifest
+from ps.checkpoint.marker import Marker, find_abandoned, parse_marker
 from ps.checkpoint.process_files import CheckpointFile, checksum
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
@@ -15,6 +17,7 @@ from ps.errors import ConfigError
 MANIFEST = "manifest.json"
 MARKER_FILE = "begun"  # marker file, written first; only directories that contain it are ever deleted
 DIVERGED_FILE = "diverged"  # marker file: the job diverged, and this checkpoint is later than its last healthy one
+PROBE_PREFIX = ".probe-"  # of the short-lived files with which processes check their write access
 VERIFY_THREADS = 4  # files verified concurrently
 _NAME = re.compile(r"([0-9]{8})/([^/]+)")
 
@@ -35,10 +38,15 @@ def worker_file(number: int, rank: int) -> str:
 
 
 class CheckpointSeries:
-    """The numbered checkpoints in one store. Any method can raise OSError."""
+    """The numbered checkpoints in one store. Any method can raise OSError.
 
-    def __init__(self, store: CheckpointStore) -> None:
+    Args:
+        job: The id of the job that reserves numbers through this object.
+    """
+
+    def __init__(self, store: CheckpointStore, job: bytes = b"") -> None:
         self.store = store
+        self._marker = Marker(writer=secrets.token_hex(8), job=job.hex())
         self._last_number = 0  # numbers are never reused: a slow process may still write to a discarded checkpoint
         self._damaged: set[int] = set()  # checkpoints that `newest` found corrupt
 
@@ -48,20 +56,56 @@ class CheckpointSeries:
 
     def unfinished(self) -> list[int]:
         """Return the numbers of checkpoints that have data files but no manifest: in progress or interrupted."""
-        listing = self._list_files()
         return sorted(
-            n for n, files in listing.items() if files - {DIVERGED_FILE} > {MARKER_FILE} and MANIFEST not in files
+            number
+            for number, files in self._list_files().items()
+            if MARKER_FILE in files
+            and MANIFEST not in files
+            and any(not name.startswith(PROBE_PREFIX) for name in files - {MARKER_FILE, DIVERGED_FILE})
         )
 
     def diverged(self) -> set[int]:
         """Return the numbers of the checkpoints that `mark_diverged` has marked."""
         return {number for number, files in self._list_files().items() if DIVERGED_FILE in files}
 
-    def reserve_number(self) -> int:
+    def abandoned(self) -> set[int]:
+        """Return the finished checkpoints that a later job has left behind, by a rollback or a new start."""
+        return self._abandoned_in(self._list_files())
+
+    def describe_abandoned(self, chosen: Manifest | None, flag: str) -> list[str]:
+        """Return a notice if abandoned checkpoints are newer than the chosen one. `flag` would select one of them."""
+        skipped = sorted(number for number in self.abandoned() if chosen is None or number > chosen.number)
+        if not skipped:
+            return []
+        return [
+            f"{self.store.url}: Skipping checkpoint{'s' * (len(skipped) > 1)} {', '.join(map(str, skipped))}, which a "
+            f"later job abandoned by rolling back or starting over. Use {flag} {skipped[-1]} to override."
+        ]
+
+    def _abandoned_in(self, listing: Mapping[int, set[str]]) -> set[int]:
+        numbers = [number for number, files in listing.items() if files & {MARKER_FILE, MANIFEST}]
+        return {number for number in find_abandoned(numbers, self._read_marker) if MANIFEST in listing[number]}
+
+    def last_reserved_by(self, job: bytes) -> int:
+        """Return the highest number that a job has reserved, or 0 if this store has none of its markers."""
+        numbers = sorted((n for n, files in self._list_files().items() if MARKER_FILE in files), reverse=True)
+        return next((number for number in numbers if self._read_marker(number).job == job.hex()), 0)
+
+    def _read_marker(self, number: int) -> Marker:
+        try:
+            return parse_marker(bytes(self.store.get(file_name(number, MARKER_FILE))))
+        except FileNotFoundError:  # pruned meanwhile
+            return Marker()
+
+    def reserve_number(self, parent: int | None = None) -> int:
         """Atomically reserve a checkpoint number higher than all existing ones.
 
         The most recently started run owns the store. This keeps a replaced run that is still alive from mixing its
         checkpoints with those of its successor.
+
+        Args:
+            parent: For a job's first number, the checkpoint that it resumes from, or 0 if it starts from the
+                beginning. This abandons all later checkpoints.
 
         Raises:
             ConfigError: Another run has reserved a number since this run last did.
@@ -70,13 +114,15 @@ class CheckpointSeries:
         number = max(
             self._last_number, *(number for number, files in listing.items() if files & {MARKER_FILE, MANIFEST}), 0
         )
-        owns_store = not self._last_number or number == self._last_number
+        # An earlier call may have written its marker and failed nonetheless.
+        owns_store = self._last_number in (0, number) or self._read_marker(number).writer == self._marker.writer
+        marker = self._marker.model_copy(update={"parent": parent})
         while owns_store:
             number += 1
             if number in listing:
                 continue
             try:
-                self.store.create(file_name(number, MARKER_FILE), b"")
+                self.store.create(file_name(number, MARKER_FILE), marker.serialize())
                 self._last_number = number
                 return number
             except FileExistsError:
@@ -87,9 +133,23 @@ class CheckpointSeries:
         )
 
     def finish(self, manifest: Manifest) -> None:
-        """Complete a checkpoint by writing its manifest. Raise FileExistsError if it already has one."""
-        self._last_number = max(self._last_number, manifest.number)
+        """Complete a checkpoint by writing its manifest.
+
+        Raises:
+            OSError: The checkpoint could not be resumed from this store. See `check_files`.
+            FileExistsError: It already has another manifest.
+        """
+        self.check_files(manifest)
+        if manifest.number > self._last_number:  # its reservation failed, and without a marker it would never be pruned
+            with suppress(FileExistsError):
+                self.store.create(file_name(manifest.number, MARKER_FILE), self._marker.serialize())
+            self._last_number = manifest.number
         self.store.create(file_name(manifest.number, MANIFEST), manifest.serialize())
+
+    def check_files(self, manifest: Manifest) -> None:
+        """Raise OSError unless this process sees every file of a new checkpoint with the size that its writer gave."""
+        if problems := self.verify(manifest, checksums=False):
+            raise OSError(f"{problems[0]} (check that all hosts share this location)")
 
     def open(self, number: int) -> Manifest:
         """Read a checkpoint's manifest. Raise ConfigError if it is missing, corrupt, unrelated or too new."""
@@ -110,10 +170,10 @@ class CheckpointSeries:
         return manifest
 
     def newest(self) -> tuple[Manifest | None, list[str]]:
-        """Return the newest intact checkpoint that has not diverged (or None), and warnings for the user."""
+        """Return the newest intact checkpoint that is neither diverged nor abandoned (or None), and warnings."""
         warnings: list[str] = []
         diverged = self.diverged()
-        for number in reversed(self.numbers()):
+        for number in sorted(set(self.numbers()) - self.abandoned(), reverse=True):
             if number in diverged:
                 warnings.append(f"{self.store.url}: Skipping checkpoint {number}, at which training had diverged")
                 continue
@@ -138,8 +198,14 @@ class CheckpointSeries:
         Args:
             accepted_clocks: The caller's knowledge of accepted steps, in addition to that of the later checkpoints.
         """
-        accepted, diverged = dict(accepted_clocks), self.diverged()
-        for number in reversed([number for number in self.numbers() if number not in diverged]):
+        listing = self._list_files()
+        return self._last_healthy_in(listing, self._abandoned_in(listing), dict(accepted_clocks))
+
+    def _last_healthy_in(
+        self, listing: Mapping[int, set[str]], abandoned: set[int], accepted: dict[int, int]
+    ) -> Manifest | None:
+        candidates = {n for n, files in listing.items() if MANIFEST in files and DIVERGED_FILE not in files}
+        for number in sorted(candidates - abandoned, reverse=True):
             try:
                 manifest = self.open(number)
             except ConfigError:
@@ -195,11 +261,13 @@ class CheckpointSeries:
             keep: How many to retain. Checkpoints that `newest` found corrupt do not count.
             protected: The checkpoint that the run resumed from. It is retained because late joiners also load it.
         """
-        intact = [number for number in self.numbers() if number not in self._damaged]
-        retained, spared = intact[-keep:], {protected}
-        if (healthy := self.last_healthy()) is not None:
-            spared.update([number for number in intact if number <= healthy.number][-max(keep - 1, 1) :])
-        old = [number for number in self._list_files() if retained and number < retained[0] and number not in spared]
+        listing = self._list_files()
+        intact = sorted(n for n, files in listing.items() if MANIFEST in files and n not in self._damaged)
+        retained, spared, abandoned = intact[-keep:], {protected}, self._abandoned_in(listing)
+        if (healthy := self._last_healthy_in(listing, abandoned, {})) is not None:
+            # An abandoned checkpoint is not spared, so it cannot outlive the marker that abandoned it.
+            spared.update([n for n in intact if n <= healthy.number and n not in abandoned][-max(keep - 1, 1) :])
+        old = [number for number in listing if retained and number < retained[0] and number not in spared]
         self._delete(old, {MANIFEST}, None, {MARKER_FILE})
 
     def discard(self, number: int) -> None:

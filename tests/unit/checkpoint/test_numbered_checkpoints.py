@@ -149,3 +149,41 @@ def test_unrelated_files_are_ignored_and_preserved(store: CheckpointStore) -> No
     assert [write_checkpoint(series, VALUES).number for _ in range(3)] == [2, 3, 4]
     series.prune(keep=1)
     assert series.numbers() == [4] and set(unrelated) < store.names().keys()
+
+
+def test_manifest_is_refused_unless_every_file_is_there(store):
+    series = CheckpointSeries(store)
+    manifest = write_checkpoint(series, VALUES)
+    store.delete(["00000001/manifest.json"])
+    store.put(manifest.parts[0].name, [b"short"])
+    with pytest.raises(OSError, match=r"shard-0.safetensors: expected \d+ bytes, got 5 .*all hosts share"):
+        series.finish(manifest)
+    store.delete([manifest.parts[0].name])
+    with pytest.raises(OSError, match="got no such file"):
+        series.finish(manifest)
+    assert series.numbers() == []
+
+
+def test_reservation_that_failed_after_its_write_does_not_end_checkpointing(store, monkeypatch):
+    series, create = CheckpointSeries(store), store.create
+    write_checkpoint(series, VALUES)
+
+    def create_and_time_out(name, data):
+        create(name, data)
+        raise TimeoutError
+
+    monkeypatch.setattr(store, "create", create_and_time_out)
+    with pytest.raises(TimeoutError):
+        series.reserve_number()
+    monkeypatch.undo()
+    assert series.reserve_number() == 3
+
+
+def test_checkpoint_whose_reservation_failed_is_pruned(store, monkeypatch):
+    series = CheckpointSeries(store)
+    with monkeypatch.context() as patch:
+        patch.setattr(series, "reserve_number", lambda: 1)
+        write_checkpoint(series, VALUES)
+    write_checkpoint(series, VALUES)
+    series.prune(keep=1)
+    assert series.numbers() == [2]
