@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from ps.checkpoint.process_files import CheckpointFile
-from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.store import TIMEOUT_S, CheckpointStore
 from ps.messages import TEXT_MAX, CheckpointFileWritten
 
 WriteFile = Callable[[CheckpointStore, str], CheckpointFile]  # writes one file, given the store and the file name
@@ -15,11 +15,12 @@ WriteFile = Callable[[CheckpointStore, str], CheckpointFile]  # writes one file,
 class CheckpointWriter:
     """A queue that writes checkpoint files one at a time on a background thread.
 
-    In synchronous mode, which the simulator uses, `write` finishes the file before it returns.
+    In synchronous mode, which the simulator uses, `write` finishes the file before it returns. A write fails
+    once the storage has made no progress for `timeout_s`.
     """
 
-    def __init__(self, url: str, synchronous: bool = False) -> None:
-        self._url = url
+    def __init__(self, url: str, synchronous: bool = False, timeout_s: float = TIMEOUT_S) -> None:
+        self._url, self._timeout_s = url, timeout_s
         self._store: CheckpointStore | None = None
         self._executor = None if synchronous else ThreadPoolExecutor(1, "ps checkpoint")
         self._pending: list[Future[CheckpointFileWritten]] = []
@@ -58,7 +59,7 @@ class CheckpointWriter:
     def _run_write(self, cut: int, name: str, write_file: WriteFile) -> CheckpointFileWritten:
         try:
             if self._store is None:
-                self._store = CheckpointStore(self._url)
+                self._store = CheckpointStore(self._url, timeout_s=self._timeout_s)
             file = write_file(self._store, name)
         except Exception as error:  # a storage failure must not stop training; the controller reports it
             return CheckpointFileWritten(cut, name, 0, 0, f"{type(error).__name__}: {error}"[: TEXT_MAX // 4])

@@ -6,7 +6,7 @@ It does not use `obstore`, which makes a local file visible before syncing it to
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -15,6 +15,9 @@ import numpy as np
 
 from ps.atomic_file import atomic_write, sync_directory
 from ps.errors import ConfigError
+
+READ_BYTES = 1 << 20  # a read reports progress after this many bytes
+SYNC_BYTES = 128 << 20  # otherwise the final sync of a large file would look like a hang
 
 
 class DirectoryBackend:
@@ -36,7 +39,7 @@ class DirectoryBackend:
                 f"{root}: Cannot create or write to the checkpoint directory ({error.strerror}: {error.filename})."
             ) from None
 
-    def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
+    def put(self, name: str, chunks: Iterable[bytes | memoryview], size_hint: int = 0) -> None:
         self._write(name, chunks, overwrite=True)
 
     def create(self, name: str, data: bytes) -> None:
@@ -46,17 +49,26 @@ class DirectoryBackend:
         path = self._root / name
         _make_directories(path.parent)
         with atomic_write(path, overwrite=overwrite) as file:
-            file.writelines(chunks)
+            synced = 0
+            for chunk in chunks:
+                file.write(chunk)
+                if file.tell() - synced >= SYNC_BYTES:
+                    os.fsync(file.fileno())
+                    synced = file.tell()
 
-    def get(self, name: str, start: int, stop: int | None) -> memoryview:
+    def get(self, name: str, start: int, stop: int | None, progress: Callable[[], None]) -> memoryview:
         with (self._root / name).open("rb", buffering=0) as file:
             size = os.fstat(file.fileno()).st_size
             data = np.empty(max(min(size, size if stop is None else stop) - start, 0), np.uint8).data
             file.seek(start)
             bytes_read = 0
-            while bytes_read < len(data) and (count := file.readinto(data[bytes_read:])):
+            while bytes_read < len(data) and (count := file.readinto(data[bytes_read : bytes_read + READ_BYTES])):
                 bytes_read += count
+                progress()
         return data[:bytes_read]
+
+    def size(self, name: str) -> int:
+        return (self._root / name).stat().st_size
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         """Yield each file's name and size. Scan only two levels, because the directory may also hold large datasets."""
@@ -68,10 +80,11 @@ class DirectoryBackend:
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete files, and any subdirectories that become empty."""
-        paths = [self._root / name for name in names]
-        for path in paths:
-            path.unlink(missing_ok=True)
-        for folder in {path.parent for path in paths} - {self._root}:
+        folders = set()
+        for name in names:
+            (path := self._root / name).unlink(missing_ok=True)
+            folders.add(path.parent)
+        for folder in folders - {self._root}:
             with suppress(OSError):  # not empty, or already removed by another process
                 folder.rmdir()
 

@@ -2,62 +2,101 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import chain
+from typing import TYPE_CHECKING
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError, UnauthenticatedError
 from obstore.store import from_url
 
 from ps.errors import ConfigError
 
+if TYPE_CHECKING:
+    from obstore import GetOptions
+    from obstore.store import ObjectStore, RetryConfig
+
 SCHEMES = ("s3", "gcs", "azure")
-UPLOAD_CHUNK_BYTES = 32 << 20  # a multipart upload has at most 10,000 chunks, so files can reach 320 GB
+UPLOAD_CHUNK_BYTES = 8 << 20  # larger only if a file would otherwise have too many chunks
+UPLOAD_CHUNKS_MAX = 9000  # services allow 10,000
 CONCURRENT_UPLOADS = 4  # chunks uploaded concurrently
-REQUEST_TIMEOUT_S = 600  # timeout per chunk, generous enough for slow links
+REQUEST_TIMEOUT_S = 360  # timeout per chunk, enough for concurrent chunks at 1 Mbit/s
+SMALL_BYTES = 64 << 10  # takes negligible time to transfer
+RETRY_S_MAX = 240.0  # a retry reuses its request's signature, which expires
 
 
 class ObjectStoreBackend:
     """A checkpoint storage backend for a cloud bucket. `CheckpointStore` documents the methods.
 
     The credentials, region and endpoint come from environment variables.
+
+    Args:
+        timeout_s: The caller's deadline. Timeouts and retries of requests are chosen to fit into it.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, timeout_s: float = 60.0) -> None:
         self._url = url.rstrip("/")
         try:
             kind = obstore.parse_scheme(url)
             got = "" if kind in SCHEMES else f"a {kind} URL"
-            # Plain HTTP is used only if AWS_ENDPOINT_URL requests it, for a service on a private network.
-            self._store = from_url(url, client_options={"timeout": f"{REQUEST_TIMEOUT_S}s", "allow_http": True})
+            retry_s = min(0.75 * timeout_s, RETRY_S_MAX)
+            # A short timeout replaces a dead connection in time. Only uploads cannot continue after it.
+            self._store = _connect(url, retry_s / 2.5, retry_s)
+            self._upload_store = _connect(url, REQUEST_TIMEOUT_S, retry_s)
         except (BaseError, ValueError) as error:
-            got = _first_line(error)
+            got = _describe(error)
         if got:
             raise ConfigError(
                 f"{url}: expected a path, file:///PATH, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH, "
                 f"got {got}"
             )
 
-    def put(self, name: str, chunks: Iterable[memoryview]) -> None:
+    def put(self, name: str, chunks: Iterable[memoryview], size_hint: int = 0) -> None:
+        chunk_bytes = max(UPLOAD_CHUNK_BYTES, size_hint // UPLOAD_CHUNKS_MAX)
+        rest, head = iter(chunks), bytearray()
+        while len(head) <= chunk_bytes and (chunk := next(rest, None)) is not None:
+            head += chunk
         with self._translate_errors(name):
-            obstore.put(self._store, name, chunks, chunk_size=UPLOAD_CHUNK_BYTES, max_concurrency=CONCURRENT_UPLOADS)
+            if len(head) <= chunk_bytes:
+                obstore.put(self._store_for(len(head)), name, bytes(head), use_multipart=False)
+            else:
+                chunks = chain([memoryview(head)], rest)
+                obstore.put(
+                    self._upload_store, name, chunks, chunk_size=chunk_bytes, max_concurrency=CONCURRENT_UPLOADS
+                )
 
     def create(self, name: str, data: bytes) -> None:
         with self._translate_errors(name):
-            obstore.put(self._store, name, data, mode="create")
+            obstore.put(self._store_for(len(data)), name, data, mode="create")
 
-    def get(self, name: str, start: int, stop: int | None) -> memoryview:
+    def _store_for(self, upload_bytes: int) -> ObjectStore:
+        return self._store if upload_bytes <= SMALL_BYTES else self._upload_store
+
+    def get(self, name: str, start: int, stop: int | None, progress: Callable[[], None]) -> memoryview:
+        """Stream a range. If a request breaks off or times out after some data, the next one continues from there."""
+        data = bytearray()
         with self._translate_errors(name):
-            if stop is None:
-                return memoryview(obstore.get(self._store, name).bytes())[start:]
-            if start >= stop:
-                return memoryview(b"")
-            try:
-                return memoryview(obstore.get_range(self._store, name, start=start, end=stop))
-            except BaseError:  # also raised if the file ends before `start`
-                if start < obstore.head(self._store, name)["size"]:
-                    raise
-                return memoryview(b"")
+            while stop is None or start + len(data) < stop:
+                offset = start + len(data)
+                try:
+                    for piece in obstore.get(self._store, name, options=_range(offset, stop)).stream(SMALL_BYTES):
+                        data += piece
+                        progress()
+                    break
+                except BaseError:  # also raised if the file ends before `offset`
+                    if start + len(data) > offset:
+                        continue
+                    if (stop is None and not offset) or offset < obstore.head(self._store, name)["size"]:
+                        raise
+                    break
+        return memoryview(data)
+
+    def size(self, name: str) -> int:
+        with self._translate_errors(name):
+            return obstore.head(self._store, name)["size"]
 
     def sizes(self) -> Iterator[tuple[str, int]]:
         with self._translate_errors(""):
@@ -80,10 +119,36 @@ class ObjectStoreBackend:
             raise FileNotFoundError(f"{url}: no such file") from None
         except AlreadyExistsError:
             raise FileExistsError(f"{url} already exists.") from None
+        except (PermissionDeniedError, UnauthenticatedError) as error:
+            raise PermissionError(f"{url}: {_describe(error)}") from None
         except BaseError as error:
-            raise OSError(f"{url}: {_first_line(error)}") from None
+            raise OSError(f"{url}: {_describe(error)}") from None
 
 
-def _first_line(error: Exception) -> str:
-    """Return the readable first line of an `obstore` error, without the debug dump that follows it."""
-    return str(error).partition("\n")[0]
+def _connect(url: str, request_timeout_s: float, retry_s: float) -> ObjectStore:
+    """Create a client that retries server and connection errors for `retry_s`. The default gives up within seconds."""
+    retries: RetryConfig = {
+        "max_retries": 1000,
+        "retry_timeout": timedelta(seconds=retry_s),
+        "backoff": {"max_backoff": timedelta(seconds=max(retry_s / 15, 0.2))},
+    }
+    # Plain HTTP is used only if AWS_ENDPOINT_URL requests it, for a service on a private network.
+    timeout = timedelta(seconds=request_timeout_s)
+    return from_url(url, client_options={"timeout": timeout, "allow_http": True}, retry_config=retries)
+
+
+def _range(start: int, stop: int | None) -> GetOptions:
+    if stop is not None:
+        return {"range": (start, stop)}
+    return {"range": {"offset": start}} if start else {}
+
+
+def _describe(error: Exception) -> str:
+    """Return the first line of an `obstore` error, with the service's error code.
+
+    The rest of the response and the query of the request's URL are left out, because they can contain credentials.
+    """
+    text = str(error)
+    summary = re.sub(r"\?\S+", "", re.split(r"[\n<]", text, maxsplit=1)[0]).rstrip(": ")
+    code = re.search(r"<Code>(\w+)</Code>", text)
+    return summary if code is None else f"{summary}: {code[1]}"

@@ -75,7 +75,24 @@ def read_state(store: CheckpointStore, name: str, prefix: str = "") -> dict[str,
     """
     reader = CheckpointFileReader(store, name)
     roots = _unpack(reader.read_array(TREE_TENSOR).tobytes(), reader.read_array)
-    return {key: _unpack(root, reader.read_array) for key, root in roots.items() if key.startswith(prefix)}
+    roots = {key: root for key, root in roots.items() if key.startswith(prefix)}
+    arrays = reader.read_arrays(name for root in roots.values() for name in _array_names(root))
+    return {key: _unpack(root, arrays.__getitem__) for key, root in roots.items()}
+
+
+def _array_names(data: bytes) -> list[str]:
+    """Return the names of the arrays that an encoded entry refers to."""
+    names: list[str] = []
+
+    def visit(code: int, data: bytes) -> msgpack.ExtType:
+        if code == ARRAY:
+            names.append(msgpack.unpackb(data)[0])
+        elif code == TUPLE:
+            names.extend(_array_names(data))
+        return msgpack.ExtType(code, data)
+
+    msgpack.unpackb(data, ext_hook=visit, strict_map_key=False)
+    return names
 
 
 def _unpack(data: bytes, read_array: Callable[[str], Array]) -> Any:

@@ -1,36 +1,106 @@
-"""Checkpoint storage against a fake S3 service on loopback."""
+"""Checkpoint storage against a fake S3 service on loopback that fails in the ways of a real one."""
 
-from __future__ import annotations
-
+import os
 import threading
-from http.server import BaseHTTPRequestHandler, HTTPServer
+import zlib
+from unittest import mock
 
 import pytest
 
-from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint import object_store
+from ps.checkpoint import store as stores
+from ps.checkpoint.access_check import check_access
+from ps.checkpoint.numbered_checkpoints import CheckpointSeries
+from ps.checkpoint.store import CheckpointStore, SizedChunks
+from ps.errors import ConfigError
+from tests.fake_s3 import DROP, HALF, s3_environment, serve_s3
 
-LISTING = b"""<ListBucketResult><IsTruncated>false</IsTruncated><KeyCount>1</KeyCount><Contents><Key>a/1/begun</Key>
-<LastModified>2026-12-24T05:00:00.000Z</LastModified><ETag>"0"</ETag><Size>7</Size></Contents></ListBucketResult>"""
-
-
-class FakeS3Handler(BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        self.send_response(200)
-        self.send_header("Content-Length", str(len(LISTING)))
-        self.end_headers()
-        self.wfile.write(LISTING)
-
-    def log_message(self, *_: object) -> None:
-        pass
+URL = "s3://runs/a"
+DATA = bytes(range(251)) * 4000
+NO_RETRIES = {"retry_config": {"max_retries": 0}}
 
 
-def test_plain_http_endpoint_is_used_when_configured(monkeypatch: pytest.MonkeyPatch) -> None:
-    with HTTPServer(("127.0.0.1", 0), FakeS3Handler) as service:
-        threading.Thread(target=service.serve_forever, daemon=True).start()
-        for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "REGION"):
-            monkeypatch.setenv(f"AWS_{name}", "x")
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{service.server_port}")
-        try:
-            assert CheckpointStore("s3://runs/a").names() == {"1/begun": 7}
-        finally:
-            service.shutdown()
+@pytest.fixture
+def s3(monkeypatch):
+    monkeypatch.setattr(stores, "RETRY_PAUSES_S", (0.0, 0.0, 0.0))
+    with serve_s3() as service, mock.patch.dict(os.environ, s3_environment(service.server_port), clear=True):
+        yield service
+
+
+def faults(*results, only=lambda method, query: True):
+    """Return a hook that injects these faults into the next matching requests."""
+    pending = list(results)
+    return lambda method, query: pending.pop(0) if pending and only(method, query) else None
+
+
+def test_small_file_takes_one_request_to_a_plain_http_endpoint(s3):
+    store = CheckpointStore(URL)
+    store.put("1/x", [b"abc", b"defg"])
+    assert s3.requests == [("PUT", "a/1/x")] and store.names() == {"1/x": 7}
+
+
+def test_server_errors_are_retried_beyond_the_librarys_default(s3, monkeypatch):
+    from_url = object_store.from_url
+
+    def without_pauses(url, retry_config, **options):
+        backoff = dict.fromkeys(("init_backoff", "max_backoff"), retry_config["retry_timeout"] / 10_000)
+        return from_url(url, retry_config=retry_config | {"backoff": backoff}, **options)
+
+    monkeypatch.setattr(object_store, "from_url", without_pauses)
+    s3.before = faults(*[503] * 30)
+    CheckpointStore(URL).put("x", [b"abc"])
+    assert s3.files == {"a/x": b"abc"}
+
+
+@pytest.mark.parametrize(("hook", "fault"), [("after", 500), ("after", DROP), ("before", 409)])
+def test_reservation_survives_a_lost_reply_or_a_conflict(s3, hook, fault):
+    series = CheckpointSeries(CheckpointStore(URL))
+    series.reserve_number()
+    setattr(s3, hook, faults(fault, only=lambda method, query: method == "PUT"))
+    assert series.reserve_number() == 2 and s3.requests.count(("PUT", "a/00000002/begun")) == 2
+
+
+def test_upload_survives_a_lost_reply_to_its_completion(s3, monkeypatch):
+    monkeypatch.setattr(object_store, "UPLOAD_CHUNK_BYTES", 300_000)
+    s3.after = faults(500, only=lambda method, query: method == "POST" and "uploadId" in query)
+    assert CheckpointStore(URL).put("x", [DATA]) == (len(DATA), zlib.crc32(DATA)) and s3.files["a/x"] == DATA
+    s3.before = faults(404, only=lambda method, query: method == "POST" and "uploadId" in query)
+    with pytest.raises(FileNotFoundError):  # the old file has the right size, but is not this upload
+        CheckpointStore(URL).put("x", [DATA[::-1]])
+
+
+def test_chunks_grow_with_the_file(s3, monkeypatch):
+    monkeypatch.setattr(object_store, "UPLOAD_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(object_store, "UPLOAD_CHUNKS_MAX", 4)
+    CheckpointStore(URL).put("x", SizedChunks([DATA], len(DATA)))
+    assert s3.files["a/x"] == DATA and s3.requests.count(("PUT", "a/x")) == 4
+
+
+def test_broken_download_continues_where_it_stopped(s3, monkeypatch):
+    from_url = object_store.from_url
+    monkeypatch.setattr(object_store, "from_url", lambda url, **options: from_url(url, **options | NO_RETRIES))
+    monkeypatch.setattr(stores, "RETRY_PAUSES_S", ())
+    s3.files["a/x"], s3.after = DATA, faults(HALF, HALF)
+    assert CheckpointStore(URL).get("x", 5, len(DATA)) == DATA[5:]
+
+
+def test_blocks_are_downloaded_concurrently(s3, monkeypatch):
+    monkeypatch.setattr(stores, "BLOCK_BYTES", len(DATA) // 4)
+    all_arrived, buffer = threading.Barrier(4, timeout=60), bytearray(len(DATA))
+
+    def await_others(method, query):
+        if method == "GET":
+            all_arrived.wait()
+
+    s3.files["a/x"], s3.before, store = DATA, await_others, CheckpointStore(URL)
+    store.read_into("x", [(0, memoryview(buffer))])
+    assert buffer == DATA and store.checksum("x") == zlib.crc32(DATA) and not all_arrived.broken
+
+
+def test_wrong_credentials_are_refused_without_being_shown(s3, monkeypatch):
+    CheckpointSeries(CheckpointStore(URL), b"job").reserve_number()
+    check_access(URL, b"job", 60)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "other")
+    with pytest.raises(ConfigError, match=r"s3://runs/a .*403 Forbidden: InvalidAccessKeyId\).* --env ") as error:
+        check_access(URL, b"job", 60, tolerates_outage=True)
+    assert "echoed-token" not in str(error.value) and "?" not in str(error.value)

@@ -12,8 +12,9 @@ from ps.checkpoint.store import CheckpointStore
 
 def bucket_in_memory() -> CheckpointStore:
     """Return an s3:// store that is backed by memory."""
+    memory = MemoryStore()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ps.checkpoint.object_store.from_url", lambda url, **options: MemoryStore())
+        patch.setattr("ps.checkpoint.object_store.from_url", lambda url, **options: memory)
         return CheckpointStore("s3://bucket/runs/a")
 
 

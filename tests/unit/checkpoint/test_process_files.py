@@ -17,6 +17,7 @@ from safetensors.numpy import load_file, save
 
 from ps.checkpoint.process_files import CheckpointFileReader, checksum, write_checkpoint_file
 from ps.checkpoint.safetensors_format import SAFETENSORS_DTYPES
+from ps.checkpoint.state_encoding import read_state, write_state
 from ps.checkpoint.store import CheckpointStore
 from ps.errors import ConfigError
 from ps.keyspace import numpy_dtype
@@ -92,16 +93,42 @@ def test_reader_fetches_only_requested_array_as_writable(
     store: CheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_checkpoint_file(store, "a", {"big": np.zeros(1 << 20), "small": np.arange(4.0)})
-    reader, read, get = CheckpointFileReader(store, "a"), [], CheckpointStore.get
-
-    def recording_get(self: CheckpointStore, name: str, start: int = 0, stop: int | None = None) -> memoryview:
-        read.append(get(self, name, start, stop))
-        return read[-1]
-
-    monkeypatch.setattr(CheckpointStore, "get", recording_get)
+    reader, read = CheckpointFileReader(store, "a"), record_reads(store, monkeypatch)
     array = reader.read_array("small")
     array += 1
-    assert array.tolist() == [1, 2, 3, 4] and [len(data) for data in read] == [32]
+    assert array.tolist() == [1, 2, 3, 4] and read == [32]
+
+
+def record_reads(store, monkeypatch):
+    """Return a list that receives the length of each read that reaches the backend."""
+    lengths, get = [], store._backend.get
+
+    def recording_get(*args):
+        lengths.append(len(data := get(*args)))
+        return data
+
+    monkeypatch.setattr(store._backend, "get", recording_get)
+    return lengths
+
+
+def test_many_arrays_are_read_in_few_blocks(store, monkeypatch):
+    monkeypatch.setattr("ps.checkpoint.store.BLOCK_BYTES", 4000)
+    monkeypatch.setattr("ps.checkpoint.process_files.HEAD_BYTES", 100)
+    arrays = {f"small {i}": random_array(("float32", (25,)), i) for i in range(80)}
+    arrays["large"] = random_array(("float32", (2500,)), 80)
+    write_checkpoint_file(store, "a", arrays)
+    reader, read = CheckpointFileReader(store, "a"), record_reads(store, monkeypatch)
+    assert_same(reader.read_arrays(reversed(arrays)), arrays)
+    assert sorted(read) == [2000, 4000, 4000, 4000, 4000]
+
+
+def test_worker_state_is_read_in_one_block(store, monkeypatch):
+    state = {"moments": {(i, "key"): (np.full(3, i), [np.float32(i)]) for i in range(50)}, "other": np.zeros(1 << 18)}
+    write_state(store, "a", state)
+    read = record_reads(store, monkeypatch)
+    moments = read_state(store, "a", "moments")["moments"]
+    assert [(array.tolist(), rest) for array, rest in moments.values()] == [([i] * 3, [i]) for i in range(50)]
+    assert len(read) <= 4 and sum(read) < 1 << 17
 
 
 def test_unsupported_tensor_is_rejected_before_writing(store: CheckpointStore) -> None:
