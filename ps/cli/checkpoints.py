@@ -32,6 +32,8 @@ Examples:
   psctl checkpoints runs/a --export model.safetensors
   psctl checkpoints runs/a --export change.safetensors --since 7
 """
+STORAGE_TIMEOUT_S = 20.0  # shorter than for a job, because someone is waiting for the answer
+OTHER_FORMATS = {".pt", ".pth", ".bin", ".ckpt", ".pkl", ".npz", ".npy", ".h5", ".keras", ".onnx", ".gguf", ".msgpack"}
 
 
 @dataclass(frozen=True)
@@ -48,10 +50,12 @@ class CheckpointRow:
     damage: tuple[str, ...] = ()
     diverged: bool = False  # marked by a job that failed with DivergenceError
     finite: bool = True  # no NaN or Inf in the trained values and moments
+    abandoned: bool = False  # a later job resumed from an older checkpoint, or started over
 
     def format_cells(self) -> tuple[str, ...]:
         """Format the row as human-readable table cells."""
         health = "diverged" if self.diverged else "ok" if self.finite else "has NaN or Inf"
+        health += ", abandoned" * self.abandoned
         state = "incomplete (in progress or interrupted)" if self.unfinished else health
         size = None if self.bytes is None else format_bytes(self.bytes)
         written = None if self.written is None else self.written[:16].replace("T", " ")
@@ -95,13 +99,11 @@ def checkpoints(
     elif number is not None or since is not None:
         raise ConfigError(f"--{'since' if number is None else 'number'}: This option requires --export FILE.")
     try:
-        series = CheckpointSeries(CheckpointStore(url, create=False))
+        series = CheckpointSeries(CheckpointStore(url, create=False, timeout_s=STORAGE_TIMEOUT_S))
         if export is not None:
             return _export(series, export, number, since)
-        diverged = series.diverged()
-        rows = [
-            _inspect_checkpoint(series, checkpoint, check, checkpoint in diverged) for checkpoint in series.numbers()
-        ]
+        diverged, abandoned = series.diverged(), series.abandoned()
+        rows = [_inspect_checkpoint(series, n, check, n in diverged, n in abandoned) for n in series.numbers()]
         rows += [CheckpointRow(checkpoint, unfinished=True) for checkpoint in series.unfinished()]
     except OSError as error:
         raise ConfigError(f"{url}: Cannot read the checkpoints: {error}") from None
@@ -117,7 +119,9 @@ def checkpoints(
     return int(not finished or any(row.damage for row in finished))
 
 
-def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool, diverged: bool) -> CheckpointRow:
+def _inspect_checkpoint(
+    series: CheckpointSeries, number: int, check: bool, diverged: bool, abandoned: bool
+) -> CheckpointRow:
     try:
         manifest = series.open(number)
     except ConfigError as error:
@@ -135,6 +139,7 @@ def _inspect_checkpoint(series: CheckpointSeries, number: int, check: bool, dive
         damage=problems,
         diverged=diverged,
         finite=manifest.health.finite,
+        abandoned=abandoned,
     )
 
 
@@ -151,6 +156,12 @@ def _export(series: CheckpointSeries, path: str, number: int | None, since: int 
     export(series.store, manifest, Path(path), older)
     contents = "the parameters of" if older is None else f"the changes from checkpoint {older.number} to"
     print(f"{path}: Exported {contents} checkpoint {manifest.number} (clock {manifest.clock}).")
+    if (suffix := Path(path).suffix).lower() in OTHER_FORMATS:
+        print(
+            f"psctl checkpoints: Warning: {path} is a safetensors file, although its name ends in {suffix}. Rename it "
+            f"to {Path(path).with_suffix('.safetensors')}, and load it with safetensors.torch.load_file or the like.",
+            file=sys.stderr,
+        )
     return 0
 
 
@@ -158,7 +169,7 @@ def _open_intact(series: CheckpointSeries, number: int | None) -> Manifest:
     """Open checkpoint `number`, or the newest intact one. Raise ConfigError if it is missing or damaged."""
     if number is None:
         manifest, problems = series.newest()
-        for text in problems:
+        for text in problems + series.describe_abandoned(manifest, "--number"):
             print(f"psctl checkpoints: {text}", file=sys.stderr)
         if manifest is None:
             raise ConfigError(f"{series.store.url}: No intact checkpoint found.")

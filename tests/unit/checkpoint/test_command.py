@@ -67,3 +67,17 @@ def test_errors_are_one_line(capsys: pytest.CaptureFixture[str], tmp_path: Path)
         code, out, err = psctl(capsys, "checkpoints", *args)
         assert (code, out, err.count("\n")) == (2, "", 1) and expected in err
     assert list(tmp_path.iterdir()) == []
+
+
+def test_export_warns_about_the_suffix_of_another_format(capsys, directory, tmp_path):
+    for name, warns in (("x.pt", True), ("x.safetensors", False), ("model-v1.2", False)):
+        code, _, err = psctl(capsys, "checkpoints", directory, "--export", str(tmp_path / name))
+        assert code == 0 and ("is a safetensors file, although its name ends in .pt" in err) == warns == bool(err)
+
+
+def test_abandoned_checkpoints_are_marked_and_not_exported(capsys, directory, tmp_path):
+    CheckpointSeries(CheckpointStore(directory)).reserve_number(parent=1)
+    rows = psctl(capsys, "checkpoints", directory)[1].splitlines()[1:4]
+    assert [row.endswith("ok, abandoned") for row in rows] == [False, True, True]
+    _, out, err = psctl(capsys, "checkpoints", directory, "--export", str(tmp_path / "x"))
+    assert "checkpoint 1 " in out and "Use --number 3" in err
