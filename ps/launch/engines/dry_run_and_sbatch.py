@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from ps.launch.engines import kubernetes, ray, slurm, spark
 from ps.launch.engines.base import BackendRequest, assign_host
+from ps.launch.engines.forwarded_variables import forwarded_variables, without_values
 from ps.launch.engines.placement import create_backend
 from ps.launch.options import RunOptions
 
@@ -33,10 +35,14 @@ def dry_run_or_submit(options: RunOptions, argv: Sequence[str], dry_run: bool) -
         ConfigError: An option is invalid or the submission failed.
     """
     config, _ = options.check()
+    if dry_run and (names := forwarded_variables(os.environ)):
+        print(f"ps: Variables for the hosts (values not shown): {', '.join(names)}", file=sys.stderr)
     if options.on == "slurm" and slurm.JOB_ID_VARIABLE not in os.environ:
         log = f"{options.log_dir}/slurm-%j.log"
         script_args_start = len(argv) - len(options.args)
-        batch_argv = [arg for index, arg in enumerate(argv) if arg != DRY_RUN or index >= script_args_start]
+        # The job inherits the values of --env through its environment.
+        flags = without_values([arg for arg in argv[:script_args_start] if arg != DRY_RUN])
+        batch_argv = [*flags, *argv[script_args_start:]]
         name, resumes = f"ps-{Path(options.script).stem}", config.checkpoint_dir is not None
         script = slurm.build_batch_script(batch_argv, name, config.workers, options.engine_args, log, resumes)
         if not dry_run:

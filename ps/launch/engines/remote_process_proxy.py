@@ -29,8 +29,9 @@ FATAL_SIGNALS = {
     signal.SIGKILL, signal.SIGSEGV, signal.SIGPIPE, signal.SIGTERM,
 }  # fmt: skip
 TAIL_LINES = 20  # lines of backend stderr to show if the remote process ends abnormally
-# Only environment variables with these prefixes are forwarded to the remote host.
+# Environment variables with these prefixes are always forwarded to the remote host.
 FORWARDED_PREFIXES = ("PS_", "PYTHON", "OMP_", "MKL_", "OPENBLAS_", "TORCH", "HF_")
+VARIABLES = "PS_REMOTE_ENV"  # further variables for the remote host, as a JSON object
 KEY = "PS_KEY"
 FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCONT, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -39,6 +40,7 @@ def main(argv: list[str]) -> int:
     """Run the remote command, retrying failed connections, and return its exit code."""
     separator = argv.index(SEPARATOR)
     env, key = {name: value for name, value in os.environ.items() if name.startswith(FORWARDED_PREFIXES)}, None
+    env = json.loads(env.pop(VARIABLES, "{}")) | env
     if path := env.pop(KEY, None):
         with open(path) as file:
             key = file.read()
