@@ -13,12 +13,15 @@ from ps.controller.core.controller import Controller
 from ps.keyspace import Parameter
 
 
-def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = None) -> Controller:
+def build_controller(
+    config: RunConfig, finalizer: BackgroundFinalizer | None = None, job: bytes = b"", is_recovered: bool = False
+) -> Controller:
     """Create a controller that no peer has joined yet.
 
     Args:
         finalizer: Writes checkpoint manifests in the background. By default they are written synchronously, which keeps
             simulations deterministic.
+        job, is_recovered: See `enable_checkpoints`.
     """
     decision = config.model().commit(config.workers)
     controller = Controller(
@@ -38,7 +41,7 @@ def build_controller(config: RunConfig, finalizer: BackgroundFinalizer | None = 
         model=config.model(),
         timeout_s=config.timeout_s,
     )
-    enable_checkpoints(controller, config, finalizer)
+    enable_checkpoints(controller, config, finalizer, job, is_recovered)
     return controller
 
 

@@ -49,11 +49,19 @@ class BackgroundFinalizer:
             self._thread.join(timeout_s)
 
 
-def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: BackgroundFinalizer | None) -> None:
+def enable_checkpoints(
+    controller: Controller,
+    config: RunConfig,
+    finalizer: BackgroundFinalizer | None,
+    job: bytes = b"",
+    is_recovered: bool = False,
+) -> None:
     """Enable checkpointing if it is configured, and restore the checkpoint that `config.resume` selects.
 
     Args:
         finalizer: Writes manifests in the background. If None, they are written synchronously.
+        job: The job id, by which other processes recognize the store.
+        is_recovered: The job was started by an earlier controller, whose checkpoints are not abandoned.
 
     Raises:
         ConfigError: The checkpoint location or manifest is invalid.
@@ -61,7 +69,9 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
     """
     if config.checkpoint_dir is None:
         return
-    series, decision = CheckpointSeries(CheckpointStore(config.checkpoint_dir)), config.model().commit(config.workers)
+    series = CheckpointSeries(CheckpointStore(config.checkpoint_dir, timeout_s=config.timeout_s), job)
+    decision = config.model().commit(config.workers)
+    parent = None if is_recovered else int(config.resume) if config.resume.isdecimal() else 0
 
     def finish(attempt: CheckpointAttempt) -> None:
         manifest = None if attempt.error else _build_manifest(config, controller, attempt)
@@ -75,7 +85,7 @@ def enable_checkpoints(controller: Controller, config: RunConfig, finalizer: Bac
 
     exact = isinstance(decision, Gather) and decision.by == "clock"
     interval, exchange_period = every(config.checkpoint_every), config.model().cadence.stretch
-    first = series.reserve_number()
+    first = series.reserve_number(parent)
     controller.shutdown.checkpoints = checkpoints = CheckpointCoordinator(
         controller, interval, exact, exchange_period, first, finish, config.parts, config.model()
     )
@@ -183,6 +193,7 @@ def _commit(
     failure = attempt.error
     try:
         if manifest is not None:
+            series.check_files(manifest)  # before they are read, which would fail without naming the cause
             earlier = _earlier_numbers(series, first, checkpoints.resumed_from) if attempt.is_final else []
             if attempt.ending is not None:
                 manifest = add_worker_states(series, manifest, attempt.ending, earlier)

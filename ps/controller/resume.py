@@ -38,7 +38,8 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
         config = config.model_copy(update={"checkpoint_dir": location})
     if config.resume == "never":
         return config, []
-    series, notices = CheckpointSeries(CheckpointStore(location)), list[str]()
+    series, notices = CheckpointSeries(CheckpointStore(location, timeout_s=config.timeout_s)), list[str]()
+    abandoned: list[str] = []
     if config.resume.isdecimal():
         manifest: Manifest | None = series.open(int(config.resume))
         assert manifest is not None
@@ -48,6 +49,7 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
             )
     else:
         manifest, notices = series.newest()
+        abandoned = series.describe_abandoned(manifest, "--resume")
         if manifest is not None and (exact := _exact_alternative(series, manifest)) is not None:
             notices.append(
                 f"Skipping checkpoint {manifest.number} (clock {manifest.clock}), which a script error may have left "
@@ -56,15 +58,17 @@ def resolve_resume(config: RunConfig, records: bool = False) -> tuple[RunConfig,
             manifest = exact
     if manifest is None:
         if config.resume == "must" or notices:  # never silently start over when checkpoints exist
-            problem = notices[0] if notices else f"none found in {config.checkpoint_dir}"
+            problem = [*notices, *abandoned, f"none found in {location}"][0]
             raise ConfigError(f"resume: No usable checkpoint ({problem}). Use --resume never to start over.")
-        return config.model_copy(update={"resume": "never"}), []
+        notice = f"No checkpoint to resume in {location}. Starting from the beginning."
+        return config.model_copy(update={"resume": "never"}), [*abandoned, notice]
     check_changes(config, manifest)
     if records:
         raise ConfigError(
             f"record: Cannot record a run that resumes from checkpoint {manifest.number}. Disable recording, or use "
             "--resume never to start over."
         )
+    notices += abandoned
     notices.append(f"Resuming from checkpoint {manifest.number} in {config.checkpoint_dir} (clock {manifest.clock}).")
     notices += _describe_ending(manifest) + describe_changes(config, manifest)
     return config.model_copy(update={"resume": str(manifest.number)}), notices

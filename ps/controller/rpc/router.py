@@ -76,7 +76,7 @@ class Router:
         log: WriteAheadLog | None = None,
     ) -> None:
         self.config, self.job, self.hello_s, self._on_finished = config, job, hello_s, on_finished
-        self.core: Controller = build_controller(config, BackgroundFinalizer())
+        self.core: Controller = build_controller(config, BackgroundFinalizer(), job, log is not None and not log.is_new)
         self.outcome: tuple[str, bool] | None = None  # (reason, failed) once the job has ended
         self.rejected = 0  # number of malformed or disallowed frames
         self.logs = MetricQueue()
