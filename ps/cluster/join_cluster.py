@@ -237,7 +237,7 @@ def join_worker(key: str | None = None) -> Client:
     driver = ClusterDriver(worker_peer(rank), cluster_key)
     welcome = driver.join(*join_args_from_env(Hello("worker", rank=rank)))
     try:
-        client = Client(Worker(driver, welcome.job, rank, welcome.config.timeout_s))
+        client = Client(Worker(driver, welcome.job, rank, welcome.config.timeout_s, checks_store=True))
         client._worker.reports.metrics_interval_s = report_interval_s(METRICS_INTERVAL_S)
     except BaseException:
         driver.close()

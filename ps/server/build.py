@@ -67,10 +67,11 @@ def build_server(
     Raises:
         ConfigError: The recording cannot be created, or the checkpoint to resume from cannot be read.
     """
-    writer = None if config.checkpoint_dir is None else CheckpointWriter(config.checkpoint_dir, blocking_writes)
+    location = config.checkpoint_dir
+    writer = None if location is None else CheckpointWriter(location, blocking_writes, config.timeout_s)
     source = None
-    if config.checkpoint_dir is not None and config.resume.isdecimal():
-        store = CheckpointStore(config.checkpoint_dir)
+    if location is not None and config.resume.isdecimal():
+        store = CheckpointStore(location, timeout_s=config.timeout_s)
         source = CheckpointReader(store, CheckpointSeries(store).open(int(config.resume)), config.workers, config)
     metrics = Metrics()
     metrics.traces = config.trace

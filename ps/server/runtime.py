@@ -493,7 +493,7 @@ class Server:
         states: list[tuple[Mapping[str, Array], str]] = []
         if isinstance(record, SlicesRestored):
             assert self.checkpoint_reader is not None
-            states = [self.checkpoint_reader.read_slice(self.shard.ledger.ids_S[index]) for index in record.slices]
+            states = self.checkpoint_reader.read_slices([self.shard.ledger.ids_S[index] for index in record.slices])
             for index, state in zip(record.slices, states, strict=True):
                 restore_slice(self.values, index, *state)
         if isinstance(record, OptimizerAdopted):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeAlias
 
+from ps.checkpoint.access_check import check_access
 from ps.checkpoint.background_writer import CheckpointWriter
 from ps.compression.parameter_override_frames import OptimizerOverride
 from ps.keyspace import Options, Parameter
@@ -39,13 +40,17 @@ NO_LOOKUPS: Lookups = {}
 class Worker(EventLoop):
     """A complete worker: the event loop, the push and pull operations, and the features that the run enables."""
 
-    def __init__(self, driver: Driver, job: bytes, rank: int, timeout_s: float = 60.0) -> None:
+    def __init__(
+        self, driver: Driver, job: bytes, rank: int, timeout_s: float = 60.0, checks_store: bool = False
+    ) -> None:
         metrics = Metrics()
         outbox = Outbox(driver.send_nowait, metrics, job)
         enrolled = enroll(driver, outbox, job, rank, timeout_s)
         driver.set_address(worker_peer(enrolled.rank))
         try:
             super().__init__(driver, outbox, metrics, job, enrolled)
+            if checks_store:  # pointless in the controller's own process
+                check_access(self.config.checkpoint_dir, job, timeout_s, tolerates_outage=self.joins_late)
             self._join()
         except Exception as error:  # other workers may already be waiting for this one
             outbox.post(CONTROLLER, Done(enrolled.rank, enrolled.incarnation, str(error)[:1000]))
@@ -60,7 +65,8 @@ class Worker(EventLoop):
         self.loop_checker, self.step_timer = LoopChecker(self), StepTimer(self)
         folder = self.config.checkpoint_dir
         self.checkpointer = WorkerCheckpointer(
-            self, None if folder is None else CheckpointWriter(folder, self.driver.synchronous_writes)
+            self,
+            None if folder is None else CheckpointWriter(folder, self.driver.synchronous_writes, self.config.timeout_s),
         )
         self.datasets = Datasets(self)
         self.overrides = OverrideQueue(self)

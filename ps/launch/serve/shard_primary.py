@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ps import wire
+from ps.checkpoint.access_check import check_access
 from ps.cluster.join_cluster import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
 from ps.cluster.worker_sigterm import REPEAT_S
 from ps.config import RunConfig
@@ -85,7 +86,9 @@ def _serve_once(
     try:
         if signals is not None:
             signals.wake, signals.outlasts_launcher = driver.transport.wake, config.checkpoint_dir is not None
-        if welcome.servers.get(welcome.shard, endpoint) != endpoint:  # the shard already has a primary
+        is_follower = welcome.servers.get(welcome.shard, endpoint) != endpoint  # the shard already has a primary
+        check_access(config.checkpoint_dir, welcome.job, config.timeout_s, tolerates_outage=is_follower)
+        if is_follower:
             server = run_follower(driver, welcome, signals, probes)
         else:
             job, send = welcome.job, driver.send_nowait

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -109,17 +109,23 @@ class CheckpointReader:
             int(slice_id): metadata for slice_id, metadata in json.loads(reader.metadata["notes"]).items()
         }
 
-    def read_slice(self, slice_id: int) -> tuple[Mapping[str, Array], str]:
-        """Return a slice's arrays and JSON metadata, in the format of `ps.server.storage.slice_state`."""
-        reader, prefix = self._reader_of[slice_id], f"{slice_id}/"
-        names = [name for name in reader.names if name.startswith(prefix)]
+    def read_slices(self, slice_ids: Sequence[int]) -> list[tuple[Mapping[str, Array], str]]:
+        """Return each slice's arrays and JSON metadata, in the format of `ps.server.storage.slice_state`."""
+        arrays: dict[str, dict[str, Array]] = {str(slice_id): {} for slice_id in slice_ids}
+        skipped = () if self._keeps_optimizer else ("state/", "own/")
+        for reader in dict.fromkeys(self._reader_of[slice_id] for slice_id in slice_ids):
+            parts = {name: name.partition("/")[::2] for name in reader.names}
+            names = [name for name, (owner, key) in parts.items() if owner in arrays and not key.startswith(skipped)]
+            for name, array in reader.read_arrays(names).items():
+                owner, key = parts[name]
+                arrays[owner][key] = array
+        return [(arrays[str(slice_id)], self._slice_metadata(slice_id)) for slice_id in slice_ids]
+
+    def _slice_metadata(self, slice_id: int) -> str:
         metadata = self._metadata.get(slice_id, "")
-        if not self._keeps_optimizer:
-            names = [name for name in names if not name.startswith((f"{prefix}state/", f"{prefix}own/"))]
-            metadata = json.dumps(
-                {key: value for key, value in json.loads(metadata or "{}").items() if key != "stepping"}
-            )
-        return {name.removeprefix(prefix): reader.read_array(name) for name in names}, metadata
+        if self._keeps_optimizer:
+            return metadata
+        return json.dumps({key: value for key, value in json.loads(metadata or "{}").items() if key != "stepping"})
 
 
 def _convert_rounds(state: ResumeState, manifest: Manifest, old: Consistency, new: Consistency) -> None:

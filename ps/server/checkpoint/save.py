@@ -14,7 +14,7 @@ from ps.checkpoint.divergence_marks import with_finite_flags
 from ps.checkpoint.numbered_checkpoints import shard_file
 from ps.checkpoint.process_files import CheckpointFile, write_checkpoint_file
 from ps.checkpoint.safetensors_format import LazyTensor, TensorSpec
-from ps.checkpoint.store import BLOCK_BYTES, CheckpointStore
+from ps.checkpoint.store import BLOCK_BYTES, CheckpointStore, SizedChunks
 from ps.messages import CheckpointFileWritten
 from ps.messages.final_checkpoint import WriteProgress
 from ps.server.core.actions import CaptureSlices
@@ -35,7 +35,8 @@ class CountingStore(CheckpointStore):
         self._store, self._on_block = store, on_block
 
     def put(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, int]:
-        return self._store.put(name, self._blocks(chunks))
+        nbytes = chunks.nbytes if isinstance(chunks, SizedChunks) else 0
+        return self._store.put(name, SizedChunks(self._blocks(chunks), nbytes))
 
     def _blocks(self, chunks: Iterable[bytes | memoryview]) -> Iterator[memoryview]:
         for chunk in chunks:
