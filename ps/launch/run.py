@@ -231,6 +231,10 @@ class RunAttempt:
         if kind == "worker":
             self.workers.on_exit(int(number), exit)
             return
+        if kind == "server" and exit.code == os.EX_CONFIG and not self.monitor.has_checkpoint:  # do not replace it
+            self.record_exit(exit)
+            self.failure = self.failure or Failure(f"{exit.name} cannot use the checkpoint location", exit)
+            return
         if kind == "server" and self.config.replicas > 1 and not exit.requested:
             outcome = self.monitor.poll()
             if outcome is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 import traceback
@@ -11,7 +12,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ps import wire
-from ps.checkpoint.access_check import check_access
+from ps.checkpoint.access_check import StoreAccessError, check_access
 from ps.cluster.join_cluster import JOIN_S, ClusterDriver, int_from_env, join_args_from_env, report_interval_s
 from ps.cluster.worker_sigterm import REPEAT_S
 from ps.config import RunConfig
@@ -173,7 +174,7 @@ def _fail(driver: ClusterDriver, error: Exception) -> NoReturn:
         traceback.print_exc()
     with suppress(Unreachable, OutboxFull):
         driver.link.announce_leaving(f"{type(error).__name__}: {error}")
-    raise SystemExit(1) from None
+    raise SystemExit(os.EX_CONFIG if isinstance(error, StoreAccessError) else 1) from None
 
 
 def _announce_shutdown(driver: ClusterDriver, signals: SignalWatcher) -> None:
