@@ -20,7 +20,7 @@ SECTIONS = {
     "Checkpoints": ("save", "checkpoint_dir", "checkpoint_every", "checkpoint_keep", "resume"),
     "Fault tolerance": ("max_restarts", "max_skipped_steps", "on_worker_loss", "replicas", "state"),
     "Timeouts": ("timeout_s", "resend_s", "lease_s", "restart_s", "server_lease_s"),
-    "Remote hosts": ("on", "hosts", "engine_args", "dry_run"),
+    "Remote hosts": ("on", "hosts", "engine_args", "env", "dry_run"),
     "Monitoring": ("page", "http", "log_dir", "log_to", "quiet", "detach"),
     "Debugging and experiments": ("trace", "record", "compute_s", "stragglers"),
 }

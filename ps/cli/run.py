@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import math
+import os
 import sys
 from typing import Any
 
@@ -23,6 +24,7 @@ from ps.cli.help_sections import SectionedCommand
 from ps.config import FLAG_OPTIONS, RunConfig
 from ps.errors import ConfigError
 from ps.launch.config_file import RunFile, flag_names
+from ps.launch.engines.forwarded_variables import export_variables
 from ps.launch.options import LOG_DIR, RunOptions, locate_errors
 from ps.launch.run import run_cluster
 from ps.transport.key import key_in
@@ -142,6 +144,7 @@ def stop_rule_options() -> list[inspect.Parameter]:
 def run_options() -> list[inspect.Parameter]:
     """Return the launcher's own flags and the SCRIPT and ARGS arguments."""
     evaluator = "Evaluation script to run during training as a read-only client. Workers never wait for it."
+    env = "Set a variable for all servers and workers. Repeatable. Give only NAME to forward a secret from this shell."
     return [
         text_option("save", "FILE", "Save the final parameters to this safetensors file."),
         text_option("record", "DIR", "Record all server updates in this new directory for psctl replay."),
@@ -166,6 +169,9 @@ def run_options() -> list[inspect.Parameter]:
         ),
         text_option(
             "engine_args", "FLAGS", "Extra flags for the --on backend, in quotes, such as '-p gpu --gres=gpu:1'."
+        ),
+        make_parameter(
+            "env", list[str], typer.Option(None, "--env", metavar="NAME[=VALUE]", help=env, show_default=False)
         ),
         make_parameter(
             "dry_run", bool, typer.Option(False, "--dry-run", help="With --on, print what would be launched and exit.")
@@ -197,6 +203,7 @@ def run(**flags: Any) -> int:
     options, locations = merge_config_file(flags, RunFile)
     config = {name: options.pop(name) for name in RunConfig.model_fields if name in options}
     args, dry_run = tuple(flags.pop("args") or ()), flags.pop("dry_run")
+    export_variables(flags.pop("env") or (), os.environ, is_remote=options.get("on") is not None)
     if options.get("http") is not None:
         with locate_errors(locations):
             validate_http(options["http"], None, key_in(options.get("key")))
