@@ -14,6 +14,7 @@ STAMP := .venv/installed-$(SUM)
 TOOLS := .venv/tools-$(SUM)
 DOCS := .venv/docs-$(SUM)
 NATIVE := build/native/installed$(if $(wildcard /usr/include/rdma/fi_rma.h),-with-rdma)
+WEED := build/seaweedfs/bin/weed
 OLDEST := .venv/oldest/installed-$(SUM)
 # Tests for `make oldest`. They exercise the runtime dependencies, and the last one is an end-to-end run.
 OLDEST_TESTS := $(addprefix tests/unit/,config/test_config.py transport/test_key.py test_plugins.py \
@@ -54,7 +55,7 @@ test-rdma: $(NATIVE) $(TOOLS)  ## run the RDMA tests on a real device (`make tes
 soak: $(NATIVE) $(TOOLS)  ## run the test suite and the long tests, with many more random examples
 	PS_SOAK=1 $(PYTEST) -m "not acceptance" -o faulthandler_timeout=1800 $(ARGS)
 
-acceptance: $(NATIVE) $(TOOLS)  ## compare interrupted jobs with undisturbed ones; downloads two pretrained models
+acceptance: $(NATIVE) $(TOOLS) $(WEED)  ## compare interrupted jobs with undisturbed ones; downloads two pretrained models
 	$(PYTEST) tests/acceptance -m "" -o faulthandler_timeout=1800 $(ARGS)
 
 data:  ## download the public datasets into DATA, $PS_DATA or ./data; ARGS="mnist a9a" selects some
@@ -125,6 +126,13 @@ $(OLDEST): $(TOOLS)
 	@$(PY) -m uv pip install -q --python .venv/oldest --resolution lowest-direct --only-binary :all: -r pyproject.toml
 	@$(PY) -m uv pip install -q --python .venv/oldest 'pytest>=9' 'hypothesis>=6.100' 'safetensors>=0.5'
 	@touch $@
+
+# SeaweedFS is the S3-compatible server of the storage tests. Without it, they are skipped.
+$(WEED):
+	@if conda=$$(command -v micromamba || command -v mamba || command -v conda); then \
+	  echo "Installing SeaweedFS into build/seaweedfs ..." && \
+	  "$$conda" create -y -q -p "$$(pwd)/build/seaweedfs" --override-channels -c conda-forge seaweedfs; \
+	else echo "make: Cannot install SeaweedFS without micromamba, mamba or conda. Put its weed on PATH." >&2; fi
 
 # A failed build is not fatal, because the NumPy kernels give bitwise identical results.
 $(NATIVE): $(STAMP) CMakeLists.txt $(wildcard native/*)
