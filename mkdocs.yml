@@ -76,6 +76,7 @@ nav:
       - Clusters: operations/clusters.md
       - Fault tolerance: operations/fault-tolerance.md
       - Checkpoints: operations/checkpoints.md
+      - Checkpoint storage: operations/storage.md
       - Resuming and worker state: operations/resuming.md
       - Deployment: operations/deployment.md
       - Kubernetes: operations/kubernetes.md
