@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
 
-from ps.checkpoint.exit_files import EXACT_SLICES, RESIDUALS
+from ps.checkpoint.exit_files import EXACT_SLICES, LOCAL_STEPS, RESIDUALS
 from ps.checkpoint.worker_state_keys import DATA_CURSORS
 from ps.client.base import ClientBase
 from ps.client.replicated_state_upload import StateSharing
@@ -18,7 +18,7 @@ from ps.client.state_restore import BUILT_IN_PREFIX, StateRestorer
 from ps.client.state_sources import MOMENT, StateSources
 from ps.errors import ConfigError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
-from ps.worker.ops.local_sgd_checkpoint import LOCAL_STEPS, capture_replica
+from ps.worker.ops.local_sgd_checkpoint import capture_replica
 from ps.worker.ops.state_transfer import StateTransfer
 from ps.worker.runtime import Worker
 

@@ -87,7 +87,7 @@ def shard(
 def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: DatasetSpec) -> Iterator[tuple[Any, ...]]:
     if (data := client._open_dataset(name, spec, _derived_cursor(client, spec))) is None:
         return
-    current = StreamPass(client, data, LoopPattern(), data.cursor, data.cursor)
+    current = StreamPass(client, data, LoopPattern(data.expected_period), data.cursor, data.cursor)
     orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
     epoch = data.stream.batch_at(data.cursor).epoch
     if epoch >= spec.epochs and data.assignment is not None and data.cursor > data.assignment.cursor:

@@ -26,8 +26,8 @@ class LoopPattern:
         is_mid_batch: The current clock is not the last of its batch.
     """
 
-    def __init__(self) -> None:
-        self.stride = self.period = 1
+    def __init__(self, period: int = 1) -> None:
+        self.stride, self.period = 1, period
         self.is_mid_batch = False
         self._lookahead = 0  # batches that the loop has fetched but not trained on
         self._is_learned = False

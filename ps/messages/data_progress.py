@@ -57,7 +57,7 @@ class DataAssignment:
         cursor: The first batch to train on. It applies only to a process that has not started yet.
         begin_clock: A joining worker ticks without pushing until this clock, to fall in step with the others.
         barrier_is_due: The other workers have yet to pass the barrier that ends the previous epoch, if there is one.
-        plan: JSON with the shuffling seeds and the `ps.static_data_sharding.Stream`.
+        plan: JSON with the shuffling seeds, the clocks per batch and the `ps.static_data_sharding.Stream`.
         notice: A warning to show.
     """
 

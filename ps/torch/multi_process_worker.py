@@ -198,7 +198,7 @@ def worker_processes(
 
 
 def _status(client: Client) -> WorkerInfo:
-    return WorkerInfo(client.rank, client.size, client.clock, client.should_stop)
+    return WorkerInfo(client.rank, client.size, client.clock, client._check_stop(captures=False))
 
 
 def _format_ranks(ranks: Sequence[int]) -> str:

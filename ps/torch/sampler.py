@@ -263,6 +263,7 @@ class DistributedSampler(torch.utils.data.Sampler[int]):
         spec = DatasetSpec(self._examples, epoch + 1, batch, layout, self._seed)
         if self._data is None or self._data.spec is None or self._data.spec.batch != batch:
             self._data = self._client._open_dataset(self._name, spec, self._derived_cursor)
+            self._pattern.period = 1 if self._data is None else self._data.expected_period
         else:
             with self._client.lock:
                 self._data.report()

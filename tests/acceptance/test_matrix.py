@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.acceptance.matrix import all_cells, judge, sample_cells
+from tests.acceptance.matrix import Cell, all_cells, judge, sample_cells
 
-SAMPLE = set(sample_cells(seed=0))
-CELLS = [pytest.param(cell, marks=() if cell in SAMPLE else pytest.mark.acceptance) for cell in all_cells()]
+REGRESSIONS = [Cell("gan", "ssp", ("add", "resume"))]  # the cut follows the first of a joiner's two clocks per batch
+SAMPLE = {*sample_cells(seed=0), *REGRESSIONS}
+CELLS = [
+    pytest.param(cell, marks=() if cell in SAMPLE else pytest.mark.acceptance)
+    for cell in dict.fromkeys(all_cells() + REGRESSIONS)
+]
 
 
 @pytest.mark.parametrize("cell", CELLS, ids=str)

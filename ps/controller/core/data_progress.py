@@ -417,7 +417,7 @@ class DataProgress:
             key, cursor, stream = share.key, record.cursors[rank], share.stream
             if rank // self._stages in record.dropped:  # the others have finished, so it cannot fall in step
                 stream = Stream([], cursor)
-        plan = json.dumps({"seeds": record.seeds, **stream.to_json()})
+        plan = json.dumps({"seeds": record.seeds, "period": record.step_period[0], **stream.to_json()})
         barrier_is_due = record.barrier_epoch < stream.batch_at(cursor).epoch
         notice, record.notice = record.notice, ""
         self._context.post(
@@ -446,6 +446,7 @@ class DataProgress:
         """Return the records for a checkpoint manifest. The workers' files add their cursors at the cut."""
         return {
             name: {key: getattr(record, key) for key in STORED_FIELDS}
+            | {"period": record.step_period[0]}
             | (record.static.to_json() if record.static else {})
             for name, record in self.records.items()
         }
@@ -455,6 +456,7 @@ class DataProgress:
         for name, data in saved.items():
             fields = {key: data[key] for key in STORED_FIELDS}
             fields["seeds"] = list(map(tuple, data["seeds"]))
+            fields["step_period"] = data.get("period", 1), 0
             static = StaticShares.from_json(data, self._keys) if "shares" in data else None
             self.records[name] = DatasetRecord(name, static=static, is_restored=True, **fields)
         for (name, rank), position in positions.items():

@@ -99,6 +99,7 @@ class DatasetStream:
         self.skipped: Spans = []
         self.first_epoch: int | None = None  # the reply to `query_epoch`
         self.pace: Pace | None = None
+        self.expected_period = 1  # clocks per batch in the job so far, which a new process has yet to observe
         self.is_finished = self.is_mid_batch = False
         self.on_update: Callable[[], None] = lambda: None
         self._seeds: list[tuple[int, int]] = []
@@ -161,6 +162,8 @@ class DatasetStream:
         plan = json.loads(body.plan)
         self.stream, self._seeds = Stream.from_json(plan), plan["seeds"]
         if self.assignment is None:
+            self.expected_period = plan["period"]
+            self._period = (1, 0) if self.expected_period == 1 else (0, 0)  # otherwise the first report is news
             self.assignment, self.cursor, self.started = body, body.cursor, body.cursor
             self.pace = Pace(max(worker.session.clock, body.begin_clock), body.cursor)
         self.skipped = difference(self.skipped, [(0, self.stream.base)])

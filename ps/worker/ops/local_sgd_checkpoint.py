@@ -9,12 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from ps.checkpoint.exit_files import LOCAL_STEPS
 from ps.types import Array
 from ps.worker.io.event_loop import EventLoop
 from ps.worker.ops.pull import fetch
 from ps.worker.ops.resumed_job import ResumedJob
-
-LOCAL_STEPS = "ps.local_steps"  # name of the entry in a worker's checkpoint file
 
 SavedSlice = dict[str, Any]  # `values`; for an open round also `accumulator` and, if pulls are compressed, `pulled`
 
