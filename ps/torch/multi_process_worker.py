@@ -105,7 +105,7 @@ class ProcessGroupWorker:
         message: dict[str, Any] = {}
         if self._client is not None:
             try:
-                message = {"result": call(self._client), "about": _status(self._client)}
+                message = {"result": call(self._client), "about": _status(self._client, is_between_steps=False)}
             except Exception as error:
                 with suppress(RuntimeError):  # a failed broadcast must not hide the original error
                     self._broadcast_message({"error": [type(error).__name__, str(error)]})
@@ -197,8 +197,8 @@ def worker_processes(
     return SingleProcessWorker(client) if group is None else ProcessGroupWorker(client, group, mirrors)
 
 
-def _status(client: Client) -> WorkerInfo:
-    return WorkerInfo(client.rank, client.size, client.clock, client._check_stop(captures=False))
+def _status(client: Client, is_between_steps: bool = True) -> WorkerInfo:
+    return WorkerInfo(client.rank, client.size, client.clock, client._check_stop(captures=is_between_steps))
 
 
 def _format_ranks(ranks: Sequence[int]) -> str:

@@ -45,7 +45,7 @@ class Shutdown:
         self.exit_checkpoint = ExitCheckpoint(context, data)
         self.request: StopRequest | None = None  # a stop that waits, or has waited, for the workers to reach a cut
         self._cause: Cause = "stop"
-        self._is_ending = self._has_told_workers = self._has_dropped = False
+        self._is_ending = self._has_told_workers = self._has_dropped = self._was_busy = False
         self._cut_deadline = -math.inf  # until then, the stop waits for the cut
         self._exit_deadline = math.inf  # until then, the final checkpoint waits for running workers
         self._write_deadlines: dict[PeerId, float] = {}  # of the peers that have reported a write
@@ -116,7 +116,7 @@ class Shutdown:
         """Return when `advance` must run even if no event arrives."""
         if self.checkpoints is None or not self._is_ending or self._result is not None:
             return math.inf
-        if self.checkpoints.is_finalizing:
+        if self._was_busy:  # the finalizer runs in another thread, so its end is no event
             return self._context.now + FINALIZE_POLL_S
         deadline = (
             self._cut_deadline if self.request is not None and not self._has_told_workers else self._workers_deadline
@@ -132,6 +132,7 @@ class Shutdown:
         if not self.is_ending and self.request is None and self._cause != "error":
             self._cause = "finished"
         self._is_ending = True
+        self._was_busy = self.checkpoints is not None and self.checkpoints.is_busy
         if self.request is not None and not self._has_told_workers:
             self._stop_workers(self.request)
         is_over = context.stopped is not None or self._has_told_workers or is_done
