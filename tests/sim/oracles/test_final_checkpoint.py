@@ -12,6 +12,8 @@ import ps
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.store import CheckpointStore
 from ps.config import RunConfig
+from ps.controller.core.checkpoint import CheckpointCoordinator
+from ps.controller.core.shutdown import FINALIZE_POLL_S
 from ps.controller.resume import afresh_if_finished, resolve_resume
 from ps.controller.status import job_status
 from ps.sim.simulator import Simulator
@@ -293,3 +295,15 @@ def test_checkpoint_is_repeated_when_a_server_that_missed_it_returns(tmp_path):
 
     launch(noisy, tmp_path, disconnect_servers, 0.5, checkpoint_every="10clocks", checkpoint_keep=9)
     assert [manifest.clock for manifest in manifests(tmp_path)] == [10, 20, 30, 32]
+
+
+def test_shutdown_polls_after_the_finalizer_thread_has_ended(tmp_path, monkeypatch):
+    results, on_finalized = [], CheckpointCoordinator.on_finalized
+    monkeypatch.setattr(CheckpointCoordinator, "on_finalized", lambda *args: results.append(args))
+    options = {"servers": 1, "workers": 1, "seed": 0, "optimizer": "add", "checkpoint_dir": str(tmp_path)}
+    sim = Simulator(resolve_resume(RunConfig.check(options))[0], seed=0)
+    sim.run_worker(0, count)
+    sim.run(lambda: bool(results))
+    on_finalized(*results[0])  # between two events, as a thread would
+    assert sim.controller.core.next_timer() <= sim.now + FINALIZE_POLL_S
+    sim.close()
