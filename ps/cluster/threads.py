@@ -98,6 +98,7 @@ class ThreadBackend:
         self._workers: list[threading.Thread] = []
         self._results: dict[int, Any] = {}
         self._ended: set[int] = set()
+        self._killed: set[PeerId] = set()
         self._all_ended = threading.Event()  # replaces Thread.join, which Ctrl-C breaks (CPython gh-90882)
         self._readers = 0
         self._idle_readers: list[Reader] = []
@@ -167,6 +168,7 @@ class ThreadBackend:
         if kind == "worker":
             self._drivers[number].kill()
             with self._lock:
+                self._killed.add(worker_peer(number))
                 self.controller.perform(self.controller.core.worker_lost(number, "it was killed", time.monotonic()))
             return
         with self._lock:
@@ -238,7 +240,7 @@ class ThreadBackend:
             while not transport.is_closed:
                 item = transport.recv(max(0.0, min(IDLE_S, core.next_timer() - time.monotonic())))
                 with self._lock:
-                    if item is not None:
+                    if item is not None and item[0] not in self._killed:  # a queued message would revive its sender
                         self.controller.receive(*item, time.monotonic())
                     if time.monotonic() >= core.next_timer():
                         self.controller.on_timer(time.monotonic())

@@ -102,7 +102,7 @@ def test_delayed_versions_do_not_relabel_the_values_of_a_later_pull() -> None:
     worker.pull(ids(0), 0.0)
     worker.pull(ids(1), 0.0)
     worker.handle(0, values(2, [1], version=4), 0.1)
-    worker.handle(0, PullVersions(1, ids(1, 2), [5, 5]), 0.2)
+    worker.handle(0, PullVersions(FIRST_ID + 1, ids(1, 2), [5, 5]), 0.2)
     assert worker.base_S[1:] == [4, 5]
 
 
