@@ -19,7 +19,9 @@ from ps import messages as m
 from ps import wire
 from ps.keyspace import Parameter
 from ps.messages import data_progress as data
+from ps.messages import final_checkpoint as final
 from ps.messages import state_transfer as state
+from ps.messages.version_pulls import PullVersions
 from ps.types import Clock, WorkerId
 
 JOB = bytes(range(wire.JOB_BYTES))
@@ -133,6 +135,10 @@ SAMPLES: tuple[Any, ...] = (
     state.StateUploadAck(1_024),
     state.StateRequest(0, RANK, CLOCK, 0),
     state.StateDownload(7, 1_024, 0, bytes(1_024)),
+    PullVersions(7, IDS, NUMBERS),
+    final.ExitState(RANK, INCARNATION, CLOCK, CLOCK, "exit-0123abcd-worker-3.safetensors", True, False, False),
+    final.FinalCutTaken(0, 7, CLOCK, NUMBERS, True),
+    final.WriteProgress(),
 )
 # sent on every step
 STEP = (

@@ -71,6 +71,11 @@ class Manifest(BaseModel, frozen=True, ser_json_inf_nan="strings"):
         """The total size of the checkpoint's files, excluding the manifest."""
         return sum(file.nbytes for file in self.parts)
 
+    @property
+    def is_mid_round(self) -> bool:
+        """Whether the workers ended their rounds early, so that the clocks may lie between two exchanges."""
+        return bool(self.job.get("ending", {}).get("is_mid_round"))
+
     def serialize(self) -> bytes:
         """Serialize the manifest as one line of JSON that ends with its own checksum."""
         body = self.model_dump_json().encode()[:-1]

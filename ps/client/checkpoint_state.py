@@ -10,12 +10,12 @@ from dataclasses import astuple, dataclass
 from typing import Any
 
 from ps.checkpoint.exit_files import EXACT_SLICES, LOCAL_STEPS, RESIDUALS
-from ps.checkpoint.worker_state_keys import DATA_CURSORS
+from ps.checkpoint.worker_state_keys import DATA_CURSORS, MOMENT
 from ps.client.base import ClientBase
 from ps.client.replicated_state_upload import StateSharing
 from ps.client.state_entry import SavedState, SetupObserver, StateEntry, StepPoint
 from ps.client.state_restore import BUILT_IN_PREFIX, StateRestorer
-from ps.client.state_sources import MOMENT, StateSources
+from ps.client.state_sources import StateSources
 from ps.errors import ConfigError
 from ps.worker.ops.checkpoint import DATA_POSITION_KEY
 from ps.worker.ops.local_sgd_checkpoint import capture_replica

@@ -8,9 +8,8 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from ps.checkpoint.state_encoding import pack_entry, pack_states
-from ps.checkpoint.worker_state_keys import MODEL_PREFIX
+from ps.checkpoint.worker_state_keys import MODEL_PREFIX, MOMENT
 from ps.client.state_entry import StateEntry, StepPoint
-from ps.client.state_sources import MOMENT
 from ps.errors import ConfigError
 from ps.messages.state_transfer import StateAvailable
 from ps.types import CONTROLLER, WorkerId

@@ -10,14 +10,13 @@ from ps.checkpoint.merge_worker_tensors import chief_file
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries
 from ps.checkpoint.state_encoding import read_state, unpack_states
 from ps.checkpoint.store import CheckpointStore
+from ps.checkpoint.worker_state_keys import MOMENT
 from ps.client.state_entry import SavedState, StateEntry, StepPoint
 from ps.errors import ConfigError
 from ps.worker.ops.state_transfer import SnapshotDownload, StateTransfer
 from ps.worker.runtime import Worker
 
 log = logging.getLogger("ps")
-
-MOMENT = "ps.moment"  # the entry that holds the clock, step point and rank of a saved state
 
 
 def parse_snapshot(data: bytes | bytearray) -> list[SavedState]:

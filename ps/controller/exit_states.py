@@ -11,6 +11,7 @@ from ps.checkpoint.manifest import Manifest
 from ps.checkpoint.numbered_checkpoints import CheckpointSeries, worker_file
 from ps.checkpoint.process_files import CheckpointFile
 from ps.checkpoint.state_encoding import read_state, write_state
+from ps.checkpoint.worker_state_keys import MOMENT
 from ps.controller.core.checkpoint import JobEnding
 from ps.errors import ConfigError
 
@@ -33,6 +34,7 @@ def add_worker_states(
     """
     files: dict[int, CheckpointFile] = {}
     state_clocks: dict[int, int] = {}
+    clocks = ending.trained_clocks or manifest.clocks
     for rank in manifest.clocks:
         sources = _sources(series, ending, earlier, rank)
         for source in sorted(sources, key=lambda source: (source.clock, source.is_exact), reverse=True):
@@ -41,18 +43,23 @@ def add_worker_states(
             except (FileNotFoundError, ConfigError):
                 continue
             is_exact = source.is_exact and source.clock == manifest.clocks[rank] and rank in ending.exact_ranks
-            files[rank] = write_state(series.store, worker_file(manifest.number, rank), _usable(state, is_exact))
             state_clocks[rank] = source.clock
+            if ending.trained_clocks and source.clock > clocks[rank]:
+                state_clocks[rank] = state[MOMENT][0] = clocks[rank]
+            files[rank] = write_state(series.store, worker_file(manifest.number, rank), _usable(state, is_exact))
             break
     inexact = {rank: state_clocks.get(rank) for rank in manifest.clocks if rank not in ending.exact_ranks}
     description = {
         "cause": ending.cause,
         "is_exact": ending.is_exact,
         "inexact_states": {} if ending.is_exact else inexact,
+        "is_mid_round": bool(ending.trained_clocks),
         "previous": earlier[0] if earlier else 0,
     }
     return manifest.model_copy(
         update={
+            "clock": min(clocks.values()),
+            "clocks": clocks,
             "workers": {rank: file.name for rank, file in files.items()},
             "parts": (*manifest.parts, *files.values()),
             "job": manifest.job | {"ending": description},

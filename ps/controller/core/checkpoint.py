@@ -44,6 +44,7 @@ class JobEnding:
     is_exact: bool = False  # it is as good as a checkpoint that the workers took part in
     files: dict[int, tuple[str, int]] = field(default_factory=dict)  # rank -> (file, clock) of its exit state
     exact_ranks: set[int] = field(default_factory=set)  # those whose exit state matches the servers' cut
+    trained_clocks: dict[int, int] = field(default_factory=dict)  # where ranks resume, if closing skipped clocks
 
 
 @dataclass
@@ -149,6 +150,11 @@ class CheckpointCoordinator:
     def is_busy(self) -> bool:
         """Whether no further checkpoint can start yet."""
         return self._attempt is not None or self.is_finalizing or self.is_suspended
+
+    @property
+    def has_shared_rounds(self) -> bool:
+        """Whether workers have a common clock only at the ends of rounds of local steps."""
+        return self.exact and self._exchange_period > 1
 
     @property
     def is_capturing(self) -> bool:

@@ -343,6 +343,8 @@ class Controller:
             self._restart_checkpoint()
 
     def _on_progress(self, report: ProgressReport) -> None:
+        if report.clock > self.members[report.worker].clock:
+            self.shutdown.on_clock()
         self.members[report.worker].clock = report.clock
         if report.clock and self.first_clock_at is None:
             self.first_clock_at = self.context.now

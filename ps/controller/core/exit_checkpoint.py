@@ -111,7 +111,22 @@ class ExitCheckpoint:
                 is_exact = False
             if rank in self._states and self._states[rank].name:
                 ending.files[rank] = self._states[rank].name, self._states[rank].clock
-        ending.is_exact = is_exact
+        ending.is_exact, ending.trained_clocks = is_exact, self._trained_clocks(attempt.clocks)
+
+    def _trained_clocks(self, clocks: dict[int, int]) -> dict[int, int]:
+        """Return the clocks that the scripts reached, or an empty dict if they are the servers' `clocks`.
+
+        A worker that closes in mid-round sends its local steps at once, which moves its clock to the end of the round.
+        """
+        trained = clocks.copy()
+        for rank, clock in clocks.items():
+            if (state := self._current_state(rank)) is not None and state.clock > state.trained_clock:
+                trained[rank] = min(clock, state.trained_clock)
+            elif state is not None and self._is_lockstep:
+                trained[rank] = min(clock, state.clock)
+        if self._is_lockstep:
+            trained = dict.fromkeys(trained, max(trained.values(), default=0))
+        return {} if trained == clocks else trained
 
     def _saved_ranks(self) -> list[int]:
         """Return the ranks that belong to the job. As in any checkpoint, the others resume like new workers."""

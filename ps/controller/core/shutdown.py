@@ -79,8 +79,18 @@ class Shutdown:
         if self.checkpoints is None:
             self._context.stop(*request)
         elif self.request is None and not self.is_ending:
-            self.request, self._cut_deadline = request, self._context.now + STOP_WAIT_S
+            self.request, self._cut_deadline = request, self._context.now + self._cut_wait_s(self.checkpoints)
             self.checkpoints.request_final(self._context.now, stops_job=True)
+
+    def _cut_wait_s(self, checkpoints: CheckpointCoordinator) -> float:
+        """Return how long workers may take to reach the cut, or in a shared round to take their next step."""
+        return max(STOP_WAIT_S, self._timeout_s) if checkpoints.has_shared_rounds else STOP_WAIT_S
+
+    def on_clock(self) -> None:
+        """Keep waiting for a shared round that advances: workers that stopped at once would be at different clocks."""
+        checkpoints, now = self.checkpoints, self._context.now
+        if checkpoints is not None and checkpoints.has_shared_rounds and now < self._cut_deadline:
+            self._cut_deadline = now + self._cut_wait_s(checkpoints)
 
     def fail(self, reason: str, culprit: PeerId | None = None, is_script_error: bool = False) -> None:
         """Stop the job at once as failed."""

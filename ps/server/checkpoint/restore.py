@@ -57,7 +57,9 @@ class CheckpointReader:
         state, model = self.resume_state, consistency(manifest.config["consistency"])
         ranks, datasets = range(len(state.clock_W)), manifest.job["data"].values()
         keeps_batches = not is_lockstep(model) and set(ranks) == manifest.clocks.keys()
-        repeats_step = all(keeps_batches and "shares" in data and not data["is_stale"] for data in datasets)
+        repeats_step = not manifest.is_mid_round and all(
+            keeps_batches and "shares" in data and not data["is_stale"] for data in datasets
+        )
         self._final_clocks = None if self._final_clocks is None else {}
         state.ahead = [push for push in state.ahead if repeats_step and push[1] in manifest.clocks]
         if is_lockstep(model) and (keeps_versions or not repeats_step):

@@ -47,8 +47,8 @@ class ResumedJob:
 
     @property
     def first_clock(self) -> int:
-        """The clock at which this rank's first round began if the rounds have changed, and else 0."""
-        if have_same_rounds(self.model, self._worker.session.model):
+        """The clock at which this rank's first round began if that may be between two exchanges, and else 0."""
+        if have_same_rounds(self.model, self._worker.session.model) and not self.manifest.is_mid_round:
             return 0
         return self.manifest.clocks.get(self._worker.rank, self.manifest.clock)
 

@@ -21,6 +21,11 @@ from ps.sim.simulator import Simulator
 EXAMPLES, NAMES = 96, "ab"
 STREAMING = "local:every=4,local_lr=1,fragments=2"
 MODELS = ["bsp", "async", "ssp:staleness=1", "quorum:n=3", "local:every=4,local_lr=1", STREAMING]
+LONG_ROUNDS = [
+    "local:every=16,local_lr=1",
+    "local:every=16,local_lr=1,fragments=2",
+    "downpour:push_every=16,pull_every=16,local_lr=0",
+]
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 8))]
 
 
@@ -153,8 +158,6 @@ def test_every_ending_keeps_each_example_once(ending, model, seed, tmp_path):
     "options", [{"compression": "onebit:min_elements=0"}, {"consistency": STREAMING}], ids=["bsp", "local"]
 )
 def test_stopped_job_resumes_bitwise_from_its_last_step(options, ending, step_s, tmp_path):
-    if step_s > 1 and "consistency" in options:
-        step_s = 2.0  # a round must end within 10 s
     options, clocks = options | {"optimizer": "momentum:lr=0.1,decay=0.5", "resend_s": 30, "servers": 1}, []
     train = partial(noisy, step_s=step_s)
 
@@ -170,18 +173,28 @@ def test_stopped_job_resumes_bitwise_from_its_last_step(options, ending, step_s,
     assert_same(finish(train, tmp_path / "a", **options), finish(train, tmp_path / "b", **options))
 
 
-def test_long_round_is_cut_short(tmp_path):
-    options = {"consistency": "local:every=16,local_lr=1"}
+def one_hot_steps(client, until):
+    """Add 1 to the element of each (clock, rank). The clock alone drives the loop."""
+    client.register({name: np.zeros(1024, np.float32) for name in NAMES})
+    while client.clock < until and not client.should_stop:
+        client.pull()
+        client.spend(8.0 + client.rank)
+        client.push(dict.fromkeys(NAMES, np.eye(1, 1024, 3 * client.clock + client.rank, np.float32)[0]))
+        client.tick()
 
-    def train(client):
-        client.register({name: np.zeros(1024, np.float32) for name in NAMES})
-        for (indices,) in ps.data.shard((np.arange(EXAMPLES),), client, batch=2, epochs=2):
-            client.spend(2.0)
-            client.push_pull(dict.fromkeys(NAMES, np.bincount(indices, minlength=1024).astype(np.float32)))
 
-    sim = launch(train, tmp_path, stop, 35.0, **options)
-    assert sim.now < 48 and [manifest.clock for manifest in manifests(tmp_path)] == [32]
-    assert set(finish(train, tmp_path, **options)["a"][:EXAMPLES]) == {2}
+@pytest.mark.parametrize("ending", [stop, signal_workers_and_servers, None])
+@pytest.mark.parametrize("model", LONG_ROUNDS)
+def test_job_that_ends_in_mid_round_skips_no_clock(model, ending, tmp_path):
+    """Without another ending, the script finishes and is then asked for more."""
+    options = {"consistency": model}
+    launch(tracked(partial(one_hot_steps, until=40 if ending else 20)), tmp_path, ending, 150.0, **options)
+    [manifest] = manifests(tmp_path)
+    assert 12 < manifest.clock < 40
+    for until in (34, 34, 40):
+        values = finish(partial(one_hot_steps, until=until), tmp_path, **options)
+    for name in NAMES:
+        np.testing.assert_array_equal(np.abs(values[name]), np.arange(1024) < 120)
 
 
 @pytest.mark.parametrize("model", ["bsp", "async", STREAMING])
