@@ -171,6 +171,12 @@ class CheckpointStateMixin(ClientBase):
             if entry.moves_behind or (point <= StepPoint.BATCH and not entry.is_internal):
                 self._captured[name] = entry.get()
 
+    def _reopen_setup(self) -> None:
+        """Undo `end_setup`, so that its next call applies the newest state that a peer has."""
+        if self._restorer is not None:
+            self._restorer.is_released, self._last_setup_point = False, None
+            self._restorer.rewind()
+
     def _restore_early(self) -> None:
         """Apply the restored state without ending the setup, for a script that may evaluate or save but never train."""
         if self._restorer is not None and self._last_setup_point is None:

@@ -59,7 +59,8 @@ class OneBitAdam(Adam):
         if self.bounded:
             correction1 -= kernels.power(self.beta1, step.number)
             correction2 -= kernels.power(self.beta2, self.warmup)
-            floor_N = scalar(correction2 / (correction1 * correction1)) * mean_N * mean_N
+            floor_N = scalar(correction2 / (correction1 * correction1)) * mean_N
+            floor_N *= mean_N
             np.maximum(mean_square_N, floor_N, out=mean_square_N)
         # With both betas at 1, the kernel leaves the moments as they are and only takes the step.
         kernels.adam(

@@ -113,9 +113,7 @@ class TrainerProgress:
         client, layout = self._client(), self.position.layout
         assert client is not None
         if not self.position.is_superseded:
-            if client._restorer is not None:
-                client._restorer.is_released, client._last_setup_point = False, None
-                client._restorer.rewind()
+            client._reopen_setup()
             client.end_setup()
         self._read_saved(client.clock)
         self.continues, self.position.layout = True, layout

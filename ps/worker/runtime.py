@@ -209,7 +209,7 @@ class Worker(EventLoop):
         self.loop_checker.on_fetch()
         self.pusher.before_pull(ids)
         to_fetch = self.session.slices_to_fetch(ids)
-        rows = PulledRows(self.keyspace, lookups, self.session.by_version) if lookups else NO_PULLED_ROWS
+        rows = PulledRows(self.keyspace, lookups) if lookups else NO_PULLED_ROWS
         requested = sorted([*to_fetch, *rows.slices]) if lookups else to_fetch
         entry = self.start_pull(requested, outputs, rows=rows) if requested else None
         if len(to_fetch) < len(ids):

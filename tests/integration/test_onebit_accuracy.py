@@ -40,5 +40,5 @@ def train(mlp, optimizer, consistency, compression):
 def test_onebit_keeps_test_loss_with_16_times_less_traffic(mlp, optimizer, consistency):
     dense_loss, dense_traffic = train(mlp, optimizer, consistency, "none")
     loss, traffic = train(mlp, optimizer, consistency, "onebit")
-    assert loss < 1.05 * dense_loss  # 80 steps under ssp vary by a few percent with the order of the pushes
+    assert loss < 1.05 * dense_loss  # after only 80 steps, the losses differ by 3% in either direction
     assert 16 * traffic < dense_traffic

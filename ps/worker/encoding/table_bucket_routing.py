@@ -77,17 +77,11 @@ NO_ROWS = NoRows(Keyspace(), {})
 class PulledRows:
     """The embedding-table lookups of one pull, split by slice."""
 
-    def __init__(self, keyspace: Keyspace, lookups: Mapping[str, Lookup], include_empty: bool = False) -> None:
-        """Split the lookups by bucket.
-
-        With `include_empty`, also fetch the versions of buckets without requested rows.
-        """
+    def __init__(self, keyspace: Keyspace, lookups: Mapping[str, Lookup]) -> None:
         self._by_slice: dict[int, tuple[Lookup, int]] = {}
         for name, lookup in lookups.items():
             first = keyspace.slices_of[name].start
-            self._by_slice.update(
-                (first + bucket, (lookup, bucket)) for bucket in select_buckets(lookup.edge_B, include_empty)
-            )
+            self._by_slice.update((first + bucket, (lookup, bucket)) for bucket in select_buckets(lookup.edge_B, False))
 
     @property
     def slices(self) -> list[int]:
