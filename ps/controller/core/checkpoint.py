@@ -157,6 +157,13 @@ class CheckpointCoordinator:
         return self.exact and self._exchange_period > 1
 
     @property
+    def trails_departed_worker(self) -> bool:
+        """Whether a running worker has yet to reach the clock at which another one has exited from a shared round."""
+        return (
+            self.has_shared_rounds and min(self._job.clocks().values(), default=math.inf) < self._job.departed_clock()
+        )
+
+    @property
     def is_capturing(self) -> bool:
         """Whether the checkpoint that stops the job still needs the workers to train or to hold."""
         if self._attempt is None:

@@ -102,8 +102,9 @@ class Shutdown:
         self._context.stop(reason, True, culprit, drops_lost=not self.keeps_open_rounds)
 
     def on_worker_exit(self) -> None:
-        """Stop waiting for the cut, which a departed worker cannot reach."""
-        self._cut_deadline = -math.inf
+        """Stop waiting for the cut, which a departed worker cannot reach. A shared round is still finished."""
+        if self.checkpoints is None or not self.checkpoints.has_shared_rounds:
+            self._cut_deadline = -math.inf
 
     def on_server_lost(self) -> None:
         """Give up the final checkpoint, because some slices no longer exist."""
@@ -155,7 +156,7 @@ class Shutdown:
         """Pass the request on once the workers are at the cut, or cannot be waited for any longer."""
         context, checkpoints = self._context, self.checkpoints
         assert checkpoints is not None
-        if checkpoints.is_capturing and context.now < self._cut_deadline:
+        if (checkpoints.is_capturing or checkpoints.trails_departed_worker) and context.now < self._cut_deadline:
             return
         self._has_told_workers = True
         if not request.failed or (checkpoints.is_busy and not checkpoints.is_capturing) or context.stopped is not None:

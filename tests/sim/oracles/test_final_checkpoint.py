@@ -197,6 +197,12 @@ def test_job_that_ends_in_mid_round_skips_no_clock(model, ending, tmp_path):
         np.testing.assert_array_equal(np.abs(values[name]), np.arange(1024) < 120)
 
 
+def test_stop_lets_slow_workers_finish_the_round_in_which_another_exits(tmp_path):
+    options, train = {"consistency": LONG_ROUNDS[0]}, partial(one_hot_steps, until=32)
+    launch(train, tmp_path, stop, 270.0, **options)
+    np.testing.assert_array_equal(finish(train, tmp_path, **options)["a"], np.arange(1024) < 96)
+
+
 @pytest.mark.parametrize("model", ["bsp", "async", STREAMING])
 def test_finished_job_is_unchanged_by_a_rerun_and_continues_with_more_epochs(model, tmp_path, capsys):
     expected = finish(count, tmp_path, consistency=model)
