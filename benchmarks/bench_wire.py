@@ -20,6 +20,7 @@ from ps import wire
 from ps.keyspace import Parameter
 from ps.messages import data_progress as data
 from ps.messages import final_checkpoint as final
+from ps.messages import outage
 from ps.messages import state_transfer as state
 from ps.messages.version_pulls import PullVersions
 from ps.types import Clock, WorkerId
@@ -139,6 +140,8 @@ SAMPLES: tuple[Any, ...] = (
     final.ExitState(RANK, INCARNATION, CLOCK, CLOCK, "exit-0123abcd-worker-3.safetensors", True, False, False),
     final.FinalCutTaken(0, 7, CLOCK, NUMBERS, True),
     final.WriteProgress(),
+    outage.ServerUnreachable(RANK, INCARNATION, 0, 4_000),
+    outage.KeepWaiting(),
 )
 # sent on every step
 STEP = (

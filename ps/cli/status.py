@@ -80,6 +80,8 @@ def format_status(snapshot: Mapping[str, Any]) -> str:
     columns = [name for name in ("shard", "state", "address", "follower") if name in snapshot["servers"][0]]
     servers = [["server", *columns[1:]]]
     servers += [[str(server[name]) or "-" for name in columns] for server in snapshot["servers"]]
+    for row, server in zip(servers[1:], snapshot["servers"], strict=True):
+        row[-1] += "" if server.get("protected", True) else ", unprotected"
     agents = [("agent", "state", "worker", "directory")]
     for agent in snapshot.get("agents", ()):
         agent_name, rank = f"{agent['host']}, pid {agent['pid']}", "-" if agent["rank"] < 0 else str(agent["rank"])

@@ -306,7 +306,8 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
             self._pending.end()
         text = error.encode(errors="replace")[-REASON_BYTES_MAX:].decode(errors="ignore")
         worker.reports.report(worker.driver.now(), force=True)
-        self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving and not text))
+        is_joining = bool(text) and self._in_setup and worker.is_optional
+        self._post(Done(WorkerId(self.rank), worker.incarnation, text, worker.is_leaving or is_joining))
         worker.driver.close()
         worker.checkpointer.close()
         self.on_close()

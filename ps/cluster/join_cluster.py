@@ -60,6 +60,8 @@ MMAP_THRESHOLD_BYTES = 32 << 20  # glibc's largest mmap threshold; smaller buffe
 class ClusterDriver(TransportDriver):
     """The network driver of a cluster process. Controller messages use gRPC, and all others use ZeroMQ."""
 
+    has_network = True
+
     def __init__(self, address: PeerId, key: Key | None = None) -> None:
         self._endpoints: dict[PeerId, str] = {}
         self._key = key  # authenticates both data and control connections
@@ -111,6 +113,10 @@ class ClusterDriver(TransportDriver):
         except ConfigError as error:
             self.close()
             raise ConfigError(f"environment variable PS_PORT: {error}") from None
+
+    @property
+    def partitioned_at(self) -> float:
+        return self.link.partitioned_at
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
         return self.transport.empty(size, dtype)
@@ -173,9 +179,8 @@ class ClusterDriver(TransportDriver):
         if not end.lost and self._hello.role != "server":  # workers and readers may not have received a Stop yet
             self._on_control_message(wire.encode(self.transport.job, Stop(end.reason[:1000], end.failed)))
         if end.lost:
-            until = " until it is back" if end.may_reconnect else ""
-            effect = "Training continues, but workers cannot join, register or pass a barrier"
-            log.warning("%s. %s%s.", end.reason.rstrip("."), effect, until)
+            effect = "Training continues, but workers cannot join, register or pass a barrier until it is back"
+            log.warning("%s. %s.", end.reason.rstrip("."), effect)
         self.transport.wake()
 
     def _on_reconnect(self) -> None:

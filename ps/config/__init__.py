@@ -49,6 +49,9 @@ class ParameterRule(BaseModel, frozen=True, extra="forbid"):
         return self.model_dump(exclude={"match"}, exclude_none=True)
 
 
+OUTAGE_TIMEOUTS = 60  # `outage_s` in multiples of `timeout_s`
+
+
 class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="strings"):
     """All options of a training run. The field names are also `LocalCluster` keywords, flags and TOML keys."""
 
@@ -126,6 +129,11 @@ class RunConfig(BaseModel, frozen=True, extra="forbid", ser_json_inf_nan="string
         """Return the options and resolved plug-ins, as input for conflict checks."""
         codecs = self.codecs()
         return Settings(vars(self), self.model(), self.rule(), codecs.push, codecs.pull)
+
+    @property
+    def outage_s(self) -> float:
+        """The longest network outage that processes wait out: an hour by default."""
+        return OUTAGE_TIMEOUTS * self.timeout_s
 
     def model(self) -> Consistency:
         """Build the consistency model."""

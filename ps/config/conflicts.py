@@ -137,12 +137,6 @@ CONFLICTS = (
         "Remove --clip-norm, or use --factors server.",
     ),
     # Fault tolerance and simulation
-    Conflict(
-        f.REPLICATION,
-        f.SERVER_RANGE,
-        "Replicated shards cannot migrate between machines.",
-        "Use a fixed number of servers, or --replicas 1.",
-    ),
     Conflict(f.RECORDING, f.REPLICATION, "A recording cannot continue after a failover.", "Remove one of them."),
     Conflict(
         f.CHECKPOINT_INTERVAL, f.NO_CHECKPOINT_DIR, "There is nowhere to write checkpoints.", "Set --checkpoint-dir."

@@ -46,6 +46,10 @@ class Alive(_message.Message):
     __slots__ = []
     def __init__(self) -> None: ...
 
+class Closing(_message.Message):
+    __slots__ = []
+    def __init__(self) -> None: ...
+
 class Exited(_message.Message):
     __slots__ = ["asked", "code", "cpu_s", "refused", "tail"]
     ASKED_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +99,7 @@ class Goodbye(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., failed: bool = ..., again: bool = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ["codecs", "data_address", "got", "host", "job", "line", "machine", "memory_available", "numerics_id", "pid", "process", "rank", "release", "role", "shard", "wire_version_max", "wire_version_min"]
+    __slots__ = ["codecs", "data_address", "got", "host", "job", "line", "machine", "memory_available", "numerics_id", "pid", "pid_namespace", "process", "rank", "release", "role", "shard", "wire_version_max", "wire_version_min"]
     CODECS_FIELD_NUMBER: _ClassVar[int]
     DATA_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     GOT_FIELD_NUMBER: _ClassVar[int]
@@ -106,6 +110,7 @@ class Hello(_message.Message):
     MEMORY_AVAILABLE_FIELD_NUMBER: _ClassVar[int]
     NUMERICS_ID_FIELD_NUMBER: _ClassVar[int]
     PID_FIELD_NUMBER: _ClassVar[int]
+    PID_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     PROCESS_FIELD_NUMBER: _ClassVar[int]
     RANK_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -123,6 +128,7 @@ class Hello(_message.Message):
     memory_available: int
     numerics_id: str
     pid: int
+    pid_namespace: str
     process: str
     rank: int
     release: str
@@ -130,7 +136,7 @@ class Hello(_message.Message):
     shard: int
     wire_version_max: int
     wire_version_min: int
-    def __init__(self, role: _Optional[_Union[Role, str]] = ..., job: _Optional[bytes] = ..., wire_version_min: _Optional[int] = ..., wire_version_max: _Optional[int] = ..., rank: _Optional[int] = ..., data_address: _Optional[str] = ..., numerics_id: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., codecs: _Optional[_Iterable[str]] = ..., release: _Optional[str] = ..., shard: _Optional[int] = ..., machine: _Optional[str] = ..., memory_available: _Optional[int] = ..., line: _Optional[int] = ..., got: _Optional[int] = ..., process: _Optional[str] = ...) -> None: ...
+    def __init__(self, role: _Optional[_Union[Role, str]] = ..., job: _Optional[bytes] = ..., wire_version_min: _Optional[int] = ..., wire_version_max: _Optional[int] = ..., rank: _Optional[int] = ..., data_address: _Optional[str] = ..., numerics_id: _Optional[str] = ..., host: _Optional[str] = ..., pid: _Optional[int] = ..., codecs: _Optional[_Iterable[str]] = ..., release: _Optional[str] = ..., shard: _Optional[int] = ..., machine: _Optional[str] = ..., memory_available: _Optional[int] = ..., line: _Optional[int] = ..., got: _Optional[int] = ..., process: _Optional[str] = ..., pid_namespace: _Optional[str] = ...) -> None: ...
 
 class JobEnd(_message.Message):
     __slots__ = ["exit_code", "last_words", "reason", "seconds"]
@@ -233,8 +239,9 @@ class ToAgent(_message.Message):
     def __init__(self, admitted: _Optional[_Union[Admitted, _Mapping]] = ..., start: _Optional[_Union[Start, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ...) -> None: ...
 
 class ToController(_message.Message):
-    __slots__ = ["alive", "got", "hello", "leaving", "message", "metrics", "number"]
+    __slots__ = ["alive", "closing", "got", "hello", "leaving", "message", "metrics", "number"]
     ALIVE_FIELD_NUMBER: _ClassVar[int]
+    CLOSING_FIELD_NUMBER: _ClassVar[int]
     GOT_FIELD_NUMBER: _ClassVar[int]
     HELLO_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
@@ -242,16 +249,17 @@ class ToController(_message.Message):
     METRICS_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     alive: Alive
+    closing: Closing
     got: int
     hello: Hello
     leaving: str
     message: bytes
     metrics: str
     number: int
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., message: _Optional[bytes] = ..., metrics: _Optional[str] = ..., leaving: _Optional[str] = ..., alive: _Optional[_Union[Alive, _Mapping]] = ..., got: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., message: _Optional[bytes] = ..., metrics: _Optional[str] = ..., leaving: _Optional[str] = ..., alive: _Optional[_Union[Alive, _Mapping]] = ..., got: _Optional[int] = ..., closing: _Optional[_Union[Closing, _Mapping]] = ..., number: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ["config", "got", "job", "line", "seat", "servers", "shard", "stays"]
+    __slots__ = ["config", "got", "job", "line", "pid", "pid_namespace", "seat", "servers", "shard", "stays"]
     class ServersEntry(_message.Message):
         __slots__ = ["key", "value"]
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -263,6 +271,8 @@ class Welcome(_message.Message):
     GOT_FIELD_NUMBER: _ClassVar[int]
     JOB_FIELD_NUMBER: _ClassVar[int]
     LINE_FIELD_NUMBER: _ClassVar[int]
+    PID_FIELD_NUMBER: _ClassVar[int]
+    PID_NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     SEAT_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -271,11 +281,13 @@ class Welcome(_message.Message):
     got: int
     job: bytes
     line: int
+    pid: int
+    pid_namespace: str
     seat: int
     servers: _containers.ScalarMap[int, str]
     shard: int
     stays: bool
-    def __init__(self, job: _Optional[bytes] = ..., config: _Optional[str] = ..., shard: _Optional[int] = ..., servers: _Optional[_Mapping[int, str]] = ..., seat: _Optional[int] = ..., line: _Optional[int] = ..., stays: bool = ..., got: _Optional[int] = ...) -> None: ...
+    def __init__(self, job: _Optional[bytes] = ..., config: _Optional[str] = ..., shard: _Optional[int] = ..., servers: _Optional[_Mapping[int, str]] = ..., seat: _Optional[int] = ..., line: _Optional[int] = ..., stays: bool = ..., got: _Optional[int] = ..., pid: _Optional[int] = ..., pid_namespace: _Optional[str] = ...) -> None: ...
 
 class Role(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = []

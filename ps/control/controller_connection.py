@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import threading
 import time
@@ -15,10 +16,11 @@ from dataclasses import replace
 from typing import Any
 
 from ps.control import asyncio_thread
-from ps.control.addresses import split_address
+from ps.control.addresses import is_loopback, split_address
 from ps.control.bounded_send_queue import FrameQueue
 from ps.control.frames import (
     AckFrame,
+    ClosingFrame,
     FromController,
     HeartbeatFrame,
     Leaving,
@@ -28,9 +30,10 @@ from ps.control.frames import (
     decode_controller_frame,
     encode_peer_frame,
 )
-from ps.control.grpc_channels import SERVICE, aio, aio_channel, grpc
+from ps.control.grpc_channels import SERVICE, aio, aio_channel, dial, grpc
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd, Refusal
 from ps.control.key_mismatch_diagnosis import KEY_CHECK_INTERVAL_S, check_key
+from ps.control.process_liveness import process_state, refuses_connections
 from ps.control.resend_buffer import ACK_EVERY, ResendBuffer
 from ps.errors import ConfigError, DeadlineError, FrameError, OutboxFull, PeerError, StoppedError
 from ps.transport.base import Unreachable
@@ -41,7 +44,9 @@ log = logging.getLogger("ps")
 
 CLOSE_S = 2.0  # time that `close` waits for queued frames to be delivered
 RETRY_S = 0.1
-RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S_MAX = 1.0, 30.0  # initial and maximum timeout of one reconnection attempt
+PING_S = 1.0  # interval between acknowledgments, which the controller answers
+RECONNECT_TIMEOUT_S = 2.0  # interval between connection attempts during an outage
+SILENCE_S, RECONNECT_TIMEOUT_S_MAX = 3.0, 30.0  # silence after which a new connection is tried, initially and at most
 LOOP_SLACK_S = 5.0  # added to deadlines to allow for a delayed event loop thread
 HEARTBEAT_S = 0.25  # heartbeat interval of servers in replicated jobs
 UNRESPONSIVE_S = 10.0  # heartbeats stop once the serving thread has been unresponsive for this long
@@ -67,13 +72,17 @@ class ServerNotNeededError(StoppedError):
 class ControlLink:
     """A peer's connection to the controller. The constructor retries until the peer is admitted.
 
-    The callbacks run on the event loop thread, possibly before the constructor returns, and must not block.
+    Messages are buffered during an outage and delivered exactly once, in order, after it. The callbacks run on the
+    event loop thread, possibly before the constructor returns, and must not block.
 
     Args:
         on_message: Called with each encoded control message.
         on_end: Called when the controller sends Goodbye or the connection is lost, but not after `close`.
         timeout_s: Seconds to wait for admission, which includes waiting for all servers to connect.
         on_reconnect: Called when a lost connection has been restored.
+
+    Attributes:
+        partitioned_at: The last time at which the controller was unreachable but not known to have exited.
 
     Raises:
         ConfigError: The address is invalid, or the controller refused the peer or uses a different key.
@@ -103,24 +112,28 @@ class ControlLink:
             timeout_s,
         )
         self._key, self._pid = key, os.getpid()
-        self._lock = threading.Lock()
+        self.partitioned_at = self._outage_began_at = -math.inf
+        self._lock = threading.Condition()  # notified when messages are acknowledged or the link ends
         self._queued_bytes = 0  # bytes queued but not yet written to the stream
         self._end_reason = ""  # why sending is no longer possible
-        self._resend_buffer = ResendBuffer()  # used only if the controller can restart
+        self._resend_buffer = ResendBuffer()
         self._last_sent = self._last_received = 0  # sequence numbers
         self._unacknowledged = 0  # messages received since the last acknowledgment
+        self._unanswered_pings, self._silence_s = 0, SILENCE_S
+        self._has_exited = False  # the controller, according to the latest check during an outage
         self._connected = threading.Event()  # also set once the link has ended permanently
         self._reached = False
         self._alive_at = time.monotonic()
         self._outbox = FrameQueue()
         self._closing = asyncio.Event()
         self._is_closed = False
-        self._received_goodbye = False
+        self._has_ended = False  # for good, so the link must not reconnect
+        self.welcome: ControlWelcome
         self._welcomed: Future[ControlWelcome] = Future()
         self._loop = asyncio_thread.acquire()
         self._task = asyncio.run_coroutine_threadsafe(self._run(), self._loop)
         try:
-            self.welcome: ControlWelcome = self._welcomed.result(timeout_s + LOOP_SLACK_S)
+            self._welcomed.result(timeout_s + LOOP_SLACK_S)
         except FutureTimeout:
             self.close()
             raise DeadlineError(self._timeout_message()) from None
@@ -151,6 +164,14 @@ class ControlLink:
         self._alive_at = time.monotonic()
 
     @property
+    def is_partitioned(self) -> bool:
+        """Whether the controller is unreachable but not known to have exited, and `outage_s` has not yet passed."""
+        return (
+            not (self._connected.is_set() or self._has_exited)
+            and self._outage_began_at + self.welcome.config.outage_s > time.monotonic()
+        )
+
+    @property
     def idle_s(self) -> float:
         """Seconds since the last call to `mark_alive`."""
         return time.monotonic() - self._alive_at
@@ -158,22 +179,41 @@ class ControlLink:
     def close(self) -> None:
         """Close the connection, waiting up to 2 s for queued frames to be delivered. Repeated calls do nothing.
 
-        A worker with undelivered messages first waits for a restarting controller to return.
+        A worker with undelivered messages first waits for an outage to end, or for the controller to restart.
 
         Raises:
             ConfigError: The caller is a forked child of the process that connected.
         """
         asyncio_thread.check_process(self._pid)
-        if (
-            self._resend_buffer
-            and self.hello.role == "worker"
-            and not self._connected.is_set()
-            and not asyncio_thread.in_loop_thread()
-        ):
-            wait_s = min(self._timeout_s, self._welcomed.result().config.timeout_s)
-            warning = "Waiting up to %g s for the controller at %s to restart, to report this worker's exit."
-            log.warning(warning, wait_s, self.address)
-            self._connected.wait(wait_s)
+        self._on_end = lambda _: None
+        try:
+            if self.hello.role == "worker" and self._resend_buffer and not asyncio_thread.in_loop_thread():
+                self._await_delivery()
+        finally:
+            self._shut_down()
+
+    def _await_delivery(self) -> None:
+        """Wait until the controller has acknowledged all messages, or until there is no hope that it will."""
+        welcome, started_at, has_warned = self._welcomed.result(), time.monotonic(), False
+        restart_s = min(self._timeout_s, welcome.config.timeout_s) * welcome.stays
+        self._ping()
+        with self._lock:
+            while self._resend_buffer and not (self._end_reason or self._task.done()):
+                waited_s, limit_s = (
+                    time.monotonic() - started_at,
+                    restart_s if self._has_exited else welcome.config.outage_s,
+                )
+                if waited_s >= limit_s:
+                    return
+                if waited_s > CLOSE_S and not has_warned:
+                    has_warned, warning = (
+                        True,
+                        "Waiting up to %g s for the controller at %s, to report this worker's exit.",
+                    )
+                    log.warning(warning, limit_s, self.address)
+                self._lock.wait(RETRY_S)
+
+    def _shut_down(self) -> None:
         with self._lock:
             if self._is_closed:
                 return
@@ -194,16 +234,22 @@ class ControlLink:
         with self._lock:  # frames must be sent in call order
             if self._end_reason:
                 raise Unreachable(f"controller: {self._end_reason}")
-            waiting = max(self._queued_bytes, self._resend_buffer.nbytes)
+            waiting = self._queued_bytes if self._connected.is_set() else self._resend_buffer.nbytes
             if waiting and waiting + len(raw) > HEADER_BYTES_MAX:
                 raise OutboxFull(f"The send queue to the controller at {self.address} is full ({waiting} bytes).")
-            if isinstance(frame, MessageFrame) and self._welcomed.result().stays:
+            if isinstance(frame, MessageFrame):
                 self._last_sent += 1
                 raw = encode_peer_frame(replace(frame, number=self._last_sent))
                 self._resend_buffer.add(self._last_sent, raw)
             if self._connected.is_set():
                 self._queued_bytes += len(raw)
                 self._loop.call_soon_threadsafe(self._outbox.put, raw)
+
+    def _ping(self) -> None:
+        """Acknowledge the controller's messages, which makes it acknowledge this peer's."""
+        self._unacknowledged = 0
+        with suppress(Unreachable, OutboxFull):
+            self._post(AckFrame(self._last_received))
 
     # Event loop thread
 
@@ -213,10 +259,9 @@ class ControlLink:
         try:
             call = await self._unless_closing(self._join_with_key_check())
             while call is not None:
-                await self._exchange(call)
-                call = (
-                    None if self._is_closed or self._received_goodbye else await self._unless_closing(self._reconnect())
-                )
+                channel = await self._exchange(call)
+                has_ended = self._is_closed or self._has_ended
+                call = None if has_ended else await self._unless_closing(self._reconnect(channel))
         except BaseException as error:
             if self._welcomed.done():
                 raise
@@ -228,25 +273,15 @@ class ControlLink:
 
     async def _unless_closing(self, work: Any) -> Any:
         """Return the result of `work`, or None if the link is closed first."""
-        tasks = [asyncio.ensure_future(work), asyncio.create_task(self._closing.wait())]
-        try:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            return tasks[0].result() if tasks[0].done() else None
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        task = asyncio.ensure_future(work)
+        await _first_of(task, asyncio.create_task(self._closing.wait()))
+        return None if task.cancelled() else task.result()
 
     async def _join_with_key_check(self) -> Any:
         """Join while checking for a key mismatch, which gRPC cannot distinguish from an absent controller."""
-        tasks = [asyncio.ensure_future(self._join()), asyncio.create_task(self._poll_key())]
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-            return next(task for task in tasks if task in done).result()
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        joining, checking = asyncio.create_task(self._join()), asyncio.create_task(self._poll_key())
+        await _first_of(joining, checking)
+        return (checking if joining.cancelled() else joining).result()
 
     async def _poll_key(self) -> None:
         """Probe the controller's key periodically while it is unreachable, and raise on a mismatch."""
@@ -262,6 +297,7 @@ class ControlLink:
                 call, raw = await self._connect(self.hello)
                 welcome = self._expect_welcome(decode_controller_frame(raw))
                 self._connected.set()  # set first, because the caller may send as soon as it is admitted
+                self.welcome = welcome
                 self._welcomed.set_result(welcome)
                 return call
         except TimeoutError:
@@ -299,33 +335,41 @@ class ControlLink:
             self._reached = False
             await asyncio.sleep(RETRY_S)
 
-    async def _connect_with_backoff(self, hello: Hello) -> tuple[Any, bytes]:
-        """Connect with exponential backoff and a new channel per attempt, since gRPC's own timeout is 20 s.
+    async def _watch_outage(self) -> None:
+        """Keep `partitioned_at` up to date while the controller does not answer, and return after `outage_s`."""
+        welcome, (host, port) = self.welcome, split_address("controller", self.address)
+        deadline = time.monotonic() + welcome.config.outage_s
+        while time.monotonic() < deadline or welcome.stays:
+            state = process_state(welcome.pid_namespace, welcome.pid)
+            is_direct = state == "unknown" and not is_loopback(host)  # a tunnel that is down refuses connections too
+            self._has_exited = state == "exited" or (is_direct and await refuses_connections(host, port))
+            if not self._has_exited:
+                self.partitioned_at = time.monotonic()
+            await asyncio.sleep(RETRY_S if state == "running" else PING_S)
 
-        An attempt that has reached the controller is never abandoned: the controller would treat the peer as lost.
-        """
-        wait_s = RECONNECT_TIMEOUT_S
-        while True:
-            await self._channel.close()
-            self._channel, self._reached = aio_channel(self.address, self._key), False
-            attempt = asyncio.ensure_future(self._connect(hello))
-            try:
-                await asyncio.wait((attempt,), timeout=wait_s)
-                if attempt.done() or self._reached:
-                    return await attempt
-            finally:
-                attempt.cancel()
-            wait_s = min(2 * wait_s, RECONNECT_TIMEOUT_S_MAX)
+    async def _dial(self) -> aio.Channel | None:
+        """Return a new channel to the controller, or None if the outage lasts too long."""
+        dialing, watching = (
+            asyncio.create_task(dial(self.address, self._key, RECONNECT_TIMEOUT_S)),
+            asyncio.create_task(self._watch_outage()),
+        )
+        await _first_of(dialing, watching)
+        return None if dialing.cancelled() else dialing.result()
 
-    async def _reconnect(self) -> Any:
-        """Reconnect and resend unacknowledged messages.
+    async def _reconnect(self, channel: aio.Channel | None) -> Any:
+        """Reconnect, through `channel` if one is ready, and resend unacknowledged messages.
 
         Return the new stream, or None if the peer is not readmitted.
         """
         welcome = self._welcomed.result()
-        hello = replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received)
+        await self._channel.close()
+        if (channel := channel or await self._dial()) is None:
+            with self._lock:
+                self._end_reason = f"the controller at {self.address} is unreachable"
+            return None
+        self._channel, hello = channel, replace(self.hello, job=welcome.job, line=welcome.line, got=self._last_received)
         try:
-            call, raw = await self._connect_with_backoff(hello)
+            call, raw = await self._connect(hello)
             frame = decode_controller_frame(raw)
         except (ConfigError, FrameError) as error:
             frame = Refusal("controller", "the job's controller", str(error), "")
@@ -341,10 +385,11 @@ class ControlLink:
             return None
         with self._lock:
             self._resend_buffer.acknowledge(frame.got)
+            self.welcome = replace(self.welcome, pid=frame.pid, pid_namespace=frame.pid_namespace)
+            self._unanswered_pings, self._has_exited = 0, False
             self._outbox, self._queued_bytes = FrameQueue(), self._resend_buffer.nbytes
             for buffered in self._resend_buffer.unacknowledged():
                 self._outbox.put(buffered)
-            self._end_reason = ""
             self._connected.set()
         self._on_reconnect()
         return call
@@ -370,21 +415,47 @@ class ControlLink:
             case _:
                 raise FrameError("expected Welcome, got another frame")
 
-    async def _exchange(self, call: Any) -> None:
-        """Send and receive frames until the stream ends, or until the link is closed and its queue is flushed."""
+    async def _exchange(self, call: Any) -> aio.Channel | None:
+        """Send and receive frames until the stream ends, or until the link is closed and its queue is flushed.
+
+        Return a new channel if the stream has gone silent although the controller is reachable.
+        """
         reading, writing = asyncio.create_task(self._read(call)), asyncio.create_task(self._write(call))
         closing, heartbeats = asyncio.create_task(self._closing.wait()), asyncio.create_task(self._send_heartbeats())
+        redialing = asyncio.create_task(self._redial_when_silent())
         try:
-            await asyncio.wait({reading, closing}, return_when=asyncio.FIRST_COMPLETED)
-            if not reading.done():
+            await asyncio.wait({reading, closing, redialing}, return_when=asyncio.FIRST_COMPLETED)
+            if closing.done() and not reading.done():
+                self._outbox.put(encode_peer_frame(ClosingFrame()))
                 self._outbox.end()  # the writer half-closes the stream, and the controller then closes it
                 await asyncio.wait({reading}, timeout=CLOSE_S)
+            elif not reading.done():
+                self._on_stream_end(LinkEnd(f"the controller at {self.address} was unreachable", True, lost=True))
+                return redialing.result()
+            return None
         finally:
-            tasks = (reading, writing, closing, heartbeats)
+            tasks = (reading, writing, closing, heartbeats, redialing)
             for task in tasks:
                 task.cancel()
             call.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _redial_when_silent(self) -> aio.Channel | None:
+        """Ping the controller, and return a new channel if that connects while the stream stays silent."""
+        while True:
+            await self._ping_while(lambda: self._unanswered_pings * PING_S < self._silence_s)
+            started_at, dialing = time.monotonic(), asyncio.create_task(self._dial())
+            await _first_of(dialing, asyncio.create_task(self._ping_while(lambda: self._unanswered_pings > 0)))
+            if not dialing.cancelled():
+                if time.monotonic() - started_at < PING_S:  # the stream may only have been busy with a large frame
+                    self._silence_s = min(2 * self._silence_s, RECONNECT_TIMEOUT_S_MAX)
+                return dialing.result()
+
+    async def _ping_while(self, condition: Callable[[], bool]) -> None:
+        while condition():
+            self._unanswered_pings += 1
+            self._ping()
+            await asyncio.sleep(PING_S)
 
     async def _send_heartbeats(self) -> None:
         if self.hello.role != "server" or self._welcomed.result().config.replicas == 1:
@@ -400,6 +471,7 @@ class ControlLink:
         end = LinkEnd(f"the controller at {self.address} is unreachable", failed=True, lost=True)
         try:
             while (raw := await call.read()) is not aio.EOF:
+                self._unanswered_pings = 0
                 try:
                     frame = decode_controller_frame(raw)
                 except FrameError:
@@ -411,33 +483,36 @@ class ControlLink:
                 elif isinstance(frame, AckFrame):
                     with self._lock:
                         self._resend_buffer.acknowledge(frame.number)
+                        self._lock.notify_all()
                 elif isinstance(frame, Goodbye):
-                    self._received_goodbye = True
+                    self._has_ended = True
                     end = LinkEnd(frame.reason, frame.failed, lost=False, may_rejoin=frame.again)
                     break
         except aio.AioRpcError as error:
             end = replace(end, reason=f"{end.reason} ({error.code().name})")
         except Exception as error:  # `on_message` failed; report it, or the caller would wait forever
             reason = f"handling a control message failed: {type(error).__name__}: {error}"
-            end = LinkEnd(reason, failed=True, lost=True)
+            end, self._has_ended = LinkEnd(reason, failed=True, lost=True), True
+        self._on_stream_end(end)
+
+    def _on_stream_end(self, end: LinkEnd) -> None:
         with self._lock:
             if self._is_closed:
                 return
-            if not self._received_goodbye:
+            if not self._has_ended:
                 self._connected.clear()
-            if end.lost and self._welcomed.result().stays:
-                end = replace(end, may_reconnect=True)
+                end = replace(end, may_reconnect=self.welcome.stays)
+                self.partitioned_at = self._outage_began_at = time.monotonic()
             else:
                 self._end_reason = end.reason
+                self._lock.notify_all()
         self._on_end(end)
 
     def _acknowledge(self, number: int) -> None:
         """Record a received message, and periodically acknowledge so that the controller can free its resend buffer."""
         self._last_received, self._unacknowledged = max(self._last_received, number), self._unacknowledged + 1
-        if number and self._unacknowledged >= ACK_EVERY:
-            self._unacknowledged = 0
-            with suppress(Unreachable, OutboxFull):
-                self._post(AckFrame(number))
+        if self._unacknowledged >= ACK_EVERY:
+            self._ping()
 
     async def _write(self, call: Any) -> None:
         try:
@@ -448,3 +523,13 @@ class ControlLink:
             await call.done_writing()
         except (aio.AioRpcError, asyncio.InvalidStateError):
             pass  # the stream has ended, which the reader reports
+
+
+async def _first_of(*tasks: asyncio.Future[Any]) -> None:
+    """Wait until one task is done, then cancel the others and wait for them."""
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -49,13 +49,18 @@ class HeartbeatFrame:
 
 
 @dataclass(frozen=True, slots=True)
+class ClosingFrame:
+    """The last frame of a peer that will not reconnect."""
+
+
+@dataclass(frozen=True, slots=True)
 class AckFrame:
     """An acknowledgment of all messages up to this sequence number."""
 
     number: int
 
 
-ToController: TypeAlias = Hello | MessageFrame | MetricsJson | Leaving | HeartbeatFrame | AckFrame
+ToController: TypeAlias = Hello | MessageFrame | MetricsJson | Leaving | HeartbeatFrame | AckFrame | ClosingFrame
 FromController: TypeAlias = ControlWelcome | MessageFrame | Refusal | Goodbye | AckFrame
 
 
@@ -74,6 +79,8 @@ def encode_peer_frame(frame: ToController) -> bytes:
             packed = pb.ToController(leaving=reason)
         case HeartbeatFrame():
             packed = pb.ToController(alive=pb.Alive())
+        case ClosingFrame():
+            packed = pb.ToController(closing=pb.Closing())
     return packed.SerializeToString()  # type: ignore[no-any-return]
 
 
@@ -96,6 +103,8 @@ def decode_peer_frame(raw: bytes) -> ToController:
             return Leaving(frame.leaving[:LEAVING_MAX])
         case "alive":
             return HeartbeatFrame()
+        case "closing":
+            return ClosingFrame()
         case _:
             raise FrameError("an empty or unknown control frame from a peer")
 
@@ -104,9 +113,8 @@ def encode_controller_frame(frame: FromController) -> bytes:
     """Serialize a frame that the controller sends to a peer."""
     match frame:
         case ControlWelcome():
-            fields = {
-                name: getattr(frame, name) for name in ("job", "shard", "servers", "seat", "line", "stays", "got")
-            }
+            names = ("job", "shard", "servers", "seat", "line", "stays", "got", "pid", "pid_namespace")
+            fields = {name: getattr(frame, name) for name in names}
             welcome = pb.Welcome(config=frame.config.model_dump_json(), **fields)
             packed = pb.FromController(welcome=welcome)
         case MessageFrame(encoded, number):
@@ -161,6 +169,7 @@ def _pack_hello(hello: Hello) -> pb.Hello:
         line=hello.line,
         got=hello.got,
         process=hello.process,
+        pid_namespace=hello.pid_namespace,
     )
 
 
@@ -188,6 +197,7 @@ def _read_hello(hello: pb.Hello) -> Hello:
         line=hello.line,
         got=hello.got,
         process=hello.process,
+        pid_namespace=hello.pid_namespace,
     )
 
 
@@ -201,5 +211,5 @@ def _read_welcome(welcome: pb.Welcome) -> ControlWelcome:
         raise FrameError(
             f"Welcome.config: expected a RunConfig of this release, got {problem['loc']}: {problem['msg']}"
         ) from None
-    session = (welcome.seat, welcome.line, welcome.stays, welcome.got)
+    session = (welcome.seat, welcome.line, welcome.stays, welcome.got, welcome.pid, welcome.pid_namespace)
     return ControlWelcome(welcome.job, config, welcome.shard, dict(welcome.servers), *session)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from typing import Any
 
-from ps.control.addresses import is_loopback, split_address
+from ps.control.addresses import split_address
 from ps.transport.key import CERTIFICATE_NAME, Key
 from ps.wire import HEADER_BYTES_MAX
 
@@ -33,24 +34,21 @@ _COMMON_OPTIONS: tuple[tuple[str, int], ...] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1_000),
 )
-# Options between hosts, where only keepalive pings can detect a dead or partitioned peer.
+# Only keepalive pings detect a dead host or a partition, also behind a tunnel on loopback. gRPC sends and answers them
+# in its own threads, so a script that holds the GIL is not mistaken for an outage.
 OPTIONS = (
     *_COMMON_OPTIONS,
-    # Streams survive outages of up to 20 s. gRPC also applies this timeout to unacknowledged TCP data.
-    ("grpc.keepalive_time_ms", 30_000),
-    ("grpc.keepalive_timeout_ms", 20_000),
+    ("grpc.keepalive_time_ms", 2_000),
+    ("grpc.keepalive_timeout_ms", 10_000),  # also applies to unacknowledged TCP data
+    ("grpc.http2.ping_timeout_ms", 10_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),  # keep pinging on idle streams
 )
 
 
 def options(host: str) -> tuple[tuple[str, int], ...]:
-    """Return the gRPC options for connecting to, or listening on, `host`.
-
-    Keepalives are off on loopback: the kernel reports process exits, and a paused process (SIGSTOP, a debugger) should
-    not be declared lost.
-    """
-    return (*_COMMON_OPTIONS, ("grpc.keepalive_time_ms", 2**31 - 1)) if is_loopback(host) else OPTIONS
+    """Return the gRPC options for connecting to, or listening on, `host`."""
+    return OPTIONS
 
 
 def channel(address: str, key: Key | None) -> grpc.Channel:
@@ -65,6 +63,28 @@ def aio_channel(address: str, key: Key | None) -> aio.Channel:
     if key is None:
         return aio.insecure_channel(address, options=_channel_options(address))
     return aio.secure_channel(address, _client_credentials(key), options=(*_channel_options(address), _TARGET_NAME))
+
+
+async def dial(address: str, key: Key | None, renew_s: float) -> aio.Channel:
+    """Return a channel that has connected to the controller, however long that takes.
+
+    TCP's backoff outlasts an outage, so one attempt is renewed every `renew_s`. Another is kept for slow links.
+    """
+    channels = [aio_channel(address, key)]
+    attempts = [asyncio.ensure_future(channels[0].channel_ready())]
+    try:
+        while not (done := (await asyncio.wait(attempts, timeout=renew_s, return_when=asyncio.FIRST_COMPLETED))[0]):
+            if len(channels) > 1:
+                attempts.pop().cancel()
+                await channels.pop().close()
+            channels.append(aio_channel(address, key))
+            attempts.append(asyncio.ensure_future(channels[1].channel_ready()))
+        return channels.pop(attempts.index(done.pop()))
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+        for unused in channels:
+            await unused.close()
 
 
 def add_port(server: aio.Server, address: str, key: Key | None) -> int:

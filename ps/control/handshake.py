@@ -11,6 +11,7 @@ from typing import Literal
 from ps.compression import COMPRESSORS
 from ps.config import RunConfig
 from ps.control.host_info import available_bytes, machine_id
+from ps.control.process_liveness import pid_namespace
 from ps.version import __version__
 from ps.wire import JOB_BYTES, WIRE_VERSION
 
@@ -45,6 +46,7 @@ class Hello:
     line: int = 0  # when reconnecting: the connection number from `ControlWelcome`
     got: int = 0  # when reconnecting: sequence number of the last message received
     process: str = field(default_factory=lambda: os.environ.get("PS_PROCESS", ""))  # the launcher's name for it
+    pid_namespace: str = field(default_factory=pid_namespace)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +58,9 @@ class ControlWelcome:
         servers: Data-plane address by shard. Complete for workers and readers.
         seat: A follower's replica id, otherwise 0.
         line: The connection number to present when reconnecting.
-        stays: The controller can restart, so the peer must buffer unacknowledged messages.
+        stays: The controller can restart.
         got: After a reconnect, the sequence number of the last message received from the peer.
+        pid, pid_namespace: The controller's process.
     """
 
     job: bytes
@@ -68,6 +71,8 @@ class ControlWelcome:
     line: int = 0
     stays: bool = False
     got: int = 0
+    pid: int = field(default_factory=os.getpid)
+    pid_namespace: str = field(default_factory=pid_namespace)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +105,7 @@ class LinkEnd:
     failed: bool
     lost: bool  # the connection was lost without a Goodbye
     may_rejoin: bool = False  # the server may rejoin as a new one
-    may_reconnect: bool = False  # the controller may restart; messages are buffered until then
+    may_reconnect: bool = False  # the controller may restart
 
 
 def check_hello(hello: Hello, job: bytes, job_numerics_id: str = numerics_id()) -> Refusal | None:

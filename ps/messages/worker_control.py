@@ -301,7 +301,8 @@ class LogMetrics:
 class Done:
     """Worker -> controller: the training function has returned, or has raised `error`.
 
-    `leaves` is set if the worker was asked to leave while the job continues.
+    `leaves` is set if the worker was asked to leave while the job continues, or has failed to join a job that can
+    do without it.
     """
 
     worker: RankField

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -29,7 +30,7 @@ def acquired_lock() -> threading.Lock:
 class Script:
     """A simulated process: a script's thread and its driver. `recv` and `spend` yield to the event loop."""
 
-    synchronous_writes = True
+    synchronous_writes, has_network, partitioned_at = True, False, -math.inf
     listen_address = ""
     empty = staticmethod(allocate_private)
 

@@ -47,13 +47,15 @@ class Worker(EventLoop):
         outbox = Outbox(driver.send_nowait, metrics, job)
         enrolled = enroll(driver, outbox, job, rank, timeout_s)
         driver.set_address(worker_peer(enrolled.rank))
+        is_optional = False
         try:
             super().__init__(driver, outbox, metrics, job, enrolled)
+            is_optional = self.is_optional
             if checks_store:  # pointless in the controller's own process
                 check_access(self.config.checkpoint_dir, job, timeout_s, tolerates_outage=self.joins_late)
             self._join()
         except Exception as error:  # other workers may already be waiting for this one
-            outbox.post(CONTROLLER, Done(enrolled.rank, enrolled.incarnation, str(error)[:1000]))
+            outbox.post(CONTROLLER, Done(enrolled.rank, enrolled.incarnation, str(error)[:1000], is_optional))
             outbox.flush()
             raise
 

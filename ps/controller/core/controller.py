@@ -117,6 +117,7 @@ class Controller:
         self.context = ControllerContext(self.members, shards, reports_idle)
         self.readers = self.context.readers
         self.registry = ParameterRegistry(self.context, stages, choose_codecs, check_optimizer)
+        self.registry.trusted_ranks = 0 if workers_max else workers
         self.committed: dict[int, int] = {}  # shard -> clock
         self.committed_by_all = 0
         self.leases = LeaseManager()
@@ -134,6 +135,7 @@ class Controller:
         self.shutdown = Shutdown(self.context, self.data, timeout_s)
         self.primary_addresses: dict[int, str] = {}  # shard -> address of its current primary, after a failover
         self.replicas = ReplicaRoles()
+        self.failed_alone: list[str] = []  # the errors of workers whose failure did not end the job
         self._add_handlers()
 
     # Events
@@ -184,7 +186,17 @@ class Controller:
     def worker_lost(self, rank: int, reason: str, now: float) -> list[ControlSend]:
         """Handle a worker whose process, thread or connection ended unexpectedly."""
         self.context.now = now
+        if rank in self.members:
+            self.members[rank].is_absent = False
         self._mark_lost(rank, reason)
+        return self._finish_event()
+
+    def worker_absent(self, rank: int, reason: str, now: float) -> list[ControlSend]:
+        """Drop an unreachable worker if the job can continue without it. Its rank stays free until `worker_lost`."""
+        self.context.now = now
+        if rank in self.members and self.members[rank].state == "running" and self.members.can_drop_one:
+            self._mark_lost(rank, reason)
+            self.members[rank].is_absent = True
         return self._finish_event()
 
     def add_follower(self, shard: int, now: float) -> tuple[int, list[ControlSend]]:
@@ -380,8 +392,12 @@ class Controller:
         member = self.members[rank]
         if member.state == "lost":  # it has been dropped
             return
-        if not done.leaves:
+        if not done.leaves or (done.error and self.members.running() == [rank]):
             self._on_worker_done(rank, member, done.error)
+        elif done.error:
+            cause = done.error.strip().rpartition("\n")[2]
+            self.failed_alone.append(f"worker {rank} failed while joining or leaving: {cause}")
+            self._mark_lost(rank, "it failed while joining or leaving")
         elif len(self.live) == 1 and self.members.states["done"]:  # all other workers have finished
             self._on_worker_done(rank, member, "")
         else:

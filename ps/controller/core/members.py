@@ -24,6 +24,7 @@ class WorkerRecord:
     incarnation: int = 0
     state: State = "expected"
     is_reserved: bool = False  # the worker is lost and its rank is reserved for a replacement
+    is_absent: bool = False  # the worker was dropped in a network outage and may return
     peer: PeerId | None = None  # the connection of its current incarnation
     last_seen: float = 0.0
     clock: int = 0
@@ -68,7 +69,7 @@ class Members(dict[int, WorkerRecord]):
         else:
             self.states[member.state] -= 1
             self._remove_from_live(rank, member)
-        member.state = state
+        member.state, member.is_absent = state, False
         member.is_reserved = state == "lost" and (
             self.reserves_ranks or len(self.live) + self.states["done"] < self.min_workers
         )
@@ -79,6 +80,12 @@ class Members(dict[int, WorkerRecord]):
         if (due := self._deadline(member)) < float("inf"):
             heappush(self._deadlines, (due, rank))
         return member
+
+    @property
+    def can_drop_one(self) -> bool:
+        """Whether the job would continue without a running worker, rather than wait for its replacement or end."""
+        remaining = len(self.live) - 1 + self.states["done"]
+        return not self.reserves_ranks and remaining >= self.min_workers and self.states["running"] > 1
 
     def release_reserved(self) -> None:
         """Stop waiting for lost workers to be replaced."""
@@ -98,8 +105,8 @@ class Members(dict[int, WorkerRecord]):
         if self.states["expected"]:
             self._free = next(rank for rank in _cycle_from(self.live, self._free) if self[rank].state == "expected")
             return self._free
-        vacated = (rank for rank, member in self.items() if member.state == "lost") if self.states["lost"] else ()
-        return min(vacated, default=self.highest + 1)
+        lost = (rank for rank, member in self.items() if member.state == "lost") if self.states["lost"] else ()
+        return min((rank for rank in lost if not self[rank].is_absent), default=self.highest + 1)
 
     # Progress
 

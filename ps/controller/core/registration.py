@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from sys import maxsize
 
 from ps.config.auto_compression import Decision
 from ps.controller.core.actions import ControlSend
@@ -74,6 +75,8 @@ class ParameterRegistry:
         self.checkpoint_reference = ""  # phrase that names the resumed checkpoint in mismatch errors
         self._pending: set[int] = set()  # registrations that a worker is waiting for
         self._early: dict[int, set[int]] = {}  # registration -> ranks of other stages that arrived before its owner
+        self.trusted_ranks = maxsize  # a first request from a higher rank is placed only once all have voted
+        self._held: dict[int, Register] = {}  # such requests, by rank
         self._absent = 0  # the rank last found not to have made the first registration
         self._resumed_optimizer: ResumedOptimizer | None = None  # until a resumed script has requested its optimizer
         self._is_switching = False  # shards have yet to confirm that optimizer
@@ -111,6 +114,26 @@ class ParameterRegistry:
 
     def register(self, register: Register) -> None:
         """Handle a worker's registration. The first request determines the placement, and later ones must match it."""
+        if not self.registrations and self._stages == 1 and register.specs and register.worker >= self.trusted_ranks:
+            self._held[int(register.worker)] = register
+        else:
+            self._register(register)
+        self._release_held()
+
+    def _release_held(self) -> None:
+        """Handle the held requests once the placement is known, or else once all are in, the most common first."""
+        if not self._held or not (self.registrations or all(rank in self._held for rank in self._context.members.live)):
+            return
+        held, self._held = self._held, {}
+        requests = {rank: RequestedParameters(held[rank].specs, held[rank].optimizer) for rank in sorted(held)}
+        votes = RegistrationVotes(requests[min(held)])
+        for rank, request in requests.items():
+            votes.add(rank, request)
+        majority = votes.ranks[votes.winner(all_arrived=True)]
+        for rank in sorted(held, key=lambda rank: (rank not in majority, rank)):
+            self._register(held[rank])
+
+    def _register(self, register: Register) -> None:
         rank, number = int(register.worker), register.batch
         if not register.specs:
             self._early.setdefault(number, set()).add(rank)
@@ -233,6 +256,9 @@ class ParameterRegistry:
 
     def on_wait_query(self, number: int, rank: int) -> None:
         """Tell a worker that is blocked in `register` which worker it is waiting for."""
+        if rank in self._held:
+            absent = next(other for other in self._context.members.live if other not in self._held)
+            self._context.post(worker_peer(rank), self._context.waiting_for(absent, number))
         if rank in self._early.get(number, ()):
             self._report_awaited_stage(number, rank)
         if number >= len(self.registrations) or self.registrations[number].unconfirmed:
@@ -331,6 +357,8 @@ class ParameterRegistry:
 
     def remove_worker(self, rank: int) -> None:
         """Stop waiting for a worker that has left or restarted. The lowest live rank takes over its initialization."""
+        self._held.pop(rank, None)
+        self._release_held()
         for ranks in self._early.values():
             ranks.discard(rank)
         for number in sorted(self._pending):

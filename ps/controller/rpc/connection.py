@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Any, Literal
 
 from ps.control.bounded_send_queue import FrameQueue
 from ps.control.handshake import Hello
+from ps.control.process_liveness import ProcessState, process_state
 from ps.control.resend_buffer import ResendBuffer
 from ps.messages import Enroll
 from ps.types import PeerId, server_peer, worker_peer
+
+SILENT_S = 2.5  # peers ping every second, so a longer gap is an outage
+RETURN_S = 3.0  # after an outage, peers reconnect within this time of each other
 
 
 class ControlConnection:
@@ -23,11 +28,14 @@ class ControlConnection:
         self.shard = -1
         self.is_follower = False  # the peer is a follower server
         self.replica_id = 0  # see `ps.controller.core.replica_roles`
-        self.last_seen = 0.0  # time of its last frame
+        self.last_seen = 0.0  # time of its last frame other than a ping, which a hung server still sends
+        self.last_heard = -math.inf  # time of its last frame of any kind
+        self.returned_at = -math.inf  # when it was last heard again after an outage
         self.last_received = 0  # sequence number of its last message
-        self.resend_buffer = ResendBuffer()  # unacknowledged messages, kept only if the controller can restart
+        self.resend_buffer = ResendBuffer()  # unacknowledged messages
         self.drain_deadline = 0.0  # for a server that was asked to stop, the deadline for a replacement; else 0
-        self.awaits_reconnect = False  # restored from the write-ahead log and not yet reconnected
+        self.awaits_reconnect = False  # its stream has ended, or it was restored from the write-ahead log
+        self.is_closing = False  # it has announced that it will not reconnect
         self.was_slow = False  # it sent a frame after being evicted as unresponsive
         self.rank = -1  # assigned at enrollment
         self.outbox = FrameQueue()
@@ -49,6 +57,27 @@ class ControlConnection:
             previous.resend_buffer,
             previous.drain_deadline,
         )
+        self.returned_at = self.last_heard
+
+    def on_frame(self, now: float, is_ping: bool) -> None:
+        """Record that a frame has arrived."""
+        if SILENT_S < now - self.last_heard < math.inf:
+            self.returned_at = now
+        self.last_heard, self.last_seen = now, self.last_seen if is_ping else now
+
+    def is_reachable(self, now: float) -> bool:
+        """Return whether the peer has been in steady contact, so that another's silence is not the controller's own."""
+        return not self.awaits_reconnect and now - self.last_heard < SILENT_S and now - self.returned_at > RETURN_S
+
+    @property
+    def process_state(self) -> ProcessState:
+        """The state of the peer's process, which is known only if it shares the controller's kernel."""
+        return "unknown" if self.hello is None else process_state(self.hello.pid_namespace, self.hello.pid)
+
+    @property
+    def host(self) -> str:
+        """The peer's host name. Empty before its Hello."""
+        return self.hello.host if self.hello is not None else ""
 
     @property
     def role(self) -> str:

@@ -65,7 +65,7 @@ class ConnectionTable:
         """Send each message to its recipient's connection. Messages for departed peers are dropped."""
         for send in sends:
             connection, frame = self.routes.get(send.to), MessageFrame(wire.encode(self.job, send.body))
-            if connection is not None:  # a restarted controller starts a new checkpoint instead of resending requests
+            if connection is not None:  # after a reconnect, a new checkpoint starts instead
                 self.send(connection, frame, resendable=not isinstance(send.body, CHECKPOINT_MESSAGES))
             elif send.to in self._backlog:
                 self._backlog[send.to].append(frame)
@@ -76,10 +76,10 @@ class ConnectionTable:
             self.send(connection, frame)
 
     def send(self, connection: ControlConnection, frame: FromController, resendable: bool = True) -> None:
-        """Queue a frame. With a write-ahead log, resendable messages are numbered and buffered until acknowledged."""
+        """Queue a frame. Resendable messages are numbered and buffered until acknowledged."""
         if connection.state == "over":
             return
-        if isinstance(frame, MessageFrame) and resendable and self._recovery.log is not None:
+        if isinstance(frame, MessageFrame) and resendable:
             frame = replace(frame, number=self._recovery.next_sequence_number())
             raw = encode_controller_frame(frame)
             connection.resend_buffer.add(frame.number, raw)
@@ -91,6 +91,7 @@ class ConnectionTable:
             connection.outbox.put(raw)
         else:
             connection.loss_reason = "it stopped reading control messages"
+            connection.is_closing = True
             connection.abort.set()  # control messages must not be dropped, so drop the stalled peer instead
 
     def refuse(self, connection: ControlConnection, refusal: Refusal) -> None:

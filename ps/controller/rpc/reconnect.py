@@ -2,24 +2,41 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
-from collections.abc import Callable
 from dataclasses import replace
+from typing import Protocol
 
+from ps.control.addresses import split_address
 from ps.control.handshake import Goodbye, Hello, Refusal
-from ps.controller.rpc.connection import ControlConnection
+from ps.control.process_liveness import refuses_connections
+from ps.controller.core.controller import Controller
+from ps.controller.rpc.connection import SILENT_S, ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.recovery import Recovery
-from ps.controller.rpc.server_table import ServerTable
+from ps.controller.rpc.server_table import HEARTBEAT_CHECK_S, ServerTable
+from ps.types import worker_peer
 
 RECONNECT_S = 3.0  # time for a replaceable server to reconnect to a restarted controller
+REDIAL_GRACE_S = 2.0  # time for a live peer to reconnect after a reset, before the others continue without it
+EXIT_POLL_S = 0.01  # a killed process closes its sockets shortly before it exits
+
+
+class JobMembership(Protocol):
+    """The job state and operations that reconnection needs from the router."""
+
+    core: Controller
+
+    def on_closed(self, connection: ControlConnection) -> None: ...
+    def worker_absent(self, rank: int, reason: str) -> None: ...
 
 
 class Reconnect:
     """The router component that matches reconnecting peers to their previous connections and expires the rest.
 
     Args:
-        on_closed: Called with a previous connection whose peer is now considered lost.
+        job: Is told of peers that are absent or lost.
     """
 
     def __init__(
@@ -27,10 +44,69 @@ class Reconnect:
         connections: ConnectionTable,
         servers: ServerTable,
         recovery: Recovery,
-        on_closed: Callable[[ControlConnection], None],
+        job: JobMembership,
     ) -> None:
         self._connections, self._servers, self._recovery = connections, servers, recovery
-        self._config, self._on_closed = servers.config, on_closed
+        self._config, self._job, self._on_closed = servers.config, job, job.on_closed
+        self._probes: set[asyncio.Task[None]] = set()
+
+    def await_peer(self, connection: ControlConnection) -> None:
+        """Wait for a peer whose stream has ended without notice, unless it has exited or a replica can take over."""
+        now, connection.awaits_reconnect = time.monotonic(), True
+        was_silent = now - connection.last_heard > SILENT_S  # otherwise something has closed the stream
+        if connection.shard >= 0 and not was_silent and connection.process_state == "unknown":
+            self._probes.add(probe := asyncio.create_task(self._probe_server(connection)))
+            probe.add_done_callback(self._probes.discard)
+        self._watch(connection, now, was_silent)
+
+    def _is_awaited(self, connection: ControlConnection) -> bool:
+        return connection.awaits_reconnect and self._connections.by_number.get(connection.number) is connection
+
+    def _watch(self, connection: ControlConnection, since: float, was_silent: bool) -> None:
+        if not self._is_awaited(connection):
+            return
+        now, state, core = time.monotonic(), connection.process_state, self._job.core
+        is_outage = was_silent or state == "running"
+        limit_s = self._config.outage_s if is_outage and not core.shutdown.is_ending else self._config.timeout_s
+        if state == "exited" or connection.state == "over" or self._servers.is_replaceable(connection, now):
+            self._on_closed(connection)
+            return
+        if state == "stopped":  # by a debugger, say: like a slow worker, it is waited for
+            since = now
+        elif now - since > limit_s:
+            connection.loss_reason += f", and it did not reconnect within {limit_s:g} s"
+            self._on_closed(connection)
+            return
+        elif now - since > REDIAL_GRACE_S and self._should_continue_without(connection, now):
+            self._job.worker_absent(connection.rank, "it is unreachable" if is_outage else connection.loss_reason)
+        delay_s = min(max(now - since, EXIT_POLL_S), HEARTBEAT_CHECK_S) if state != "stopped" else HEARTBEAT_CHECK_S
+        self._recovery.call_later(delay_s, self._watch, connection, since, was_silent)
+
+    def _should_continue_without(self, connection: ControlConnection, now: float) -> bool:
+        """Return whether a disconnected worker holds up another one that the controller can hear."""
+        routes, members = self._connections.routes, self._job.core.members
+        if routes.get(worker_peer(connection.rank)) is not connection or members[connection.rank].state != "running":
+            return False
+        others = (routes.get(worker_peer(rank)) for rank in members.running())
+        return members.can_drop_one and any(other is not None and other.is_reachable(now) for other in others)
+
+    def vacate_reserved_rank(self) -> None:
+        """Give up on a disconnected worker that the job waits for, so that a new worker can take its rank."""
+        members = self._job.core.members
+        if members.reserves_ranks and len(members.live) == members.states["running"]:
+            connections = (self._connections.routes.get(worker_peer(rank)) for rank in members.running())
+            away = [c for c in connections if c is not None and c.awaits_reconnect and c.last_heard > -math.inf]
+            if longest := min(away, key=lambda connection: connection.last_heard, default=None):
+                self._on_closed(longest)
+
+    async def _probe_server(self, connection: ControlConnection) -> None:
+        """Declare a server lost if it has not reconnected and its host confirms that its data port is closed."""
+        await asyncio.sleep(REDIAL_GRACE_S)
+        assert connection.hello is not None
+        scheme, _, address = connection.hello.data_address.partition("://")
+        is_closed = scheme == "tcp" and await refuses_connections(*split_address("data_address", address))
+        if is_closed and self._is_awaited(connection):
+            self._on_closed(connection)
 
     def await_peers(self) -> None:
         """After log replay, give every admitted peer a deadline to reconnect."""
@@ -57,7 +133,7 @@ class Reconnect:
 
     def _expire(self, connection: ControlConnection, deadline: float = 0.0) -> None:
         """Declare a peer lost if it has not reconnected. A peer that cannot be replaced has until `deadline`."""
-        if not connection.awaits_reconnect or self._connections.by_number.get(connection.number) is not connection:
+        if not self._is_awaited(connection):
             return
         if time.monotonic() < deadline and not self._is_replaceable(connection):
             self._recovery.call_later(RECONNECT_S, self._expire, connection, deadline)
@@ -67,10 +143,8 @@ class Reconnect:
 
     def _is_replaceable(self, connection: ControlConnection) -> bool:
         """Return whether the peer is a server whose shard has another complete, connected replica."""
-        shard = connection.shard
-        other = self._servers.primary(shard) if connection.is_follower else self._servers.followers.get(shard)
-        is_synced = connection.is_follower or shard in self._servers.roles.synced
-        return shard >= 0 and is_synced and other is not None and not other.awaits_reconnect
+        other = self._servers.other_replica(connection)
+        return other is not None and not other.awaits_reconnect
 
     def match_repeated_hello(self, hello: Hello) -> Hello:
         """Turn a server's repeated first Hello into a reconnection request; return any other Hello unchanged.
@@ -102,14 +176,12 @@ class Reconnect:
             if previous is not None:
                 self._on_closed(previous)
             return False
-        if previous is not None and self._recovery.log is None:  # the messages that it missed were not buffered
-            self._on_closed(previous)
-            previous = None
         is_same_job = hello.job == self._connections.job
         if (
             previous is None
             or previous.state != "joined"
             or not is_same_job
+            or (previous.rank >= 0 and self._connections.routes.get(worker_peer(previous.rank)) is not previous)
             or not self._recovery.may_have_sent(hello.got)
         ):
             self._reject(connection, hello)
@@ -122,7 +194,11 @@ class Reconnect:
 
     def _reject(self, connection: ControlConnection, hello: Hello) -> None:
         connection.hello = hello
-        if hello.role == "server" and hello.job == self._connections.job and self._config.replicas > 1:
+        if (
+            hello.role == "server"
+            and hello.job == self._connections.job
+            and (self._config.replicas > 1 or self._config.server_machines)
+        ):
             reason = "this server was evicted after it lost its connection"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
         else:

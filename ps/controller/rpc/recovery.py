@@ -52,7 +52,7 @@ class Recovery:
         Nested events are not logged, since replay reproduces them.
         """
         if not self._depth and self.log is not None:
-            self._events, self._sent = self._events + 1, 0
+            self._events, self._sent = self._events + 1 + (self._sent >> SENT_BITS), 0
             if not self.replaying:
                 self._event_time = self.now()
                 self._write(name, *args)
@@ -79,12 +79,12 @@ class Recovery:
 
     def may_have_sent(self, number: int) -> bool:
         """Return whether a message with this sequence number may have been sent. False indicates an outdated log."""
-        return number >> SENT_BITS <= self._events
+        return number >> SENT_BITS <= self._events + (self._sent >> SENT_BITS)
 
     def next_sequence_number(self) -> int:
         """Return the sequence number for the next outgoing message."""
         self._sent += 1
-        return self._events << SENT_BITS | self._sent
+        return (self._events << SENT_BITS) + self._sent
 
     def replay(self, apply: Callable[..., None]) -> None:
         """Call `apply(name, *args)` for each logged event, then continue the clock from the last event's time."""

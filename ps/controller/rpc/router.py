@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
 import traceback
 from collections.abc import Callable, Sequence
@@ -14,6 +15,7 @@ from ps.config import RunConfig
 from ps.control.frames import (
     METRICS_BYTES_MAX,
     AckFrame,
+    ClosingFrame,
     HeartbeatFrame,
     Leaving,
     MessageFrame,
@@ -27,7 +29,7 @@ from ps.controller.build import build_controller
 from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
-from ps.controller.rpc.connection import ControlConnection, check_sender
+from ps.controller.rpc.connection import SILENT_S, ControlConnection, check_sender
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.memory_check import MemoryCheck
 from ps.controller.rpc.metric_queue import LoggedMetrics, MetricQueue
@@ -39,12 +41,13 @@ from ps.controller.rpc.wal import WriteAheadLog
 from ps.controller.status import job_status
 from ps.errors import FrameError
 from ps.messages import Committed, Enroll, EnrollReply, LogMetrics, ProgressReport, Register, Rejected, Stop
+from ps.messages.outage import KeepWaiting, ServerUnreachable
 from ps.messages.state_transfer import StateUpload
 from ps.types import CONTROLLER, PeerId, server_peer, worker_peer
 from ps.version import __version__
 
 # Periodic messages that supersede each other, so the write-ahead log omits them.
-UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed)
+UNLOGGED_MESSAGES = (ProgressReport, LogMetrics, Committed, ServerUnreachable)
 SHUTDOWN_GRACE_S = 2.0  # after a failure, time for the remaining peers to report their errors
 
 
@@ -84,11 +87,13 @@ class Router:
         self._hold = hold
         self._reader_count = 0
         self._numerics_id = numerics_id() if log is None else log.numerics_id
+        if self._numerics_id != numerics_id():  # the release that wrote this log placed the first request at once
+            self.core.registry.trusted_ranks = sys.maxsize
         self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
         self._failover = Failover(self, self.connections, self._servers, self._recovery)
-        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self.on_closed)
+        self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self)
         self._newcomers: list[tuple[ControlConnection, Hello]] = []  # not admitted until a recovered server returns
         self._is_abandoned = False
         self._metrics: dict[str, Any] = {}
@@ -105,7 +110,6 @@ class Router:
 
     def receive(self, connection: ControlConnection, raw: bytes) -> None:
         """Process one frame from a peer. Invalid frames are counted and ignored."""
-        connection.last_seen = time.monotonic()
         try:
             frame = decode_peer_frame(raw)
         except FrameError as error:
@@ -116,6 +120,7 @@ class Router:
             else:
                 self.rejected += 1
             return
+        connection.on_frame(time.monotonic(), isinstance(frame, AckFrame))
         match frame:
             case Hello() if connection.state == "new":
                 self._on_hello(connection, frame)
@@ -123,6 +128,9 @@ class Router:
                 pass
             case AckFrame(number):
                 connection.resend_buffer.acknowledge(number)
+                self.connections.send(connection, AckFrame(connection.last_received))
+            case ClosingFrame():
+                connection.is_closing = True
             case MessageFrame(encoded, number) if connection.state == "joined":
                 self._on_messages(connection, encoded, number)
             case MetricsJson(text) if connection.state == "joined":
@@ -139,8 +147,17 @@ class Router:
         if connection.state == "over":
             self._servers.on_late_frame(connection)
 
+    def on_stream_end(self, connection: ControlConnection) -> None:
+        """Handle a stream that either side has closed. A member that has not announced it may reconnect."""
+        member = self.core.members.get(connection.rank)
+        has_left = connection.is_closing or connection.drain_deadline or (member is not None and member.state == "done")
+        if connection.state == "joined" and self.outcome is None and not has_left:
+            self._reconnect.await_peer(connection)
+        else:
+            self.on_closed(connection)
+
     def on_closed(self, connection: ControlConnection) -> None:
-        """Handle a stream that either side has closed."""
+        """Remove a connection for good."""
         peer_ids = self.connections.remove(connection)
         had_joined, connection.state = connection.state == "joined", "over"
         if self.outcome is None and had_joined:
@@ -175,6 +192,11 @@ class Router:
         """Report that a worker has died. This is ignored if it had already finished."""
         with self._recovery.event("worker_lost", rank, reason):
             self.dispatch(lambda now: self.core.worker_lost(rank, reason, now))
+
+    def worker_absent(self, rank: int, reason: str) -> None:
+        """Continue without a worker that may return. See `Controller.worker_absent`."""
+        with self._recovery.event("worker_absent", rank, reason):
+            self.dispatch(lambda now: self.core.worker_absent(rank, reason, now))
 
     def server_lost(self, shard: int, reason: str) -> None:
         """Fail the job because a server has died."""
@@ -248,7 +270,7 @@ class Router:
                 if connection.hello
             ],
             "given_up_names": [connection.hello.process for connection in self._servers.evicted if connection.hello],
-            "events": [*self._failover.events, *filter(None, [self._recovery.error])],
+            "events": [*self._failover.events, *core.failed_alone, *filter(None, [self._recovery.error])],
             "servers_leaving": self._failover.are_all_leaving(),
             "abandoned": self._is_abandoned,
             "failovers": len(self._failover.events),
@@ -268,15 +290,18 @@ class Router:
 
     # Handshake
 
-    def _on_hello(self, connection: ControlConnection, hello: Hello) -> None:
+    def _on_hello(self, connection: ControlConnection, hello: Hello, follows: int = -1) -> None:
         if not self.core.registry.registrations and not self._recovery.replaying:
             hello = self._reconnect.match_repeated_hello(hello)
         if not hello.line and self._may_start_over and check_hello(hello, self.job, self._numerics_id) is None:
             connection.set_deadline(None)
             self._newcomers.append((connection, hello))
         elif not hello.line:
-            with self._recovery.event("hello", connection.number, encode_peer_frame(hello)):
-                self._admit(connection, hello)
+            is_valid_server = hello.role == "server" and check_hello(hello, self.job, self._numerics_id) is None
+            if is_valid_server and not self._recovery.replaying and self.outcome is None:
+                follows = self._failover.prepare_vacancy(hello)
+            with self._recovery.event("hello", connection.number, encode_peer_frame(hello), follows):
+                self._admit(connection, hello, follows)
         elif self._reconnect.resume(connection, hello, self.outcome):
             self.connections.send(connection, self._build_welcome(connection))
             for raw in connection.resend_buffer.unacknowledged():
@@ -286,7 +311,7 @@ class Router:
                 if (newcomer := self._newcomers.pop(0))[0].state == "new":
                     self._on_hello(*newcomer)
 
-    def _admit(self, connection: ControlConnection, hello: Hello) -> None:
+    def _admit(self, connection: ControlConnection, hello: Hello, follows: int) -> None:
         connection.hello = hello
         if (refusal := check_hello(hello, self.job, self._numerics_id)) is not None:
             self.connections.refuse(connection, refusal)
@@ -295,14 +320,14 @@ class Router:
         ):
             self.connections.close(connection, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
         elif hello.role == "server":
-            self._admit_server(connection, hello)
+            self._admit_server(connection, hello, follows)
         else:
             connection.state = "waiting"
             connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
             self._welcome_waiting()
 
-    def _admit_server(self, connection: ControlConnection, hello: Hello) -> None:
-        if self._failover.admit(connection, hello):
+    def _admit_server(self, connection: ControlConnection, hello: Hello, follows: int) -> None:
+        if self._failover.admit(connection, hello, follows):
             self._welcome(connection)
             if not connection.is_follower:
                 self.connections.send_backlog(connection)
@@ -376,6 +401,10 @@ class Router:
         except FrameError:
             self.rejected += 1
             return
+        if not self._recovery.replaying and any(
+            isinstance(body, Enroll) and body.rank < 0 and not body.reader for body in bodies
+        ):
+            self._reconnect.vacate_reserved_rank()
         member = self.core.members.get(connection.rank)
         is_reserved = member is not None and member.is_reserved  # any message revives it, so it must be logged
         if all(map(_is_unlogged, bodies)) and not is_reserved:
@@ -390,6 +419,8 @@ class Router:
         if (reason := check_sender(connection, body)) is not None:
             self.rejected += 1
             self.connections.route([ControlSend(connection.name, Rejected(0, reason, fenced=False))])
+        elif isinstance(body, ServerUnreachable):
+            self._on_server_unreachable(connection, body)
         elif isinstance(body, Enroll):
             self.dispatch(lambda now: self._bind_rank(connection, body, self.core.handle(connection.name, body, now)))
         else:
@@ -401,6 +432,20 @@ class Router:
             self.dispatch(lambda now: self.core.handle(connection.name, body, now))
             if isinstance(body, Register):
                 self.dispatch(self._check_memory)
+
+    def _on_server_unreachable(self, connection: ControlConnection, report: ServerUnreachable) -> None:
+        """Have a worker wait out an outage. If the others reach that server, they continue without it meanwhile."""
+        if self._recovery.replaying or self.outcome is not None or not self._failover.on_unreachable(report):
+            return
+        self.connections.send(connection, MessageFrame(wire.encode(self.job, KeepWaiting())), resendable=False)
+        now, primary = time.monotonic(), self._servers.primary(report.server)
+        is_alone = (
+            primary is not None
+            and primary.is_reachable(now)
+            and self._failover.reporters(report.server, now) == {report.worker}
+        )
+        if is_alone and self.core.members.can_drop_one and report.silent_ms > 1e3 * self.config.timeout_s:
+            self.worker_absent(report.worker, f"it cannot reach server {report.server}")
 
     def _check_memory(self, now: float) -> list[ControlSend]:
         reason = self._memory_check.check(self.core, self.connections.by_number.values())
@@ -449,6 +494,12 @@ class Router:
                 self._start_shutdown_timer()
 
     @property
+    def _is_isolated(self) -> bool:
+        """Whether the controller hears no peer at all, so that the fault is probably in its own network."""
+        now, joined = time.monotonic(), [c for c in self.connections.all() if c.state == "joined"]
+        return not any(now - connection.last_heard < SILENT_S for connection in joined)
+
+    @property
     def _has_running_workers(self) -> bool:
         return any(member.state == "running" for member in self.core.members.values())
 
@@ -478,7 +529,10 @@ class Router:
         those times as `last_seen`.
         """
         members = self.core.members
-        last_seen = [(rank, member.last_seen) for rank, member in members.items()] if last_seen is None else last_seen
+        if last_seen is None:
+            for rank in members.running() if self._is_isolated else ():  # their leases must not expire
+                members[rank].last_seen = self._recovery.now()
+            last_seen = [(rank, member.last_seen) for rank, member in members.items()]
         with self._recovery.event("timer", last_seen):
             for rank, seen_at in last_seen:
                 members[rank].last_seen = seen_at
@@ -545,6 +599,7 @@ class Router:
             "timer": self._on_timer,
             "stop": self.stop,
             "worker_lost": self.worker_lost,
+            "worker_absent": self.worker_absent,
             "server_lost": self.server_lost,
             "server_leaving": self.server_leaving,
             "recovered": self._repeat_stop,
@@ -562,11 +617,11 @@ class Router:
         elif (connection := self.connections.by_number.get(args[0])) is not None:
             connection_events[name](connection, *args[1:])
 
-    def _replay_hello(self, number: int, raw: bytes) -> None:
+    def _replay_hello(self, number: int, raw: bytes, follows: int = -1) -> None:
         hello, connection = decode_peer_frame(raw), self.connections.add(number)
         assert isinstance(hello, Hello)
         connection.awaits_reconnect = True
-        self._on_hello(connection, hello)
+        self._on_hello(connection, hello, follows)
 
     def _replay_closed(self, connection: ControlConnection, reason: str) -> None:
         connection.loss_reason = reason

@@ -11,14 +11,18 @@ from ps.control.frames import MessageFrame
 from ps.control.handshake import Goodbye, Hello, Refusal
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
-from ps.controller.rpc.connection import ControlConnection
+from ps.controller.rpc.connection import SILENT_S, ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
+from ps.controller.rpc.placement import Placement
 from ps.controller.rpc.recovery import Recovery
 from ps.controller.rpc.server_table import HEARTBEAT_CHECK_S, ServerTable
 from ps.messages import Promote
+from ps.messages.outage import ServerUnreachable
 from ps.types import server_peer
 
 SIGNAL_SKEW_S = 0.5  # when a scheduler signals a whole job, a server may get its signal this long before the launcher
+REPORT_VALID_S = 5.0  # workers repeat `ServerUnreachable` every 2 s
+UNRESPONSIVE_S = 2.5  # a serving thread sends metrics every second
 
 
 class JobControl(Protocol):
@@ -39,11 +43,40 @@ class Failover:
         self._job, self._core, self._config = job, job.core, servers.config
         self._connections, self._servers, self._recovery = connections, servers, recovery
         self.events: list[str] = []  # one description per failover that this process has performed
+        self._placement = Placement(servers)
+        self._unreachable: dict[int, dict[int, float]] = {}  # by shard and rank: when a worker last reported it so
         self._monitoring = False
 
-    def admit(self, connection: ControlConnection, hello: Hello) -> bool:
+    def prepare_vacancy(self, hello: Hello) -> int:
+        """Return the shard that a joining server should follow, or -1. Evict a replica that it would improve on."""
+        if self._config.replicas == 1 or self._servers.shards_without_primary() or self._core.shutdown.is_ending:
+            return -1
+        if self._placement.choose_shard(hello.host) < 0 and (move := self._placement.make_room(hello.host)):
+            self.evict(*move)
+        return self._placement.choose_shard(hello.host)
+
+    def on_unreachable(self, report: ServerUnreachable) -> bool:
+        """Fail over from a primary that no worker reaches. Return whether the worker should keep waiting for it."""
+        if (primary := self._servers.primary(report.server)) is None:
+            return False
+        now, timeout_s = time.monotonic(), self._config.timeout_s
+        if report.silent_ms > 1e3 * timeout_s / 2:
+            self._unreachable.setdefault(report.server, {})[report.worker] = now
+        is_cut_off = self.reporters(report.server, now).issuperset([report.worker, *self._core.members.running()])
+        if is_cut_off and self._servers.is_replaceable(primary, now):
+            del self._unreachable[report.server]
+            self.evict(primary, f"no worker has reached it for {timeout_s / 2:g} s")
+            return True
+        is_serving = now - primary.last_seen < UNRESPONSIVE_S or now - primary.last_heard > SILENT_S
+        return is_serving and primary.process_state != "stopped"
+
+    def reporters(self, shard: int, now: float) -> set[int]:
+        """Return the workers that have been unable to reach a shard's primary for half of `timeout_s`."""
+        return {rank for rank, at in self._unreachable.get(shard, {}).items() if now - at < REPORT_VALID_S}
+
+    def admit(self, connection: ControlConnection, hello: Hello, follows: int = -1) -> bool:
         """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
-        assignment = self._servers.assign(connection, hello)
+        assignment = self._servers.assign(connection, hello, follows)
         if assignment is None:
             reason = "the job has enough servers; this one is on standby until it is needed"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
@@ -146,7 +179,7 @@ class Failover:
         for shard, follower in list(self._servers.followers.items()):
             if follower.replica_id and self._core.replicas.followers.get(shard) != follower.replica_id:
                 self.evict(follower, "it missed replicated updates or stopped acknowledging them")
-            elif self._config.server_machines and shard in self._core.replicas.synced:
+            elif self._config.replicas == 1 and self._config.server_machines and shard in self._core.replicas.synced:
                 primary = self._connections.routes[server_peer(shard)]
                 self.evict(primary, f"its shard moves to {follower.machine.partition('/')[0]}")
 
@@ -162,4 +195,6 @@ class Failover:
         now = time.monotonic()
         for connection in self._servers.check_heartbeats(now):
             self.evict(connection, f"silent for {now - connection.last_seen:.1f} s")
+        for move in [] if self._core.shutdown.is_ending else self._placement.rearrange():
+            self.evict(*move)
         self._recovery.call_later(HEARTBEAT_CHECK_S, self._check_heartbeats)

@@ -54,13 +54,20 @@ class ServerTable:
             return []
         return [shard for shard in range(self.config.servers) if shard not in self.followers]
 
-    def assign(self, connection: ControlConnection, hello: Hello) -> tuple[int, bool] | Refusal | None:
+    def assign(
+        self, connection: ControlConnection, hello: Hello, follows: int = -1
+    ) -> tuple[int, bool] | Refusal | None:
         """Choose a role for a joining server.
+
+        Args:
+            follows: The shard to follow if all have a primary. Logs of earlier releases do not record it.
 
         Returns:
             `(shard, is_follower)`, a refusal, or None if the server is a spare that is not needed yet.
         """
         if not self.shards_without_primary():
+            if follows >= 0:
+                return follows, True
             if unreplicated := self.shards_without_follower():  # prefer a shard whose primary is on another machine
                 return min(
                     unreplicated, key=lambda shard: self.routes[server_peer(shard)].machine == connection.machine
@@ -74,7 +81,7 @@ class ServerTable:
 
     def _shard_to_migrate(self, machine: str) -> int | None:
         """Choose a shard to migrate to `machine`: from a leaving server, or else from the most loaded machine."""
-        if not self.config.server_machines:
+        if not self.config.server_machines or self.config.replicas > 1:
             return None
         primaries = {shard: self.routes[server_peer(shard)] for shard in range(self.config.servers)}
         staying = {
@@ -94,7 +101,7 @@ class ServerTable:
     def check_heartbeats(self, now: float) -> list[ControlConnection]:
         """Return the unresponsive servers to evict.
 
-        A primary with the only complete copy of its shard is never evicted.
+        A server is evicted only while the other replica of its shard is heard, and so never by an isolated controller.
         """
         was_suspended, self._checked_at = now - self._checked_at > HEARTBEAT_CHECK_S + SUSPEND_THRESHOLD_S, now
         servers = [connection for connection in map(self.primary, range(self.config.servers)) if connection is not None]
@@ -102,19 +109,26 @@ class ServerTable:
         if was_suspended:
             for connection in servers:
                 connection.last_seen = now
-        overdue = [
+        to_evict = [
             connection
             for connection in servers
-            if now - connection.last_seen > self.lease_s and not connection.awaits_reconnect
-        ]
-        to_evict = [connection for connection in overdue if connection.is_follower]
-        to_evict += [
-            connection
-            for connection in overdue
-            if connection.shard in self.roles.synced and self.followers[connection.shard] not in overdue
+            if now - connection.last_seen > self.lease_s
+            and not connection.awaits_reconnect
+            and self.is_replaceable(connection, now)
         ]
         self.evicted += to_evict
         return to_evict
+
+    def other_replica(self, connection: ControlConnection) -> ControlConnection | None:
+        """Return the other server of this one's shard if that has a complete copy."""
+        if connection.is_follower:
+            return self.primary(connection.shard)
+        return self.followers.get(connection.shard) if connection.shard in self.roles.synced else None
+
+    def is_replaceable(self, connection: ControlConnection, now: float) -> bool:
+        """Return whether the server's shard has another complete replica that is evidently working."""
+        other = self.other_replica(connection)
+        return other is not None and other.is_reachable(now) and now - other.last_seen < self.lease_s / 2
 
     def on_late_frame(self, connection: ControlConnection) -> None:
         """Double the heartbeat timeout if a server that was evicted as unresponsive sends a frame after all."""
@@ -144,9 +158,11 @@ class ServerTable:
         hello = None if connection is None else connection.hello
         return {"host": "", "pid": 0} if hello is None else {"host": hello.host, "pid": hello.pid}
 
-    def _follower_state(self, shard: int) -> dict[str, str]:
+    def _follower_state(self, shard: int) -> dict[str, object]:
         """Return the follower's state in a replicated job. The shard survives losing its primary only when "ready"."""
         if self.config.replicas == 1:
             return {}
         state = "ready" if shard in self.roles.synced else "filling" if shard in self.followers else "expected"
-        return {"follower": state}
+        copies = [self.primary(shard), self.followers.get(shard)]
+        hosts = {copy.host for copy in copies if copy is not None and not copy.awaits_reconnect}
+        return {"follower": state, "protected": state == "ready" and len(hosts) == 2}

@@ -115,7 +115,8 @@ class ControlServer:
             workers: For each worker: rank, state, clock, logged, host, silent_s (seconds since its last message, or -1
                 if it never joined) and waits_for (the rank that blocks it, or -1).
             servers: For each shard: shard, address, state (expected, running, lost, done), the primary's host and pid
-                and, with replication, follower (expected, filling, ready).
+                and, with replication, follower (expected, filling, ready) and protected (whether it would survive the
+                loss of a host).
             events: Descriptions of failures that the job has survived.
             failovers: Number of lost primaries that this controller process has replaced with their followers.
             given_up, given_up_names: The (host, pid) and process names of servers evicted as unresponsive.
@@ -293,7 +294,7 @@ class ControlServer:
         finally:
             for task in tasks:
                 task.cancel()
-            self._router.on_closed(connection)
+            self._router.on_stream_end(connection)
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _read(self, connection: ControlConnection, frames: AsyncIterator[bytes]) -> None:

@@ -77,6 +77,8 @@ def _should_exit(driver: ClusterDriver, primary: PeerId, timeout_s: float) -> bo
     """
     if driver.end is None or not driver.end.lost:
         return driver.end is not None
+    if driver.link.is_partitioned:
+        return False
     try:
         driver.send_nowait(primary, Message(wire.encode(driver.transport.job, Probe(0))))  # connectivity check
     except Unreachable:

@@ -121,7 +121,10 @@ def _serve_loop(driver: ClusterDriver, server: Server, config: RunConfig, signal
     metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
     active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = restore_at = float("inf")
-    while not _should_exit(driver.end, server, time.monotonic() - active_at > config.timeout_s):
+    while (
+        not _should_exit(driver.end, server, time.monotonic() - active_at > config.timeout_s)
+        or driver.link.is_partitioned
+    ):
         if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
             restore_at = time.monotonic() + (REPEAT_S if signals.outlasts_launcher else 0.0)

@@ -65,6 +65,10 @@ class RetransmitTimers:
                 self._timers[key] = RetransmitTimer(now)
         self.earliest = now
 
+    def shards(self) -> set[int]:
+        """Return the shards that owe a reply."""
+        return {key[1] for key in self._timers}
+
     def cancel(self, key: Key) -> None:
         """Cancel the retransmission of a message."""
         self._timers.pop(key, None)

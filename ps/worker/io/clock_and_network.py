@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any, Protocol
 
@@ -19,7 +20,15 @@ class Driver(Protocol):
     Attributes:
         synchronous_writes: File writes complete before time advances, as simulation requires.
         listen_address: Where other workers connect to this one, or an empty string.
+        has_network: Messages cross a network, which can have outages.
+        partitioned_at: The last time at which the controller was unreachable but not known to have exited.
     """
+
+    @property
+    def has_network(self) -> bool: ...
+
+    @property
+    def partitioned_at(self) -> float: ...
 
     @property
     def synchronous_writes(self) -> bool: ...
@@ -64,13 +73,17 @@ class Driver(Protocol):
 class TransportDriver:
     """A driver backed by a real transport and the system's monotonic clock."""
 
-    synchronous_writes = False
+    synchronous_writes = has_network = False
     listen_address = ""
     empty = staticmethod(allocate_private)
     now = staticmethod(time.monotonic)
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
+
+    @property
+    def partitioned_at(self) -> float:
+        return -math.inf
 
     def send_nowait(self, to: PeerId, message: Message) -> None:
         self._transport.send_nowait(to, message)

@@ -74,6 +74,13 @@ class WorkerContext:
         return self.incarnation > 1 or self.rank >= self.config.workers
 
     @property
+    def is_optional(self) -> bool:
+        """Whether the job would have started without this process, so that a failure to join is its own."""
+        is_surplus = self.rank >= self.config.workers
+        may_be_dropped = self.config.on_worker_loss == "drop" and (self.joins_late or self.config.workers_max > 0)
+        return self.config.parts == 1 and (is_surplus or may_be_dropped)
+
+    @property
     def effective_lr(self) -> float:
         """The effective learning rate that servers apply to this worker's gradients."""
         return self.session.lr * self.session.rate

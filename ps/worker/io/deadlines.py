@@ -13,6 +13,7 @@ from ps.errors import DeadlineError
 from ps.messages import Blocked, BlockedOnReceive
 from ps.types import CONTROLLER, NO_WORKER, WorkerId
 from ps.worker.io.context import WorkerContext
+from ps.worker.io.outage import OutageDetector
 from ps.worker.io.stall_report import StallReporter
 
 log = logging.getLogger("ps")
@@ -27,10 +28,17 @@ class WaitDeadline:
     """The deadline of one blocking call. `timeout_s` is the caller's explicit timeout, or infinity if there is none."""
 
     def __init__(
-        self, worker: WorkerContext, stalls: StallReporter, timeout_s: float, describe: Callable[[], str]
+        self,
+        worker: WorkerContext,
+        stalls: StallReporter,
+        timeout_s: float,
+        describe: Callable[[], str],
+        outages: OutageDetector | None = None,
     ) -> None:
+        self._outages = outages
         self._worker, self._stalls, self._timeout_s, self._describe = worker, stalls, timeout_s, describe
         now = worker.driver.now()
+        self._started_at = now
         self._is_explicit = timeout_s < float("inf")
         self._first_timeout_s = timeout_s if self._is_explicit else worker.config.timeout_s
         self._deadline, self._hard_deadline = (
@@ -73,7 +81,8 @@ class WaitDeadline:
             else now - self._hard_deadline + self._first_timeout_s * HARD_TIMEOUT_FACTOR
         )
         is_answered = blocker == self._worker.rank or self._worker.status_replies > self._replies_at_warning
-        if self._is_explicit or blocker == NO_WORKER or not is_answered or now >= self._hard_deadline:
+        is_outage = self._outages is not None and self._outages.is_outage(now - self._first_timeout_s)
+        if self._is_explicit or not (is_outage or (blocker != NO_WORKER and is_answered)) or now >= self._hard_deadline:
             hint = "" if self._is_explicit else ". To wait longer, increase timeout_s (--timeout-s)."
             raise DeadlineError(f"Timed out after {waited_s:.4g} s: {description}{hint}")
         log.warning("Worker %d is still waiting after %.0f s: %s", self._worker.rank, waited_s, description)
@@ -88,6 +97,8 @@ class WaitDeadline:
         if is_blocked or self._is_reported:
             self._report(blocker if is_blocked else NO_WORKER, description)
         self._is_reported, self._replies_at_poll, self._poll_at = is_blocked, worker.status_replies, now + self._poll_s
+        if self._outages is not None:
+            self._outages.report_silent_servers(self._started_at, self._poll_s)
         worker.session.retry_pulls(now)
 
     def _report(self, blocker: int, description: str) -> None:

@@ -27,6 +27,7 @@ from ps.messages import (
     Waiting,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS
+from ps.messages.outage import KeepWaiting
 from ps.messages.state_transfer import ChiefChanged
 from ps.metrics import Metrics
 from ps.transport.base import Message
@@ -38,7 +39,8 @@ from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
 from ps.worker.io.clock_and_network import Driver
 from ps.worker.io.context import WorkerContext
 from ps.worker.io.deadlines import SUSPENDED_S, WaitDeadline
-from ps.worker.io.feature_hooks import FeatureRegistry
+from ps.worker.io.feature_hooks import FeatureHooks, FeatureRegistry
+from ps.worker.io.outage import OutageDetector
 from ps.worker.io.payload_transfer import PayloadTransfer, PullTarget
 from ps.worker.io.progress_reports import ProgressReporter
 from ps.worker.io.stall_report import StallReporter
@@ -61,6 +63,8 @@ class EventLoop(WorkerContext):
         self.request_ids = itertools.count(1)  # never reused, so that features can recognize stale replies
         self.shard_by_peer = {server_peer(shard): shard for shard in range(self.config.servers)}
         self.stalls = StallReporter(self)
+        self.outages = OutageDetector(self)
+        self.features.enable(FeatureHooks({KeepWaiting: self.outages.on_keep_waiting}))
         self.reports = ProgressReporter(self)
         self.payloads = PayloadTransfer(self)
         self._header_bytes = metrics.counter("header_bytes", direction="received")
@@ -93,7 +97,7 @@ class EventLoop(WorkerContext):
             return
         self.check_process()
         waited_before, started_at = self.waited_s, self.driver.now()
-        deadline = WaitDeadline(self, self.stalls, timeout_s, describe)
+        deadline = WaitDeadline(self, self.stalls, timeout_s, describe, self.outages)
         retry_at = math.inf if retry is None else started_at + min(self.config.resend_s, timeout_s / 2)
         try:
             self._run_until(done, deadline, retry, retry_at)

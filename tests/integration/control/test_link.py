@@ -156,8 +156,10 @@ sys.stdin.read()
         process.kill()
         end = peer.ends.get(timeout=WAIT_S)
     assert end.failed and end.lost and f"the controller at {address} is unreachable" in end.reason
-    with pytest.raises(Unreachable, match="is unreachable"):
-        peer.send(ProgressReport(WorkerId(0), 1, Clock(1)))
+    deadline = time.monotonic() + WAIT_S
+    while peer.link.is_partitioned:  # until the exit is confirmed
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
     peer.link.close()
 
 

@@ -40,7 +40,7 @@ class ReplicatedShards:
         while now < until:
             now += 0.25
             for connection in responsive:
-                connection.last_seen = now
+                connection.on_frame(now, is_ping=False)
             evicted += [connection for connection in self.servers.check_heartbeats(now) if connection not in evicted]
         return evicted
 
@@ -50,22 +50,28 @@ def test_silent_primary_is_evicted_only_if_follower_is_synced_and_responsive() -
     primaries, followers = [shards.routes[server_peer(shard)] for shard in (0, 1)], shards.servers.followers
     assert shards.evicted(followers[0], followers[1], until=1.5) == []
     assert shards.evicted(followers[0], followers[1]) == [primaries[0]]  # shard 1 has no synced follower
+
+
+def test_isolated_controller_evicts_no_server() -> None:
     shards = ReplicatedShards()
-    primaries, followers = [shards.routes[server_peer(shard)] for shard in (0, 1)], shards.servers.followers
-    assert shards.evicted() == [followers[0], followers[1]]  # a partition may affect both replicas
-    assert primaries[0] not in shards.servers.evicted
+    assert shards.evicted(*shards.routes.values(), *shards.servers.followers.values()) == []
+    assert not any(shards.servers.check_heartbeats(quarter / 4) for quarter in range(9, 40))
+    primary, evictions = shards.routes[server_peer(0)], {}
+    for now in (quarter / 4 for quarter in range(40, 60)):  # its follower gets time to return too
+        primary.on_frame(now, is_ping=False)
+        evictions[now] = shards.servers.check_heartbeats(now)
+    assert not evictions[12.0] and evictions[14.0] == [shards.servers.followers[0]]
 
 
 def test_controller_suspension_evicts_no_server() -> None:
     shards = ReplicatedShards()
     assert shards.evicted(*shards.routes.values(), *shards.servers.followers.values()) == []
     assert shards.servers.check_heartbeats(500.0) == [] and shards.servers.check_heartbeats(501.0) == []
-    assert len(shards.servers.check_heartbeats(502.0)) == 2
 
 
 def test_false_eviction_doubles_heartbeat_timeout() -> None:
     shards = ReplicatedShards()
-    [slow, *_] = shards.evicted()
+    [slow, *_] = shards.evicted(*shards.routes.values())
     for _ in range(3):
         shards.servers.on_late_frame(slow)
     assert shards.servers.lease_s == 3.0  # doubled once per server
