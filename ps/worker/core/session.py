@@ -18,7 +18,6 @@ from ps.messages import (
     JoinReply,
     Leave,
     LeaveDone,
-    Pull,
     PullReply,
     Push,
     PushResults,
@@ -29,14 +28,13 @@ from ps.messages import (
     TickAck,
     Waiting,
 )
-from ps.messages.data_plane import EXACT_VALUES
-from ps.messages.version_pulls import VERSION_ONLY, PullVersions
+from ps.messages.version_pulls import PullVersions
 from ps.transport.priorities import send_priority
-from ps.types import Clock, WorkerId, server_peer
+from ps.types import Clock
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
-from ps.worker.core.actions import Action, Deliver, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
-from ps.worker.core.clocks_and_versions import WorkerProgress
-from ps.worker.core.retransmit import INIT, Key, RetransmitTimers
+from ps.worker.core.actions import Action, FrameSize, PushEntry, PushSettled, SendToShard
+from ps.worker.core.pull_tracker import PullTracker
+from ps.worker.core.retransmit import INIT, Key
 
 GATHERED = int(PushStatus.GATHERED)
 STATUS_BY_CODE = {int(code): code for code in PushStatus}  # ten times faster than calling the enum
@@ -45,7 +43,7 @@ NO_VERSION = 1 << 62  # base version for a tick that must not count toward any o
 PUSHES_IN_FLIGHT_MAX = 32  # per slice, counted from the oldest unsettled push; shards retain more results than this
 
 
-class Session(WorkerProgress):
+class Session(PullTracker):
     """The worker's side of the protocol with all shards.
 
     Lists passed in or returned are shared with messages and entries, so callers must not modify them.
@@ -61,30 +59,19 @@ class Session(WorkerProgress):
         resend_s: float = 1.0,
         inflight_clocks: int = 2,
     ) -> None:
-        super().__init__(model, shards, updates_cache)
-        self.rank, self.incarnation = WorkerId(rank), incarnation
+        super().__init__(rank, incarnation, model, shards, updates_cache, resend_s)
         self.inflight_clocks = inflight_clocks
-        self.lr, self.rate = 0.0, 1.0
         self.first_clock = 0  # where the job resumed, if its new rounds began there, possibly between two exchanges
-        self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
-        self.late_clock = -1  # last clock whose tick missed a round on some shard
         self.pushes: dict[int, PushEntry] = {}
-        self.pulls: dict[int, PullEntry] = {}
         self.fenced: str | None = None
         self.last_seen: dict[int, float] = {}  # shard -> time of its last message
-        self._peers = [server_peer(shard) for shard in range(shards)]
         self._push_by_seq: dict[tuple[int, int], PushEntry] = {}  # (slice, sequence number) -> push
-        self.resends = RetransmitTimers(resend_s)
         self._ticks: dict[tuple[int, int], Tick] = {}  # unacknowledged ticks by (shard, clock)
         self._last_tick: dict[int, Tick] = {}  # by shard; retained after acknowledgment, for failover
         self._inits: dict[int, set[int]] = {}  # shard -> slices whose initial values are unacknowledged
         self._left_shards: set[int] = set()
-        self._next_id = (incarnation << 32) + 1  # ids differ between incarnations, so stale replies never match
         # a series is a run of pushes to disjoint slices, which may be reordered
         self._series, self._in_series = 1, set[int]()
-        self._first_id_after_barrier = 0  # pulls with a lower id were issued before the last barrier
-        self._exact_pulls: dict[int, frozenset[int]] = {}  # pull id -> slices that bypass compression
-        self._needs_versions = self.by_version  # no pull has asked for this clock's version-keyed rounds yet
 
     # ---- joining and slices -----------------------------------------------------------------------------------------
 
@@ -202,59 +189,6 @@ class Session(WorkerProgress):
             sends.append(SendToShard(self._peers[shard], tick))
         return sends
 
-    def pull(self, slice_ids: list[int], now: float) -> tuple[PullEntry, list[Action]]:
-        """Start a pull of the given slices, and return its entry and the messages to send.
-
-        With version-keyed rounds, a tick counts only toward the rounds whose versions the worker knows. A clock's
-        first pull therefore also fetches the versions of all other slices.
-        """
-        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {})
-        if self.exact_slices:
-            self._exact_pulls[entry.id] = self.exact_slices
-            self.pulled_exact |= self.exact_slices.intersection(slice_ids)
-        if self.by_version:
-            slice_ids = slice_ids + self._request_versions(entry, slice_ids)
-        self.pulls[entry.id] = entry
-        seq_S, ids_by_shard = self.seq_S, self._by_shard(slice_ids)
-        sends: list[Action] = []
-        for shard in sorted(ids_by_shard):
-            ids = ids_by_shard[shard]
-            entry.missing[shard] = (ids, [seq_S[i] for i in ids])
-            self.resends.record_send(("pull", shard, entry.id), now)
-            sends.append(self._pull_message(shard, entry))
-        return entry, sends
-
-    def reopen_pull(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
-        """Reopen a pull whose reply could not be decoded, and request those slices uncompressed."""
-        self._set_view_versions(dict.fromkeys(slice_ids, 0))
-        self.pulls[pull.id] = pull
-        for shard, shard_slices in sorted(self._by_shard(slice_ids).items()):
-            ids, seq_E = pull.missing.get(shard, ([], []))
-            pull.missing[shard] = (ids + shard_slices, seq_E + [self.seq_S[i] for i in shard_slices])
-            self.resends.expire(("pull", shard, pull.id), now)
-
-    def request_full_values(self, shard: int, answer: PullReply, now: float) -> None:
-        """Discard an unusable pull reply, and request its outstanding slices uncompressed."""
-        entry = self.pulls.get(answer.id)
-        if entry is not None and shard in entry.missing:
-            missing = set(entry.missing[shard][0])
-            self._set_view_versions(dict.fromkeys(missing.intersection(answer.slice_E), 0))
-            self.resends.expire(("pull", shard, answer.id), now)
-
-    def retry_pulls(self, now: float) -> None:
-        """Schedule all pending pulls for immediate retransmission, which makes shards report what blocks them."""
-        for entry in self.pulls.values():
-            for shard in entry.missing:
-                self.resends.expire(("pull", shard, entry.id), now)
-
-    def cancel_pull(self, pull: PullEntry) -> None:
-        """Cancel a pull and its retransmissions."""
-        self.pulls.pop(pull.id, None)
-        self._exact_pulls.pop(pull.id, None)
-        for shard in pull.missing:
-            self.resends.cancel(("pull", shard, pull.id))
-            self._needs_versions = self.by_version
-
     @property
     def is_settled(self) -> bool:
         """Whether the servers have acknowledged every push and tick, whether or not the pushes are committed."""
@@ -268,22 +202,6 @@ class Session(WorkerProgress):
     def has_closed(self, clock: Clock) -> bool:
         """Return whether every shard has acknowledged the end of `clock`, and with it all pushes up to then."""
         return clock < self.closed_clock
-
-    def invalidate_cache(self, unsent: Iterable[int], exact: Iterable[int]) -> None:
-        """Invalidate the cache after a barrier, so that the next pull fetches from the servers.
-
-        The slices in `unsent` stay valid, because they contain local steps that the servers have not received. Pulls
-        of the slices in `exact` bypass compression until the next tick.
-        """
-        if self.keeps_own_replica:
-            return
-        self._first_id_after_barrier, self._needs_versions = self._next_id, self.by_version
-        self.exact_slices = frozenset(exact)
-        may_be_stale = self.cadence.carries == "gradient" or not self.is_synchronous
-        self.invalidated_S = [may_be_stale or i in self.exact_slices for i in range(len(self.invalidated_S))]
-        for slice_id in unsent:
-            self.invalidated_S[slice_id] = False
-        self.has_invalidated = any(self.invalidated_S)
 
     def on_failover(self, shard: int, now: float) -> None:
         """Schedule the retransmissions that a shard's new primary needs after a failover.
@@ -353,27 +271,9 @@ class Session(WorkerProgress):
 
     # ---- internals--------------------------------------------------------------------------------------------------
 
-    def _by_shard(self, slice_ids: list[int]) -> dict[int, list[int]]:
-        """Group slice ids by their shard."""
-        if self.shards == 1:
-            return {0: slice_ids} if slice_ids else {}
-        ids_by_shard: dict[int, list[int]] = {}
-        for slice_id in slice_ids:
-            ids_by_shard.setdefault(self.shard_S[slice_id], []).append(slice_id)
-        return ids_by_shard
-
     def _begin_series(self) -> None:
         self._series += 1
         self._in_series.clear()
-
-    def _set_view_versions(self, versions: Mapping[int, int]) -> None:
-        for slice_id, mark in versions.items():
-            self.view_version_S[slice_id] = mark
-        self.has_views = any(self.view_version_S)
-
-    def _take_id(self) -> int:
-        self._next_id += 1
-        return self._next_id - 1
 
     def _is_open(self, key: Key) -> bool:
         match key:
@@ -451,19 +351,6 @@ class Session(WorkerProgress):
             first = last
         return sends
 
-    def _pull_message(self, shard: int, entry: PullEntry) -> SendToShard:
-        ids, seq_E = entry.missing[shard]
-        late = 0 < entry.clock == self.late_clock + 1
-        mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
-        if exact := self._exact_pulls.get(entry.id):
-            mark_K = [EXACT_VALUES if i in exact else self.view_version_S[i] for i in ids]
-        if entry.version_only:
-            marks = zip(ids, mark_K or [0] * len(ids), strict=True)
-            mark_K = [VERSION_ONLY if i in entry.version_only else mark for i, mark in marks]
-        oldest = min(self.pulls)
-        body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
-        return SendToShard(self._peers[shard], body)
-
     def _on_push_results(self, message: PushResults, now: float) -> list[Action]:
         actions: list[Action] = []
         current, push_by_seq = None, self._push_by_seq  # consecutive results usually belong to the same push
@@ -490,67 +377,6 @@ class Session(WorkerProgress):
                 for shard in entry.ids_by_shard:
                     self.resends.cancel(("push", shard, entry.id))
         return actions
-
-    def _request_versions(self, entry: PullEntry, slice_ids: list[int]) -> list[int]:
-        """Return the slices of which a new pull fetches only the versions."""
-        for earlier in self.pulls.values():
-            earlier.superseded = earlier.superseded.union(slice_ids)
-        if self._needs_versions and len(slice_ids) < len(self.shard_S):
-            entry.version_only = frozenset(range(len(self.shard_S))).difference(slice_ids)
-        self._needs_versions = False
-        return sorted(entry.version_only)
-
-    def _accept_reply(self, shard: int, pull: int, ids: list[int], now: float) -> PullEntry | None:
-        """Record that a shard has answered a pull for these slices. Return the pull, or None to ignore the reply."""
-        entry = self.pulls.get(pull)
-        if entry is None or shard not in entry.missing:
-            return None
-        requested, seq_E = entry.missing[shard]
-        if requested == ids:
-            del entry.missing[shard]
-            self.resends.cancel(("pull", shard, entry.id))
-        else:
-            received = set(ids)
-            remaining = [(i, seq) for i, seq in zip(requested, seq_E, strict=True) if i not in received]
-            if len(requested) - len(remaining) != len(ids):
-                return None  # a duplicate, or chunked differently; the retry requests what is missing
-            entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
-            self.resends.postpone(("pull", shard, entry.id), now)
-        if not entry.missing:
-            del self.pulls[entry.id]
-        return entry
-
-    def _on_versions(self, shard: int, message: PullVersions, now: float) -> None:
-        if (entry := self._accept_reply(shard, message.id, message.slice_E, now)) is not None:
-            for slice_id, version in zip(message.slice_E, message.version_E, strict=True):
-                if slice_id not in entry.superseded:
-                    self.base_S[slice_id] = version
-
-    def _on_pull_reply(self, shard: int, message: PullReply, now: float) -> list[Action]:
-        ids = message.slice_E
-        if message.mark_K and not (message.id in self.pulls and self.matches_views(message)):
-            return []  # the view has changed since the request; the retry carries the new view version
-        if (entry := self._accept_reply(shard, message.id, ids, now)) is None:
-            return []
-        base_S, min_clock_S, cached_S, wrote_S = self.base_S, self.min_clock_S, self.cached_S, self.wrote_S
-        for slice_id, version, min_clock in zip(ids, message.version_E, message.min_clock_E, strict=True):
-            base_S[slice_id] = version
-            min_clock_S[slice_id] = min_clock
-            cached_S[slice_id] = True
-            wrote_S[slice_id] = False
-        # a pull issued before the barrier may return older values
-        if self.has_invalidated and entry.id >= self._first_id_after_barrier:
-            for slice_id in ids:
-                self.invalidated_S[slice_id] = False
-            self.has_invalidated = any(self.invalidated_S)
-        if message.mark_K:
-            marks, exact = zip(ids, message.mark_K, strict=True), self._exact_pulls.get(entry.id, ())
-            self._set_view_versions({i: mark for i, mark in marks if mark or i not in exact})
-        if self.steps_locally:
-            for slice_id in ids:
-                self.round_S[slice_id] = self._round(slice_id)
-        self.lr, self.rate = message.lr, message.rate
-        return [Deliver(entry.id)]
 
     def _on_tick_ack(self, shard: int, ticked: TickAck, now: float) -> list[Action]:
         for key in [k for k in self._ticks if k[0] == shard and k[1] <= ticked.clock]:
