@@ -142,6 +142,7 @@ SAMPLES: tuple[Any, ...] = (
     final.WriteProgress(),
     outage.ServerUnreachable(RANK, INCARNATION, 0, 4_000),
     outage.KeepWaiting(),
+    outage.Dropped(INCARNATION),
 )
 # sent on every step
 STEP = (

@@ -64,6 +64,8 @@ class CheckpointStateMixin(ClientBase):
         self._last_setup_point: StepPoint | None = None
         self._setup_observers: list[SetupObserver] = []
         self._watch_forward: Callable[[bool], None] = lambda _: None  # starts or stops reporting the next forward pass
+        self._has_outdated_state = False  # this worker has rejoined, and has yet to fetch a peer's replicated state
+        worker.rejoiner.before_rejoin.append(self._outdate_state)
         worker.checkpointer.capture = self._capture_state
         self._resumed.pop(LOCAL_STEPS, None)  # the worker restores it at registration
         if worker.resumed_job is not None:
@@ -73,6 +75,21 @@ class CheckpointStateMixin(ClientBase):
         sources = StateSources(self._worker, self._transfer, self._resumed)
         self._restorer = StateRestorer(self._worker, sources, self._states, self._restore)
         return self._restorer
+
+    def _outdate_state(self) -> None:
+        self._has_outdated_state, self._captured = True, None
+        self._sharing.suspend()
+
+    def _catch_up(self) -> None:
+        """After a rejoin, restore the replicated state from a peer in the next step, as a new worker does."""
+        self._has_outdated_state, self._in_setup, self._last_setup_point = False, True, None
+        states = {name: entry for name, entry in self._states.items() if entry.replicated}
+        self._restorer = StateRestorer(
+            self._worker, StateSources(self._worker, self._transfer, {}), states, self._restore
+        )
+        self._restorer.uses_data = self._restorer.knows_clock = True  # the script's loop has not started over
+        for name in states:
+            self._restorer.on_register(name)
 
     def register_state(
         self,
@@ -143,6 +160,8 @@ class CheckpointStateMixin(ClientBase):
 
     def _reach(self, point: StepPoint) -> None:
         """Restore, capture and share the state that belongs to this point of a step."""
+        if self._has_outdated_state:
+            self._catch_up()
         if point is StepPoint.EPOCH_END:
             self._epoch_end_clock = self._worker.session.clock
         if self._in_setup or self._captured is not None:
@@ -221,7 +240,7 @@ class CheckpointStateMixin(ClientBase):
             self._restorer.finish()
         for observer in self._setup_observers:
             observer.end_setup()
-        self._resumed, self._restorer, self._setup_observers = {}, None, []
+        self._resumed, self._restorer = {}, None
         self._sharing.start()
 
     # ---- checkpoints ------------------------------------------------------------------------------------------------
@@ -231,7 +250,12 @@ class CheckpointStateMixin(ClientBase):
         if self._in_setup and not self._is_idle:
             self._finish_setup()
         checkpointer = self._worker.checkpointer
-        if checkpointer.is_due and not self._can_finish_batch() and checkpointer.begin():
+        if (
+            checkpointer.is_due
+            and not self._has_outdated_state
+            and not self._can_finish_batch()
+            and checkpointer.begin()
+        ):
             self._captured = {name: entry.get() for name, entry in self._states.items() if not entry.moves_behind}
             self._captured_at = None
             self._final_clock = self._worker.session.clock if checkpointer.is_final else -1

@@ -108,7 +108,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
             send_request,
         )
         self._refresh(seconds)
-        worker.barriers = number
+        worker.barriers = max(number, worker.barriers)  # a rejoin may have skipped further ones
         worker.step_timer.begin(worker.driver.now())
 
     def stop(self, reason: str) -> None:
@@ -224,6 +224,7 @@ class Client(LbfgsMixin, RefreshMixin, ExitStateMixin, P2PMixin):
         """
         self._check_open("leases")
         leases = DatasetLeases(self._worker, self._run_idle_clock, data, examples, epochs, size)
+        self._worker.rejoiner.before_rejoin.append(leases.reset)
 
         def get() -> dict[str, Any]:
             return leases.state(with_open_rounds=self._step_point is not None)

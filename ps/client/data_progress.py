@@ -49,12 +49,15 @@ class DatasetsMixin(TrainingMixin):
                     "Dataset %r: The checkpoint records no data position, so it is derived from the clock. If the "
                     "number of workers or the batch size has changed, this epoch repeats or skips examples.", name
                 )  # fmt: skip
-            data = datasets[name]
-            if not data.open(spec, derived_cursor):
-                return None
-            assert data.assignment is not None
-            while self.clock < data.assignment.begin_clock and not self.should_stop:
-                self._run_idle_clock(math.inf)
+            data, is_first_attempt = datasets[name], True
+            while data.assignment is None or is_first_attempt:  # a rejoin makes it start over
+                is_first_attempt = False
+                if self._worker.session.outdated:
+                    self._run_idle_clock(math.inf)
+                if not data.open(spec, derived_cursor):
+                    return None
+                while data.assignment and self.clock < data.assignment.begin_clock and not self.should_stop:
+                    self._run_idle_clock(math.inf)
             # A worker that joined at clock 0 has no restorer, but needs a peer's state if it has idled since.
             if self._in_setup and self._restorer is None and self._worker.joins_late and self.clock:
                 restorer = self._start_restoring()

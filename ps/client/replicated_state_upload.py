@@ -62,6 +62,14 @@ class StateSharing:
             worker.features.enable(FeatureHooks(before_wait=self._serve_while_blocked))
             worker.post(CONTROLLER, StateAvailable(WorkerId(worker.rank), worker.incarnation))
 
+    def suspend(self) -> None:
+        """Stop offering state that an outage has outdated, until the next `start`."""
+        if self.is_active:
+            self._worker.features.disable(FeatureHooks(before_wait=self._serve_while_blocked))
+        self.is_active, self._history_bytes = False, 0
+        self._history.clear()
+        self._transfer.cancel_uploads()
+
     def publish_soon(self) -> None:
         """Publish at the next clock, because state has changed in a way that cannot be extrapolated."""
         self._publish_clock = 0

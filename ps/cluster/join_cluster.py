@@ -25,6 +25,7 @@ import numpy as np
 from ps import wire
 from ps.client.client import Client
 from ps.client.reader import Reader
+from ps.cluster.restart_in_place import Restarter
 from ps.cluster.worker_sigterm import SigtermHandler
 from ps.control.addresses import find_listening_address, is_loopback, join_address, split_address
 from ps.control.controller_connection import ControlLink
@@ -68,6 +69,7 @@ class ClusterDriver(TransportDriver):
         self.transport = ZmqTransport(address, b"", self._endpoints.get, key=key)
         self.disconnected = Event()  # set when the control connection is closed or lost
         self.end: LinkEnd | None = None  # how the control connection ended
+        self.restarter: Restarter | None = None  # set if `psctl` has started this process
         self.ended_at = 0.0  # time.monotonic()
         super().__init__(with_emulated_links(self.transport))
         sys.setswitchinterval(min(sys.getswitchinterval(), SWITCH_INTERVAL_S))
@@ -150,6 +152,10 @@ class ClusterDriver(TransportDriver):
             message.release()
         else:
             super().send_nowait(to, message)
+
+    def restart_process(self, rank: int, reason: str) -> None:
+        if self.restarter is not None:
+            self.restarter.restart(rank, reason, self.close)
 
     def publish_metrics(self, metrics: Metrics) -> None:
         self.update_process_gauges(metrics)
@@ -254,6 +260,7 @@ def join_worker(key: str | None = None) -> Client:
     atexit.register(_close_at_exit, client, os.getpid())
     if os.environ.get(LEAVES_VARIABLE):
         sigterm.install()
+        driver.restarter = Restarter()
     return client
 
 

@@ -85,10 +85,15 @@ def shard(
 
 
 def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: DatasetSpec) -> Iterator[tuple[Any, ...]]:
-    if (data := client._open_dataset(name, spec, _derived_cursor(client, spec))) is None:
-        return
-    current = StreamPass(client, data, LoopPattern(data.expected_period), data.cursor, data.cursor)
-    orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
+    data = client._open_dataset(name, spec, _derived_cursor(client, spec))
+    if data is not None:
+        _check_start(client, data, spec)
+    while data is not None:
+        yield from _stream_batches(rows, client, data, spec)
+        data = client._open_dataset(name, spec) if data.assignment is None else None  # after a rejoin
+
+
+def _check_start(client: Client, data: DatasetStream, spec: DatasetSpec) -> None:
     epoch = data.stream.batch_at(data.cursor).epoch
     if epoch >= spec.epochs and data.assignment is not None and data.cursor > data.assignment.cursor:
         log.warning(
@@ -97,6 +102,15 @@ def _batches(rows: tuple[RowGetter, ...], client: Client, name: str, spec: Datas
         )  # fmt: skip
     if client._restorer is not None and epoch < spec.epochs:
         _warn_if_index_restarts(client, client._restorer)
+
+
+def _stream_batches(
+    rows: tuple[RowGetter, ...], client: Client, data: DatasetStream, spec: DatasetSpec
+) -> Iterator[tuple[Any, ...]]:
+    current = StreamPass(client, data, LoopPattern(data.expected_period), data.cursor, data.cursor)
+    data.can_reopen = lambda: data.is_finished or current.takes_single_batches
+    orders = EpochOrders(spec.examples, lambda epoch: shuffled(spec.examples, data.seed(epoch), epoch))
+    epoch = data.stream.batch_at(data.cursor).epoch
     while (batch := _next_batch(client, data, current, spec.epochs, epoch)) is not None:
         epoch, indices = batch.epoch, orders.indices(batch.spans)
         yield tuple(take(indices) for take in rows)
@@ -114,7 +128,7 @@ def _warn_if_index_restarts(client: Client, restorer: StateRestorer) -> None:
 def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs: int, epoch: int) -> Batch | None:
     """Hand out the next batch that has examples, or return None at the end. `epoch` is that of the previous batch."""
     with client.lock:
-        while not client.should_stop and data.await_assignment():
+        while not client.should_stop and data.await_assignment() and data.assignment is not None:
             batch = data.stream.batch_at(current.index)
             if epoch < batch.epoch and epoch < epochs:
                 client.epoch_done(min(batch.epoch, epochs) - 1)
@@ -136,7 +150,8 @@ def _next_batch(client: Client, data: DatasetStream, current: StreamPass, epochs
             else:  # too few examples were left for all workers
                 current.jump(current.index + 1, is_skip=False)
                 client._run_idle_clock(math.inf)
-        current.reach(StepPoint.BATCH)
+        if data.assignment is not None:
+            current.reach(StepPoint.BATCH)
     return None
 
 
@@ -248,12 +263,22 @@ class LeasedBatches(Iterator[Any]):
         return next(self._batches)
 
     def _iterate(self, name: str) -> Iterator[Any]:
-        if (data := self._client._open_dataset(name, self._spec)) is None:
-            return
-        self._data, data.on_update = data, self._on_update
-        self._orders = EpochOrders(self.examples, lambda epoch: shuffled(self.examples, data.seed(epoch), epoch))
-        yield from self._train()
-        self._client._reach_from_loop(StepPoint.BATCH)
+        while (data := self._client._open_dataset(name, self._spec)) is not None:
+            self._data, data.on_update, data.can_reopen = data, self._on_update, self._can_reopen
+            self._orders = EpochOrders(
+                self.examples, lambda epoch: shuffled(self.examples, self._data.seed(epoch), epoch)
+            )
+            yield from self._train()
+            if data.assignment is not None:
+                data.is_finished = True
+                self._client._reach_from_loop(StepPoint.BATCH)
+                return
+            self._in_flight.clear()  # this worker has rejoined, and others have taken its leases
+            self._completed = self._current = 0
+
+    def _can_reopen(self) -> bool:
+        """Return whether no gradient of an earlier batch is waiting for a later batch's update."""
+        return self._data.is_finished or (bool(self._clocks_taken) and all(self._clocks_taken))
 
     def _on_update(self) -> None:
         """Count the current batch as trained if, judging by the earlier ones, this clock is its last."""
@@ -278,13 +303,17 @@ class LeasedBatches(Iterator[Any]):
                 self._enter_epoch(span[0] // self.examples)
                 self._current, self._began_at = span[1] - span[0], clock
                 yield batch
+                if self._data.assignment is None:
+                    return
                 self._completed, self._current = self._completed + self._current, 0
                 self._clocks_taken = (*self._clocks_taken[-1:], client.clock - clock)
                 leases.computed(span, max(clock, client.clock - 1))  # the batch's last clock, if it took several
                 leases.observe(span[1] - span[0], client.busy_s - busy_start_s)
                 busy_start_s = client.busy_s
-                if client.should_stop:
+                if client.should_stop or self._data.assignment is None:
                     return
+            if self._data.assignment is None:
+                return
             if missing := len(self._in_flight):
                 raise ConfigError(
                     f"data.leased: loader: expected a batch for each list of indices, got {missing} too few"
@@ -309,7 +338,7 @@ class LeasedBatches(Iterator[Any]):
 
     def _indices(self) -> Iterator[Array]:
         """Yield each batch's indices until no lease is available. A prefetching loader may run ahead of training."""
-        while (span := self._leases.take(self._timeout_s)) is not None:
+        while self._data.assignment is not None and (span := self._leases.take(self._timeout_s)) is not None:
             batch = self._balance() if self._balanced else self.batch
             for start in range(*span, batch):
                 stop = min(start + batch, span[1])

@@ -33,6 +33,11 @@ class LoopPattern:
         self._is_learned = False
         self.restart()
 
+    @property
+    def is_plain(self) -> bool:
+        """Whether the loop is known to train on each batch before it fetches the next."""
+        return self._is_learned and self.stride == 1 and not self._lookahead
+
     def restart(self) -> None:
         """Begin a new iteration over the data, keeping what has been learned."""
         self._clock, self._clocks = -1, 0  # of the last update, and the number of earlier clocks
@@ -127,6 +132,11 @@ class StreamPass:
     def has_trained(self) -> bool:
         """Whether the script's updates contain any batch of this pass."""
         return self._trained > 0
+
+    @property
+    def takes_single_batches(self) -> bool:
+        """Whether the script holds at most the batch of its current step."""
+        return self._pattern.is_plain and self._thread == threading.get_ident()
 
     def hand_out(self, is_padding: bool = False) -> None:
         """Record that the script gets the batch at `index`. Padding only keeps the workers' step counts equal."""

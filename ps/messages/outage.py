@@ -1,4 +1,4 @@
-"""Telling a network outage between a worker and a server from a server that has failed."""
+"""Network outages: telling them from failures, and rejoining after them."""
 
 from __future__ import annotations
 
@@ -25,3 +25,11 @@ class ServerUnreachable:
 @frozen
 class KeepWaiting:
     """Controller -> worker: the server is probably running, so its silence is a network outage."""
+
+
+@message(98)
+@frozen
+class Dropped:
+    """Controller -> worker: the job continues without this unreachable worker, which may `Enroll` again."""
+
+    incarnation: Number

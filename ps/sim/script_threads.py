@@ -97,6 +97,9 @@ class Script:
     def publish_metrics(self, metrics: Metrics) -> None:
         """Do nothing: in a simulation, metrics are read directly instead of being reported."""
 
+    def restart_process(self, rank: int, reason: str) -> None:
+        """Do nothing: the test decides whether to start another worker."""
+
     def spend(self, seconds: float) -> None:
         self._yield_until(self._timeline.now + seconds, wake_on_message=False)
         if self.is_killed:

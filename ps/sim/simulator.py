@@ -84,6 +84,7 @@ class Simulator(Timeline):
             else None
         )
         self._followers, self._record = followers, record
+        self._delayed: dict[PeerId, list[tuple[PeerId, PeerId, Message]]] = {}  # by isolated worker
         self.scripts: dict[PeerId, Script] = {}
         for shard in range(config.servers):
             self.open_server(shard)
@@ -134,6 +135,24 @@ class Simulator(Timeline):
             [arrival] = self.links.arrivals(script.address, CONTROLLER, self.now)
             self.in_flight += 1
             self.at(arrival, lambda: self._report_worker_lost(rank))
+
+    def isolate_worker(self, rank: int, seconds: float, drop_after_s: float) -> None:
+        """Cut a worker off. Its data messages are lost, and its control messages are delayed until the outage ends."""
+        peer, core = worker_peer(rank), self.controller.core
+        self._delayed[peer] = []
+
+        def drop() -> None:
+            self.perform_controller_actions(core.worker_absent(rank, "it is unreachable", self.now))
+
+        def repair() -> None:
+            for sender, to, message in self._delayed.pop(peer):
+                self._deliver(sender, to, message, 0)
+            self.perform_controller_actions(core.peer_returned(self.now))
+
+        self.scripts[peer].partitioned_at = self.now + seconds
+        if drop_after_s < seconds:
+            self.at(self.now + drop_after_s, drop)
+        self.at(self.now + seconds, repair)
 
     def kill_server(self, shard: int) -> None:
         """Kill a server and discard its state. With failover enabled, first wait until its follower is synced."""
@@ -230,7 +249,13 @@ class Simulator(Timeline):
 
     def _deliver(self, sender: PeerId, to: PeerId, message: Message, replica_id: int) -> None:
         self.in_flight -= 1
-        if self.replication is not None and not self._is_current_connection(sender, to, replica_id):
+        if self._delayed and (delayed := self._delayed.get(sender, self._delayed.get(to))) is not None:
+            if CONTROLLER in (sender, to):
+                self.in_flight += 1
+                delayed.append((sender, to, message))
+            else:
+                message.release()
+        elif self.replication is not None and not self._is_current_connection(sender, to, replica_id):
             message.release()
         elif to == CONTROLLER:
             self.controller.receive(sender, message, self.now)

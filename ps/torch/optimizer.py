@@ -156,6 +156,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             finalize(self, self._factors.remove_hooks).atexit = False
         if client is not None and process_group is None:
             client.idle_clock = self._idle_clock
+        elif client is not None:
+            client._worker.rejoiner.obstacle, client._worker.rejoiner.may_restart = "its process group", False
         if client is not None:
             self._register_checkpoint_state(client, scaler)
         if client is not None and overlap:
@@ -297,7 +299,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def _send_changes(self, client: Client) -> None:
         """Send the group options and parameter values that the script has changed since the last step."""
         for (optimizer, lr, owner), names in self._group_tracker.take_changes(name_registry(client).sent_settings):
-            if self._saved_state is None or self._saved_state.sets_rates:
+            if self._saved_state is None or (self._saved_state.sets_rates and not self._saved_state.may_lag):
                 client.step_by(names, optimizer, lr, owner=owner)
         if self._can_write:
             if written := self._write_detector.changes(client.pull):

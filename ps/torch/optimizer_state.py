@@ -49,6 +49,7 @@ class OptimizerState:
     def __init__(self, optimizer: Any, client: Client, name_of: NameOf, suffix: str) -> None:
         self._optimizer, self._client, self._name_of = ref(optimizer), client, name_of
         self.sets_rates = True
+        self._incarnation = client._worker.incarnation
         self._configured: list[Plain] = []  # each group's options as the script created it
         self._schedulers: list[TrackedScheduler] = []
         self._last_seen: tuple[list[int], float] | None = None  # the schedulers' steps and the learning rate
@@ -85,6 +86,12 @@ class OptimizerState:
     @property
     def _rates(self) -> list[float]:
         return [group_lr(group) for group in self.optimizer.param_groups]
+
+    @property
+    def may_lag(self) -> bool:
+        """Whether the script may derive its rates from a count of steps that has missed an outage."""
+        worker = self._client._worker
+        return worker.incarnation != self._incarnation and not self._schedulers and worker.rank != worker.chief
 
     def add_groups(self) -> None:
         """Note the options of the optimizer's new groups, and restore those of groups that a saved state has."""

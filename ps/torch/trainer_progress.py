@@ -71,6 +71,7 @@ class TrainerProgress:
         self._saved = ""  # JSON, which `register_state` sets if the job has any
         self._is_from_peer = False
         client.register_state(f"ps.huggingface.{self.name}", self._get, self._set, moves_behind=True, replicated=True)
+        client._worker.rejoiner.obstacle = client._worker.rejoiner.obstacle or "the Trainer"
         clock = client.clock
         self.continues = bool(self._saved) or (clock > 0 and len(calls) == 1 and not client.has_ticked)
         self.position: Position = Position(clock=0 if self.continues else clock)

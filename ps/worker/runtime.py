@@ -28,6 +28,7 @@ from ps.worker.ops.overlapped_local_sgd import OverlappedSync
 from ps.worker.ops.pull import PullFuture
 from ps.worker.ops.push import PushedGradients, Pusher
 from ps.worker.ops.registration import Registrar
+from ps.worker.ops.rejoin import Rejoiner
 from ps.worker.ops.resumed_job import ResumedJob, describe_names
 from ps.worker.ops.step_timer import StepTimer
 from ps.worker.ops.training_loop_misuse import LoopChecker
@@ -82,6 +83,9 @@ class Worker(EventLoop):
         self.perform(self.session.join(self.driver.now()))
         self.wait(lambda: self.session.is_joined, self.config.timeout_s, self.stalls.describe_silent_shards)
         self.start_clock = int(self.session.clock)
+        self.rejoiner = Rejoiner(self, self.datasets)
+        self.rejoiner.before_rejoin.append(self.checkpointer.forget_attempt)
+        self.rejoiner.on_rejoin.append(self.overrides.discard)
 
     # ---- registration -----------------------------------------------------------------------------------------------
 
@@ -209,6 +213,8 @@ class Worker(EventLoop):
     ) -> PullFuture:
         arrays, ids = self.arrays, self.keyspace.slice_ids(names)
         self.loop_checker.on_fetch()
+        if self.session.outdated:
+            self.session.outdated.difference_update(ids)
         self.pusher.before_pull(ids)
         to_fetch = self.session.slices_to_fetch(ids)
         rows = PulledRows(self.keyspace, lookups) if lookups else NO_PULLED_ROWS

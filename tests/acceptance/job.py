@@ -206,6 +206,19 @@ def replace(job: Job, rng: random.Random) -> None:
     job.join_worker()
 
 
+def outage(job: Job, rng: random.Random) -> None:
+    """Cut a worker off for long enough that the others continue without it, unless the job has to wait."""
+    rank = rng.choice(list(job.live))
+
+    def restart_in_place(*_):
+        job.sim.kill_worker(rank)
+        job.sim.at(job.sim.now + STEP_S / 2, lambda: job.start_worker(rank))
+
+    job.workers[rank].process.restart_process = restart_in_place
+    job.sim.isolate_worker(rank, 3 * STEP_S, STEP_S / 2)
+    job.run_for(4 * STEP_S)
+
+
 def add(job: Job, _: random.Random) -> None:
     job.join_worker()
 
@@ -221,6 +234,6 @@ def rerun(job: Job, _: random.Random) -> None:
     job.launch("must")
 
 
-DISTURBANCES = {function.__name__: function for function in (resume, restart, replace, add, resize, rerun)}
+DISTURBANCES = {function.__name__: function for function in (resume, restart, replace, outage, add, resize, rerun)}
 KEEP_MEMBERSHIP = {"resume", "rerun"}
-KILL_ONE_WORKER = {"restart", "replace"}
+KILL_ONE_WORKER = {"restart", "replace", "outage"}

@@ -62,6 +62,7 @@ from ps.messages import (
     Stop,
     WorkerLost,
 )
+from ps.messages.outage import Dropped
 from ps.types import JOIN_AHEAD_MAX, Clock, PeerId, WorkerId, server_peer, worker_peer
 
 SUSPEND_THRESHOLD_S = 1.0  # a timer that fires this late indicates that the controller was suspended
@@ -195,6 +196,7 @@ class Controller:
         """Drop an unreachable worker if the job can continue without it. Its rank stays free until `worker_lost`."""
         self.context.now = now
         if rank in self.members and self.members[rank].state == "running" and self.members.can_drop_one:
+            self.post(worker_peer(rank), Dropped(self.members[rank].incarnation))
             self._mark_lost(rank, reason)
             self.members[rank].is_absent = True
         return self._finish_event()

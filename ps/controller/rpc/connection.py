@@ -112,15 +112,19 @@ class ControlConnection:
         self.deadline_timer = timer
 
 
-def check_sender(connection: ControlConnection, body: Any) -> str | None:
-    """Return why the peer is not allowed to send this message, or None if it is."""
+def check_sender(connection: ControlConnection, body: Any, may_rejoin: bool = False) -> str | None:
+    """Return why the peer is not allowed to send this message, or None if it is.
+
+    Args:
+        may_rejoin: The peer is a worker that was dropped in an outage, and nobody has taken its rank.
+    """
     shard = getattr(body, "shard", None)
     if shard is not None and shard != connection.shard:
         return f"{type(body).__name__}.shard: expected the sender's shard {connection.shard}, got {shard}"
     if isinstance(body, Enroll):
         if body.reader != (connection.role == "reader") or connection.role == "server":
             return f"Enroll.reader: expected {connection.role == 'reader'} from a {connection.role}, got {body.reader}"
-        if connection.rank >= 0:
+        if connection.rank >= 0 and not (may_rejoin and body.rank == connection.rank):
             return f"Enroll: This connection is already enrolled as worker {connection.rank}. Open a new connection."
     elif hasattr(body, "incarnation") and hasattr(body, "worker") and not connection.is_worker(body.worker):
         sender = f"worker {connection.rank}" if connection.role == "worker" else f"a {connection.role}"

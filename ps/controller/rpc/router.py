@@ -416,7 +416,8 @@ class Router:
                     self._deliver(connection, body)
 
     def _deliver(self, connection: ControlConnection, body: Any) -> None:
-        if (reason := check_sender(connection, body)) is not None:
+        member = self.core.members.get(connection.rank)
+        if (reason := check_sender(connection, body, member is not None and member.is_absent)) is not None:
             self.rejected += 1
             self.connections.route([ControlSend(connection.name, Rejected(0, reason, fenced=False))])
         elif isinstance(body, ServerUnreachable):

@@ -71,6 +71,9 @@ class WorkerProgress:
         # (slice, clock) -> applied pushes of an earlier incarnation
         self.already_applied: Counter[tuple[int, int]] = Counter()
         self.join_replies: dict[int, JoinReply] = {}  # each shard's reply to Join
+        self.discards_until = 0  # after a rejoin, updates before this clock belong to batches that others have taken
+        self.outdated: set[int] = set()  # after a rejoin, the slices whose local steps must wait for a new pull
+        self._received_S: list[int] = []  # last sequence number that the shards had at the latest rejoin
         self.cursors: dict[int, int] = {}  # data cursors by key, which the next exchange reports to the shards
 
     # ---- slices -----------------------------------------------------------------------------------------------------
@@ -128,7 +131,7 @@ class WorkerProgress:
     def is_pull_due(self) -> bool:
         """Whether a pull after this clock fetches from the servers, however fresh the cache is."""
         cadence = self.cadence
-        ends = cadence.carries == "delta" and self.is_push_due
+        ends = (cadence.carries == "delta" and self.is_push_due) or bool(self.outdated)
         return ends or (self.clock + 1 - cadence.overlap) % (cadence.pull_every // cadence.fragments) == 0
 
     @property
@@ -197,6 +200,24 @@ class WorkerProgress:
         if repeated:
             self.already_applied[slice_id, self.clock] -= 1
         return repeated
+
+    def adopt_join_replies(self) -> None:
+        """After a rejoin, continue the shards' sequence numbers, and forget what was pulled before."""
+        count = len(self.shard_S)
+        self._received_S = [0] * count
+        for reply in self.join_replies.values():
+            for slice_id, seq in zip(reply.slice_E, reply.seq_E, strict=True):
+                if slice_id < count:
+                    self._received_S[slice_id] = seq
+        self.seq_S, self.finished_S, self.is_restarted = self._received_S.copy(), [0] * count, False
+        self.view_version_S, self.has_views = [0] * count, False
+        if self.cadence.elastic is None:
+            self.cached_S, self.round_S = [False] * count, [-1] * count
+        self.already_applied.clear()
+
+    def was_received(self, slice_id: int, seq: int) -> bool:
+        """Return whether a push from before a rejoin has reached its shard."""
+        return seq <= self._received_S[slice_id]
 
     def cursors_at_join(self) -> dict[int, int]:
         """Return the data cursors that earlier incarnations had reached at this clock, by key."""

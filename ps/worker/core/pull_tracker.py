@@ -58,6 +58,16 @@ class PullTracker(WorkerProgress):
             sends.append(self._pull_message(shard, entry))
         return entry, sends
 
+    def repeat_pull(self, entry: PullEntry, now: float) -> list[Action]:
+        """Request the rest of a pull from before a rejoin, at the new clock."""
+        self.pulls[entry.id], entry.clock, entry.status = entry, self.reported_clock, None
+        sends: list[Action] = []
+        for shard, (ids, _) in entry.missing.items():
+            entry.missing[shard] = (ids, [self.seq_S[i] for i in ids])
+            self.resends.record_send(("pull", shard, entry.id), now)
+            sends.append(self._pull_message(shard, entry))
+        return sends
+
     def reopen_pull(self, pull: PullEntry, slice_ids: list[int], now: float) -> None:
         """Reopen a pull whose reply could not be decoded, and request those slices uncompressed."""
         self._set_view_versions(dict.fromkeys(slice_ids, 0))

@@ -73,6 +73,10 @@ class RetransmitTimers:
         """Cancel the retransmission of a message."""
         self._timers.pop(key, None)
 
+    def cancel_all(self) -> None:
+        """Cancel all retransmissions."""
+        self._timers.clear()
+
     def take_due(self, now: float, is_open: Callable[[Key], bool]) -> list[Key]:
         """Return the keys that are due for retransmission, and drop the timers for which `is_open` is false."""
         if now < self.earliest:

@@ -32,7 +32,7 @@ from ps.messages.version_pulls import PullVersions
 from ps.transport.priorities import send_priority
 from ps.types import Clock
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
-from ps.worker.core.actions import Action, FrameSize, PushEntry, PushSettled, SendToShard
+from ps.worker.core.actions import Action, FrameSize, PullEntry, PushEntry, PushSettled, SendToShard
 from ps.worker.core.pull_tracker import PullTracker
 from ps.worker.core.retransmit import INIT, Key
 
@@ -40,6 +40,7 @@ GATHERED = int(PushStatus.GATHERED)
 STATUS_BY_CODE = {int(code): code for code in PushStatus}  # ten times faster than calling the enum
 ALL_DENSE: Mapping[int, FrameSize] = {}
 NO_VERSION = 1 << 62  # base version for a tick that must not count toward any open round
+NO_INCARNATION = -1  # matches no reply
 PUSHES_IN_FLIGHT_MAX = 32  # per slice, counted from the oldest unsettled push; shards retain more results than this
 
 
@@ -78,6 +79,16 @@ class Session(PullTracker):
     def join(self, now: float) -> list[Action]:
         """Send Join to every shard to learn where this worker starts or resumes."""
         return [send for shard in range(self.shards) for send in self._transmit(("join", shard), now)]
+
+    def suspend(self) -> tuple[list[PushEntry], list[PullEntry]]:
+        """Stop retransmitting and ignore the shards until the next `join`. Return the unfinished pushes and pulls."""
+        unfinished = list(self.pushes.values()), list(self.pulls.values())
+        for state in (self.pushes, self.pulls, self._push_by_seq, self._ticks, self._last_tick, self.join_replies):
+            state.clear()
+        self.cursors.clear()
+        self.resends.cancel_all()
+        self.incarnation, self.fenced, self.first_clock, self._needs_versions = NO_INCARNATION, None, 0, self.by_version
+        return unfinished
 
     @property
     def is_joined(self) -> bool:
@@ -135,7 +146,9 @@ class Session(PullTracker):
         of each frame that is not dense.
         """
         ids, left_out = slice_ids, list[int]()
-        if weight and (self.is_restarted or self.already_applied):  # overrides have weight 0 and are safe to repeat
+        if self.clock < self.discards_until:
+            ids = []
+        elif weight and (self.is_restarted or self.already_applied):  # overrides have weight 0 and are safe to repeat
             ids = [i for i in slice_ids if self.finished_S[i] <= self.clock and not self._is_repeated(i)]
             included = set(ids)
             left_out = [i for i in slice_ids if i not in included]

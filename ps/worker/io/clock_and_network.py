@@ -63,6 +63,9 @@ class Driver(Protocol):
     def publish_metrics(self, metrics: Metrics) -> None:
         """Send this peer's metrics to the controller, if it runs in another process."""
 
+    def restart_process(self, rank: int, reason: str) -> None:
+        """Run this process's script again from the top, as worker `rank`. Return if that is impossible."""
+
     def spend(self, seconds: float) -> None:
         """Sleep for `seconds` of emulated compute time."""
 
@@ -105,6 +108,9 @@ class TransportDriver:
 
     def publish_metrics(self, metrics: Metrics) -> None:
         """Do nothing: readers in this process access the metrics directly."""
+
+    def restart_process(self, rank: int, reason: str) -> None:
+        """Do nothing: other workers share this process."""
 
     def spend(self, seconds: float) -> None:
         time.sleep(seconds)

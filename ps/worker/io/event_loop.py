@@ -53,6 +53,8 @@ class EventLoop(WorkerContext):
         super().__init__(driver, outbox, metrics, job, enrolled)
         self.rejected: str | None = None
         self.is_leaving = False  # this worker was asked to leave while the job continues
+        self.is_dropped = False  # the job has continued without this worker, which has yet to enroll again
+        self.on_fenced: Callable[[], None] = lambda: None  # may rejoin the job, which lifts the fence
         self.chief = 0
         self.barriers = self.barrier_opened = enrolled.barriers
         self.barriers_to_skip = enrolled.passed  # barriers to skip because an earlier incarnation passed them
@@ -113,6 +115,11 @@ class EventLoop(WorkerContext):
     ) -> None:
         driver, outbox, features = self.driver, self.outbox, self.features
         while not done():
+            if self.session.fenced:
+                fenced_at = driver.now()
+                self._raise_if_failed()
+                deadline.extend(driver.now() - fenced_at)
+                continue
             self._raise_if_failed()
             now = driver.now()
             if now >= deadline.next_check_at:
@@ -157,6 +164,8 @@ class EventLoop(WorkerContext):
         self.outbox.flush()
 
     def _raise_if_failed(self) -> None:
+        if self.session.fenced:
+            self.on_fenced()
         if self.session.fenced:
             raise PeerError(self.session.fenced)
         if self.rejected is not None:
@@ -254,7 +263,7 @@ class EventLoop(WorkerContext):
                 self.session.on_failover(shard, self.driver.now())
             case Stop():
                 self.stopped = body
-            case Rejected() if body.incarnation in (0, self.incarnation):
+            case Rejected() if body.incarnation in (0, self.incarnation) and not (body.fenced and self.is_dropped):
                 self.rejected = body.reason
 
     def perform(self, actions: list[Action], body: Any = None, buffers: Sequence[Array] = ()) -> None:

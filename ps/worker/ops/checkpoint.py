@@ -69,6 +69,10 @@ class WorkerCheckpointer:
         if self._request is not None and self._request.cut == body.cut:
             self._request = None
 
+    def forget_attempt(self) -> None:
+        """Leave a checkpoint that has gone ahead without this worker during an outage."""
+        self._request, self.hold, self._awaits_stop = None, None, False
+
     def load_state(self) -> dict[str, Any]:
         """Load this rank's state from the checkpoint being resumed, or return an empty dict if there is none.
 

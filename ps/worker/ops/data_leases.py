@@ -71,6 +71,11 @@ class DatasetLeases:
         while self._worker.session.is_repeating_clock:
             self._idle_clock(timeout_s)
 
+    def reset(self) -> None:
+        """Forget the leases that the controller has reclaimed during an outage."""
+        self._is_pending, self._grant, self._deferral = False, None, None
+        self._awaiting_ack.clear()
+
     def ask(self) -> None:
         """Request the next lease without waiting, so that the reply arrives while the worker computes."""
         if not self._is_pending and self._grant is None:
@@ -172,15 +177,19 @@ class DatasetLeases:
         Raises:
             DeadlineError: The worker that holds the remaining examples made no progress within `timeout_s`.
         """
-        worker = self._worker
+        worker, incarnation = self._worker, self._worker.incarnation
         round_is_open = bool(self._awaiting_ack) and self._awaiting_ack[-1][1] >= worker.session.clock
         if round_is_open or self._others_wait:
             self._idle_clock(timeout_s)
+            if worker.incarnation != incarnation:
+                return
             self._settle()
             self._deferral = None
             self._post(self.size)  # one clock per reply lets the controller bound this worker's clock
             return
         worker.wait(self._settle, timeout_s, worker.stalls.describe_pushes)
+        if worker.incarnation != incarnation:  # a rejoin has canceled the request
+            return
         self._post(self.size, waits=True)
         seen = self._holder_progress
         worker.wait(

@@ -88,6 +88,7 @@ class DatasetStream:
         started: The batches below this index have been handed to the script, so a re-split leaves them alone.
         on_update: Called before each update of the script, to advance the cursor.
         is_mid_batch: The last clock did not complete its batch, so a checkpoint should wait if it can.
+        can_reopen: Returns whether the loop can continue with other batches after a rejoin.
     """
 
     def __init__(self, worker: EventLoop, name: str) -> None:
@@ -102,6 +103,7 @@ class DatasetStream:
         self.expected_period = 1  # clocks per batch in the job so far, which a new process has yet to observe
         self.is_finished = self.is_mid_batch = False
         self.on_update: Callable[[], None] = lambda: None
+        self.can_reopen: Callable[[], bool] = lambda: False
         self._seeds: list[tuple[int, int]] = []
         self._is_waiting = False  # for an assignment
         self._updated_at = -1  # the clock in which the cursor last moved
@@ -122,7 +124,16 @@ class DatasetStream:
             cursor_key_P=list(cursors), cursor_P=list(cursors.values()),
         )  # fmt: skip
         self._worker.post(CONTROLLER, request)
-        return self.await_assignment()
+        if not self.await_assignment():
+            return False
+        session.discards_until = 0
+        return True
+
+    def reset(self) -> None:
+        """Forget this worker's batches, which others have taken over during an outage. The loop must open it again."""
+        self.stream, self.assignment, self.skipped, self.pace = Stream(), None, [], None
+        self.on_update, self.is_mid_batch, self._is_waiting = lambda: None, False, False
+        self._exchanged.clear()
 
     def query_epoch(self) -> int:
         """Ask for the earliest epoch that this worker may have to pass through."""

@@ -80,7 +80,7 @@ class Pusher:
             self._session.begin_local_step()
         prepared = self.prepare(grads, weight, copy, timeout_s)
         if self._cadence.accumulates:
-            for slice_id in prepared.ids:
+            for slice_id in prepared.ids if self._session.clock >= self._session.discards_until else ():
                 self._accumulate(slice_id, prepared.get_gradient(slice_id), weight)
             return None, {}
         ids, held = self.buffer_partial_bundles(prepared)
@@ -104,9 +104,11 @@ class Pusher:
         """Store locally optimized parameters in the cache. Their change is sent as a delta when the round ends."""
         keyspace, arrays = self._worker.keyspace, self._arrays
         ids, partial = keyspace.slice_ids(values), partial_slice_push.find_partial(keyspace, values)
+        self._worker.poll()
+        if self._session.clock < self._session.discards_until or not self._session.outdated.isdisjoint(ids):
+            return  # the step began before a rejoin
         if not self._session.has_cached(ids):
             raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
-        self._worker.poll()
         self._session.begin_local_step()
         for slice_id in ids:
             members = partial.get(slice_id)
@@ -128,7 +130,7 @@ class Pusher:
         if worker.has_overrides:
             self._overrides.send(timeout_s)
         worker.poll()
-        keyspace = worker.keyspace
+        keyspace, incarnation = worker.keyspace, worker.incarnation
         tables = PushedRows(keyspace, pushed, session.is_synchronous) if keyspace.tables else NO_ROWS
         grads = tables.without_tables(pushed)
         ids = (
@@ -147,6 +149,8 @@ class Pusher:
                 worker.wait(
                     lambda: not session.must_wait(ids), timeout_s, lambda: "push: " + worker.stalls.describe_pushes()
                 )
+        if worker.incarnation != incarnation:  # a rejoin has emptied the cache
+            fetch(worker, session.slices_to_fetch(ids), timeout_s)
         self._loop_checker.on_push(next(iter(pushed), ""))
         clip_norm = worker.config.clip_norm
         copy |= clip_norm is not None  # clipping must not modify the caller's arrays
@@ -264,7 +268,7 @@ class Pusher:
         if self._cadence.elastic is not None:
             fetch(worker, ids, timeout_s)
         worker.wait(lambda: not session.must_wait(ids), timeout_s, lambda: "tick: " + worker.stalls.describe_pushes())
-        updates = arrays.collect(ids)
+        updates = arrays.collect([i for i in ids if i in arrays.accumulators])  # a rejoin may have discarded them
         if not all(kernels.all_finite(update.frame.array) for update in updates.values()):
             worker.metrics.count("nonfinite_pushes")
             log.warning(

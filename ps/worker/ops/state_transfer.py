@@ -56,6 +56,11 @@ class StateTransfer:
             FeatureHooks({StateWanted: self._on_wanted, StateUploadAck: self._on_ack, StateDownload: self._on_chunk})
         )
 
+    def cancel_uploads(self) -> None:
+        """Drop the uploads and requests from before a rejoin."""
+        self._uploads.clear()
+        self.wanted, self._has_progressed = [], True
+
     def upload(self, snapshot: bytes, joiner: int = NO_WORKER, is_final: bool = False) -> None:
         """Queue a snapshot for a joining worker, or by default for publication."""
         self._uploads.append((joiner, is_final, snapshot))

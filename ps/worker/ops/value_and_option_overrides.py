@@ -85,6 +85,10 @@ class OverrideQueue:
                 apply_written(written_N, cached_N)
             apply_written(written_N, self._written.setdefault(slice_id, written_N))
 
+    def discard(self) -> None:
+        """Drop the unsent overrides, which a rejoin has outdated."""
+        self._unsent, self._written, self._worker.late_overrides = {}, {}, []
+
     def _requeue(self, slice_id: int, override: EncodedFrame) -> None:
         """Requeue an override that missed its round, unless a newer one supersedes it."""
         item = self._worker.keyspace.slices[slice_id]
