@@ -247,7 +247,9 @@ class CheckpointStateMixin(ClientBase):
 
     def _capture_state(self) -> None:
         """Capture this worker's state at the end of a clock if a checkpoint is due."""
-        if self._in_setup and not self._is_idle:
+        if self._in_setup and self._worker.session.clock <= self._worker.session.discards_until:
+            self._reopen_setup()  # the step was discarded, so training has yet to continue
+        elif self._in_setup and not self._is_idle:
             self._finish_setup()
         checkpointer = self._worker.checkpointer
         if (

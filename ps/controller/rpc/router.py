@@ -300,6 +300,8 @@ class Router:
             is_valid_server = hello.role == "server" and check_hello(hello, self.job, self._numerics_id) is None
             if is_valid_server and not self._recovery.replaying and self.outcome is None:
                 follows = self._failover.prepare_vacancy(hello)
+                if self.core.stopped is None and self._failover.put_on_standby(connection, hello, follows):
+                    return  # it asks again every second, which must not fill the log
             with self._recovery.event("hello", connection.number, encode_peer_frame(hello), follows):
                 self._admit(connection, hello, follows)
         elif self._reconnect.resume(connection, hello, self.outcome):

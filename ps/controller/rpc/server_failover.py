@@ -74,13 +74,20 @@ class Failover:
         """Return the workers that have been unable to reach a shard's primary for half of `timeout_s`."""
         return {rank for rank, at in self._unreachable.get(shard, {}).items() if now - at < REPORT_VALID_S}
 
-    def admit(self, connection: ControlConnection, hello: Hello, follows: int = -1) -> bool:
-        """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
-        assignment = self._servers.assign(connection, hello, follows)
-        if assignment is None:
+    def put_on_standby(self, connection: ControlConnection, hello: Hello, follows: int) -> bool:
+        """Close the connection of a server that the job does not need at present, and return whether it was."""
+        connection.hello = hello
+        if is_spare := self._servers.assign(connection, hello, follows) is None:
             reason = "the job has enough servers; this one is on standby until it is needed"
             self._connections.close(connection, Goodbye(reason, failed=False, again=True))
+        return is_spare
+
+    def admit(self, connection: ControlConnection, hello: Hello, follows: int = -1) -> bool:
+        """Make a new server a primary or a follower. If it is refused or not needed, close it and return False."""
+        if self.put_on_standby(connection, hello, follows):
             return False
+        assignment = self._servers.assign(connection, hello, follows)
+        assert assignment is not None
         if isinstance(assignment, Refusal):
             self._connections.refuse(connection, assignment)
             return False
