@@ -21,6 +21,7 @@ from ps.cli.flags import (
 )
 from ps.control.addresses import check_exposure, is_wildcard, split_address
 from ps.errors import ConfigError
+from ps.launch.advertise import split_advertised
 from ps.launch.config_file import ServerFile
 from ps.launch.options import locate_errors
 from ps.launch.process.server_stop_signals import SignalWatcher
@@ -52,6 +53,11 @@ def server(**arguments: Any) -> int:
             raise ConfigError(
                 f"--advertise: This option is required because --listen {listen} is a wildcard address. "
                 "Set it to the host name that workers should connect to."
+            )
+        if advertise and split_advertised(advertise)[1] and not port:
+            raise ConfigError(
+                f"--advertise: {advertise} must be forwarded to a fixed port, but --listen {listen} picks a free one. "
+                "Set the port in --listen, or advertise only the host."
             )
     os.environ["PS_CONTROLLER"] = controller
     if key is not None:
@@ -92,7 +98,7 @@ def add_to(app: typer.Typer) -> None:
             "HOST:PORT",
             f"Address to listen on for workers. Port 0 picks a free port. [default: {DEFAULT_LISTEN}]",
         ),
-        text_option("advertise", "HOST", "Host that workers connect to, if it differs from the --listen host."),
+        text_option("advertise", "HOST[:PORT]", "Address that workers connect to, if it differs from --listen."),
         http_option(),
         make_parameter(
             "processes",

@@ -22,7 +22,7 @@ def main() -> int:
     parser.add_argument(
         "--listen", default="127.0.0.1:0", help="data plane address: host:port (port 0 picks a free port) or ipc://"
     )
-    parser.add_argument("--advertise", default="", help="host that workers connect to, if not the --listen host")
+    parser.add_argument("--advertise", default="", help="host[:port] that workers connect to, if not --listen")
     parser.add_argument("--record", type=Path, help="directory in which to record applied updates")
     args = parser.parse_args()
     try:
@@ -45,7 +45,7 @@ def serve(
 
     Args:
         listen: Data plane address to bind.
-        advertise: Host that workers connect to, if it differs from the `listen` host.
+        advertise: Host or host:port that workers connect to, if it differs from `listen`.
         signals: If set, a termination signal and its sender are reported to the controller before exiting.
         record: Directory in which to record applied updates.
 

@@ -103,6 +103,10 @@ def test_every_run_option_has_a_flag(capsys: pytest.CaptureFixture[str], run_cal
             ["server", "--controller", "h:1", "--listen", "0.0.0.0:0", "--insecure"],
             "psctl server: --advertise: This option is required because --listen 0.0.0.0:0 is a wildcard address.",
         ),
+        (
+            ["server", "--controller", "h:1", "--advertise", "h:7071"],
+            "psctl server: --advertise: h:7071 must be forwarded to a fixed port, but --listen 127.0.0.1:0 picks",
+        ),
         (["server"], "psctl server: --controller: No controller address. Pass --controller HOST:PORT or set PS_"),
         (["worker", "--controller", "h:1", "no_such.py"], "psctl worker: SCRIPT: expected a Python file, got"),
         (["worker"], "psctl worker: --controller: No controller address. Pass --controller HOST:PORT or set PS_"),
