@@ -21,6 +21,7 @@ from ps.keyspace import Parameter
 from ps.messages import data_progress as data
 from ps.messages import final_checkpoint as final
 from ps.messages import state_transfer as state
+from ps.messages.data_plane import PullStatus, PullStatusRequest, Reconnected, TransferProgress
 from ps.messages.version_pulls import PullVersions
 from ps.types import Clock, WorkerId
 
@@ -136,6 +137,10 @@ SAMPLES: tuple[Any, ...] = (
     state.StateRequest(0, RANK, CLOCK, 0),
     state.StateDownload(7, 1_024, 0, bytes(1_024)),
     PullVersions(7, IDS, NUMBERS),
+    PullStatusRequest(RANK, INCARNATION, 7, 0, False),
+    PullStatus(7, 0, SLICES),
+    Reconnected(),
+    TransferProgress(),
     final.ExitState(RANK, INCARNATION, CLOCK, CLOCK, "exit-0123abcd-worker-3.safetensors", True, False, False),
     final.FinalCutTaken(0, 7, CLOCK, NUMBERS, True),
     final.WriteProgress(),

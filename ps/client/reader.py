@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from threading import RLock
-from typing import Any, NamedTuple, TypeAlias, overload
+from typing import Any, TypeAlias, overload
 
 import numpy as np
 
@@ -29,7 +30,8 @@ from ps.consistency import Cadence
 from ps.errors import ConfigError, DeadlineError, OutboxFull, StoppedError
 from ps.kernels.embedding_rows import UInt64
 from ps.keyspace import Keyspace
-from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, PullReply, Read, Stop
+from ps.messages import Enroll, EnrollReply, PlaceSlices, PrimaryChanged, Probe, PullReply, Read, Stop
+from ps.messages.data_plane import Reconnected, TransferProgress
 from ps.messages.state_transfer import StateDownload, StateRequest
 from ps.tables.frame import decode_page, pack_keys
 from ps.tables.id_hashing import keys_to_ids
@@ -38,6 +40,8 @@ from ps.types import CONTROLLER, NO_WORKER, Array, Float32, Int64, PeerId, Worke
 from ps.worker.encoding.array_store import WorkerArrays
 from ps.worker.encoding.table_bucket_routing import PulledRows
 from ps.worker.io.clock_and_network import Driver
+from ps.worker.io.deadlines import IdleTimeout
+from ps.worker.io.transfer_report import TransferReporter, describe_share
 from ps.worker.ops.state_transfer import SnapshotDownload
 
 log = logging.getLogger("ps")
@@ -48,11 +52,15 @@ POLL_INTERVAL_S = 1.0  # interval at which a wait checks whether the reader was 
 SliceCallback: TypeAlias = Callable[[int, Array | None, int, int], None]
 
 
-class OutstandingRead(NamedTuple):
+@dataclass(slots=True)
+class OutstandingRead:
     """The outstanding slices of a read request to one server, and the callback that receives them."""
 
+    shard: int
     remaining: set[int]  # slice ids
     on_slice: SliceCallback
+    is_due: bool = True  # the request has to be sent: it is new, or it or its reply is known to be lost
+    probe_id: int = 0  # of the probes sent behind the latest request, whose echo arrives behind the reply
 
 
 class Reader:
@@ -76,7 +84,7 @@ class Reader:
         self._next_id = 1
         self._is_dismissed = is_dismissed
         self._dismissed_at = float("inf")
-        self._primary_changed = False  # a shard's primary changed since the last request
+        self._progress_at = 0.0  # when values last arrived
         self._lock = RLock()
         self._closed = False
         self.kept = SnapshotCache()  # cache for `snapshot`
@@ -124,7 +132,7 @@ class Reader:
         Args:
             names: The parameters to read. Defaults to all except tables.
             rows: Ids to look up, by table name, as in `Client.pull`.
-            timeout: Seconds to wait. Defaults to the run's `timeout_s`.
+            timeout: Seconds to wait. By default, the call fails after the run's `timeout_s` without progress.
 
         Raises:
             ConfigError: A name is not registered.
@@ -211,7 +219,7 @@ class Reader:
         Args:
             max_age: Reuse the previous snapshot without contacting the servers if it is at most this many seconds old.
             have: The version that the caller already has.
-            timeout: Seconds to wait. Defaults to the run's `timeout_s`.
+            timeout: Seconds to wait, as in `pull`.
 
         Returns:
             The snapshot, or None if its version equals `have`.
@@ -243,7 +251,7 @@ class Reader:
     def _begin_read(self, timeout: float | None) -> None:
         """Start a call's deadline and wait until parameters are registered."""
         self._check_open()
-        self._set_deadline(self.config.timeout_s if timeout is None else timeout)
+        self._set_deadline(IdleTimeout(self.config.timeout_s) if timeout is None else timeout)
         self._poll()
         self._wait(lambda: bool(self._shard_S), "no worker has registered parameters", unless_stopped=True)
 
@@ -265,32 +273,49 @@ class Reader:
         slices_by_shard: dict[int, set[int]] = {}
         for slice_id in slices:
             slices_by_shard.setdefault(self._shard_S[slice_id], set()).add(slice_id)
-        shard_by_read: dict[int, int] = {}
+        reads = self._pending_reads
         for shard in sorted(slices_by_shard):
-            shard_by_read[self._next_id] = shard
-            self._pending_reads[self._next_id] = OutstandingRead(slices_by_shard[shard], on_slice)
-            self._next_id += 1
+            reads[self._take_id()] = OutstandingRead(shard, slices_by_shard[shard], on_slice)
+        reporter, retry_at = TransferReporter(self._driver.now()), self._driver.now() + self.config.resend_s
         try:
-            while waiting := [i for i in shard_by_read if i in self._pending_reads]:
-                self._primary_changed = False
-                silent = ", ".join(f"server {shard_by_read[i]}" for i in waiting)
-                for i in waiting:
-                    remaining = sorted(self._pending_reads[i].remaining)
-                    mark_K = [] if mark_S is None else [mark_S[slice_id] for slice_id in remaining]
-                    self._request(
-                        shard_by_read[i],
-                        Read(i, remaining, mark_K),
-                        [] if keys is None else pack_keys([keys(bucket) for bucket in remaining]),
-                    )
-                retry_at = self._driver.now() + self.config.resend_s
+            while reads:
+                is_retry = self._driver.now() >= retry_at
+                for read_id, read in reads.items():
+                    if read.is_due:
+                        self._send_read(read_id, read, mark_S, keys)
+                    elif is_retry:
+                        self._request(read.shard, Probe(read.probe_id))
+                if is_retry:
+                    retry_at = self._driver.now() + self.config.resend_s
+                silent = ", ".join(f"server {read.shard}" for read in reads.values())
                 self._wait(
-                    lambda: self._primary_changed or not any(i in self._pending_reads for i in shard_by_read),
+                    lambda: not reads or any(read.is_due for read in reads.values()),
                     f"no answer from {silent}",
                     retry_at,
                 )
+                reporter.report(self._driver.now(), self._progress_at, "reader", lambda: self._describe_reads(slices))
         finally:
-            for i in shard_by_read:
-                self._pending_reads.pop(i, None)
+            reads.clear()
+
+    def _send_read(
+        self, read_id: int, read: OutstandingRead, mark_S: list[int] | None, keys: Callable[[int], UInt64] | None
+    ) -> None:
+        """Request a read's remaining slices."""
+        read.is_due, read.probe_id = False, self._take_id()
+        remaining = sorted(read.remaining)
+        mark_K = [] if mark_S is None else [mark_S[slice_id] for slice_id in remaining]
+        buffers = [] if keys is None else pack_keys([keys(bucket) for bucket in remaining])
+        self._request(read.shard, Read(read_id, remaining, mark_K), buffers)
+
+    def _describe_reads(self, slices: list[int]) -> str:
+        missing = [slice_id for read in self._pending_reads.values() for slice_id in read.remaining]
+        return describe_share(
+            "received", "parameters", slices, missing, [item.nbytes for item in self._keyspace.slices]
+        )
+
+    def _take_id(self) -> int:
+        self._next_id += 1
+        return self._next_id - 1
 
     def _check_open(self) -> None:
         if self._closed:
@@ -298,6 +323,11 @@ class Reader:
 
     def _set_deadline(self, timeout_s: float) -> None:
         self._timeout_s, self._deadline = timeout_s, self._driver.now() + timeout_s
+
+    def _note_progress(self) -> None:
+        self._progress_at = self._driver.now()
+        if isinstance(self._timeout_s, IdleTimeout):
+            self._set_deadline(self._timeout_s)
 
     def _wait(
         self, done: Callable[[], bool], missing: str, retry_at: float = float("inf"), unless_stopped: bool = False
@@ -327,19 +357,27 @@ class Reader:
         try:
             *leading, last = wire.decode(item[1].header, self._job)
             for body in leading:
-                self._handle(body, ())
-            self._handle(last, item[1].buffers)
+                self._handle(item[0], body, ())
+            self._handle(item[0], last, item[1].buffers)
         finally:
             item[1].release()
 
-    def _handle(self, body: Any, buffers: Sequence[Array]) -> None:
+    def _handle(self, sender: PeerId, body: Any, buffers: Sequence[Array]) -> None:
         match body:
             case EnrollReply():
                 self._config = RunConfig.model_validate_json(body.config)
             case PrimaryChanged(shard, replica_id, address):
                 self._driver.set_primary(shard, replica_id, address)
-                self._primary_changed = True
+                self._request_again(server_peer(shard))
+            case Reconnected():
+                self._request_again(sender)
+            case Probe():
+                for read in self._pending_reads.values():
+                    read.is_due |= read.probe_id == body.id
+            case TransferProgress():
+                self._note_progress()
             case StateDownload() if self._download is not None:
+                self._note_progress()
                 self._download.on_chunk(body)
             case Stop():
                 self._stopped = body
@@ -351,8 +389,14 @@ class Reader:
             case _:
                 pass
 
+    def _request_again(self, server: PeerId) -> None:
+        for read in self._pending_reads.values():
+            read.is_due |= server_peer(read.shard) == server
+
     def _handle_values(self, body: PullReply, buffers: Sequence[Array]) -> None:
-        remaining, on_slice = self._pending_reads[body.id]
+        read = self._pending_reads[body.id]
+        remaining, on_slice = read.remaining, read.on_slice
+        self._note_progress()
         columns = (body.slice_E, body.codec_K or [RAW] * len(buffers), body.version_E, body.min_clock_E, buffers)
         for slice_id, codec, version, clock, buffer in zip(*columns, strict=True):
             if slice_id in remaining:  # otherwise a duplicate reply to a retried request
@@ -362,9 +406,9 @@ class Reader:
         if not remaining:
             del self._pending_reads[body.id]
 
-    def _request(self, shard: int, read: Read, buffers: Sequence[Array]) -> None:
-        """Send a read request. Raises StoppedError if the server is gone and the job has failed."""
-        if not self._post(server_peer(shard), read, buffers) and self._stopped is not None and self._stopped.failed:
+    def _request(self, shard: int, body: Read | Probe, buffers: Sequence[Array] = ()) -> None:
+        """Send a request to a server. Raises StoppedError if the server is gone and the job has failed."""
+        if not self._post(server_peer(shard), body, buffers) and self._stopped is not None and self._stopped.failed:
             raise StoppedError(f"read: server {shard} is gone; the job has stopped: {self._stopped.reason}")
 
     def _post(self, to: PeerId, body: Any, buffers: Sequence[Array] = ()) -> bool:

@@ -143,12 +143,29 @@ class Leave:
 @message(8)
 @frozen
 class PushStatusRequest:
-    """A request for the final results of pushes that the server has already received. The reply is `PushResults`."""
+    """A query for the results of pushes, sent behind them. The reply is `PushResults`, or `Gap` if they were lost."""
 
     worker: RankField
     incarnation: Number
     slice_E: Ids
     seq_E: Counts
+
+
+@message(30)
+@frozen
+class PullStatusRequest:
+    """A query about an unanswered pull, sent behind it. The replies are `PullStatus` and, if it is parked, `Waiting`.
+
+    Attributes:
+        attempt: Number of times that the pull has been resent to this shard.
+        late: Replaces `Pull.late` of the parked pull.
+    """
+
+    worker: RankField
+    incarnation: Number
+    id: Number
+    attempt: Number
+    late: Flag
 
 
 # ---- shard -> worker ------------------------------------------------------------------------------------------------
@@ -255,7 +272,7 @@ class PullReply:
 @message(26)
 @frozen
 class Waiting:
-    """A reply to a repeated request that is still blocked, identifying the worker that it is waiting for.
+    """A reply to a query or repeated request that is still blocked, naming the worker that it is waiting for.
 
     Servers send it for parked pulls. The controller sends it for barriers and for registrations that lack initial
     values; `id` is then the barrier or registration number and `slice` is -1.
@@ -289,12 +306,43 @@ class Rejected:
     fenced: Flag
 
 
+@message(31)
+@frozen
+class PullStatus:
+    """The reply to `PullStatusRequest`, sent behind all pull replies.
+
+    The shard still holds back `parked` slices. If the worker lacks more than that, a message was lost.
+    """
+
+    id: Number
+    attempt: Number
+    parked: Number
+
+
+# ---- transport -> its own process, in the name of the peer ----------------------------------------------------------
+
+
+@message(32)
+@frozen
+class Reconnected:
+    """A notice that the connection to the peer was replaced. Earlier messages in either direction may be lost."""
+
+
+@message(33)
+@frozen
+class TransferProgress:
+    """A notice that a long message to or from the peer has advanced."""
+
+
 # ---- both ways ------------------------------------------------------------------------------------------------------
 
 
 @message(64)
 @frozen
 class Probe:
-    """A bandwidth probe: the server echoes it with the same buffer, and the worker times the round trip."""
+    """A message that the server echoes with the same buffer, behind all its other replies.
+
+    Workers time it to measure bandwidth. An echo also proves that earlier requests without a reply were lost.
+    """
 
     id: Number

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from ps.buffer_pool import Buffer, InFlightCounter
+from ps.buffer_pool import Buffer
 from ps.compression.slice_codecs import RAW
 from ps.kernels.embedding_rows import UInt64
 from ps.messages import PullReply as ValuesMessage
@@ -43,14 +43,9 @@ class PullReplySender:
         self, ledger: Ledger, values: ParameterStore, worker_views: WorkerViews | None, outbox: Outbox, metrics: Metrics
     ) -> None:
         self._ledger, self._values, self._worker_views, self._outbox = ledger, values, worker_views, outbox
-        self._in_flight = InFlightCounter()  # (to, id)
         self._keys: dict[PeerId, dict[int, dict[int, UInt64]]] = {}  # peer -> pull id -> slice id -> requested row keys
         self._messages = metrics.counter("pull_messages", direction="sent")
         self._bytes = metrics.counter("pull_bytes", direction="sent")
-
-    def is_in_flight(self, to: PeerId, id: int) -> bool:
-        """Return whether a reply is still being sent. On a slow link, the peer may repeat its request meanwhile."""
-        return (to, id) in self._in_flight
 
     def remember_keys(self, peer: PeerId, id: int, oldest: int, keys: dict[int, UInt64]) -> None:
         """Remember the table rows that a pull requests, and forget the peer's requests with ids below `oldest`."""
@@ -131,12 +126,7 @@ class PullReplySender:
         body = ValuesMessage(action.id, [ids_S[index] for index in index_E], *fields, *view_fields)
         self._messages.n += 1
         self._bytes.n += sum([buffer.nbytes for buffer in buffers])
-        key, pool, held = (
-            (action.to, action.id),
-            self._values.pool,
-            [buffer for buffer in backing if buffer is not None],
-        )
+        pool, held = self._values.pool, [buffer for buffer in backing if buffer is not None]
         pool.hold(held)
-        self._in_flight.begin(key)
-        sent, release = partial(self._in_flight.end, key), partial(pool.release, held)  # may run on any thread
-        self._outbox.send(action.to, body, buffers, release, sent, send_priority(action.id, body.slice_E[0]))
+        release = partial(pool.release, held)  # may run on any thread
+        self._outbox.send(action.to, body, buffers, release, None, send_priority(action.id, body.slice_E[0]))

@@ -28,6 +28,7 @@ from ps.messages import (
     SyncRequest,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS, WRITTEN_VALUES
+from ps.messages.data_plane import Reconnected
 from ps.metrics import Metrics, MetricsSnapshot
 from ps.server.checkpoint.restore import CheckpointReader
 from ps.server.checkpoint.save import CheckpointSaver
@@ -42,6 +43,7 @@ from ps.server.core.actions import (
     ReplicatePending,
     ReportPullWait,
     RetainFrames,
+    SendAfterReplies,
     ShardSend,
     StoreInitialValues,
 )
@@ -70,9 +72,10 @@ from ps.server.storage.slice_state import restore_slice
 from ps.server.storage.values import ParameterStore, checksum
 from ps.transport.base import Message
 from ps.transport.batching_send_queue import Outbox
+from ps.transport.priorities import LAST_PRIORITY
 from ps.types import CONTROLLER, Array, PeerId, worker_peer
 
-RUNTIME_MESSAGES = frozenset({Probe, AssignFollower, SyncRequest, ReplicationAck}) | LBFGS_MESSAGES
+RUNTIME_MESSAGES = frozenset({Probe, Reconnected, AssignFollower, SyncRequest, ReplicationAck}) | LBFGS_MESSAGES
 PAYLOAD_MESSAGES = frozenset({Push, Pull, Init, Read})  # the message or its reply carries a payload
 
 
@@ -207,12 +210,14 @@ class Server:
         held.release()
 
     def _handle_in_runtime(self, sender: PeerId, body: Any, held: RetainedMessage) -> None:
-        """Handle probe, replication and L-BFGS messages, which bypass the shard state machine."""
+        """Handle connection, replication and L-BFGS messages, which bypass the shard state machine."""
         match body:
             case Probe():
-                echo = Message(wire.encode(self.job, body), held.message.buffers, held.release)
+                echo = Message(wire.encode(self.job, body), held.message.buffers, held.release, priority=LAST_PRIORITY)
                 self._outbox.send_encoded(sender, echo, keep=False)
                 return
+            case Reconnected():
+                self._on_reconnect(sender)
             case AssignFollower(_, replica_id):
                 self._follower_id = replica_id
                 self._drop_stream()
@@ -224,6 +229,13 @@ class Server:
             case _ if type(body) in LBFGS_MESSAGES:
                 self._lbfgs.handle(sender, body, held.message.buffers)
         held.release()
+
+    def _on_reconnect(self, peer: PeerId) -> None:
+        """Drop what was queued for a peer's previous connection. Clients ask again, and a follower is sent its log."""
+        self._outbox.discard(peer)
+        self._stream_outbox.discard(peer)
+        if isinstance(self.follower, ReplicationSender) and self.follower.to == peer:
+            self.follower.resend()
 
     def finish(self, commits: list[Commit], now: float) -> None:
         """Apply deferred commits and perform the actions that follow from them."""
@@ -260,6 +272,8 @@ class Server:
         if isinstance(self.follower, ReplicationSender) and self.follower.is_synchronous:
             self._report_failed_follower(self.follower)
             return
+        if isinstance(self.follower, ReplicationSender):
+            self.follower.close()
         self._streams += 1
         self.follower = stream = ReplicationSender(
             self._stream_outbox, follower, self._follower_id, self._streams, self.values
@@ -299,6 +313,8 @@ class Server:
 
     def _drop_stream(self) -> None:
         """Stop replicating to a follower that the controller will no longer promote."""
+        if isinstance(self.follower, ReplicationSender):
+            self.follower.close()
         self.follower = None
         self._outbox.wait_for(None)
 
@@ -346,14 +362,10 @@ class Server:
             self._counts.push_messages.n += 1
             self._counts.push_bytes.n += sum([buffer.nbytes for buffer in buffers])
         elif isinstance(body, Pull):
-            if not body.late and self._replies.is_in_flight(worker_peer(body.worker), body.id):
-                return []  # a retry on a slow link; the reply is already being sent
             if self.values.tables:
                 keys = self._validator.parse_keys(body, buffers)
                 self._replies.remember_keys(worker_peer(body.worker), body.id, body.oldest, keys)
         elif isinstance(body, Read):
-            if self._replies.is_in_flight(sender, body.id):
-                return []
             if self.values.tables:
                 self._replies.remember_keys(
                     sender, body.id, body.id, self._validator.parse_keys(body, buffers) if buffers else {}
@@ -396,6 +408,8 @@ class Server:
                 for position, index in zip(positions, slices, strict=True):
                     item = self.values.slices[index]
                     self.values.store(index, held.message.buffers[position].view(item.dtype))
+            case SendAfterReplies(to, body):
+                self._outbox.send_last(to, body)
             case ReleaseFrames(keys):
                 for key in keys:
                     self._release_frame(key)

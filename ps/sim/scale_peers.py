@@ -10,12 +10,12 @@ from typing import Any, TypeAlias
 
 from ps.messages import Join, PlaceSlices, PullReply, PushStatus, Spec
 from ps.server.build import build_shard
-from ps.server.core.actions import Action, AnswerPull, ApplyCommits, ReportPullWait
+from ps.server.core.actions import Action, AnswerPull, ApplyCommits, ReportPullWait, SendAfterReplies
 from ps.server.core.actions import ShardSend as ServerSend
 from ps.server.core.log_records import Commit, Record
 from ps.sim.network import Processor
 from ps.sim.scale_context import ScaleContext
-from ps.transport.priorities import send_priority
+from ps.transport.priorities import LAST_PRIORITY, send_priority
 from ps.types import CONTROLLER, PeerId, WorkerId, server_peer, worker_peer
 from ps.wire import CHUNK_BYTES, SLICE_BYTES_MIN
 from ps.worker.core.actions import Action as WorkerAction
@@ -65,6 +65,9 @@ class ShardPeer:
             if isinstance(action, ServerSend):
                 if action.to != CONTROLLER:
                     self._posted.setdefault(action.to, []).append(action.body)
+            elif isinstance(action, SendAfterReplies):
+                self._flush()
+                self._transmit(action.to, [action.body], 0, LAST_PRIORITY)
             elif isinstance(action, AnswerPull):
                 self._answer(action)
             elif isinstance(action, ApplyCommits):
@@ -145,6 +148,7 @@ class WorkerPeer:
         self.is_finished = self._is_waiting = False
         self._inbox: deque[tuple[int, list[Any], int]] = deque()
         self._posted: dict[PeerId, list[Any]] = {}
+        self._queries: deque[SendToShard] = deque()
         self._steps = self._train()
         context.worker_receivers[self.peer] = self.arrive
 
@@ -223,7 +227,7 @@ class WorkerPeer:
 
     def _wait_until(self, done: Callable[[], bool]) -> Steps:
         while not done():
-            if self._posted:
+            if self._posted or self._queries:
                 yield from self._flush()
             if not self._inbox:
                 yield None
@@ -246,7 +250,9 @@ class WorkerPeer:
 
     def _perform(self, actions: list[WorkerAction]) -> None:
         for action in actions:
-            if isinstance(action, SendToShard):
+            if isinstance(action, SendToShard) and action.is_query:
+                self._queries.append(action)
+            elif isinstance(action, SendToShard):
                 self._posted.setdefault(action.to, []).append(action.body)
             elif isinstance(action, PushSettled):
                 self.context.outcome.refused += sum([code is PushStatus.LATE for code, _ in action.final.values()])
@@ -256,6 +262,9 @@ class WorkerPeer:
             posted, self._posted = self._posted, {}
             for to, bodies in posted.items():
                 yield from self._transmit(to, bodies, 0)
+        while self._queries:
+            query = self._queries.popleft()
+            yield from self._transmit(query.to, [query.body], 0, LAST_PRIORITY)
 
     def _send(self, chunks: list[WorkerAction]) -> Steps:
         for chunk in chunks:

@@ -11,7 +11,7 @@ from ps import wire
 from ps.errors import OutboxFull
 from ps.metrics import Metrics
 from ps.transport.base import Message, Unreachable
-from ps.transport.priorities import Backlog
+from ps.transport.priorities import LAST_PRIORITY, Backlog
 from ps.types import Array, PeerId
 
 
@@ -77,6 +77,15 @@ class Outbox:
         """
         self.flush()
         self._submit(to, message, keep)
+
+    def send_last(self, to: PeerId, body: Any) -> None:
+        """Send a message without payload so that it arrives after all earlier messages, whatever their priority."""
+        self.send_encoded(to, Message(wire.encode(self._job, body), priority=LAST_PRIORITY))
+
+    def discard(self, to: PeerId) -> None:
+        """Drop the messages that are waiting for a connection to this peer that has since been replaced."""
+        for message in self._backlogs.pop(to, ()):
+            message.release()
 
     def after_replication(self, action: Callable[[], None]) -> None:
         """Run `action` once the current log records are replicated, in order with held messages. `clear` cancels it."""

@@ -10,6 +10,7 @@ from ps.transport.base import Message
 from ps.wire import CHUNK_BYTES
 
 SLICE_ID_LIMIT = 1 << 32  # upper bound on slice ids
+LAST_PRIORITY = 1 << 128  # overtakes nothing; for queries whose answer must account for all earlier messages
 WINDOW_S = 0.02  # seconds of data to keep queued in the socket, so that GIL contention does not idle the link
 
 

@@ -39,6 +39,7 @@ from ps.messages import (
     Waiting,
     WorkerLost,
 )
+from ps.messages.data_plane import PullStatus, PullStatusRequest
 from ps.optim import optimizer, schedule
 from ps.server.core.actions import (
     Action,
@@ -50,6 +51,7 @@ from ps.server.core.actions import (
     ReplicatePending,
     ReportPullWait,
     RetainFrames,
+    SendAfterReplies,
     ShardSend,
     StoreInitialValues,
 )
@@ -187,6 +189,9 @@ class ShardDriver:
             PushStatusRequest(WorkerId(worker), self.workers[worker].incarnation, ids, self._numbers(number, []))
         )
 
+    def ask_pull(self, worker: int, id: int) -> list[str]:
+        return self.handle(PullStatusRequest(WorkerId(worker), self.workers[worker].incarnation, id, 0, False))
+
     def leave(self, worker: int, incarnation: int | None = None) -> list[str]:
         sent_incarnation = self.workers[worker].incarnation if incarnation is None else incarnation
         return self.handle(Leave(WorkerId(worker), sent_incarnation))
@@ -263,7 +268,7 @@ class ShardDriver:
 def format_action(action: Action) -> str:
     """Format an action as one line."""
     match action:
-        case ShardSend(to, body):
+        case ShardSend(to, body) | SendAfterReplies(to, body):
             return f"{to} <- {format_message(body)}"
         case AnswerPull():
             values = ", ".join(f"{i} v{v}" for i, v in zip(action.slices, action.version_E, strict=True))
@@ -306,6 +311,8 @@ def format_message(body: Any) -> str:
             return f"init done {format_list(slice_E)}"
         case Waiting():
             return f"waiting for worker {body.worker} at clock {body.clock} on {body.slice}, silent {body.silent_s:g} s"
+        case PullStatus():
+            return f"pull {body.id} has {body.parked} parked"
         case LeaveDone():
             return "leave done"
         case Rejected():

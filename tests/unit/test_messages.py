@@ -100,6 +100,7 @@ def test_message_codes_are_stable() -> None:
     assert " ".join(f"{code}:{cls.__name__}" for code, cls in sorted(wire.CODES.items())) == (
         "1:Join 2:Init 3:Push 4:Tick 5:Pull 6:Read 7:Leave 8:PushStatusRequest 20:JoinReply 21:InitDone "
         "22:PushResults 23:Gap 24:TickAck 25:PullReply 26:Waiting 27:LeaveDone 28:Rejected 29:PullVersions "
+        "30:PullStatusRequest 31:PullStatus 32:Reconnected 33:TransferProgress "
         "40:Enroll 41:EnrollReply "
         "42:Register 43:RegisterReply 44:PlaceSlices 45:SlicesPlaced 46:ProgressReport 47:Committed 48:CommittedByAll "
         "49:Barrier 50:BarrierOpen 51:Stop 52:WorkerLost 53:Done 54:EpochDone 55:EpochEnd 56:ExamplesSkipped 57:SetLr "

@@ -20,6 +20,14 @@ class ShardSend:
 
 
 @frozen
+class SendAfterReplies:
+    """An action that sends a message without payload behind all pull replies that are queued for the same peer."""
+
+    to: PeerId
+    body: Any
+
+
+@frozen
 class RetainFrames:
     """An action that retains frames of the current push until they are committed or released.
 
@@ -117,6 +125,7 @@ class ReportPullWait:
 
 Action: TypeAlias = (
     ShardSend
+    | SendAfterReplies
     | RetainFrames
     | ReleaseFrames
     | ReleaseUnfinished

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from itertools import compress
 
 from ps.messages import Pull, Read
+from ps.messages.data_plane import PullStatus, PullStatusRequest
 from ps.messages.version_pulls import VERSION_ONLY, PullVersions
-from ps.server.core.actions import AnswerPull, ReportPullWait
+from ps.server.core.actions import AnswerPull, ReportPullWait, SendAfterReplies
 from ps.server.core.context import ShardContext
 from ps.server.core.log_records import SlicesSent
 from ps.server.core.owned_slices import OwnedSlices
@@ -31,7 +33,7 @@ class PullQueue:
         self._dirty_slices: frozenset[int] | None = NO_SLICES
 
     def park(self, pull: Pull) -> None:
-        """Park a pull until its slices are readable. A retransmitted pull also gets a report of what blocks it."""
+        """Park a pull until its slices are readable."""
         context, worker = self.context, pull.worker
         if not context.ledger.live_W[worker]:
             return  # a duplicate that arrived after the worker left
@@ -48,10 +50,22 @@ class PullQueue:
         member.pulls[pull.id] = ParkedPull(pull, dict(zip(index_E, pull.seq_E, strict=True)), view_versions, since)
         self.parked.add(worker)
         self._dirty_workers.add(worker)
-        if parked is not None:
+
+    def report_status(self, query: PullStatusRequest) -> None:
+        """Tell a worker how much of a pull is still parked, and what blocks it. Nothing is sent a second time."""
+        context, worker = self.context, query.worker
+        if not context.ledger.live_W[worker]:
+            return
+        pulls = context.members[worker].pulls
+        if (parked := pulls.get(query.id)) is not None:
+            parked.pull = replace(parked.pull, late=query.late or parked.pull.late)
             self.answer_worker(worker, None)
-            if pull.id in member.pulls:
-                context.send(worker, self.gate.find_blocker(pull, index_E, context.now))
+        if (parked := pulls.get(query.id)) is not None:
+            index_E = list(parked.pending)
+            rest = replace(parked.pull, slice_E=[context.ledger.ids_S[index] for index in index_E])
+            context.send(worker, self.gate.find_blocker(rest, index_E, context.now))
+        status = PullStatus(query.id, query.attempt, 0 if parked is None else len(parked.pending))
+        context.actions.append(SendAfterReplies(worker_peer(worker), status))
 
     def mark_dirty(self, worker: int, slices: Iterable[int] | None = None) -> None:
         """Schedule a recheck of one worker's parked pulls on these slices (None means all)."""

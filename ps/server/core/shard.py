@@ -39,6 +39,7 @@ from ps.messages import (
     WorkerLost,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS
+from ps.messages.data_plane import PullStatusRequest
 from ps.optim.base import Optimizer
 from ps.optim.schedules import Schedule
 from ps.server.core.actions import Action, PruneVersions, ReleaseFrames, RetainFrames, ShardSend, StoreInitialValues
@@ -56,6 +57,7 @@ from ps.server.core.worker_state import OpenTick
 from ps.types import CONTROLLER, Clock, PeerId
 
 GATHERED, APPLIED, LATE = int(PushStatus.GATHERED), int(PushStatus.APPLIED), int(PushStatus.LATE)
+UNANSWERED_REPORTS_MAX = 3  # rounds whose versions accumulate before a worker stands in for the controller
 WEIGHT_MIN, WEIGHT_MAX = 2.0**-150, (2 - 2.0**-24) * 2.0**127  # the bounds at which float32 rounds to 0 and to infinity
 
 
@@ -96,11 +98,13 @@ class Shard:
         self.pulls = PullQueue(self.context, self.slices, self.gate)
         self.checkpoint = CheckpointTracker(self.context)
         self._deferred_joins: list[Join] = []  # answered once all checkpointed slices are placed
+        self._unanswered_reports = 0  # `Committed` messages since the last `CommittedByAll`
         self._worker_handlers: dict[type[Any], Callable[[Any], None]] = {
             Push: self._push,
             Pull: self.pulls.park,
             Tick: self._tick,
             PushStatusRequest: self._resend_results,
+            PullStatusRequest: self.pulls.report_status,
             Join: self._join,
             Leave: self._leave,
         }
@@ -209,7 +213,7 @@ class Shard:
                 context.actions.append(ReleaseFrames(late))
         context.send_push_results(results)
         if self.gate.keep_versions and self._committed_clock > before:
-            context.actions.append(ShardSend(CONTROLLER, Committed(self.shard, self._committed_clock)))
+            self._report_committed()
         if self.rounds is None:
             for worker, entries in sorted(results.items()):
                 self._on_push_results(worker, [entry[0] for entry in entries])
@@ -233,6 +237,17 @@ class Shard:
         """The clock below which this shard no longer needs retained versions."""
         assert self.rounds is not None
         return self.rounds.committed
+
+    def _report_committed(self) -> None:
+        """Report a committed round, so that versions can be freed once all shards have committed it.
+
+        If the controller does not answer, the first live worker collects the reports instead.
+        """
+        report = Committed(self.shard, self._committed_clock)
+        self.context.actions.append(ShardSend(CONTROLLER, report))
+        self._unanswered_reports += 1
+        if self._unanswered_reports > UNANSWERED_REPORTS_MAX and any(self.ledger.live_W):
+            self.context.send(self.ledger.first_live, report)
 
     # ---- initialization, reads and membership ----
 
@@ -285,6 +300,7 @@ class Shard:
                 self._join(join)
 
     def _committed_by_all(self, message: CommittedByAll) -> None:
+        self._unanswered_reports = 0
         if self.rounds is not None:
             oldest = self.gate.oldest_retained_clock = max(self.gate.oldest_retained_clock, message.clock)
             self.context.actions.append(PruneVersions(self.rounds.version_E(self.slices.all_S, oldest)))

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgpack
 import numpy as np
@@ -49,6 +49,15 @@ SYNC_WINDOW_BYTES = 16 << 20  # the initial sync pauses while this many bytes ar
 BACKLOG_BYTES_MAX = 64 << 20  # above this backlog, the primary waits even for a follower that is not synced yet
 
 
+class UnackedEntry(NamedTuple):
+    """A stream message that is retained until the follower acknowledges it, in case the connection is lost."""
+
+    position: int
+    nbytes: int
+    buffers: list[Array]
+    release: Callable[[], None]
+
+
 class ReplicationSender:
     """The primary's end of a replication stream.
 
@@ -68,7 +77,7 @@ class ReplicationSender:
         self.is_synchronous = False  # whether outgoing messages wait for the follower's acknowledgment
         self._slices_sent = 0  # slices below this index have been sent
         self._sync_end = 0  # stream position at which the initial sync was fully sent
-        self._unacked: deque[tuple[int, int]] = deque()  # position, bytes
+        self._unacked: deque[UnackedEntry] = deque()
         self._unacked_bytes = 0
         self._last_progress = time.monotonic()
 
@@ -162,9 +171,28 @@ class ReplicationSender:
 
     def on_ack(self, position: int) -> None:
         """Record that the follower has acknowledged all messages up to `position`."""
-        self.acknowledged, self._last_progress = max(self.acknowledged, position), time.monotonic()
-        while self._unacked and self._unacked[0][0] <= self.acknowledged:
-            self._unacked_bytes -= self._unacked.popleft()[1]
+        if position > self.acknowledged:
+            self.acknowledged, self._last_progress = position, time.monotonic()
+            self._release_up_to(position)
+
+    def resend(self) -> None:
+        """Send all unacknowledged messages again, because the follower has a new connection."""
+        self.reset_timeout()
+        for entry in self._unacked:
+            self._transmit(entry)
+
+    def close(self) -> None:
+        """Release the unacknowledged messages of an abandoned stream.
+
+        Their buffers may change while the transport still reads them, but the follower is never promoted with them.
+        """
+        self._release_up_to(self.submitted)
+
+    def _release_up_to(self, position: int) -> None:
+        while self._unacked and self._unacked[0].position <= position:
+            entry = self._unacked.popleft()
+            self._unacked_bytes -= entry.nbytes
+            entry.release()
 
     @property
     def is_unresponsive(self) -> bool:
@@ -183,9 +211,13 @@ class ReplicationSender:
         self.submitted += 1
         buffers = encode_stream_message(kind, meta, arrays)
         nbytes = sum([buffer.nbytes for buffer in buffers])
-        self._unacked.append((self.submitted, nbytes))
+        self._unacked.append(UnackedEntry(self.submitted, nbytes, buffers, release))
         self._unacked_bytes += nbytes
-        self._outbox.send(self.to, ReplicationEntry(self.number, self.submitted), buffers, release)
+        self._transmit(self._unacked[-1])
+
+    def _transmit(self, entry: UnackedEntry) -> None:
+        # A copy that is still in the transport after the acknowledgment is a duplicate, which the follower never reads.
+        self._outbox.send(self.to, ReplicationEntry(self.number, entry.position), entry.buffers, lambda: None)
 
 
 class ReplicationReceiver:
@@ -207,11 +239,16 @@ class ReplicationReceiver:
         return SyncRequest(self._shard, self._replica_id, self._seen)
 
     def receive(self, message: ReplicationEntry, buffers: Sequence[Array]) -> ReplicationAck | SyncRequest:
-        """Apply a stream message and return its acknowledgment, or a request for a full sync after a gap."""
+        """Apply a stream message and return its acknowledgment, or a request for a full sync if the stream is unknown.
+
+        A duplicate or a message after a gap is skipped: the primary resends what was lost with a connection.
+        """
         self._seen = max(self._seen, message.stream)
         first = message.position == 1 and message.stream > self._stream
-        if not first and (message.stream != self._stream or message.position != self.position + 1):
+        if not first and message.stream != self._stream:
             return self.sync_request()
+        if not first and message.position != self.position + 1:
+            return ReplicationAck(self._stream, self.position)
         self._stream, self.position = message.stream, message.position
         self._apply(buffers)
         return ReplicationAck(message.stream, message.position)

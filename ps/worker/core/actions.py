@@ -18,6 +18,7 @@ class SendToShard:
     body: Any
     push: int = -1
     init: bool = False
+    is_query: bool = False  # asks about earlier messages, so it must not overtake them
 
 
 @frozen
@@ -61,6 +62,7 @@ class PushEntry:
     gathered: set[int] = field(default_factory=set)  # open slices that the server has received but not committed
     frame_sizes: Mapping[int, FrameSize] = field(default_factory=dict)  # sizes of the frames that are not dense
     skipped: Sequence[int] = ()  # slices skipped because an earlier incarnation pushed them in this clock
+    lost: frozenset[int] = frozenset()  # slices whose frames must be sent again
 
 
 @dataclass(slots=True)
@@ -70,6 +72,9 @@ class PullEntry:
     id: int
     clock: Clock
     missing: dict[int, tuple[list[int], list[int]]]  # shard -> (slice ids, last own push that each must include)
+    slice_ids: Sequence[int] = ()  # the slices whose values are wanted
+    attempts: dict[int, int] = field(default_factory=dict)  # shard -> times that the request was resent
+    lost: frozenset[int] = frozenset()  # shards to which the request must be sent again
     status: Waiting | None = None  # the latest reason that a shard gave for the delay
     version_only: frozenset[int] = frozenset()  # slices whose values are not wanted
     superseded: frozenset[int] = frozenset()  # slices whose version comes with the values of a later pull

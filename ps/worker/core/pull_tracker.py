@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from ps.consistency import Consistency
 from ps.messages import Pull, PullReply
-from ps.messages.data_plane import EXACT_VALUES
+from ps.messages.data_plane import EXACT_VALUES, PullStatus, PullStatusRequest
 from ps.messages.version_pulls import VERSION_ONLY, PullVersions
 from ps.types import Clock, WorkerId, server_peer
 from ps.worker.core.actions import Action, Deliver, PullEntry, SendToShard
@@ -28,6 +28,7 @@ class PullTracker(WorkerProgress):
         self.lr, self.rate = 0.0, 1.0
         self.skips_gate = False  # pulls claim clock 0, so that no staleness bound blocks them
         self.late_clock = -1  # last clock whose tick missed a round on some shard
+        self.progress_at = 0.0  # when a payload last advanced in either direction
         self.pulls: dict[int, PullEntry] = {}
         self.resends = RetransmitTimers(resend_s)
         self._peers = [server_peer(shard) for shard in range(shards)]
@@ -42,7 +43,7 @@ class PullTracker(WorkerProgress):
         With version-keyed rounds, a tick counts only toward the rounds whose versions the worker knows. A clock's
         first pull therefore also fetches the versions of all other slices.
         """
-        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {})
+        entry = PullEntry(self._take_id(), Clock(0) if self.skips_gate else self.reported_clock, {}, slice_ids)
         if self.exact_slices:
             self._exact_pulls[entry.id] = self.exact_slices
             self.pulled_exact |= self.exact_slices.intersection(slice_ids)
@@ -76,7 +77,7 @@ class PullTracker(WorkerProgress):
             self.resends.expire(("pull", shard, answer.id), now)
 
     def retry_pulls(self, now: float) -> None:
-        """Schedule all pending pulls for immediate retransmission, which makes shards report what blocks them."""
+        """Schedule an immediate query about each pending pull, which makes shards report what blocks them."""
         for entry in self.pulls.values():
             for shard in entry.missing:
                 self.resends.expire(("pull", shard, entry.id), now)
@@ -107,7 +108,6 @@ class PullTracker(WorkerProgress):
 
     def _pull_message(self, shard: int, entry: PullEntry) -> SendToShard:
         ids, seq_E = entry.missing[shard]
-        late = 0 < entry.clock == self.late_clock + 1
         mark_K = [self.view_version_S[i] for i in ids] if self.has_views else []
         if exact := self._exact_pulls.get(entry.id):
             mark_K = [EXACT_VALUES if i in exact else self.view_version_S[i] for i in ids]
@@ -115,8 +115,31 @@ class PullTracker(WorkerProgress):
             marks = zip(ids, mark_K or [0] * len(ids), strict=True)
             mark_K = [VERSION_ONLY if i in entry.version_only else mark for i, mark in marks]
         oldest = min(self.pulls)
-        body = Pull(self.rank, self.incarnation, entry.id, oldest, entry.clock, late, ids, seq_E, mark_K)
+        body = Pull(
+            self.rank, self.incarnation, entry.id, oldest, entry.clock, self._is_late(entry), ids, seq_E, mark_K
+        )
         return SendToShard(self._peers[shard], body)
+
+    def _is_late(self, entry: PullEntry) -> bool:
+        return 0 < entry.clock == self.late_clock + 1
+
+    def _retry_pull(self, shard: int, entry: PullEntry) -> SendToShard:
+        """Resend a pull whose request or reply is known to be lost. Otherwise ask for its status."""
+        attempt = entry.attempts.get(shard, 0)
+        if shard not in entry.lost:
+            query = PullStatusRequest(self.rank, self.incarnation, entry.id, attempt, self._is_late(entry))
+            return SendToShard(self._peers[shard], query, is_query=True)
+        entry.lost -= {shard}
+        entry.attempts[shard] = attempt + 1
+        return self._pull_message(shard, entry)
+
+    def _on_pull_status(self, shard: int, status: PullStatus, now: float) -> None:
+        entry = self.pulls.get(status.id)
+        if entry is None or shard not in entry.missing or status.attempt != entry.attempts.get(shard, 0):
+            return
+        if len(entry.missing[shard][0]) > status.parked:
+            entry.lost |= {shard}
+            self.resends.restart(("pull", shard, entry.id), now)
 
     def _request_versions(self, entry: PullEntry, slice_ids: list[int]) -> list[int]:
         """Return the slices of which a new pull fetches only the versions."""
@@ -143,6 +166,8 @@ class PullTracker(WorkerProgress):
                 return None  # a duplicate, or chunked differently; the retry requests what is missing
             entry.missing[shard] = ([i for i, _ in remaining], [seq for _, seq in remaining])
             self.resends.postpone(("pull", shard, entry.id), now)
+        if ids:
+            self.progress_at = now
         if not entry.missing:
             del self.pulls[entry.id]
         return entry

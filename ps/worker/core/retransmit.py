@@ -1,4 +1,4 @@
-"""Retransmission timers with exponential backoff, postponed while a transfer is making progress."""
+"""Timers for unacknowledged messages, with exponential backoff, postponed while a transfer is making progress."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class RetransmitTimers:
 
     def __init__(self, resend_s: float) -> None:
         self.resend_s = resend_s
-        self.in_transport = InFlightCounter()  # payloads that the transport still holds, as (push id or INIT, shard)
+        self.in_transport = InFlightCounter()  # point-to-point arrays that the transport holds, as (id, rank)
         self._timers: dict[Key, RetransmitTimer] = {}
         self.earliest = float("inf")  # no timer expires before this time
 
@@ -51,15 +51,19 @@ class RetransmitTimers:
             timer.at = max(timer.at, now + self.resend_s)
 
     def expire(self, key: Key, now: float) -> None:
-        """Make a message that is known to be lost due immediately."""
+        """Make a timer due immediately."""
         self._timers.setdefault(key, RetransmitTimer(now)).at = self.earliest = now
+
+    def restart(self, key: Key, now: float) -> None:
+        """Make the timer of a message that is known to be lost due immediately, with backoff reset."""
+        self._timers[key], self.earliest = RetransmitTimer(now), now
 
     def reset_backoff(self, key: Key) -> None:
         """Reset the backoff of a message that was held back because another must be sent first."""
         self._timers[key].tries = 0
 
     def reset_shard(self, shard: int, now: float) -> None:
-        """Make all unacknowledged messages to a shard due immediately, with backoff reset, after a failover."""
+        """Make all unacknowledged messages to a shard due immediately, with backoff reset, on a new connection."""
         for key in self._timers:
             if key[1] == shard:
                 self._timers[key] = RetransmitTimer(now)

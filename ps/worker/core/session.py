@@ -1,6 +1,10 @@
 """The worker's protocol state machine, which decides what to send, wait for and retransmit.
 
 It takes training-loop calls and server messages and returns actions. It does no I/O and holds no parameter values.
+
+Silence does not prove loss, because a slow link can hold a payload for any length of time. An expired timer therefore
+sends a small query behind the payload. The payload is resent only if the answer shows a loss, or on a new connection.
+
 Shape suffixes: S is all registered slices, indexed by id; E is the slices of one message.
 """
 
@@ -11,6 +15,8 @@ from typing import Any
 
 from ps.consistency import Consistency
 from ps.messages import (
+    Committed,
+    CommittedByAll,
     Gap,
     Init,
     InitDone,
@@ -18,6 +24,7 @@ from ps.messages import (
     JoinReply,
     Leave,
     LeaveDone,
+    Probe,
     PullReply,
     Push,
     PushResults,
@@ -28,6 +35,7 @@ from ps.messages import (
     TickAck,
     Waiting,
 )
+from ps.messages.data_plane import PullStatus, Reconnected, TransferProgress
 from ps.messages.version_pulls import PullVersions
 from ps.transport.priorities import send_priority
 from ps.types import Clock
@@ -69,6 +77,10 @@ class Session(PullTracker):
         self._ticks: dict[tuple[int, int], Tick] = {}  # unacknowledged ticks by (shard, clock)
         self._last_tick: dict[int, Tick] = {}  # by shard; retained after acknowledgment, for failover
         self._inits: dict[int, set[int]] = {}  # shard -> slices whose initial values are unacknowledged
+        self.init_slices: list[int] = []  # the slices of the latest `init` call
+        self._lost_inits: set[int] = set()  # shards to which the initial values must be sent (again)
+        self._init_probes = [incarnation << 32] * shards  # id of the probes behind each shard's latest initial values
+        self._committed: dict[int, int] = {}  # shard -> its `Committed` clock, if it cannot reach the controller
         self._left_shards: set[int] = set()
         # a series is a run of pushes to disjoint slices, which may be reordered
         self._series, self._in_series = 1, set[int]()
@@ -85,13 +97,20 @@ class Session(PullTracker):
 
     def init(self, slice_ids: Iterable[int], now: float) -> list[Action]:
         """Send the initial values of the given slices."""
-        for slice_id in slice_ids:
+        self.init_slices = list(slice_ids)
+        for slice_id in self.init_slices:
             self._inits.setdefault(self.shard_S[slice_id], set()).add(slice_id)
+        self._lost_inits.update(self._inits)
         return [send for shard in sorted(self._inits) for send in self._transmit(("init", shard, INIT), now)]
 
     @property
     def is_initialized(self) -> bool:
         return not self._inits
+
+    @property
+    def unacknowledged_inits(self) -> list[int]:
+        """The slices whose initial values the shards have not confirmed."""
+        return [slice_id for ids in self._inits.values() for slice_id in ids]
 
     # ---- the training loop ------------------------------------------------------------------------------------------
 
@@ -163,7 +182,7 @@ class Session(PullTracker):
         sends: list[Action] = []
         for shard in sorted(ids_by_shard):
             self.resends.record_send(("push", shard, entry.id), now)
-            sends += self._push_messages(shard, entry)
+            sends += self._push_messages(shard, entry, ids_by_shard[shard])
         return entry, sends
 
     def tick(self, now: float) -> list[Action]:
@@ -216,7 +235,7 @@ class Session(PullTracker):
             self.resends.record_send(("tick", shard, tick.clock), now)
         if not self.is_synchronous:
             self._set_view_versions(dict.fromkeys(self.ids_by_shard[shard], 0))  # per-worker views are not replicated
-        self.resends.reset_shard(shard, now)
+        self._resend_unacknowledged(shard, now)
 
     def leave(self, now: float) -> list[Action]:
         """Tell every shard to stop waiting for this worker's clock."""
@@ -243,17 +262,23 @@ class Session(PullTracker):
                 self._on_versions(shard, message, now)
             case Gap(incarnation) if incarnation == self.incarnation:
                 self._on_gap(message, now)
+            case PullStatus():
+                self._on_pull_status(shard, message, now)
+            case TransferProgress():
+                self.progress_at = now
+            case Reconnected():
+                self._resend_unacknowledged(shard, now)
+            case Committed():
+                return self._relay_committed(shard, message.clock)
             case Waiting() if message.id in self.pulls:
                 self.pulls[message.id].status = message
             case JoinReply(incarnation) if incarnation == self.incarnation:
                 return self._on_join_reply(shard, message, now)
-            case InitDone(slice_E):
-                unacked = self._inits.get(shard, set()) - set(slice_E)
-                self._inits[shard] = unacked
-                self.resends.postpone(("init", shard, INIT), now)
-                if not unacked:
-                    del self._inits[shard]
-                    self.resends.cancel(("init", shard, INIT))
+            case InitDone(slice_E) if shard in self._inits:
+                self._on_init_done(shard, slice_E, now)
+            case Probe() if shard in self._inits and message.id == self._init_probes[shard]:
+                self._lost_inits.add(shard)
+                self.resends.restart(("init", shard, INIT), now)
             case LeaveDone(incarnation) if incarnation == self.incarnation:
                 self._left_shards.add(shard)
             case Rejected() if message.incarnation in (0, self.incarnation):
@@ -261,7 +286,7 @@ class Session(PullTracker):
         return []
 
     def on_timer(self, now: float) -> list[Action]:
-        """Retransmit the messages whose timers have expired."""
+        """Query or retransmit the messages whose timers have expired."""
         due = self.resends.take_due(now, self._is_open)
         return [send for key in due for send in self._transmit(key, now)] if due else []
 
@@ -292,21 +317,20 @@ class Session(PullTracker):
                 return key[1] not in self._left_shards
 
     def _transmit(self, key: Key, now: float) -> list[SendToShard]:
-        """Build the message for a retransmission key, in chunks if it is large, and schedule the next attempt."""
+        """Build the messages for a timer's key, and schedule the next attempt."""
         self.resends.record_send(key, now)
         to, rank, incarnation = self._peers[key[1]], self.rank, self.incarnation
         match key:
             case ("join", _):
                 return [SendToShard(to, Join(rank, incarnation))]
             case ("init", shard, _):
-                chunks = split_into_chunks(sorted(self._inits[shard]), self.nbytes_S)
-                return [SendToShard(to, Init(rank, incarnation, chunk), init=True) for chunk in chunks]
+                return self._init_messages(shard)
             case ("push", shard, push):
-                return self._push_messages(shard, self.pushes[push])
+                return self._retry_push(shard, self.pushes[push])
             case ("tick", shard, clock):
                 return [SendToShard(to, self._ticks[shard, clock])]
             case ("pull", shard, pull):
-                return [self._pull_message(shard, self.pulls[pull])]
+                return [self._retry_pull(shard, self.pulls[pull])]
             case _ if self._has_unacked(key[1]):  # delay Leave: a new primary would drop anything that arrives after it
                 self.resends.reset_backoff(key)
                 return []
@@ -322,26 +346,31 @@ class Session(PullTracker):
             slice_id in entry.open and slice_id not in entry.gathered for entry, ids in pushes for slice_id in ids
         )
 
-    def _push_messages(self, shard: int, entry: PushEntry) -> list[SendToShard]:
-        """Build the chunks of a push for its unacknowledged slices, or a status request if all have arrived."""
-        to, rank, incarnation = self._peers[shard], self.rank, self.incarnation
-        open_slices, gathered = entry.open, entry.gathered
-        ids: list[int] = []
-        seq_E: list[int] = []
-        base_E: list[int] = []
-        for slice_id in entry.ids_by_shard[shard]:
-            if slice_id in open_slices and slice_id not in gathered:
-                seq, base = open_slices[slice_id]
-                ids.append(slice_id)
-                seq_E.append(seq)
-                base_E.append(base)
-        if not ids:
-            shard_slices = [i for i in entry.ids_by_shard[shard] if i in open_slices]
-            return [
-                SendToShard(
-                    to, PushStatusRequest(rank, incarnation, shard_slices, [open_slices[i][0] for i in shard_slices])
-                )
-            ]
+    def _init_messages(self, shard: int) -> list[SendToShard]:
+        """Build the chunks of the unacknowledged initial values or, while they may be in transit, a probe."""
+        to = self._peers[shard]
+        if shard not in self._lost_inits:
+            return [SendToShard(to, Probe(self._init_probes[shard]), is_query=True)]
+        self._lost_inits.remove(shard)
+        self._init_probes[shard] += 1
+        chunks = split_into_chunks(sorted(self._inits[shard]), self.nbytes_S)
+        return [SendToShard(to, Init(self.rank, self.incarnation, chunk), init=True) for chunk in chunks]
+
+    def _retry_push(self, shard: int, entry: PushEntry) -> list[SendToShard]:
+        """Resend a push's frames that are known to be lost, and ask for the results of its other open slices."""
+        open_ids = [i for i in entry.ids_by_shard[shard] if i in entry.open]
+        lost = entry.lost.intersection(open_ids) - entry.gathered
+        entry.lost = entry.lost.difference(open_ids)
+        sends = self._push_messages(shard, entry, [i for i in open_ids if i in lost]) if lost else []
+        if others := [i for i in open_ids if i not in lost]:
+            query = PushStatusRequest(self.rank, self.incarnation, others, [entry.open[i][0] for i in others])
+            sends.append(SendToShard(self._peers[shard], query, is_query=True))
+        return sends
+
+    def _push_messages(self, shard: int, entry: PushEntry, ids: list[int]) -> list[SendToShard]:
+        """Build the chunks that carry the given slices of a push."""
+        to, rank, incarnation, open_slices = self._peers[shard], self.rank, self.incarnation, entry.open
+        seq_E, base_E = [open_slices[i][0] for i in ids], [open_slices[i][1] for i in ids]
         fits = self.bytes_by_shard[shard] < CHUNK_BYTES and not entry.frame_sizes
         sends, first = [], 0
         for chunk in [ids] if fits else split_into_chunks(ids, self.nbytes_S, entry.frame_sizes):
@@ -365,8 +394,11 @@ class Session(PullTracker):
                 current, final = entry, {}
                 self.resends.postpone(("push", self.shard_S[slice_id], entry.id), now)
             if code == GATHERED:
-                entry.gathered.add(slice_id)
+                if slice_id not in entry.gathered:  # otherwise only the answer to a query
+                    self.progress_at = now
+                    entry.gathered.add(slice_id)
                 continue
+            self.progress_at = now
             entry.gathered.discard(slice_id)
             del entry.open[slice_id]
             if not final:
@@ -393,10 +425,35 @@ class Session(PullTracker):
         """Schedule the pushes that a shard reports missing for immediate, in-order retransmission."""
         last_seq = dict(zip(gap.slice_E, gap.seq_E, strict=True))
         for entry in self.pushes.values():
-            for slice_id, (seq, _) in entry.open.items():
-                if seq > last_seq.get(slice_id, 2**62):
-                    entry.gathered.discard(slice_id)
-                    self.resends.expire(("push", self.shard_S[slice_id], entry.id), now)
+            if lost := [i for i, (seq, _) in entry.open.items() if seq > last_seq.get(i, 2**62)]:
+                entry.gathered.difference_update(lost)
+                entry.lost = entry.lost.union(lost)
+                self.resends.restart(("push", self.shard_S[lost[0]], entry.id), now)
+
+    def _resend_unacknowledged(self, shard: int, now: float) -> None:
+        """Schedule everything that may have been lost with the previous connection to a shard."""
+        for push in self.pushes.values():
+            push.lost = push.lost.union(push.ids_by_shard.get(shard, ()))
+        for pull in self.pulls.values():
+            pull.lost |= pull.missing.keys() & {shard}
+        self._lost_inits.add(shard)
+        self.resends.reset_shard(shard, now)
+
+    def _on_init_done(self, shard: int, slice_ids: list[int], now: float) -> None:
+        self.progress_at = now
+        self._inits[shard].difference_update(slice_ids)
+        self.resends.postpone(("init", shard, INIT), now)
+        if not self._inits[shard]:
+            del self._inits[shard]
+            self.resends.cancel(("init", shard, INIT))
+
+    def _relay_committed(self, shard: int, clock: int) -> list[Action]:
+        """Tell the shards which clock all of them have committed, in place of a controller that does not."""
+        holders = [s for s, reply in sorted(self.join_replies.items()) if reply.slice_E or self.ids_by_shard[s]]
+        before = min((self._committed.get(s, 0) for s in holders), default=0)
+        self._committed[shard] = max(clock, self._committed.get(shard, 0))
+        by_all = min((self._committed.get(s, 0) for s in holders), default=0)
+        return [SendToShard(self._peers[s], CommittedByAll(by_all)) for s in holders if by_all > before]
 
     def _on_join_reply(self, shard: int, welcome: JoinReply, now: float) -> list[Action]:
         """Record a shard's reply to Join, and choose the starting clock once all shards have replied.

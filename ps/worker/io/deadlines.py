@@ -1,7 +1,8 @@
 """Deadlines for a worker's blocking calls.
 
-Without an explicit timeout, a call keeps waiting for live workers and periodically logs which one blocks it. It fails
-if a peer is unresponsive or the controller detects a deadlock.
+An explicit timeout is absolute. Without one, time counts from the last progress of a transfer, and a call keeps waiting
+for live workers and periodically logs which one blocks it. It fails if a peer is unresponsive or the controller detects
+a deadlock.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from ps.messages import Blocked, BlockedOnReceive
 from ps.types import CONTROLLER, NO_WORKER, WorkerId
 from ps.worker.io.context import WorkerContext
 from ps.worker.io.stall_report import StallReporter
+from ps.worker.io.transfer_report import TransferReporter, describe_transfers
 
 log = logging.getLogger("ps")
 
@@ -23,6 +25,10 @@ SUSPENDED_S = 2.0  # waking this late means that the process, and possibly the w
 DESCRIPTION_CHARS_MAX = 500  # maximum length of a stall description sent to the controller, in characters
 
 
+class IdleTimeout(float):
+    """A timeout that counts from the last progress of a transfer, but is not extended for live workers."""
+
+
 class WaitDeadline:
     """The deadline of one blocking call. `timeout_s` is the caller's explicit timeout, or infinity if there is none."""
 
@@ -30,7 +36,7 @@ class WaitDeadline:
         self, worker: WorkerContext, stalls: StallReporter, timeout_s: float, describe: Callable[[], str]
     ) -> None:
         self._worker, self._stalls, self._timeout_s, self._describe = worker, stalls, timeout_s, describe
-        now = worker.driver.now()
+        self._counted_from = now = worker.driver.now()
         self._is_explicit = timeout_s < float("inf")
         self._first_timeout_s = timeout_s if self._is_explicit else worker.config.timeout_s
         self._deadline, self._hard_deadline = (
@@ -40,19 +46,27 @@ class WaitDeadline:
         # poll a peer at least once before declaring it unresponsive
         self._poll_s = min(max(POLL_S, worker.config.resend_s), self._first_timeout_s / 2)
         self._poll_at = float("inf") if self._is_explicit else now + self._poll_s
-        self.next_check_at = min(self._deadline, self._poll_at)  # next time that `check` must run
+        self._follows_progress = not self._is_explicit or isinstance(timeout_s, IdleTimeout)
+        self._transfers = TransferReporter(now)
+        self.next_check_at = min(self._deadline, self._poll_at, self._transfers.due_at)  # when `check` must run next
         # reply counts at the last poll and the last warning
         self._replies_at_poll = self._replies_at_warning = worker.status_replies
         self._is_reported = False  # the controller has been told that this worker is blocked
 
     def check(self) -> None:
         """Run any due status poll, and raise DeadlineError describing the stall if the wait has timed out."""
-        now = self._worker.driver.now()
+        worker, now = self._worker, self._worker.driver.now()
+        progress_at = worker.session.progress_at
+        if self._follows_progress and progress_at > self._counted_from:
+            self._counted_from = progress_at
+            self._deadline = max(self._deadline, progress_at + self._first_timeout_s)
+            self._hard_deadline = max(self._hard_deadline, progress_at + self._first_timeout_s * HARD_TIMEOUT_FACTOR)
         if now >= self._deadline:
             self._expire(now)
         if now >= self._poll_at:
             self._poll(now)
-        self.next_check_at = min(self._deadline, self._poll_at)
+        self._transfers.report(now, progress_at, f"worker {worker.rank}", lambda: describe_transfers(worker.session))
+        self.next_check_at = min(self._deadline, self._poll_at, self._transfers.due_at)
 
     def extend(self, late_s: float) -> None:
         """Extend all deadlines by `late_s`, so that time spent suspended does not count toward a timeout."""
@@ -81,7 +95,7 @@ class WaitDeadline:
         self._deadline = min(now + waited_s, self._hard_deadline)  # warn with exponential backoff
 
     def _poll(self, now: float) -> None:
-        """Tell the controller which worker blocks this one, if a fresh reply names one, and retry pending pulls."""
+        """Tell the controller which worker blocks this one, if a fresh reply names one, and query pending pulls."""
         worker = self._worker
         description, blocker = self._stalls.diagnose(self._describe)
         is_blocked = blocker not in (NO_WORKER, worker.rank) and worker.status_replies > self._replies_at_poll

@@ -27,6 +27,7 @@ from ps.messages import (
     Waiting,
 )
 from ps.messages.codec_ids import OVERRIDE_IDS
+from ps.messages.data_plane import Reconnected
 from ps.messages.state_transfer import ChiefChanged
 from ps.metrics import Metrics
 from ps.transport.base import Message
@@ -209,6 +210,8 @@ class EventLoop(WorkerContext):
         message_type, features = type(body), self.features
         self.status_replies += message_type is Waiting
         if (shard := self.shard_by_peer.get(sender)) is not None:
+            if message_type is Reconnected:
+                self.outbox.discard(sender)
             if message_type in features.from_servers:
                 features.from_servers[message_type](sender, body, buffers)
             elif actions := self.session.handle(shard, body, now):
@@ -262,6 +265,8 @@ class EventLoop(WorkerContext):
                 self.payloads.deliver(action.pull, body, buffers)
             elif self.keyspace.tables and type(action.body) is Pull:
                 self.payloads.send_pull(action)
+            elif action.is_query:
+                self.outbox.send_last(action.to, action.body)
             elif action.push < 0 and not action.init:
                 self.outbox.post(action.to, action.body)
             else:

@@ -17,7 +17,6 @@ from ps.optim.sgd import Sgd
 from ps.tables.frame import pack_keys
 from ps.types import Array, PeerId
 from ps.worker.core.actions import Action, PullEntry, PushEntry, PushHandle, SendToShard
-from ps.worker.core.retransmit import INIT
 from ps.worker.encoding.encoder import EncodedFrame, index_shared_buffers
 from ps.worker.encoding.shared_slice_pushes import PartialGradient
 from ps.worker.encoding.table_bucket_routing import NO_PULLED_ROWS, PulledRows
@@ -141,7 +140,7 @@ class PayloadTransfer:
             self._send_frames(send, [frames[slice_id] for slice_id in send.body.slice_E])
         else:
             values = [self._worker.initial[i] for i in send.body.slice_E]
-            self._transmit(send.to, send.body, [buffer.array for buffer in values], values, INIT)
+            self._transmit(send.to, send.body, [buffer.array for buffer in values], values)
 
     def _send_frames(self, send: SendToShard, packed: list[EncodedFrame]) -> None:
         """Send one chunk of a push with its frames."""
@@ -153,34 +152,19 @@ class PayloadTransfer:
             buffers += shared_buffers
         self._push_messages.n += 1
         self._push_bytes.n += sum([data.nbytes for data in buffers])
-        self._transmit(
-            send.to, body, buffers, [frame.buffer for frame in packed], send.push, self._session.priority(send)
-        )
+        self._transmit(send.to, body, buffers, [frame.buffer for frame in packed], self._session.priority(send))
 
-    def _transmit(
-        self, to: PeerId, body: Any, buffers: list[Array], retained: list[Buffer], push_id: int, priority: int = 0
-    ) -> None:
-        """Pass a payload to the transport, holding `retained` until it is released.
-
-        `push_id` is INIT for initial values.
-        """
-        worker, in_transport, key = (
-            self._worker,
-            self._session.resends.in_transport,
-            (push_id, int(to.partition(":")[2])),
-        )
-        started_at = worker.driver.now()
-        in_transport.begin(key)
-        pool = self._arrays.pool
+    def _transmit(self, to: PeerId, body: Any, buffers: list[Array], retained: list[Buffer], priority: int = 0) -> None:
+        """Pass a payload to the transport, holding `retained` until it is released."""
+        worker, pool = self._worker, self._arrays.pool
         pool.hold(retained)
-
-        def on_sent() -> None:  # like the release callback, this may run on any thread
-            in_transport.end(key)
-            if worker.metrics.traces:
-                nbytes = sum(data.nbytes for data in buffers)
-                worker.metrics.span("wire", started_at, worker.driver.now(), to=to, bytes=nbytes)
-
+        on_sent = partial(self._trace_sent, to, buffers, worker.driver.now()) if worker.metrics.traces else None
         worker.outbox.send(to, body, buffers, partial(pool.release, retained), on_sent, priority)
+
+    def _trace_sent(self, to: PeerId, buffers: list[Array], started_at: float) -> None:
+        """Record a payload's time on the wire. Like the release callback, this may run on any thread."""
+        nbytes = sum(data.nbytes for data in buffers)
+        self._worker.metrics.span("wire", started_at, self._worker.driver.now(), to=to, bytes=nbytes)
 
     # ---- receiving --------------------------------------------------------------------------------------------------
 

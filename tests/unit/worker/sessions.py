@@ -15,6 +15,7 @@ from ps.messages import (
     Join,
     JoinReply,
     Leave,
+    Probe,
     Pull,
     PullReply,
     Push,
@@ -24,6 +25,7 @@ from ps.messages import (
     Tick,
     TickAck,
 )
+from ps.messages.data_plane import PullStatusRequest
 from ps.types import Clock
 from ps.worker.core.actions import Action, Deliver, PushSettled, SendToShard
 from ps.worker.core.session import Session
@@ -70,9 +72,11 @@ def show_body(body: Any) -> str:
             return f"pull {body.id - FIRST_ID} at {body.clock}{late}: {format_sequence_numbers(body)}"
         case PushStatusRequest():
             return f"ask {format_sequence_numbers(body)}"
+        case PullStatusRequest():
+            return f"ask about pull {body.id - FIRST_ID}{' late' if body.late else ''}"
         case Init(_, _, slice_E):
             return f"init {','.join(map(str, slice_E))}"
-        case Join() | Leave():
+        case Join() | Leave() | Probe():
             return type(body).__name__.lower()
     raise AssertionError(body)
 

@@ -56,11 +56,11 @@ def test_pull_waits_for_initial_values_and_reports_it() -> None:
     driver.join(0)
     driver.init(0, slices=[0])
     assert driver.pull(0, id=1) == []
-    assert driver.pull(0, id=1) == ["worker:0 <- waiting for worker -1 at clock 0 on 1, silent 0 s"]
+    assert driver.ask_pull(0, id=1)[0] == "worker:0 <- waiting for worker -1 at clock 0 on 1, silent 0 s"
     assert pull_replies(driver.init(0), 0) == ["0 v0, 1 v0"]
 
 
-def test_retried_pull_reports_blocking_worker() -> None:
+def test_pull_query_reports_blocking_worker() -> None:
     driver = ShardDriver("ssp:staleness=0", workers=3)
     driver.now = 4.0
     driver.step(1)
@@ -68,9 +68,10 @@ def test_retried_pull_reports_blocking_worker() -> None:
     driver.step(0)
     driver.pull(0, id=1)
     driver.now = 13.0
-    assert driver.pull(0, id=1) == ["worker:0 <- waiting for worker 2 at clock 0 on 0, silent 13 s"]
-    driver.step(2)
-    assert driver.pull(0, id=1) == ["worker:0 <- values for pull 1: 0 v3; min clock 1; lr 0.1 x 0.333333"]
+    assert driver.ask_pull(0, id=1)[0] == "worker:0 <- waiting for worker 2 at clock 0 on 0, silent 13 s"
+    assert driver.ask_pull(0, id=1)[1:] == ["worker:0 <- pull 1 has 1 parked"]
+    assert pull_replies(driver.step(2), 0) == ["0 v3"]
+    assert driver.ask_pull(0, id=1) == ["worker:0 <- pull 1 has 0 parked"], "a query never repeats the values"
 
 
 def test_blocker_that_never_joined_has_no_silence_time() -> None:
@@ -80,15 +81,15 @@ def test_blocker_that_never_joined_has_no_silence_time() -> None:
     driver.init(0)
     driver.step(0)
     driver.pull(0, id=1)
-    assert driver.pull(0, id=1) == ["worker:0 <- waiting for worker 1 at clock 0 on 0, silent -1 s"]
+    assert driver.ask_pull(0, id=1)[0] == "worker:0 <- waiting for worker 1 at clock 0 on 0, silent -1 s"
 
 
 def test_pull_blocked_by_own_push_reports_itself() -> None:
     driver = ShardDriver("async", workers=2)
     driver.pull(0, id=1, number=1)
-    assert driver.pull(0, id=1, number=1) == ["worker:0 <- waiting for worker 0 at clock 0 on 0, silent 0 s"]
+    assert driver.ask_pull(0, id=1)[0] == "worker:0 <- waiting for worker 0 at clock 0 on 0, silent 0 s"
     driver.pull(0, id=2, slices=[], clock=3)
-    assert driver.pull(0, id=2, slices=[], clock=3) == ["worker:0 <- waiting for worker 0 at clock 0 on -1, silent 0 s"]
+    assert driver.ask_pull(0, id=2)[0] == "worker:0 <- waiting for worker 0 at clock 0 on -1, silent 0 s"
 
 
 def test_abandoned_pull_is_dropped() -> None:

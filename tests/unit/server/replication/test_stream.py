@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import count
 from typing import Any
 
 import numpy as np
@@ -12,6 +13,7 @@ from ps import wire
 from ps.config import RunConfig
 from ps.errors import FrameError
 from ps.messages import AssignFollower, ReplicationAck, ReplicationEntry, SyncRequest
+from ps.messages.data_plane import Reconnected
 from ps.server.build import build_follower
 from ps.server.replication.stream import ReplicationReceiver, decode_stream_message, encode_stream_message
 from ps.sim.simulator import JOB, Simulator
@@ -136,6 +138,38 @@ def test_duplicate_sync_request_starts_one_stream() -> None:
     ):
         sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, body)), 0.0)
     assert sim.servers[0]._streams == 1
-    # the follower reports a gap in stream 1
+    # the follower has missed the start of stream 1
     sim.servers[0].receive(FOLLOWER, Message(wire.encode(JOB, SyncRequest(0, 7, 1))), 0.0)
     assert sim.servers[0]._streams == 2
+
+
+@pytest.mark.parametrize("lost", [2, 12], ids=["initial sync", "log"])
+def test_stream_continues_on_new_connection(lost: int) -> None:
+    """A message vanishes with a connection, and later ones arrive before the primary notices."""
+    config = RunConfig.check({"workers": 1, "consistency": "async", "optimizer": "momentum:lr=0.1,decay=0.9"})
+    sim = Simulator(config, seed=1)
+    server, receiver, sent = sim.servers[0], ReplicationReceiver(0, 5, partial(build_follower, config)), count(1)
+
+    def send_to_primary(body: Any) -> None:
+        server.receive(FOLLOWER, Message(wire.encode(JOB, body)), sim.now)
+
+    def deliver(to: PeerId, message: Message) -> None:
+        if next(sent) == lost:
+            sim.at(sim.now + 0.5, partial(send_to_primary, Reconnected()))
+        else:
+            [body] = wire.decode(message.header, JOB)
+            sim.at(sim.now, partial(send_to_primary, receiver.receive(body, message.buffers)))
+
+    def train(client: Any) -> None:
+        client.register({"w": np.zeros(4, np.float32), "b": np.zeros(2)})
+        send_to_primary(AssignFollower(0, 5))
+        send_to_primary(SyncRequest(0, 5, 0))
+        for _ in range(10):
+            client.push_pull({"w": np.ones(4, np.float32), "b": np.ones(2)})
+            client.spend(0.1)
+
+    server._stream_outbox._send = deliver
+    script = sim.run_worker(0, train)
+    sim.run()
+    assert script.error is None and server._streams == 1 and next(sent) > lost
+    assert receiver.follower is not None and receiver.follower.values.contents() == server.values.contents()

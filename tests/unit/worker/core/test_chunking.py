@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ps.consistency import consistency
-from ps.messages import JoinReply, Push, PushResults
+from ps.messages import Gap, JoinReply, Push, PushResults
 from ps.types import Clock
 from ps.wire import CHUNK_BYTES
 from ps.worker.core.actions import FrameSize, SendToShard
@@ -53,6 +53,7 @@ def test_retransmission_uses_same_chunking() -> None:
     worker = session([CHUNK_BYTES] * 3, [0, 0, 0])
     messages(worker, {slice_id: FrameSize(1000, 0) for slice_id in range(3)})
     worker.handle(0, PushResults(1, [1], [1], [2], [1]), 0.1)
+    worker.handle(0, Gap(1, [0, 2], [0, 0]), 0.1)
     resent = worker.on_timer(100.0)
     assert [send.body.slice_E for send in resent if isinstance(send, SendToShard) and isinstance(send.body, Push)] == [
         [0, 2]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from ps.messages import PushStatus
+from ps.messages.data_plane import Reconnected
 from ps.types import Clock
 from ps.worker.core.retransmit import BACKOFF_MAX
 from ps.worker.core.session import PUSHES_IN_FLIGHT_MAX
@@ -42,38 +43,42 @@ def test_push_carries_base_versions() -> None:
     assert push(worker) == ["server:0 <- push 0: 0#1 on v7"]
 
 
-def test_retransmission_backs_off_exponentially() -> None:
+def test_silence_triggers_queries_with_exponential_backoff() -> None:
     worker = session(slices=1, resend_s=0.5)
     push(worker)
     times = []
     for _ in range(9):
         times.append(worker.next_timer())
         assert worker.on_timer(times[-1] - 1e-6) == []
-        assert lines(worker.on_timer(times[-1])) == ["server:0 <- push 0: 0#1 on v0"]
+        assert lines(worker.on_timer(times[-1])) == ["server:0 <- ask 0#1"]
     assert np.diff([0.0, *times]).tolist() == [0.5 * 2 ** min(n, BACKOFF_MAX) for n in range(9)]
 
 
-def test_only_unacknowledged_slices_are_resent() -> None:
-    worker = session(slices=3)
+def test_only_slices_in_a_gap_are_resent() -> None:
+    worker = session(slices=4)
     push(worker)
     worker.handle(0, push_results(PushStatus.APPLIED, (0, 1), version=1), 0.1)
     worker.handle(0, push_results(PushStatus.GATHERED, (2, 1)), 0.1)
-    assert worker.on_timer(1.0) == [], "a partial reply should postpone the retransmission"
-    assert lines(worker.on_timer(1.1)) == ["server:0 <- push 0: 1#1 on v0"]
+    assert worker.on_timer(1.0) == [], "a partial reply should postpone the query"
+    assert lines(worker.on_timer(1.1)) == ["server:0 <- ask 1#1, 2#1, 3#1"]
+    worker.handle(0, gap((1, 0)), 1.2)
+    assert lines(worker.on_timer(1.2)) == ["server:0 <- push 0: 1#1 on v0", "server:0 <- ask 2#1, 3#1"]
+    assert lines(worker.on_timer(2.2)) == ["server:0 <- ask 1#1, 2#1, 3#1"]
 
 
-def test_push_held_by_transport_is_not_resent() -> None:
-    """On a slow link, a transfer can outlast the retransmission timeout."""
-    worker = session(slices=1)
+def test_new_connection_resends_what_its_shard_has_not_acknowledged() -> None:
+    worker = session(slices=4, shards=2)
     push(worker)
-    [entry] = worker.pushes
-    worker.resends.in_transport.begin((entry, 0))
-    assert worker.on_timer(1.0) == [] and worker.next_timer() == 2.0
-    assert worker.on_timer(60.0) == []
-    worker.resends.in_transport.end((entry, 0))
-    assert worker.on_timer(61.0) == [], "the last bytes may still be in kernel buffers"
-    assert worker.on_timer(120.0) == [] and worker.next_timer() == 121.0
-    assert lines(worker.on_timer(121.0)) == ["server:0 <- push 0: 0#1 on v0"]
+    tick(worker)
+    pull(worker)
+    worker.handle(0, push_results(PushStatus.GATHERED, (0, 1)), 0.1)
+    worker.handle(0, Reconnected(), 0.2)
+    assert lines(worker.on_timer(0.2)) == [
+        "server:0 <- push 0: 2#1 on v0",
+        "server:0 <- ask 0#1",
+        "server:0 <- tick 0: 0#1, 2#1 on v0",
+        "server:0 <- pull 2 at 1: 0#1, 2#1",
+    ]
 
 
 def test_uncommitted_push_is_polled_and_retained() -> None:

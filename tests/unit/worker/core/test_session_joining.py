@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ps.messages import InitDone, LeaveDone, Rejected
+from ps.messages import InitDone, LeaveDone, Probe, Rejected
 from tests.unit.worker.sessions import (
+    FIRST_ID,
     INCARNATION,
     has_left,
     ids,
@@ -117,12 +118,16 @@ def test_rejoined_worker_does_not_skip_pushes() -> None:
     assert push(worker) == ["server:0 <- push 9: 0#6 on v0"]
 
 
-def test_initial_values_are_resent_until_acknowledged() -> None:
+def test_initial_values_are_resent_once_a_later_probe_has_returned() -> None:
     worker = session(slices=3, shards=2)
     assert lines(worker.init([0, 1, 2], 0.0)) == ["server:0 <- init 0,2", "server:1 <- init 1"]
     worker.handle(0, InitDone(ids(0)), 0.1)
     worker.handle(1, InitDone(ids(1)), 0.1)
+    assert lines(worker.on_timer(1.1)) == ["server:0 <- probe"]
+    worker.handle(0, Probe(FIRST_ID + 1), 1.1)
     assert lines(worker.on_timer(1.1)) == ["server:0 <- init 2"] and not is_initialized(worker)
+    worker.handle(0, Probe(FIRST_ID + 1), 1.1)
+    assert worker.on_timer(1.1) == [], "this probe was sent before the second copy"
     worker.handle(0, InitDone(ids(0, 2)), 1.1)
     assert is_initialized(worker)
     worker.handle(0, InitDone(ids(0)), 1.2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ps.messages import PullReply, Waiting
+from ps.messages.data_plane import PullStatus
 from ps.messages.version_pulls import PullVersions
 from ps.types import WorkerId
 from ps.worker.core.actions import SendToShard
@@ -32,11 +33,17 @@ def test_replies_are_delivered_per_shard_and_update_versions() -> None:
     assert (worker.lr, worker.rate) == (0.1, 1.0)
 
 
-def test_pull_is_resent_only_to_pending_shards() -> None:
+def test_pull_is_resent_only_if_a_pending_shard_reports_a_loss() -> None:
     worker = session(slices=2, shards=2)
     pull(worker)
     worker.handle(0, values(1, [0]), 0.1)
-    assert lines(worker.on_timer(1.0)) == ["server:1 <- pull 1 at 0: 1#0"]
+    assert lines(worker.on_timer(1.0)) == ["server:1 <- ask about pull 1"]
+    worker.handle(1, PullStatus(FIRST_ID + 1, attempt=0, parked=1), 1.1)
+    assert worker.on_timer(1.1) == []
+    worker.handle(1, PullStatus(FIRST_ID + 1, attempt=0, parked=0), 1.2)
+    assert lines(worker.on_timer(1.2)) == ["server:1 <- pull 1 at 0: 1#0"]
+    worker.handle(1, PullStatus(FIRST_ID + 1, attempt=0, parked=0), 1.3)
+    assert worker.on_timer(1.3) == [], "this status is older than the second request"
 
 
 @pytest.mark.parametrize(
@@ -73,6 +80,7 @@ def test_pull_carries_oldest_pending_id() -> None:
     _, sent = worker.pull(ids(0), 0.0)
     assert [action.body.oldest - FIRST_ID for action in sent if isinstance(action, SendToShard)] == [1]
     worker.cancel_pull(first)
+    worker.handle(0, PullStatus(FIRST_ID + 2, attempt=0, parked=0), 0.5)
     assert [action.body.oldest - FIRST_ID for action in worker.on_timer(1.0) if isinstance(action, SendToShard)] == [2]
 
 
@@ -86,13 +94,13 @@ def test_wait_status_is_recorded_for_matching_pull() -> None:
     assert entry.status == status
 
 
-def test_late_tick_resends_pending_pulls_with_late_flag() -> None:
+def test_late_tick_marks_pending_pulls_as_late() -> None:
     worker = session("quorum:n=2", slices=2, shards=2)
     tick(worker)
     pull(worker)
     assert lines(worker.handle(0, tick_ack(0, late=True), 0.1)) == [
-        "server:0 <- pull 1 at 1 late: 0#0",
-        "server:1 <- pull 1 at 1 late: 1#0",
+        "server:0 <- ask about pull 1 late",
+        "server:1 <- ask about pull 1 late",
     ]
     assert worker.handle(1, tick_ack(0, late=True), 0.2) == [], "the shards were already notified"
 
