@@ -7,6 +7,9 @@ data stays in libzmq's memory until it is released.
 
 A routing id is the job id followed by the peer's address, so a process cannot displace a peer without the job id.
 
+A client replaces a connection to a server that has stopped working (see `link_watch`). Messages in flight are then
+lost, so `recv` returns `Reconnected` on both ends. A client also gets `TransferProgress` during a long message.
+
 With a cluster key, both ends of a TCP connection authenticate before any message is read (see `curve`). IPC endpoints
 have no file permissions, so they always filter by the user id that the kernel reports.
 """
@@ -30,22 +33,31 @@ import zmq
 import zmq.utils.garbage  # its thread frees zero-copy buffers; imported early so that it shuts down last
 from zmq.utils.monitor import recv_monitor_message
 
+from ps import wire
 from ps.buffer_pool import allocate_private
 from ps.errors import ConfigError, OutboxFull
+from ps.messages.data_plane import Reconnected, TransferProgress
 from ps.transport.base import Message, Unreachable
 from ps.transport.curve import Authenticator, configure_client, configure_server
 from ps.transport.fabric import RdmaDevice, RdmaPeer
 from ps.transport.key import Key
+from ps.transport.link_watch import WATCH_INTERVAL_S, LinkWatch, Step
 from ps.transport.shm_buffers import ShmPeer, descriptor_tokens
 from ps.transport.shm_peer_discovery import ACK, NO_OFFER, ZeroCopyPeers
 from ps.transport.shm_region import ZERO_COPY_MIN_BYTES
+from ps.transport.tcp_counters import read_counters
 from ps.transport.wakeup import Waker
 from ps.transport.zmq_framing import (
     LARGE_BYTES,
+    LINK,
     OFFER,
+    OPENED,
+    PING,
     PLAIN,
+    PONG,
     RDMA_ACK,
     RDMA_DESCRIPTOR,
+    REOPENED,
     SHM_DESCRIPTOR,
     message_kind,
     pack_frames,
@@ -69,8 +81,9 @@ MONITOR_INTERVAL_S = 0.1  # minimum interval between connection status checks
 STALL_TIMEOUT_S = 30  # a client reconnects if its connection has accepted no data for this long
 RDMA_POLL_S = 1.0  # maximum interval between checks of RDMA reads and peers
 FLUSH_POLL_S = 0.001
-CONTROL_SIZES = {OFFER: len(NO_OFFER), RDMA_ACK: ACK.size}  # header sizes of transport control messages
+CONTROL_SIZES = {OFFER: len(NO_OFFER), RDMA_ACK: ACK.size, LINK: len(PING)}  # header sizes of control messages
 UNKNOWN_PEER_PREFIX = "unknown:"
+PROBE_PREFIX = "probe:"  # precedes the peer ids of both ends of a probe connection
 IPC_PREFIX = "ipc://"
 NOBLOCK, SNDMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE)  # plain ints, because each enum operation costs a microsecond
 
@@ -108,7 +121,8 @@ class ZmqTransport:
         self._sockets: dict[int, zmq.Socket[bytes]] = {}  # sockets to receive from, by notification descriptor
         # sockets that may have messages that their edge-triggered descriptors will not signal
         self._maybe_readable: list[zmq.Socket[bytes]] = []
-        self._peer_by_socket: dict[zmq.Socket[bytes], PeerId] = {}  # the peer behind each DEALER socket
+        self._dialed: dict[zmq.Socket[bytes], Connection] = {}  # by DEALER socket, including probes
+        self._watch_at = 0.0  # when the outgoing connections are checked next
         self._lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._drain_pending = False  # a send completed on a connection that has a backlog
         # Guards in-flight accounting. Reentrant, because garbage collection can run a completion callback.
@@ -363,20 +377,38 @@ class ZmqTransport:
         now = time.monotonic()
         if connection.monitor is None or now - connection.checked_at < MONITOR_INTERVAL_S:
             return
-        connection.checked_at = now
-        while connection.monitor.poll(0):
-            up = recv_monitor_message(connection.monitor)["event"] == zmq.Event.HANDSHAKE_SUCCEEDED
-            connection.down_since = float("inf") if up else min(connection.down_since, now)
-            if up and connection.has_been_up:
-                self._start_handshake(connection)
-            connection.has_been_up |= up
+        self._poll_monitor(connection, now)
         if now - connection.down_since > CONNECT_TIMEOUT_S:
+            connection.is_resumed = True
             connection.checked_at = 0.0  # make the next send fail as well
             hint = "" if self._key is None else " and uses the same key"
             raise Unreachable(
                 f"{connection.to} has not responded at {connection.endpoint} for {CONNECT_TIMEOUT_S:g} s. "
                 f"Check that it is running{hint}."
             )
+
+    def _poll_monitor(self, connection: Connection, now: float) -> None:
+        assert connection.monitor is not None
+        connection.checked_at, has_resumed = now, False
+        while connection.monitor.poll(0):
+            event = recv_monitor_message(connection.monitor)
+            if event["event"] == zmq.Event.CONNECTED:
+                connection.fd = int(event["value"])
+            elif event["event"] == zmq.Event.HANDSHAKE_SUCCEEDED:
+                has_resumed |= connection.is_resumed
+                connection.down_since, connection.is_resumed = float("inf"), True
+            else:
+                connection.down_since, connection.fd = min(connection.down_since, now), -1
+        if has_resumed and not connection.to.startswith(PROBE_PREFIX):
+            self._resume(connection)
+
+    def _resume(self, connection: Connection) -> None:
+        """Start over on a new connection. With a server, both ends drop their queues and are told to resend."""
+        if connection.watch is not None:
+            self._discard_backlog(connection)
+            self._send_link(connection, REOPENED)
+            self.inject(connection.to, Message(wire.encode(self.job, Reconnected())))
+        self._start_handshake(connection)
 
     def _get_connection(self, to: PeerId) -> Connection:
         """Return the connection to a peer, creating it if needed. Raises Unreachable if there is no route."""
@@ -398,8 +430,17 @@ class ZmqTransport:
         return connection
 
     def _dial(self, to: PeerId, endpoint: str) -> Connection:
+        connection = self._open(to, endpoint, self.address)
+        if to.startswith("server:"):
+            connection.watch = LinkWatch(time.monotonic())
+            self._send_link(connection, OPENED)
+        self._start_handshake(connection)
+        return connection
+
+    def _open(self, to: PeerId, endpoint: str, address: PeerId) -> Connection:
+        """Connect a new socket to `to`, which knows it as `address`."""
         socket = new_socket(self._context, zmq.DEALER, self._key is not None)
-        socket.setsockopt(zmq.ROUTING_ID, self._routing_id(self.address))
+        socket.setsockopt(zmq.ROUTING_ID, self._routing_id(address))
         socket.setsockopt(zmq.RECONNECT_IVL, 50)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 1000)
         # client side only, because a busy worker may not read for a long time
@@ -414,10 +455,8 @@ class ZmqTransport:
             socket.close(0)
             raise Unreachable(f"{to}: expected an address like tcp://host:port, got {endpoint!r} ({error})") from None
         self._register_socket(socket)
-        self._peer_by_socket[socket] = to
-        connection = Connection(to, socket, (), endpoint, monitor, down_since=time.monotonic())
-        self._start_handshake(connection)
-        return connection
+        self._dialed[socket] = Connection(to, socket, (), endpoint, monitor, down_since=time.monotonic())
+        return self._dialed[socket]
 
     def _start_handshake(self, connection: Connection) -> None:
         """Restart the zero-copy handshake on a new connection, which may lead to a different process."""
@@ -435,9 +474,10 @@ class ZmqTransport:
 
     def _close_connection(self, connection: Connection) -> None:
         self._discard_backlog(connection)
+        self._close_probe(connection)
         fd = get_int_option(connection.socket, zmq.FD)
         self._poll.unregister(fd)
-        del self._sockets[fd], self._peer_by_socket[connection.socket]
+        del self._sockets[fd], self._dialed[connection.socket]
         if connection.socket in self._maybe_readable:
             self._maybe_readable.remove(connection.socket)
         close_monitor(connection.socket, connection.monitor)
@@ -460,8 +500,15 @@ class ZmqTransport:
             if (item := self._try_recv(events)) is not None or self._closed or self._wake_requested:
                 self._wake_requested = False
                 return item
-            remaining_s = deadline - time.monotonic() if timeout > 0 else 0.0
+            now = time.monotonic()
+            if self._dialed and now >= self._watch_at:  # all sockets are drained, so their silence is real
+                self._watch_connections(now)
+                events = []
+                continue
+            remaining_s = deadline - now if timeout > 0 else 0.0
             wait_s = remaining_s if self._rdma is None else min(remaining_s, RDMA_POLL_S)
+            if self._dialed:
+                wait_s = min(wait_s, self._watch_at - now)
             events = self._poll.poll(wait_s * 1e3 + 1 if remaining_s > 0 else 0)
             if remaining_s <= 0:
                 item = self._try_recv(events) if events else None
@@ -488,6 +535,7 @@ class ZmqTransport:
             # iterate over a copy, because pyzmq's thread may remove entries
             for connection in list(self._connections.values()):
                 self._discard_backlog(connection)
+                self._close_probe(connection)
                 close_monitor(connection.socket, connection.monitor)
             for socket in self._sockets.values():
                 socket.close(int(FLUSH_S * 1e3))
@@ -561,7 +609,10 @@ class ZmqTransport:
                 return sender, None
             frame = socket.recv(NOBLOCK, copy=False)
         else:
-            sender = self._peer_by_socket[socket]
+            connection = self._dialed[socket]
+            sender = connection.to
+            if connection.watch is not None:
+                connection.watch.has_message = True
         first, large = frame.bytes if len(frame) < LARGE_BYTES else frame.buffer, []
         while frame.more:
             frame = socket.recv(NOBLOCK, copy=False)
@@ -580,8 +631,10 @@ class ZmqTransport:
         return sender, message
 
     def _handle_control(self, sender: PeerId, message: Message, kind: int) -> Message | None:
-        """Handle a handshake, acknowledgment or descriptor. Only a shared-memory descriptor returns a message."""
+        """Handle one of the transport's own messages, and return the message for the caller that results, if any."""
         peers = self._zero_copy
+        if kind == LINK:
+            return self._handle_link(sender, message.header)
         if kind == OFFER:
             answer = None if peers is None else peers.on_offer(sender, message.header)
             self._send_control(sender, answer or b"", OFFER)
@@ -618,6 +671,62 @@ class ZmqTransport:
         peers.probe_overdue(
             lambda to, message: self._send_on_socket(self._get_connection(to), message, RDMA_DESCRIPTOR)
         )
+
+    # ---- replacing broken connections ----
+
+    def _watch_connections(self, now: float) -> None:
+        """Report the progress of long messages, and test or replace the connections to silent servers."""
+        with self._lock:
+            self._watch_at = now + WATCH_INTERVAL_S
+            for connection in list(self._dialed.values()):
+                if (watch := connection.watch) is None or self._closed:
+                    continue
+                self._poll_monitor(connection, now)
+                is_up = connection.down_since == float("inf")
+                if watch.observe(read_counters(connection.fd) if is_up else None, is_up, now):
+                    self._ready.append((connection.to, Message(wire.encode(self.job, TransferProgress()))))
+                if (probe := connection.probe) is not None:
+                    self._poll_monitor(probe, now)
+                has_reached_host = probe is not None and read_counters(probe.fd) is not None
+                self._take_step(connection, watch.next_step(has_reached_host, now), is_up)
+
+    def _take_step(self, connection: Connection, step: Step, is_up: bool) -> None:
+        to, endpoint = connection.to, connection.endpoint
+        if step in (Step.HEALTHY, Step.PROBE):
+            self._close_probe(connection)
+        if step is Step.PING and is_up:
+            self._send_link(connection, PING)
+        elif step is Step.PROBE:
+            with suppress(zmq.ZMQError):  # out of descriptors; TCP may still recover by itself
+                connection.probe = self._open(PeerId(PROBE_PREFIX + to), endpoint, PeerId(PROBE_PREFIX + self.address))
+                self._send_link(connection.probe, PING)
+        elif step is Step.RECONNECT:
+            self._close_connection(connection)
+            self._connections[to] = self._dial(to, endpoint)
+            self._connections[to].is_resumed = True
+
+    def _close_probe(self, connection: Connection) -> None:
+        if (probe := connection.probe) is not None:
+            connection.probe = None
+            self._close_connection(probe)
+
+    def _handle_link(self, sender: PeerId, header: bytes) -> Message | None:
+        peer = PeerId(sender.removeprefix(PROBE_PREFIX))
+        connection = self._connections.get(peer)
+        if header == PING and self._router is not None:
+            for to in dict.fromkeys([peer, sender]):
+                self._send_link(Connection(to, self._router, (self._routing_id(to),)), PONG)
+        elif header == PONG and sender != peer and connection is not None and connection.watch is not None:
+            connection.watch.on_probe_answered(time.monotonic())
+        elif header in (OPENED, REOPENED) and connection is not None and connection.prefix:
+            # libzmq holds the old connection's messages until TCP gives up, and they would block the send window
+            self._discard_backlog(connection)
+            self._connections.pop(peer, None)
+        return Message(wire.encode(self.job, Reconnected())) if header == REOPENED else None
+
+    def _send_link(self, connection: Connection, header: bytes) -> None:
+        with suppress(OutboxFull, Unreachable):
+            self._send_on_socket(connection, Message(header), LINK)
 
     # ---- socket registration and routing ids ----
 

@@ -21,8 +21,11 @@ from ps.wire import BUFFERS_MAX
 
 LARGE_BYTES = 256 << 10  # minimum size for a zero-copy frame; smaller buffers are cheaper to copy than to track
 ALIGNMENT = 16  # alignment of small buffers, sufficient for any dtype
-# Message kinds: ordinary, shared-memory descriptor, zero-copy handshake, RDMA descriptor, RDMA acknowledgment.
-PLAIN, SHM_DESCRIPTOR, OFFER, RDMA_DESCRIPTOR, RDMA_ACK = range(5)
+# Message kinds: ordinary, shared-memory descriptor, zero-copy handshake, RDMA descriptor, RDMA acknowledgment, and
+# connection upkeep.
+PLAIN, SHM_DESCRIPTOR, OFFER, RDMA_DESCRIPTOR, RDMA_ACK, LINK = range(6)
+# Headers of LINK messages. A client's connection starts with OPENED, and with REOPENED if messages may have been lost.
+OPENED, REOPENED, PING, PONG = (bytes([code]) for code in range(4))
 PADDING = [bytes(-length % ALIGNMENT) for length in range(ALIGNMENT)]
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import zmq
 
 from ps.transport.base import Message
+from ps.transport.link_watch import LinkWatch
 from ps.transport.priorities import Backlog, SendWindow
 from ps.types import Array, PeerId
 
@@ -23,7 +24,10 @@ class Connection:
     monitor: zmq.Socket[bytes] | None = None
     checked_at: float = 0.0  # when the monitor was last polled
     down_since: float = float("inf")  # infinity while connected
-    has_been_up: bool = False
+    is_resumed: bool = False  # the next handshake follows an earlier connection or dropped messages
+    fd: int = -1  # libzmq's descriptor of the current outgoing connection
+    watch: LinkWatch | None = None  # only on connections to a server
+    probe: Connection | None = None  # a second connection, while this one is suspiciously silent
     queued_bytes: int = 0  # size of the messages whose buffers libzmq still holds
     window: SendWindow = field(default_factory=SendWindow)
     backlog: Backlog = field(default_factory=Backlog)  # held back for prioritization, because libzmq's queue is FIFO

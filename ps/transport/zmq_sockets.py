@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import zmq
@@ -17,6 +18,7 @@ FLUSH_S = 1.0  # how long closing waits for unsent messages
 # activity. The reconnection can then abort the process (libzmq#3937).
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 10, 5, 4
 POLLIN = int(zmq.POLLIN)  # a plain int, because each enum operation costs a microsecond
+_monitor_numbers = itertools.count()
 
 
 def new_socket(context: zmq.Context[Any], kind: int, has_key: bool) -> zmq.Socket[bytes]:
@@ -38,12 +40,12 @@ def new_socket(context: zmq.Context[Any], kind: int, has_key: bool) -> zmq.Socke
 
 
 def open_monitor(context: zmq.Context[Any], socket: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
-    """Return a socket that reports the handshakes and disconnections of `socket`.
+    """Return a socket that reports the connections, handshakes and disconnections of `socket`.
 
     Its queue is unbounded, because a full queue would block libzmq's I/O thread and prevent the process from exiting.
     """
-    endpoint = f"inproc://connection-{get_int_option(socket, zmq.FD)}"
-    socket.monitor(endpoint, int(zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED))
+    endpoint = f"inproc://connection-{next(_monitor_numbers)}"
+    socket.monitor(endpoint, int(zmq.Event.CONNECTED | zmq.Event.HANDSHAKE_SUCCEEDED | zmq.Event.DISCONNECTED))
     monitor: zmq.Socket[bytes] = context.socket(zmq.PAIR)
     monitor.setsockopt(zmq.RCVHWM, 0)
     monitor.connect(endpoint)
