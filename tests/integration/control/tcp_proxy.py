@@ -29,10 +29,14 @@ class TcpProxy:
                 with suppress(OSError):
                     end.shutdown(socket.SHUT_RDWR)
 
-    def cut(self) -> None:
-        """Drop all traffic. The present connections stay silent for good, as after an address change."""
+    def cut(self, resets: bool = False) -> None:
+        """Drop all traffic. Unless it `resets` them, the present connections stay silent for good."""
+        self._is_cut = True
+        if resets:
+            self.reset()
+            return
         with self._lock:
-            self._is_cut, self._silent, self._peers = True, [*self._silent, *self._peers], {}
+            self._silent, self._peers = [*self._silent, *self._peers], {}
 
     def repair(self) -> None:
         """Forward new connections again."""

@@ -80,17 +80,11 @@ def test_worker_that_finishes_in_an_outage_waits_to_report_it(start):
     assert cluster.server.outcome == ("all workers are done", False)
 
 
-def disconnect(proxy):
-    """Close the connections and let no new one through, so that the controller need not wait for its keepalive."""
-    proxy._is_cut = True
-    proxy.reset()
-
-
 def test_others_continue_without_an_unreachable_worker(start):
     cluster, proxy = start(workers=2)
     [server], [_] = cluster.servers(), cluster.workers(1)
     join_through(cluster, proxy, "worker")
-    disconnect(proxy)
+    proxy.cut(resets=True)
     assert server.expect(WorkerLost) == WorkerLost(WorkerId(1), 1, False, False)
     assert cluster.join("worker").enroll().rank == 2  # rank 1 stays free for its return
 
@@ -101,7 +95,7 @@ def test_worker_is_waited_for_if_the_job_needs_it_or_nobody_is_heard(start, opti
     [server] = cluster.servers()
     workers = cluster.workers(1) if options else [join_through(cluster, proxy, "worker")]
     workers.append(join_through(cluster, proxy, "worker"))
-    disconnect(proxy)
+    proxy.cut(resets=True)
     time.sleep(3 * reconnect.REDIAL_GRACE_S)
     proxy.repair()
     for rank, worker in enumerate(workers):
@@ -113,7 +107,7 @@ def test_replacement_takes_the_rank_of_a_disconnected_worker(start):
     cluster, proxy = start(on_worker_loss="wait")
     cluster.servers()
     old = join_through(cluster, proxy, "worker")
-    disconnect(proxy)
+    proxy.cut(resets=True)
     assert old.ends.get(timeout=WAIT_S).lost
     enrolled = cluster.join("worker").enroll()
     assert (enrolled.rank, enrolled.incarnation) == (0, 2)
@@ -127,7 +121,7 @@ def test_exit_of_a_local_process_is_not_waited_for(start):
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         worker = join_through(cluster, proxy, "worker", pid=process.pid, pid_namespace=Hello("worker").pid_namespace)
         process.kill()
-    disconnect(proxy)
+    proxy.cut(resets=True)
     assert cluster.wait_for_status(lambda status: status["failed"])["stopped"].endswith("no workers remain")
     worker.link._task.cancel()
 
@@ -139,7 +133,7 @@ def test_disconnected_server_is_lost_only_if_its_port_is_closed(start, is_listen
         join_through(cluster, proxy, "server", data_address=f"tcp://127.0.0.1:{listener.getsockname()[1]}")
         if not is_listening:
             listener.close()
-        disconnect(proxy)
+        proxy.cut(resets=True)
         if is_listening:
             time.sleep(3 * reconnect.REDIAL_GRACE_S)
         cluster.wait_for_status(lambda status: status["failed"] != is_listening)
