@@ -118,7 +118,7 @@ class ClusterDriver(TransportDriver):
 
     @property
     def partitioned_at(self) -> float:
-        return self.link.partitioned_at
+        return self.link.outage.partitioned_at
 
     def empty(self, size: int, dtype: np.dtype[Any] | str) -> Array:
         return self.transport.empty(size, dtype)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import threading
 import time
@@ -16,7 +15,6 @@ from dataclasses import replace
 from typing import Any
 
 from ps.control import asyncio_thread
-from ps.control.addresses import is_loopback, split_address
 from ps.control.bounded_send_queue import FrameQueue
 from ps.control.frames import (
     AckFrame,
@@ -33,7 +31,7 @@ from ps.control.frames import (
 from ps.control.grpc_channels import SERVICE, aio, aio_channel, dial, grpc
 from ps.control.handshake import ControlWelcome, Goodbye, Hello, LinkEnd, Refusal
 from ps.control.key_mismatch_diagnosis import KEY_CHECK_INTERVAL_S, check_key
-from ps.control.process_liveness import process_state, refuses_connections
+from ps.control.outage_watch import OutageWatch
 from ps.control.resend_buffer import ACK_EVERY, ResendBuffer
 from ps.errors import ConfigError, DeadlineError, FrameError, OutboxFull, PeerError, StoppedError
 from ps.transport.base import Unreachable
@@ -81,9 +79,6 @@ class ControlLink:
         timeout_s: Seconds to wait for admission, which includes waiting for all servers to connect.
         on_reconnect: Called when a lost connection has been restored.
 
-    Attributes:
-        partitioned_at: The last time at which the controller was unreachable but not known to have exited.
-
     Raises:
         ConfigError: The address is invalid, or the controller refused the peer or uses a different key.
         JobEndedError: The job has already ended.
@@ -102,7 +97,7 @@ class ControlLink:
         key: Key | None = None,
         on_reconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        split_address("controller", address)  # gRPC would retry a malformed address until the timeout
+        self.outage = OutageWatch(address)  # validates it: gRPC would retry a malformed address until the timeout
         self.address, self.hello = address, hello
         self.rejected = 0  # number of malformed frames received
         self._on_message, self._on_end, self._on_reconnect, self._timeout_s = (
@@ -112,7 +107,6 @@ class ControlLink:
             timeout_s,
         )
         self._key, self._pid = key, os.getpid()
-        self.partitioned_at = self._outage_began_at = -math.inf
         self._lock = threading.Condition()  # notified when messages are acknowledged or the link ends
         self._queued_bytes = 0  # bytes queued but not yet written to the stream
         self._end_reason = ""  # why sending is no longer possible
@@ -120,7 +114,6 @@ class ControlLink:
         self._last_sent = self._last_received = 0  # sequence numbers
         self._unacknowledged = 0  # messages received since the last acknowledgment
         self._unanswered_pings, self._silence_s = 0, SILENCE_S
-        self._has_exited = False  # the controller, according to the latest check during an outage
         self._connected = threading.Event()  # also set once the link has ended permanently
         self._reached = False
         self._alive_at = time.monotonic()
@@ -164,14 +157,6 @@ class ControlLink:
         self._alive_at = time.monotonic()
 
     @property
-    def is_partitioned(self) -> bool:
-        """Whether the controller is unreachable but not known to have exited, and `outage_s` has not yet passed."""
-        return (
-            not (self._connected.is_set() or self._has_exited)
-            and self._outage_began_at + self.welcome.config.outage_s > time.monotonic()
-        )
-
-    @property
     def idle_s(self) -> float:
         """Seconds since the last call to `mark_alive`."""
         return time.monotonic() - self._alive_at
@@ -194,23 +179,18 @@ class ControlLink:
 
     def _await_delivery(self) -> None:
         """Wait until the controller has acknowledged all messages, or until there is no hope that it will."""
-        welcome, started_at, has_warned = self._welcomed.result(), time.monotonic(), False
-        restart_s = min(self._timeout_s, welcome.config.timeout_s) * welcome.stays
+        config, started_at, has_warned = self.welcome.config, time.monotonic(), False
+        restart_s = min(self._timeout_s, config.timeout_s) if self.welcome.stays else 0.0
         self._ping()
         with self._lock:
             while self._resend_buffer and not (self._end_reason or self._task.done()):
-                waited_s, limit_s = (
-                    time.monotonic() - started_at,
-                    restart_s if self._has_exited else welcome.config.outage_s,
-                )
-                if waited_s >= limit_s:
+                waited_s = time.monotonic() - started_at
+                if waited_s >= (limit_s := restart_s if self.outage.has_exited else config.outage_s):
                     return
                 if waited_s > CLOSE_S and not has_warned:
-                    has_warned, warning = (
-                        True,
-                        "Waiting up to %g s for the controller at %s, to report this worker's exit.",
-                    )
+                    warning = "Waiting up to %g s for the controller at %s, to report this worker's exit."
                     log.warning(warning, limit_s, self.address)
+                    has_warned = True
                 self._lock.wait(RETRY_S)
 
     def _shut_down(self) -> None:
@@ -335,25 +315,10 @@ class ControlLink:
             self._reached = False
             await asyncio.sleep(RETRY_S)
 
-    async def _watch_outage(self) -> None:
-        """Keep `partitioned_at` up to date while the controller does not answer, and return after `outage_s`."""
-        welcome, (host, port) = self.welcome, split_address("controller", self.address)
-        deadline = time.monotonic() + welcome.config.outage_s
-        while time.monotonic() < deadline or welcome.stays:
-            state = process_state(welcome.pid_namespace, welcome.pid)
-            is_direct = state == "unknown" and not is_loopback(host)  # a tunnel that is down refuses connections too
-            self._has_exited = state == "exited" or (is_direct and await refuses_connections(host, port))
-            if not self._has_exited:
-                self.partitioned_at = time.monotonic()
-            await asyncio.sleep(RETRY_S if state == "running" else PING_S)
-
     async def _dial(self) -> aio.Channel | None:
         """Return a new channel to the controller, or None if the outage lasts too long."""
-        dialing, watching = (
-            asyncio.create_task(dial(self.address, self._key, RECONNECT_TIMEOUT_S)),
-            asyncio.create_task(self._watch_outage()),
-        )
-        await _first_of(dialing, watching)
+        dialing = asyncio.create_task(dial(self.address, self._key, RECONNECT_TIMEOUT_S))
+        await _first_of(dialing, asyncio.create_task(self.outage.watch(self.welcome)))
         return None if dialing.cancelled() else dialing.result()
 
     async def _reconnect(self, channel: aio.Channel | None) -> Any:
@@ -361,7 +326,7 @@ class ControlLink:
 
         Return the new stream, or None if the peer is not readmitted.
         """
-        welcome = self._welcomed.result()
+        welcome = self.welcome
         await self._channel.close()
         if (channel := channel or await self._dial()) is None:
             with self._lock:
@@ -374,6 +339,7 @@ class ControlLink:
         except (ConfigError, FrameError) as error:
             frame = Refusal("controller", "the job's controller", str(error), "")
         if not isinstance(frame, ControlWelcome):
+            self.outage.end()
             end = LinkEnd(
                 f"the controller at {self.address} refused to let this process reconnect", failed=True, lost=True
             )
@@ -386,7 +352,8 @@ class ControlLink:
         with self._lock:
             self._resend_buffer.acknowledge(frame.got)
             self.welcome = replace(self.welcome, pid=frame.pid, pid_namespace=frame.pid_namespace)
-            self._unanswered_pings, self._has_exited = 0, False
+            self._unanswered_pings = 0
+            self.outage.end()
             self._outbox, self._queued_bytes = FrameQueue(), self._resend_buffer.nbytes
             for buffered in self._resend_buffer.unacknowledged():
                 self._outbox.put(buffered)
@@ -458,7 +425,7 @@ class ControlLink:
             await asyncio.sleep(PING_S)
 
     async def _send_heartbeats(self) -> None:
-        if self.hello.role != "server" or self._welcomed.result().config.replicas == 1:
+        if self.hello.role != "server" or self.welcome.config.replicas == 1:
             return
         with suppress(Unreachable):
             while True:
@@ -502,7 +469,7 @@ class ControlLink:
             if not self._has_ended:
                 self._connected.clear()
                 end = replace(end, may_reconnect=self.welcome.stays)
-                self.partitioned_at = self._outage_began_at = time.monotonic()
+                self.outage.begin(self.welcome)
             else:
                 self._end_reason = end.reason
                 self._lock.notify_all()

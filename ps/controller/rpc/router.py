@@ -21,14 +21,14 @@ from ps.control.frames import (
     MessageFrame,
     MetricsJson,
     decode_peer_frame,
-    encode_peer_frame,
 )
-from ps.control.handshake import ControlWelcome, Goodbye, Hello, Refusal, check_hello, numerics_id
+from ps.control.handshake import Goodbye, Hello, Refusal, numerics_id
 from ps.control.resend_buffer import ACK_EVERY
 from ps.controller.build import build_controller
 from ps.controller.checkpoint_finalizer import BackgroundFinalizer
 from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
+from ps.controller.rpc.admission import Admission
 from ps.controller.rpc.connection import SILENT_S, ControlConnection, check_sender
 from ps.controller.rpc.connection_table import ConnectionTable
 from ps.controller.rpc.memory_check import MemoryCheck
@@ -57,9 +57,9 @@ def _is_unlogged(body: Any) -> bool:
 
 
 class Router:
-    """The handler of handshakes, message delivery and shutdown for all control connections of a job.
+    """The handler of message delivery and shutdown for all control connections of a job.
 
-    It delegates server roles to `Failover` and returning peers to `Reconnect`.
+    It delegates handshakes to `Admission`, server roles to `Failover` and returning peers to `Reconnect`.
 
     Args:
         hello_s: Timeout for a peer's Hello, and then again for all servers to connect.
@@ -85,16 +85,14 @@ class Router:
         self.logs = MetricQueue()
         self._memory_check = MemoryCheck(config)
         self._hold = hold
-        self._reader_count = 0
-        self._numerics_id = numerics_id() if log is None else log.numerics_id
-        if self._numerics_id != numerics_id():  # the release that wrote this log placed the first request at once
+        if log is not None and log.numerics_id != numerics_id():  # that release placed the first request at once
             self.core.registry.trusted_ranks = sys.maxsize
         self._recovery = Recovery(log)
         self.connections = ConnectionTable(job, config.servers, self._recovery)
         self._servers = ServerTable(config, self.core.replicas, self.connections.routes, config.server_lease_s)
         self._failover = Failover(self, self.connections, self._servers, self._recovery)
         self._reconnect = Reconnect(self.connections, self._servers, self._recovery, self)
-        self._newcomers: list[tuple[ControlConnection, Hello]] = []  # not admitted until a recovered server returns
+        self._admission = Admission(self, self._servers, self._failover, self._reconnect, self._recovery)
         self._is_abandoned = False
         self._metrics: dict[str, Any] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -105,7 +103,7 @@ class Router:
     def open(self) -> ControlConnection:
         """Register a new stream, which must send its Hello within `hello_s`."""
         connection = self.connections.add()
-        connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
+        connection.set_deadline(self._recovery.call_later(self.hello_s, self._admission.on_timeout, connection))
         return connection
 
     def receive(self, connection: ControlConnection, raw: bytes) -> None:
@@ -123,7 +121,7 @@ class Router:
         connection.on_frame(time.monotonic(), isinstance(frame, AckFrame))
         match frame:
             case Hello() if connection.state == "new":
-                self._on_hello(connection, frame)
+                self._admission.on_hello(connection, frame)
             case HeartbeatFrame():
                 pass
             case AckFrame(number):
@@ -200,7 +198,7 @@ class Router:
 
     def server_lost(self, shard: int, reason: str) -> None:
         """Fail the job because a server has died."""
-        if self._is_held:  # training succeeded, but its weights can no longer be saved
+        if self.is_held:  # training succeeded, but its weights can no longer be saved
             self.core.context.stopped = Stop(f"server {shard} was lost ({reason}) before the weights were saved", True)
             self.core.context.culprit = server_peer(shard)
         elif self.outcome is None and self.core.stopped is not None:
@@ -288,109 +286,9 @@ class Router:
             "unix_time": time.time(),
         }
 
-    # Handshake
-
-    def _on_hello(self, connection: ControlConnection, hello: Hello, follows: int = -1) -> None:
-        if not self.core.registry.registrations and not self._recovery.replaying:
-            hello = self._reconnect.match_repeated_hello(hello)
-        if not hello.line and self._may_start_over and check_hello(hello, self.job, self._numerics_id) is None:
-            connection.set_deadline(None)
-            self._newcomers.append((connection, hello))
-        elif not hello.line:
-            is_valid_server = hello.role == "server" and check_hello(hello, self.job, self._numerics_id) is None
-            if is_valid_server and not self._recovery.replaying and self.outcome is None:
-                follows = self._failover.prepare_vacancy(hello)
-                if self.core.stopped is None and self._failover.put_on_standby(connection, hello, follows):
-                    return  # it asks again every second, which must not fill the log
-            with self._recovery.event("hello", connection.number, encode_peer_frame(hello), follows):
-                self._admit(connection, hello, follows)
-        elif self._reconnect.resume(connection, hello, self.outcome):
-            self.connections.send(connection, self._build_welcome(connection))
-            for raw in connection.resend_buffer.unacknowledged():
-                connection.outbox.put(raw)
-            self.dispatch(self.core.peer_returned)
-            while self._newcomers and not self._may_start_over:
-                if (newcomer := self._newcomers.pop(0))[0].state == "new":
-                    self._on_hello(*newcomer)
-
-    def _admit(self, connection: ControlConnection, hello: Hello, follows: int) -> None:
-        connection.hello = hello
-        if (refusal := check_hello(hello, self.job, self._numerics_id)) is not None:
-            self.connections.refuse(connection, refusal)
-        elif self.core.stopped is not None and (
-            self.outcome is not None or self.core.stopped.failed or (self._is_held and hello.role == "worker")
-        ):
-            self.connections.close(connection, Goodbye(self.core.stopped.reason, self.core.stopped.failed))
-        elif hello.role == "server":
-            self._admit_server(connection, hello, follows)
-        else:
-            connection.state = "waiting"
-            connection.set_deadline(self._recovery.call_later(self.hello_s, self._on_handshake_timeout, connection))
-            self._welcome_waiting()
-
-    def _admit_server(self, connection: ControlConnection, hello: Hello, follows: int) -> None:
-        if self._failover.admit(connection, hello, follows):
-            self._welcome(connection)
-            if not connection.is_follower:
-                self.connections.send_backlog(connection)
-            self._failover.monitor_heartbeats()
-            self._welcome_waiting()
-
-    def _welcome_waiting(self) -> None:
-        if not self.missing_shards():
-            waiting = [
-                connection for connection in self.connections.by_number.values() if connection.state == "waiting"
-            ]
-            for connection in waiting:
-                self._welcome(connection)
-
-    def _welcome(self, connection: ControlConnection) -> None:
-        connection.set_deadline(None)
-        connection.state = "joined"
-        if connection.role == "reader":
-            self.connections.routes[PeerId(f"reader:{self._reader_count}")] = connection
-            del self.connections.routes[connection.name]
-            connection.name = PeerId(f"reader:{self._reader_count}")
-            self._reader_count += 1
-        self.connections.send(connection, self._build_welcome(connection))
-
-    def _build_welcome(self, connection: ControlConnection) -> ControlWelcome:
-        assignment = (connection.shard, self._servers.primary_addresses(), connection.replica_id)
-        return ControlWelcome(
-            self.job,
-            self.config,
-            *assignment,
-            connection.number,
-            self._recovery.log is not None,
-            connection.last_received,
-        )
-
-    def _on_handshake_timeout(self, connection: ControlConnection) -> None:
-        """Refuse a peer that has not sent its Hello in time or has waited too long for the servers."""
-        if connection.state == "waiting":
-            required, missing, followers = self.config.servers, len(self._servers.shards_without_primary()), ""
-            if self.config.replicas > 1 and not self._had_workers():
-                required, missing, followers = (
-                    2 * required,
-                    missing + len(self._servers.shards_without_follower()),
-                    " including followers",
-                )
-            got = f"{required - missing} after {self.hello_s:g} s, {missing} missing"
-            remedy = "start the missing servers, then retry"
-            self.connections.refuse(connection, Refusal("servers", f"{required} servers{followers}", got, remedy))
-        elif connection.state == "new":
-            expected, got = f"a Hello within {self.hello_s:g} s", "nothing"
-            self.connections.refuse(connection, Refusal("hello", expected, got, "send Hello right after connecting"))
-
     def missing_shards(self) -> list[int]:
         """Return the shards that lack a primary or, before the first worker has joined, a follower."""
-        missing = self._servers.shards_without_primary()
-        if not self._had_workers():
-            missing += [shard for shard in self._servers.shards_without_follower() if shard not in missing]
-        return missing
-
-    def _had_workers(self) -> bool:
-        return any(member.incarnation for member in self.core.members.values())
+        return self._admission.missing_shards()
 
     # Messages
 
@@ -403,9 +301,8 @@ class Router:
         except FrameError:
             self.rejected += 1
             return
-        if not self._recovery.replaying and any(
-            isinstance(body, Enroll) and body.rank < 0 and not body.reader for body in bodies
-        ):
+        wants_any_rank = any(isinstance(body, Enroll) and body.rank < 0 and not body.reader for body in bodies)
+        if wants_any_rank and not self._recovery.replaying:
             self._reconnect.vacate_reserved_rank()
         member = self.core.members.get(connection.rank)
         is_reserved = member is not None and member.is_reserved  # any message revives it, so it must be logged
@@ -441,13 +338,7 @@ class Router:
         if self._recovery.replaying or self.outcome is not None or not self._failover.on_unreachable(report):
             return
         self.connections.send(connection, MessageFrame(wire.encode(self.job, KeepWaiting())), resendable=False)
-        now, primary = time.monotonic(), self._servers.primary(report.server)
-        is_alone = (
-            primary is not None
-            and primary.is_reachable(now)
-            and self._failover.reporters(report.server, now) == {report.worker}
-        )
-        if is_alone and self.core.members.can_drop_one and report.silent_ms > 1e3 * self.config.timeout_s:
+        if self._failover.is_only_reporter(report) and self.core.members.can_drop_one:
             self.worker_absent(report.worker, f"it cannot reach server {report.server}")
 
     def _check_memory(self, now: float) -> list[ControlSend]:
@@ -485,11 +376,11 @@ class Router:
         if self._timer is not None:
             self._timer.cancel()
         is_writing = self.core.shutdown.final_checkpoint == "pending"
-        wait = float("inf") if self._is_held and not is_writing else self.core.next_timer() - self._recovery.now()
+        wait = float("inf") if self.is_held and not is_writing else self.core.next_timer() - self._recovery.now()
         self._timer = None if wait == float("inf") else self._recovery.call_later(max(wait, 0.001), self._on_timer)
         self._failover.check_followers()
         if self.core.stopped is not None and not is_writing:
-            if self._is_held:
+            if self.is_held:
                 self._dismiss_workers()
             elif not self._has_running_workers and not self._may_be_interrupted:
                 self.finish()
@@ -507,7 +398,7 @@ class Router:
         return any(member.state == "running" for member in self.core.members.values())
 
     @property
-    def _is_held(self) -> bool:
+    def is_held(self) -> bool:
         """Whether training has succeeded and the servers and readers are being kept until `release`."""
         stopped = self.core.stopped
         ended = self.outcome is None and stopped is not None and not stopped.failed
@@ -575,15 +466,9 @@ class Router:
             lambda now: [*(ControlSend(worker_peer(rank), stop) for rank in running), *self.core.peer_returned(now)]
         )
 
-    @property
-    def _may_start_over(self) -> bool:
-        """Whether the recovered job may have died with its controller, so that new peers are meant to resume it."""
-        is_recovered = self.outcome is None and self._recovery.log is not None and not self._recovery.replaying
-        return is_recovered and self.config.checkpoint_dir is not None and self._reconnect.awaits_all_servers
-
     def _abandon_if_replaced(self) -> None:
         """Give the recovered job up if only new servers have come. They repeat their handshake with the next job."""
-        if self._may_start_over and any(hello.role == "server" for _, hello in self._newcomers):
+        if self._admission.has_only_new_servers:
             assert self._recovery.log is not None
             self._recovery.log.remove()
             self.detach()
@@ -624,7 +509,7 @@ class Router:
         hello, connection = decode_peer_frame(raw), self.connections.add(number)
         assert isinstance(hello, Hello)
         connection.awaits_reconnect = True
-        self._on_hello(connection, hello, follows)
+        self._admission.on_hello(connection, hello, follows)
 
     def _replay_closed(self, connection: ControlConnection, reason: str) -> None:
         connection.loss_reason = reason

@@ -13,7 +13,7 @@ from ps.controller.core.actions import ControlSend
 from ps.controller.core.controller import Controller
 from ps.controller.rpc.connection import SILENT_S, ControlConnection
 from ps.controller.rpc.connection_table import ConnectionTable
-from ps.controller.rpc.placement import Placement
+from ps.controller.rpc.placement import Move, Placement
 from ps.controller.rpc.recovery import Recovery
 from ps.controller.rpc.server_table import HEARTBEAT_CHECK_S, ServerTable
 from ps.messages import Promote
@@ -52,8 +52,14 @@ class Failover:
         if self._config.replicas == 1 or self._servers.shards_without_primary() or self._core.shutdown.is_ending:
             return -1
         if self._placement.choose_shard(hello.host) < 0 and (move := self._placement.make_room(hello.host)):
-            self.evict(*move)
+            self._move([move])
         return self._placement.choose_shard(hello.host)
+
+    def _move(self, moves: list[Move]) -> None:
+        """Evict replicas, unless that would leave a shard with a copy that may have failed."""
+        if all(self._servers.is_replaceable(move.connection, time.monotonic()) for move in moves):
+            for move in moves:
+                self.evict(*move)
 
     def on_unreachable(self, report: ServerUnreachable) -> bool:
         """Fail over from a primary that no worker reaches. Return whether the worker should keep waiting for it."""
@@ -62,7 +68,7 @@ class Failover:
         now, timeout_s = time.monotonic(), self._config.timeout_s
         if report.silent_ms > 1e3 * timeout_s / 2:
             self._unreachable.setdefault(report.server, {})[report.worker] = now
-        is_cut_off = self.reporters(report.server, now).issuperset([report.worker, *self._core.members.running()])
+        is_cut_off = self._reporters(report.server, now).issuperset([report.worker, *self._core.members.running()])
         if is_cut_off and self._servers.is_replaceable(primary, now):
             del self._unreachable[report.server]
             self.evict(primary, f"no worker has reached it for {timeout_s / 2:g} s")
@@ -70,7 +76,14 @@ class Failover:
         is_serving = now - primary.last_seen < UNRESPONSIVE_S or now - primary.last_heard > SILENT_S
         return is_serving and primary.process_state != "stopped"
 
-    def reporters(self, shard: int, now: float) -> set[int]:
+    def is_only_reporter(self, report: ServerUnreachable) -> bool:
+        """Return whether just one worker has been unable, for `timeout_s`, to reach a working primary."""
+        now, primary = time.monotonic(), self._servers.primary(report.server)
+        if primary is None or not primary.is_reachable(now) or report.silent_ms <= 1e3 * self._config.timeout_s:
+            return False
+        return self._reporters(report.server, now) == {report.worker}
+
+    def _reporters(self, shard: int, now: float) -> set[int]:
         """Return the workers that have been unable to reach a shard's primary for half of `timeout_s`."""
         return {rank for rank, at in self._unreachable.get(shard, {}).items() if now - at < REPORT_VALID_S}
 
@@ -202,6 +215,6 @@ class Failover:
         now = time.monotonic()
         for connection in self._servers.check_heartbeats(now):
             self.evict(connection, f"silent for {now - connection.last_seen:.1f} s")
-        for move in [] if self._core.shutdown.is_ending else self._placement.rearrange():
-            self.evict(*move)
+        if not self._core.shutdown.is_ending:
+            self._move(self._placement.rearrange())
         self._recovery.call_later(HEARTBEAT_CHECK_S, self._check_heartbeats)

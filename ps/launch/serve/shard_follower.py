@@ -77,7 +77,7 @@ def _should_exit(driver: ClusterDriver, primary: PeerId, timeout_s: float) -> bo
     """
     if driver.end is None or not driver.end.lost:
         return driver.end is not None
-    if driver.link.is_partitioned:
+    if driver.link.outage.is_partitioned:
         return False
     try:
         driver.send_nowait(primary, Message(wire.encode(driver.transport.job, Probe(0))))  # connectivity check

@@ -121,10 +121,7 @@ def _serve_loop(driver: ClusterDriver, server: Server, config: RunConfig, signal
     metrics_s, reported_at = report_interval_s(METRICS_S), 0.0
     active_at = time.monotonic()  # silence matters only after the controller is lost
     leave_at = restore_at = float("inf")
-    while (
-        not _should_exit(driver.end, server, time.monotonic() - active_at > config.timeout_s)
-        or driver.link.is_partitioned
-    ):
+    while not _should_exit(driver, server, time.monotonic() - active_at > config.timeout_s):
         if signals is not None and signals.received and leave_at == float("inf"):
             leave_at = time.monotonic() + config.timeout_s
             restore_at = time.monotonic() + (REPEAT_S if signals.outlasts_launcher else 0.0)
@@ -189,10 +186,12 @@ def _announce_shutdown(driver: ClusterDriver, signals: SignalWatcher) -> None:
         driver.link.announce_leaving(f"it was asked to stop by {signals.received}")
 
 
-def _should_exit(end: LinkEnd | None, server: Server, silent: bool) -> bool:
+def _should_exit(driver: ClusterDriver, server: Server, silent: bool) -> bool:
     """Return whether the server should exit.
 
-    After losing the controller, it exits when the workers have timed out or left. If the controller may restart, it
-    always waits for the timeout, because the parameters may still have to be saved.
+    It outlasts a partition. Once the controller is gone, it exits when the workers have timed out or left. If the
+    controller may restart, it always waits for the timeout, because the parameters may still have to be saved.
     """
-    return end is not None and (not end.lost or silent or not (end.may_reconnect or any(server.shard.ledger.live_W)))
+    if (end := driver.end) is None or driver.link.outage.is_partitioned:
+        return False
+    return not end.lost or silent or not (end.may_reconnect or any(server.shard.ledger.live_W))

@@ -157,7 +157,7 @@ sys.stdin.read()
         end = peer.ends.get(timeout=WAIT_S)
     assert end.failed and end.lost and f"the controller at {address} is unreachable" in end.reason
     deadline = time.monotonic() + WAIT_S
-    while peer.link.is_partitioned:  # until the exit is confirmed
+    while peer.link.outage.is_partitioned:  # until the exit is confirmed
         assert time.monotonic() < deadline
         time.sleep(0.01)
     peer.link.close()

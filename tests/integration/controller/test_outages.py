@@ -72,7 +72,7 @@ def test_worker_that_finishes_in_an_outage_waits_to_report_it(start):
     send_done(worker, 0)
     with ThreadPoolExecutor(1) as pool:
         closing = pool.submit(worker.link.close)
-        while worker.link.partitioned_at < 0:
+        while worker.link.outage.partitioned_at < 0:
             assert not closing.done()
             time.sleep(0.05)
         proxy.repair()

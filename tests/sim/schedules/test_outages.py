@@ -118,10 +118,9 @@ PLANTED_BUGS = {
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
 def test_planted_bug_is_caught(bug, monkeypatch):
     monkeypatch.setattr(*PLANTED_BUGS[bug])
+    seeds = [seed for seed in range(900) if ("pushes" in bug) == (LOADERS[seed // 6 % 3] is None)]
     with pytest.raises(AssertionError):
-        for seed in range(900):
-            if ("pushes" in bug) == (LOADERS[seed // 6 % 3] is None):
-                check(seed)
+        list(map(check, seeds))
 
 
 def test_loop_that_holds_several_batches_refuses_to_continue():

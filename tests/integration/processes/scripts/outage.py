@@ -9,7 +9,7 @@ import numpy as np
 import ps
 from tests.integration.processes.script_helpers import FOLDER, send_event
 
-EXAMPLES, BATCHES = 4000, int(sys.argv[2])
+EXAMPLES, BATCHES = 2000, int(sys.argv[2])
 
 with ps.connect() as client:
     client.register({"counts": np.zeros(EXAMPLES, np.float32)})
