@@ -136,6 +136,8 @@ class DistributedOptimizer:
             self._pending = self.client.push_pull_later(trainable_grads, weight)
             return
         before = self._await_params()
+        if self.client._has_outdated_state:  # restoring it inside `step_to` would be too late
+            self.client._begin_update()
         params, state, is_finite = self._update(self._tree.unflatten(named_grads), self.state, before)
         stepped = {name: leaf for name, leaf in named_leaves("params", params).items() if name in self._trainable}
         if not is_finite:

@@ -106,7 +106,8 @@ class Pusher:
         ids, partial = keyspace.slice_ids(values), partial_slice_push.find_partial(keyspace, values)
         self._worker.poll()
         if self._session.clock < self._session.discards_until or not self._session.outdated.isdisjoint(ids):
-            return  # the step began before a rejoin
+            self._session.outdated.update(ids)  # the step began before a rejoin, so the script must undo it by a pull
+            return
         if not self._session.has_cached(ids):
             raise ConfigError("step_to: Some of these parameters have never been pulled. Call pull() first.")
         self._session.begin_local_step()
