@@ -15,7 +15,6 @@ from typing import Protocol
 
 from ps.cluster.colocated_server_counts import endpoint
 from ps.config import RunConfig
-from ps.controller.resume import resolve_resume
 from ps.errors import ConfigError, Error
 from ps.launch.dashboard.routes import Dashboard, serve_dashboard
 from ps.launch.dashboard.state import DashboardView
@@ -35,6 +34,7 @@ from ps.launch.options import (
     worker_environment,
 )
 from ps.launch.process.supervisor import ProcessExit, Supervisor
+from ps.launch.requeue import resolve_resume_once
 from ps.launch.save import FINISH_CLOCK_S, describe_missing_peers, partial_file, save_command
 from ps.launch.sinks import Sink, Started
 from ps.launch.stop_rules import StopRule, progress_from_status
@@ -541,7 +541,7 @@ def _run_once(
     try:
         key = options.read_key()
         config, rules = options.check()
-        config, notices = resolve_resume(config, records=options.record is not None)
+        config, notices = resolve_resume_once(config, records=options.record is not None)
         sinks = options.make_sinks()
         options.make_record_dir()
     except (ConfigError, OSError) as error:
