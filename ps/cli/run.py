@@ -203,7 +203,7 @@ def run(**flags: Any) -> int:
     options, locations = merge_config_file(flags, RunFile)
     config = {name: options.pop(name) for name in RunConfig.model_fields if name in options}
     args, dry_run = tuple(flags.pop("args") or ()), flags.pop("dry_run")
-    export_variables(flags.pop("env") or (), os.environ, is_remote=options.get("on") is not None)
+    export_variables(options.pop("env", ()), os.environ, is_remote=options.get("on") is not None)
     if options.get("http") is not None:
         with locate_errors(locations):
             validate_http(options["http"], None, key_in(options.get("key")))

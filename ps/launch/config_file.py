@@ -53,6 +53,7 @@ class RunFile(_JobFile, frozen=True, extra="forbid"):
     on: str | None = None
     hosts: str | None = None
     engine_args: str | None = None
+    env: list[str] | None = None
     page: bool | None = None
 
 

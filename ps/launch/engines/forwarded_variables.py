@@ -63,7 +63,7 @@ def _parse(spec: str, position: int, known: Mapping[str, str]) -> tuple[str, str
         raise ConfigError(f"{FLAG}: The variable of {FLAG} number {position} is not set. Export it or give NAME=VALUE.")
     if has_value and _SECRET_NAME.search(name):
         print(
-            f"ps: Other users can read the value of {name} in this command line. Export it and use {FLAG} {name}.",
+            f"ps: Other users can read the value of {name} in a command line or file. Export it and use {FLAG} {name}.",
             file=sys.stderr,
         )
     return name, value if has_value else known[name]

@@ -43,6 +43,7 @@ def test_schemas_cover_all_run_options() -> None:
         "on",
         "hosts",
         "engine_args",
+        "env",
         "page",
     }
     launcher_keys = launcher_keys - {"evaluator", "max_restarts"} | {"state"}

@@ -5,7 +5,10 @@ import os
 from unittest import mock
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
+from ps.cli import run
 from ps.errors import ConfigError
 from ps.launch.engines import remote_process_proxy
 from ps.launch.engines.dry_run_and_sbatch import dry_run_or_submit
@@ -52,3 +55,14 @@ def test_batch_script_has_names_and_the_job_inherits_values(tmp_path, capsys):
     assert "Export it and use --env MY_TOKEN." in err and "MY_TOKEN, B" in err
     export_variables(["MY_TOKEN", "B"], in_job, is_remote=True)
     assert forwarded_variables(in_job) == {"MY_TOKEN": "hunter2", "B": "hunter2="}
+
+
+@pytest.mark.parametrize(("flags", "expected"), [([], {"A": "1", "B": "2"}), (["--env", "C=3"], {"C": "3"})])
+def test_config_file_sets_variables_unless_the_flag_is_given(tmp_path, flags, expected):
+    (tmp_path / "run.toml").write_text('env = ["A=1", "B"]\non = "ssh"\nhosts = "h1"\n')
+    (tmp_path / "train.py").touch()
+    run.add_to(app := typer.Typer())
+    with mock.patch.dict(os.environ, B="2"):
+        args = ["--config", str(tmp_path / "run.toml"), "--dry-run", *flags, str(tmp_path / "train.py")]
+        result = CliRunner().invoke(app, args)
+        assert result.exit_code == 0 and forwarded_variables(os.environ) == expected, result.output
