@@ -108,7 +108,7 @@ def test_run_completes_after_server_and_worker_are_killed(lab: Cluster, tmp_path
     folder, data = tmp_path / "kubernetes", lab.folder / "data"
     shutil.copytree(ROOT / "deploy/kubernetes", folder)
     (folder / "run/train.py").write_text(SCRIPT)
-    (folder / "run/run.toml").write_text((folder / "run/run.toml").read_text().replace("lr=0.1", "lr=1"))
+    (folder / "run/run.toml").write_text((folder / "run/run.toml").read_text() + 'optimizer = "sgd:lr=1"\n')
     (folder / "small").mkdir()
     (folder / "small/kustomization.yaml").write_text(SMALL)
     make_key(key := str(tmp_path / "cluster.key"))
@@ -158,7 +158,7 @@ def test_psctl_run_survives_pod_deletion(lab: Cluster) -> None:
 @pytest.mark.parametrize(
     ("engine_args", "reason"),
     [
-        ("--image registry.example/none:1 --user 1000", "ErrImagePull: .* no such host"),
+        ("--image registry.example/none:1 --user 1000 --start-timeout 9", "(ErrImagePull|ImagePullBackOff): .*"),
         (f"--image {PAUSE} --user 1000", ".*No module named 'ps'.*"),
         (f"--image {IMAGE}", 'violates PodSecurity "restricted:latest": runAsNonRoot != true .*'),
     ],
@@ -167,7 +167,7 @@ def test_pod_startup_failure_gives_one_line_error(lab: Cluster, engine_args: str
     with psctl_run(lab, engine_args) as run:
         log, _ = run.communicate(timeout=TIMEOUT_S)
     start = "psctl run: --on kubernetes: Only 0 of 2 tasks connected to this machine: "
-    assert run.returncode == 2 and re.fullmatch(f"{start}{reason}\n", log), log
+    assert run.returncode == 2 and re.fullmatch(f"(ps: .* Pods are pending: .*\n)*{start}{reason}\n", log), log
 
 
 def test_missing_permissions_give_one_line_error(lab: Cluster) -> None:

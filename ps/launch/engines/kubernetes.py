@@ -15,25 +15,29 @@ from uuid import uuid4
 
 from ps.errors import ConfigError
 from ps.launch.engines.base import BackendRequest, parse_engine_args
+from ps.launch.engines.kubernetes_pod_template import build_pod_spec
 from ps.launch.engines.stdio_tunnel_server import TunnelServer
 
 FLAG = "--on kubernetes"
-START_S = 300.0  # allows time to pull an image or add a node
+START_S = 300.0  # default of --start-timeout; allows time to pull an image or add a node
 KUBECTL_TIMEOUT_S = 30.0
 PENDING_NOTICE_S = 10.0  # delay before reporting why pods are pending
 GRACE_S = 5  # short, because a pod's processes exit when its tunnel closes
 JOB_TTL_S = 600  # TTL of a finished Job that the launcher did not delete
-FATAL_REASONS = frozenset(
-    {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "CreateContainerError", "RunContainerError"}
-)
+RETRIES_PER_POD = 6  # for failures other than evictions
+# Failed image pulls are not listed: the kubelet retries them, and a registry's rate limit or outage passes.
+FATAL_REASONS = frozenset({"InvalidImageName", "ErrImageNeverPull", "CreateContainerError", "RunContainerError"})
+STARTING_REASONS = (None, "ContainerCreating", "PodInitializing")
+FAILURE_COUNT = "batch.kubernetes.io/job-index-failure-count"  # annotation: how many pods have failed before this one
 LABELS = {"app.kubernetes.io/name": "ps-run"}  # differs from deploy/kubernetes, whose policies must not apply
-CRASH_LOOP = "CrashLoopBackOff"  # the container has crashed at least twice
+CRASH_LOOP = "CrashLoopBackOff"  # a sidecar has crashed at least twice
 
 
 def describe_plan(request: BackendRequest) -> str:
     """Return the manifests that `--dry-run` prints. Raise ConfigError if `--engine-args` is invalid."""
+    flags = _parse_flags(request)
     manifests = (
-        _job_manifest("ps-run", request.workers, _parse_flags(request)),
+        _job_manifest("ps-run", request.workers, flags, _read_template(flags["pod-template"])),
         _secret_manifest("ps-run", "<Job UID>", "<tunnel credentials>"),
     )
     return "\n---\n".join(json.dumps(manifest, indent=2) for manifest in manifests)  # JSON is valid YAML
@@ -42,49 +46,51 @@ def describe_plan(request: BackendRequest) -> str:
 def _parse_flags(request: BackendRequest) -> dict[str, Any]:
     defaults = {
         "image": "",
+        "pod-template": "",
         "namespace": "",
-        "cpu": "1",
-        "memory": "2Gi",
+        "cpu": "",
+        "memory": "",
         "gpus": 0,
         "user": 0,
         "node-selector": list[str](),
+        "start-timeout": START_S,
     }
     flags = parse_engine_args(request.args, defaults)
-    if not flags["image"]:
-        raise ConfigError("--engine-args: --image is required. Use an image that contains ps and your script.")
+    if not 0 < flags["start-timeout"] < float("inf"):
+        raise ConfigError(f"--engine-args: --start-timeout: expected positive seconds, got {flags['start-timeout']:g}")
     return flags
 
 
-def _job_manifest(name: str, workers: int, flags: dict[str, Any]) -> dict[str, Any]:
-    resources = {"cpu": flags["cpu"], "memory": flags["memory"]}
-    if flags["gpus"]:
-        resources["nvidia.com/gpu"] = str(flags["gpus"])
-    container = {
-        "name": "ps",
-        "image": flags["image"],
-        "command": ["python", "-P", "-m", "ps.launch.engines.stdio_tunnel_agent"],
-        "env": [{"name": "PS_SLOT", "valueFrom": {"secretKeyRef": {"name": name, "key": "slot"}}}],
-        "resources": {"requests": resources, "limits": {key: resources[key] for key in resources if key != "cpu"}},
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-        "terminationMessagePolicy": "FallbackToLogsOnError",  # puts the log tail in the pod status
-    }
-    pod: dict[str, Any] = {"restartPolicy": "OnFailure", "terminationGracePeriodSeconds": GRACE_S}
-    pod["containers"] = [container]
-    pod |= {"automountServiceAccountToken": False, "securityContext": {"seccompProfile": {"type": "RuntimeDefault"}}}
-    if flags["user"]:
-        pod["securityContext"] |= {"runAsNonRoot": True, "runAsUser": flags["user"]}
-    if flags["node-selector"]:
-        pod["nodeSelector"] = dict(selector.partition("=")[::2] for selector in flags["node-selector"])
+def _read_template(path: str) -> dict[str, Any]:
+    """Return the Pod manifest in a file, or an empty one without a path. Raise ConfigError if it is invalid."""
+    if not path:
+        return {}
+    # An empty local patch makes kubectl convert YAML to JSON without contacting the cluster.
+    text = _run_kubectl(["kubectl", "patch", "--local", f"--filename={path}", "--type=merge", "-p", "{}", "-o", "json"])
+    with suppress(ValueError):  # several manifests
+        pod: dict[str, Any] = json.loads(text)
+        if pod["kind"] == "Pod":
+            return pod
+    raise ConfigError(f"--pod-template: {path} must contain exactly one manifest, with kind: Pod.")
+
+
+def _job_manifest(name: str, workers: int, flags: dict[str, Any], template: dict[str, Any]) -> dict[str, Any]:
+    given = template.get("metadata") or {}
+    metadata = {"labels": (given.get("labels") or {}) | LABELS, "annotations": given.get("annotations") or {}}
+    evicted = {"type": "DisruptionTarget", "status": "True"}
+    pod = build_pod_spec(template.get("spec") or {}, flags, name, GRACE_S)
     return {
         "apiVersion": "batch/v1",
         "kind": "Job",
-        "metadata": {"name": name, "labels": LABELS},
+        "metadata": {"name": name, "labels": metadata["labels"]},  # queueing systems read the Job's labels
         "spec": {
             "completionMode": "Indexed",
             "completions": workers,
             "parallelism": workers,
+            "backoffLimitPerIndex": RETRIES_PER_POD,
+            "podFailurePolicy": {"rules": [{"action": "Ignore", "onPodConditions": [evicted]}]},
             "ttlSecondsAfterFinished": JOB_TTL_S,
-            "template": {"metadata": {"labels": LABELS}, "spec": pod},
+            "template": {"metadata": metadata, "spec": pod},
         },
     }
 
@@ -98,17 +104,40 @@ def _secret_manifest(name: str, uid: str, credentials: str) -> dict[str, Any]:
 
 def _pod_problem(pod: dict[str, Any]) -> tuple[str, bool]:
     """Return why a pod is not running ("" if nothing is wrong) and whether the problem is permanent."""
-    for status in pod["status"].get("containerStatuses", ()):
-        waiting = status["state"].get("waiting", {})
+    statuses = [*pod["status"].get("initContainerStatuses", ()), *pod["status"].get("containerStatuses", ())]
+    is_retry = pod.get("metadata", {}).get("annotations", {}).get(FAILURE_COUNT, "0") != "0"
+    for status in statuses:
+        waiting, ended = status["state"].get("waiting", {}), status["state"].get("terminated", {})
         if (reason := waiting.get("reason")) == CRASH_LOOP:
-            message = status.get("lastState", {}).get("terminated", {}).get("message", "").strip() or "container exited"
-            return message.splitlines()[-1], True
-        if reason in FATAL_REASONS:
-            return f"{reason}: {waiting.get('message', status['image'])}", True
+            return _last_log_line(status.get("lastState", {}).get("terminated", {})), True
+        if ended.get("exitCode"):
+            return _last_log_line(ended), is_retry
+        if reason not in STARTING_REASONS:
+            return f"{reason}: {waiting.get('message', status['image'])}", reason in FATAL_REASONS
     for condition in pod["status"].get("conditions", ()):
         if condition["type"] == "PodScheduled" and condition["status"] == "False":
             return condition.get("message", "no node has enough capacity").partition(". ")[0], False
     return "", False
+
+
+def _last_log_line(terminated: dict[str, Any]) -> str:
+    message: str = terminated.get("message", "").strip() or "container exited"
+    return message.splitlines()[-1]
+
+
+def _run_kubectl(command: list[str], stdin: str = "") -> str:
+    """Run a kubectl command and return its stdout. Raise ConfigError if it fails."""
+    try:
+        result = subprocess.run(
+            command, input=stdin, capture_output=True, text=True, errors="replace", timeout=KUBECTL_TIMEOUT_S
+        )
+    except FileNotFoundError:
+        raise ConfigError(f"{FLAG}: Command kubectl not found. Install it on this machine.") from None
+    except subprocess.TimeoutExpired:
+        raise ConfigError(f"{FLAG}: The cluster did not respond within {KUBECTL_TIMEOUT_S:g} s.") from None
+    if result.returncode:
+        raise ConfigError(f"{FLAG}: {(result.stderr.strip().splitlines() or ['kubectl failed'])[-1]}")
+    return result.stdout
 
 
 @contextmanager
@@ -127,24 +156,27 @@ def _exit_on_sigterm() -> Iterator[None]:
 class Kubernetes:
     """A backend that runs processes in the pods of a Kubernetes Job.
 
-    Accepts these `--engine-args`: --image, --namespace, --user, --node-selector NAME=VALUE, and the per-pod resources
-    --cpu, --memory and --gpus.
+    Accepts these `--engine-args`: --image, --pod-template FILE, --namespace, --user, --node-selector NAME=VALUE,
+    --start-timeout, and the per-pod resources --cpu, --memory and --gpus.
     """
 
     def __init__(self, request: BackendRequest) -> None:
         flags = _parse_flags(request)
-        self._kubectl = ["kubectl", *([f"--namespace={flags['namespace']}"] if flags["namespace"] else [])]
+        template = _read_template(flags["pod-template"])
+        namespace = flags["namespace"] or (template.get("metadata") or {}).get("namespace")
+        self._kubectl = ["kubectl", *([f"--namespace={namespace}"] if namespace else [])]
         self._name = f"ps-{uuid4().hex[:8]}"
-        self._workers = request.workers
+        job = json.dumps(_job_manifest(self._name, request.workers, flags, template))
+        self._workers, self._timeout_s = request.workers, flags["start-timeout"]
         self._started_at, self._logged_reason = time.monotonic(), ""
         self._tunnel = TunnelServer()
         with _exit_on_sigterm():
             try:
-                job = json.dumps(_job_manifest(self._name, request.workers, flags))
-                created = json.loads(self._run_kubectl("create", "-f", "-", "-o", "json", stdin=job))
+                created = json.loads(self._call("create", "-f", "-", "-o", "json", stdin=job))
                 secret = _secret_manifest(self._name, created["metadata"]["uid"], self._tunnel.credentials)
-                self._run_kubectl("create", "-f", "-", stdin=json.dumps(secret))  # the pods cannot start without it
-                self.hosts = self._tunnel.wait(request.workers, FLAG, self._startup_error, START_S + KUBECTL_TIMEOUT_S)
+                self._call("create", "-f", "-", stdin=json.dumps(secret))  # the pods cannot start without it
+                wait_s = self._timeout_s + KUBECTL_TIMEOUT_S
+                self.hosts = self._tunnel.wait(request.workers, FLAG, self._startup_error, wait_s)
             except BaseException:
                 self.close()
                 raise
@@ -159,7 +191,7 @@ class Kubernetes:
                 states.append(self._creation_problem())
             reason, permanent = max(states, key=lambda state: (state[1], state[0]))
         reason, waited_s = " ".join(reason.split()), time.monotonic() - self._started_at
-        if permanent or waited_s > START_S:
+        if permanent or waited_s > self._timeout_s:
             return reason
         if reason != self._logged_reason and waited_s > PENDING_NOTICE_S:
             self._logged_reason = reason
@@ -175,27 +207,11 @@ class Kubernetes:
 
     def _list_resources(self, kind: str, selector: str) -> list[dict[str, Any]]:
         """List resources with `kubectl get`. Raise ConfigError if it fails, or ValueError if it prints invalid JSON."""
-        items: list[dict[str, Any]] = json.loads(self._run_kubectl("get", kind, selector, "-o", "json"))["items"]
+        items: list[dict[str, Any]] = json.loads(self._call("get", kind, selector, "-o", "json"))["items"]
         return items
 
-    def _run_kubectl(self, *args: str, stdin: str = "") -> str:
-        """Run kubectl and return its stdout. Raise ConfigError if it fails."""
-        try:
-            result = subprocess.run(
-                [*self._kubectl, *args],
-                input=stdin,
-                capture_output=True,
-                text=True,
-                errors="replace",
-                timeout=KUBECTL_TIMEOUT_S,
-            )
-        except FileNotFoundError:
-            raise ConfigError(f"{FLAG}: Command kubectl not found. Install it on this machine.") from None
-        except subprocess.TimeoutExpired:
-            raise ConfigError(f"{FLAG}: The cluster did not respond within {KUBECTL_TIMEOUT_S:g} s.") from None
-        if result.returncode:
-            raise ConfigError(f"{FLAG}: {(result.stderr.strip().splitlines() or ['kubectl failed'])[-1]}")
-        return result.stdout
+    def _call(self, *args: str, stdin: str = "") -> str:
+        return _run_kubectl([*self._kubectl, *args], stdin)
 
     def command(self, host: str) -> list[str]:
         return self._tunnel.command(host)
@@ -207,4 +223,4 @@ class Kubernetes:
     def close(self) -> None:
         self._tunnel.close()
         with suppress(ConfigError):
-            self._run_kubectl("delete", "job", self._name, "--wait=false")
+            self._call("delete", "job", self._name, "--wait=false")
