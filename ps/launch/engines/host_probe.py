@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import os
 import secrets
 import socket
 import struct
@@ -23,6 +24,7 @@ PROBE_TIMEOUT_S = 60.0  # a busy scheduler can take many seconds to start a job 
 CONCURRENT_PROBES = 32
 SIOCGIFADDR = 0x8915  # <linux/sockios.h>
 LOOPBACK = "127.0.0.1"
+INTERFACE_VARIABLE = "PS_INTERFACE"  # hosts use the address from which they reach it, so it selects their network too
 TOKEN_LENGTH = 16  # length of the token that proves a host reached this machine and not another with the same address
 
 
@@ -121,11 +123,24 @@ def _serve_token() -> Iterator[tuple[int, str]]:
 
 
 def local_addresses() -> list[str]:
-    """Return the IPv4 addresses of this machine's network interfaces, with loopback last."""
-    assigned = []
+    """Return the IPv4 addresses of this machine's network interfaces, or only of PS_INTERFACE, with loopback last.
+
+    Raises:
+        ConfigError: PS_INTERFACE names no interface with an IPv4 address.
+    """
+    assigned = _interface_addresses()
+    if interface := os.environ.get(INTERFACE_VARIABLE):
+        if interface not in assigned:
+            raise ConfigError(f"{INTERFACE_VARIABLE}: expected one of {', '.join(assigned)}, got {interface!r}")
+        assigned = {interface: assigned[interface]}
+    return [*(address for address in assigned.values() if not address.startswith("127.")), LOOPBACK]
+
+
+def _interface_addresses() -> dict[str, str]:
+    assigned = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # the interface has no IPv4 address
                 answer = fcntl.ioctl(sock.fileno(), SIOCGIFADDR, struct.pack("256s", interface.encode()[:15]))
-                assigned.append(socket.inet_ntoa(answer[20:24]))
-    return [*(address for address in assigned if not address.startswith("127.")), LOOPBACK]
+                assigned[interface] = socket.inet_ntoa(answer[20:24])
+    return assigned

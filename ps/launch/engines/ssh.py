@@ -18,7 +18,8 @@ class Ssh:
 
     def command(self, host: str) -> list[str]:
         options = [arg for option in OPTIONS for arg in ("-o", option)]
-        return ["ssh", "-T", *options, *self._args, host, shlex.join(REMOTE_EXEC_COMMAND)]
+        # ssh uses the first value that it gets for an option, so the user's flags go first.
+        return ["ssh", "-T", *self._args, *options, host, shlex.join(REMOTE_EXEC_COMMAND)]
 
     def close(self) -> None:
         """Do nothing, since this backend holds no resources."""

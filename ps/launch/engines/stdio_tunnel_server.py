@@ -40,6 +40,7 @@ class TunnelServer:
     """The tunnel server of one run. Each agent must receive `credentials` in its PS_SLOT variable."""
 
     def __init__(self) -> None:
+        addresses = local_addresses()  # first, because it can fail
         self._folder = TemporaryDirectory(prefix="ps-")
         self._socket_path = str(Path(self._folder.name, "slots"))
         path = hidden_key()
@@ -55,7 +56,7 @@ class TunnelServer:
         port = asyncio.run_coroutine_threadsafe(self._listen(path), self._loop).result(START_S)
         certificate = read_key(path).certificate_pem.decode()
         self.credentials = json.dumps(
-            {"addresses": local_addresses(), "port": port, "word": self._token, "certificate": certificate}
+            {"addresses": addresses, "port": port, "word": self._token, "certificate": certificate}
         )
 
     def wait(
